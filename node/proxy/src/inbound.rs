@@ -20,7 +20,7 @@ pub(crate) enum Inbound {
 }
 
 impl Inbound {
-    /// The body of the HTTP/2 message that has these fields. h2 verifies its length.
+    /// Wraps the body of an HTTP/2 message with these header fields. h2 verifies the body's length.
     pub fn http2(stream: RecvStream, headers: &HeaderMap) -> Inbound {
         if stream.is_end_stream() {
             return Inbound::Empty;

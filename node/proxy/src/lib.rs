@@ -3,6 +3,13 @@
 //! A [`Server`] turns a listening socket and a [`holdfast_schema::proxy::ProxyConfig`] into served connections. Each of
 //! its threads has its own runtime and its own `pool` of backend connections. `connection` serves clients, `request`
 //! handles one request, and `routing` makes the decisions.
+//!
+//! # Terms
+//!
+//! - *Exchange*: a request and its response, or one relayed connection.
+//! - *Relay*: copies bytes between a client and a backend, for `tls` listeners and after a protocol upgrade.
+//! - *Front*: the VIP and port to which a client has connected.
+//! - *LIP* (local IP): an address that directors use as the source of their connections to proxies.
 
 #![deny(unsafe_code)]
 

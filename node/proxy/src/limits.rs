@@ -1,8 +1,8 @@
-//! Defines the bounds on what clients and backends can make a proxy hold. docs/http.md lists them for operators.
+//! Defines the limits on the resources that clients and backends can use. docs/http.md lists them for operators.
 
 use std::time::Duration;
 
-/// The bounds that depend on the machine.
+/// The limits that depend on the machine.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// The number of client connections that are served. Further connections receive status 503.
@@ -11,7 +11,7 @@ pub struct Limits {
     pub max_requests: usize,
     /// The number of pooled connections to all backends. Each thread has an equal share.
     pub max_idle_connections: usize,
-    /// How long an idle connection stays open during a drain, so that a response can still announce the close.
+    /// How long an idle connection stays open during a drain, so that one more response can carry `Connection: close`.
     pub drain_grace: Duration,
     /// The time between two probes of a backend whose last request has failed.
     pub probe_interval: Duration,
@@ -45,20 +45,20 @@ pub(crate) const RESETS_PER_SECOND: u32 = 100;
 pub(crate) const CLIENT_BUFFER: usize = 128 << 10;
 /// The size of the buffers for one backend's connection or stream, in each direction.
 pub(crate) const BACKEND_BUFFER: usize = 256 << 10;
-/// The request body that a client may send ahead on one HTTP/2 stream.
+/// The flow-control window for the request body of one HTTP/2 stream.
 pub(crate) const STREAM_WINDOW: u32 = 512 << 10;
-/// The size of a request body that is kept for a retry.
+/// The maximum size of a request body that is buffered for a retry.
 pub(crate) const REPLAY_BYTES: usize = 64 << 10;
 /// The number of backends that one request tries.
 pub(crate) const BACKENDS_TRIED: usize = 3;
-/// The number of HTTP/2 connections to one backend that may close before they have processed a request.
+/// How often a request is retried because an HTTP/2 connection to its backend closed without processing it.
 pub(crate) const GOAWAYS_RETRIED: u32 = 8;
 /// The number of idle connections that a thread keeps to one backend.
 pub(crate) const IDLE_PER_BACKEND: usize = 256;
 /// How long an unused connection to a backend is kept, unless the group or the backend sets a time.
 pub(crate) const POOL_TIME: Duration = Duration::from_secs(30);
-/// The part of that time in which the connection is also used for requests that cannot be retried. Common servers close
-/// idle connections after as little as two seconds, without announcing it.
+/// The maximum idle time of a pooled connection for a request that cannot be retried. Common servers close idle
+/// connections after as little as two seconds, without announcing that timeout.
 pub(crate) const SAFE_POOL_TIME: Duration = Duration::from_secs(1);
 /// How long a backend's machine may leave packets unacknowledged.
 pub(crate) const SILENCE_TIME: Duration = Duration::from_secs(8);

@@ -1,4 +1,9 @@
 //! `holdfast-proxy` enrols in a cluster, and serves its HTTP, HTTPS and TLS listeners.
+//!
+//! # Terms
+//!
+//! - *Feed*: the *links* (connections) to all directors. Only the *source* sends the configuration.
+//! - *Position*: the version of the cluster's state that a director's message reflects.
 #![forbid(unsafe_code)]
 
 mod process;

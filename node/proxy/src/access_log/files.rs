@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 
 use super::writer::Sink;
 
-/// The file that holds a directory's retention in days, so that the files of a removed listener expire too.
+/// The file that stores a directory's retention in days, so that the logs of a removed listener expire too.
 const DAYS_FILE: &str = ".days";
 
 pub(super) struct Files {
@@ -42,7 +42,7 @@ impl Files {
         }
     }
 
-    /// A failure is ignored, because the file matters only after a restart and each expiry writes it again.
+    /// Saves the retention. Errors are ignored: the file matters only after a restart, and each expiry rewrites it.
     fn store_days(&self, listener: &str) {
         if let Some(days) = self.days.get(listener) {
             let _ = fs::write(self.directory.join(listener).join(DAYS_FILE), format!("{days}\n"));
@@ -90,7 +90,8 @@ impl Sink for Files {
     }
 }
 
-/// Appends lines, and leaves no partial line if the disk fills up. The lock excludes the other process of an upgrade.
+/// Appends lines, and leaves no partial line if the disk fills up. The file lock is needed during an upgrade, when two
+/// processes write to the file.
 fn append_lines(
     file: File,
     lines: &mut &[u8],

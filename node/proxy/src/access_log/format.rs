@@ -1,4 +1,4 @@
-//! Formats the lines of access logs. Every line is printable ASCII, whatever the client has sent.
+//! Formats access log lines. Every line is printable ASCII, whatever the client has sent.
 
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
@@ -11,13 +11,13 @@ use time::macros::format_description;
 use super::Entry;
 use crate::metrics::NO_RULE;
 
-// Longer values are cut, so that even a fully escaped line fits in one journal entry of 48 KiB.
+// Longer values are truncated, so that even a fully escaped line fits in one journal entry of 48 KiB.
 const MAX_URI_BYTES: usize = 4096;
 const MAX_HEADER_BYTES: usize = 1024;
 const MAX_NAME_BYTES: usize = 255;
 const MAX_DETAIL_BYTES: usize = 512;
 
-/// A thread's line buffer, and the text of the second in which it last wrote.
+/// A thread's line buffer, with a cache of the formatted time of the current second.
 #[derive(Default)]
 pub(super) struct Formatter {
     line: Vec<u8>,
@@ -88,7 +88,7 @@ impl Line<'_> {
         self.raw(",\"error_detail\":").text(entry.error_detail, MAX_DETAIL_BYTES).raw("}\n");
     }
 
-    /// Writes the fields of the combined format, followed by the fields that this format lacks.
+    /// Writes the fields of the combined log format, followed by the fields that only Holdfast logs.
     fn combined(&mut self, listener: &str, entry: &Entry, time: &str) {
         self.address(entry.client.ip()).raw(" - - [").raw(time).raw("] \"");
         self.escaped(entry.method.as_bytes(), MAX_NAME_BYTES).raw(" ");

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use super::writer::Sink;
 
-/// The size up to which the kernel does not interleave a write to a pipe with those of other processes.
+/// The largest write to a pipe that is atomic (`PIPE_BUF`).
 const ATOMIC_BYTES: usize = 4096;
 
 pub(super) struct Journal<W> {
@@ -18,7 +18,7 @@ impl<W> Journal<W> {
 }
 
 impl<W: Write + Send + 'static> Sink for Journal<W> {
-    /// Each write ends with a line, because the old and the new process share their output during an upgrade.
+    /// Writes only whole lines, because the old and the new process share their output during an upgrade.
     fn append(&mut self, _listener: &str, _hour: u64, lines: &mut &[u8]) -> io::Result<()> {
         let is_end = |byte: &u8| *byte == b'\n';
         while !lines.is_empty() {

@@ -1,7 +1,7 @@
 //! Writes a line for each request, to the journal or to hourly files.
 //!
-//! The thread that serves a request formats its line and appends it to the listener's queue. One writer thread for the
-//! files and one for the journal empty the queues, so neither destination can delay a request or the other destination.
+//! The thread that serves a request formats its line and appends it to the listener's queue. The files and the journal
+//! each have a writer thread that drains the queues, so a slow destination delays neither requests nor the other one.
 
 mod files;
 mod format;
@@ -26,7 +26,7 @@ use writer::{Queue, Sink, Writer};
 /// How long dropping [`AccessLogs`] waits for the queued lines.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The facts about one request, or about one connection of a `tls` listener. Empty text stands for an absent value.
+/// The logged fields of one request, or of one connection of a `tls` listener. Absent text values are empty.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry<'a> {
     /// The client's address and port.
@@ -41,7 +41,7 @@ pub struct Entry<'a> {
     pub request_time: Duration,
     /// The time until the header of the backend's response arrived.
     pub backend_time: Option<Duration>,
-    /// The status that the client received: 499 if it left before, and 0 for a relayed connection.
+    /// The status sent to the client; 499 if the client disconnected first, and 0 for a relayed connection.
     pub status: u16,
     /// The status that the backend sent.
     pub backend_status: Option<u16>,

@@ -68,7 +68,7 @@ fn names_in(directory: &Path) -> Vec<String> {
     names
 }
 
-/// Records each write. If it has a gate, it blocks until the gate's sender is dropped.
+/// Records each write. If `gate` is set, writes block until the gate's sender is dropped.
 #[derive(Default)]
 struct Output {
     writes: Arc<Mutex<Vec<Vec<u8>>>>,
@@ -125,7 +125,7 @@ fn combined_line_has_every_field() {
 
 proptest! {
     #[test]
-    fn client_text_cannot_leave_its_field(bytes in prop::collection::vec(any::<u8>(), 1..200), text in "(?s).{0,50}") {
+    fn client_text_is_escaped_in_every_field(bytes in prop::collection::vec(any::<u8>(), 1..200), text in "(?s).{0,50}") {
         let entry = Entry { host: &bytes, referer: &bytes, user_agent: &bytes, error_detail: &bytes, uri: &text, method: &text, ..entry() };
         let (json, combined) = (line(LogFormat::Json, &entry), line(LogFormat::Combined, &entry));
         for line in [&json, &combined] {
@@ -266,7 +266,7 @@ fn only_logs_beyond_retention_are_deleted() {
 }
 
 #[test]
-fn listener_name_cannot_leave_the_directory() {
+fn listener_name_cannot_cause_path_traversal() {
     let directory = tempfile::tempdir().unwrap();
     let mut files = Files::new(directory.path().join("logs"));
     for name in ["..", "a/../../b"] {

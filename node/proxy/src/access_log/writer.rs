@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use super::unix_time;
 use crate::metrics::{ListenerMetrics, LogDrop};
 
-/// The most bytes that may wait for one writer, from all listeners together.
+/// The maximum number of bytes queued for one writer, summed over all listeners.
 pub(super) const QUEUE_BYTES: usize = 16 << 20;
 
 /// The size at which a queue begins another chunk.
@@ -55,7 +55,7 @@ impl Queue {
         Arc::new(Queue { listener, writer, metrics, chunks: Mutex::default() })
     }
 
-    /// Appends a line. No lock that this takes is ever held during I/O.
+    /// Appends a line. This never waits for I/O, because no thread holds these locks during I/O.
     pub fn push(self: &Arc<Self>, hour: u64, line: &[u8]) {
         let fits = |queued: usize| Some(queued + line.len()).filter(|sum| *sum <= QUEUE_BYTES);
         if self.writer.queued_bytes.fetch_update(Relaxed, Relaxed, fits).is_err() {
@@ -120,7 +120,7 @@ impl Writer {
         self.changed.notify_all();
     }
 
-    /// Returns the number to pass to [`Writer::wait_for_flush`].
+    /// Requests a flush, and returns the number to pass to [`Writer::wait_for_flush`].
     pub fn request_flush(&self) -> u64 {
         let mut work = self.work.lock();
         work.flushes_requested += 1;
@@ -134,7 +134,7 @@ impl Writer {
         work.flushes_done >= request
     }
 
-    /// Ends the thread after the lines that are queued.
+    /// Stops the thread once it has written the queued lines.
     pub fn stop(&self) {
         self.work.lock().stopped = true;
         self.changed.notify_all();
@@ -179,7 +179,7 @@ impl Writer {
         }
     }
 
-    /// Empties a queue, and returns the last error.
+    /// Drains a queue into the sink, and returns the last error.
     fn write(&self, queue: &Queue, sink: &mut impl Sink) -> io::Result<()> {
         let chunks = take(&mut *queue.chunks.lock());
         let mut result = Ok(());

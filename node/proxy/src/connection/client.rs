@@ -1,4 +1,4 @@
-//! Holds what a connection shares with its requests.
+//! Holds the state that a client connection shares with its requests.
 
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::net::SocketAddr;
@@ -31,23 +31,23 @@ pub(crate) struct Client {
     pub front: SocketAddr,
     pub forwarded_for: HeaderValue,
     pub tls: Option<TlsSession>,
-    /// Whether the connection is beyond the limit of connections.
+    /// Whether the connection exceeds `max_connections`.
     pub excess: bool,
     /// The listener's timeouts at the last request.
     pub timeouts: Cell<Timeouts>,
-    /// Counts what happens outside a rule.
+    /// The metrics and access log for events that belong to no rule.
     pub report: Arc<Report>,
     protocol: ListenerProtocol,
     waker: Waker,
     _open: OpenConnection,
-    /// Exists once a backend may have authenticated this connection. Its connections then serve no other client.
+    /// The client's private pool, which is created once a backend may have authenticated this connection.
     private_pool: OnceCell<Rc<Pool>>,
-    /// The backends that have responded since then, with the latest last.
+    /// The backends that have responded since the private pool was created, most recent last.
     bound_backends: RefCell<Vec<BackendId>>,
-    /// Whether an HTTP/1 connection is closed because its response has made no progress.
+    /// Whether the proxy is closing this HTTP/1 connection because its response has stalled.
     pub has_stalled: Cell<bool>,
 
-    /// The HTTP/1 exchange whose response is complete, but may not be written yet. The socket removes it.
+    /// The HTTP/1 exchange whose response is complete but possibly not flushed. The socket clears it after a flush.
     pub(super) unwritten: Cell<Option<Rc<Exchange>>>,
     pub(super) requests: Cell<u32>,
     pub(super) has_sent_request: Cell<bool>,
@@ -55,19 +55,19 @@ pub(crate) struct Client {
     pub(super) idle_since: Cell<Instant>,
     /// Whether the connection must not be used for further requests.
     pub(super) retired: Cell<bool>,
-    /// The time at which the client has earned back all the requests that it cancelled.
+    /// The state of the rate limit on stream resets: the time at which the client's full burst is available again.
     resets_repaid: Cell<Instant>,
     exceeded_reset_rate: Cell<bool>,
     /// Whether an HTTP/2 connection is to be closed without waiting for its requests.
     pub(super) evicted: Cell<bool>,
-    /// Whether the client has sent its last request, so that the end of its input does not mean that it has left.
+    /// Whether the client has sent its last request. End of input is then a half-close, not a disconnect.
     pub(super) may_half_close: Cell<bool>,
-    /// Whether only the end of the connection marks the end of the current response.
+    /// Whether the current response is close-delimited: it has neither a length nor chunked encoding.
     pub(super) ends_by_close: Cell<bool>,
     pub(super) scanner: RefCell<Scanner>,
     /// Whether bytes were sent or received since the flag was last cleared.
     pub(super) moved: Cell<bool>,
-    /// Whether output is waiting for room in the socket.
+    /// Whether output is waiting for space in the socket's send buffer.
     pub(super) unflushed: Cell<bool>,
 }
 
@@ -146,7 +146,7 @@ impl Client {
         self.private_pool.get_or_init(|| Rc::new(self.worker.pool.private()));
     }
 
-    /// Directs further requests of a client with a private pool to this backend.
+    /// Binds the client's later requests to this backend, if the client has a private pool.
     pub fn bind_if_private(&self, backend: BackendId) {
         if self.is_private() {
             let mut bound = self.bound_backends.borrow_mut();
@@ -162,7 +162,7 @@ impl Client {
         self.bound_backends.borrow()
     }
 
-    /// Ends the previous HTTP/1 exchange as complete. `next` then waits until its own response is written.
+    /// Marks the previous HTTP/1 exchange as complete, and keeps `next` until its response has been flushed.
     pub fn finish_response(&self, next: Option<Rc<Exchange>>) {
         if let Some(written) = self.unwritten.replace(next) {
             written.set_complete(true);
@@ -187,7 +187,7 @@ impl Client {
         if self.requests.get() == 0 {
             self.idle_since.set(now);
             scanner.expect_request();
-            // HTTP/2 requests end in tasks of their own.
+            // Wake the connection's task, because HTTP/2 requests end in separate tasks.
             if scanner.is_http2() {
                 self.waker.wake_by_ref();
             }

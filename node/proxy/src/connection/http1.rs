@@ -1,7 +1,7 @@
 //! Serves HTTP/1.0 and HTTP/1.1 to a client.
 //!
-//! hyper keeps its buffers for as long as it has a connection. An idle connection is therefore taken back from hyper,
-//! and is handed to it again when the next request begins.
+//! hyper keeps its buffers for as long as it owns a connection. This module therefore takes an idle connection back
+//! from hyper, and returns it when the next request begins.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -33,7 +33,7 @@ use crate::timer::Timer;
 /// The idle time after which hyper's buffers are released.
 const RELEASE_AFTER: Duration = Duration::from_millis(200);
 
-/// The reasons why hyper gives up a connection.
+/// The reasons why hyper stops serving a connection.
 enum End {
     Idle,
     Closed,
@@ -43,12 +43,12 @@ enum End {
     Upgraded(Rc<Exchange>),
 }
 
-/// What the service reports to the connection's task.
+/// The state that the request handler shares with the connection's task.
 #[derive(Default)]
 struct Progress {
-    /// Whether the current request has its response header. Until then, the request applies its own timeouts.
+    /// Whether the response header of the current request is ready. Until then, the request applies its own timeouts.
     responding: Cell<bool>,
-    /// The `idle-timeout` of that request's rule.
+    /// The `idle-timeout` of the current request's rule.
     idle_timeout: Cell<Duration>,
     upgraded: Cell<Option<Rc<Exchange>>>,
 }
@@ -72,8 +72,8 @@ pub(super) async fn serve(mut socket: Socket) {
     Box::pin(socket.close_idle()).await;
 }
 
-/// Closes a connection whose header has not arrived in time. A client that has sent nothing receives no response,
-/// because it could mistake status 408 for the answer to a request that it is just sending.
+/// Closes a connection after `header-timeout`. A client that has sent nothing receives no response, because it could
+/// mistake status 408 for the response to a request that is still in transit.
 pub(super) async fn time_out(socket: Socket) {
     if socket.stream.unread.is_empty() {
         return socket.close_idle().await;
@@ -126,7 +126,7 @@ async fn serve_requests(socket: &mut Socket) -> End {
         let (exchange, response) = request::handle(&client, request.map(Inbound::Http1), head);
         progress.idle_timeout.set(exchange.idle_timeout.get());
         let progress = progress.clone();
-        // An async block would hold the large future twice.
+        // Use `map`, because an async block would store the large future twice.
         response.map(move |mut response| {
             progress.responding.set(true);
             exchange.client.moved.set(true);
@@ -138,7 +138,7 @@ async fn serve_requests(socket: &mut Socket) -> End {
                 || !exchange.has_whole_request()
                 || ends_by_close
             {
-                // Otherwise hyper would add `keep-alive` for a client that has asked for it.
+                // Reply as HTTP/1.0, because hyper would otherwise add `keep-alive` if the client asked for it.
                 if is_http10 {
                     *response.version_mut() = Version::HTTP_10;
                 }
@@ -201,7 +201,7 @@ fn after_error(client: &Rc<Client>, error: &hyper::Error) -> End {
     if !error.is_parse() {
         return End::Aborted;
     }
-    // hyper has sent the response.
+    // hyper has already sent the error response.
     let failure =
         if error.is_parse_too_large() { Failure::HeaderTooLarge } else { Failure::Unparsable };
     let detail = [format!("{error}: ").as_bytes(), client.scanner.borrow().request_line()].concat();

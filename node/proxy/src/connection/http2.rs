@@ -18,7 +18,7 @@ use crate::metrics::Refusal;
 use crate::request::{Exchange, Failure};
 use crate::timer::Timer;
 
-/// The time between GOAWAY and the close for a client that has exceeded a limit.
+/// The time between GOAWAY and closing the connection, for a client that has exceeded a limit.
 pub(super) const NOTICE: Duration = Duration::from_secs(1);
 
 pub(super) async fn serve(mut socket: Socket) {
@@ -42,10 +42,10 @@ async fn serve_streams(client: &Rc<Client>, socket: &mut Socket) -> Result<(), h
         let mut handshake = Builder::new()
             .max_concurrent_streams(STREAMS)
             .max_pending_accept_reset_streams(STREAMS as usize)
-            // Up to this size, the request reaches its task, which answers with status 431.
+            // Allow twice the limit, so that an oversized request reaches its task, which responds with status 431.
             .max_header_list_size(2 * HEADER_BYTES as u32)
             .initial_window_size(STREAM_WINDOW)
-            // Every stream can fill its window, so that stalled uploads cannot block the others.
+            // The connection window covers all stream windows, so that stalled uploads cannot block other streams.
             .initial_connection_window_size(2 * STREAMS * STREAM_WINDOW)
             .max_send_buffer_size(CLIENT_BUFFER)
             .data_frame_budget(pace.frame_budget())
@@ -89,13 +89,13 @@ enum Step {
     Close,
 }
 
-/// Decides when a connection ends.
+/// Decides when to send GOAWAY and when to close the connection.
 struct Watch<'a> {
     client: &'a Client,
     last_moved: Instant,
     /// The time at which GOAWAY was sent.
     goaway: Option<Instant>,
-    /// The time at which a client that has exceeded a limit loses its connection.
+    /// The time at which the connection is closed because the client has exceeded a limit.
     eviction: Option<Instant>,
 }
 
@@ -137,7 +137,7 @@ impl Watch<'_> {
         Poll::Ready(Step::GoAway)
     }
 
-    /// The time of the next step for a connection without requests. PING frames do not postpone it.
+    /// The time at which an idle connection receives GOAWAY or, after that, is closed. PING frames do not postpone it.
     fn idle_deadline(&self) -> Option<Instant> {
         let client = self.client;
         if client.requests.get() > 0 {
@@ -148,7 +148,7 @@ impl Watch<'_> {
             let deadline = since + if client.excess { timeouts.header } else { timeouts.idle };
             return Some(client.end_of_grace().map_or(deadline, |end| end.min(deadline)));
         };
-        // The end of the last response may still be queued. Otherwise the client has not acknowledged GOAWAY.
+        // Either the end of the last response is still queued, or the client has not acknowledged GOAWAY.
         let since = since.max(goaway);
         let silence = since.max(self.last_moved) + client.worker.shared.limits.drain_grace;
         Some(if client.unflushed.get() {

@@ -91,7 +91,7 @@ async fn open(
                 // The handshake below reports a failure or a timeout of this read.
                 let _ = timeout_at(deadline, stream.fill()).await;
             }
-            // A method begins with a letter, and a TLS record does not.
+            // Detect plain HTTP: a method begins with a letter, and a TLS record does not.
             if stream.unread.first().is_some_and(u8::is_ascii_uppercase) {
                 let socket = Socket::new(stream.map(Transport::Plain), Rc::new(client));
                 return Some(Box::pin(http1::refuse(socket, Failure::NotTls)));

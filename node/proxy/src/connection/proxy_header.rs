@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 
 use super::socket::Rewind;
 
-/// The connection does not begin with a PROXY header of version 2 for TCP.
+/// The error for a connection that does not begin with a PROXY v2 header for TCP.
 pub(super) struct Invalid;
 
 /// Returns the client's address and its destination, or `None` if the connection ends without data.
@@ -43,7 +43,7 @@ pub(super) async fn read(
     }
 }
 
-/// The header that `method` puts in front of a client's data. It is empty for the methods that use none.
+/// Builds the PROXY header that precedes a client's data. The header is empty if `method` does not use one.
 pub(super) fn build(
     method: ClientAddress,
     client: SocketAddr,

@@ -14,7 +14,7 @@ use crate::timer::Timer;
 
 const BUFFER: usize = 64 << 10;
 
-/// Relays until both sides have closed, one has failed, or no byte has moved for `idle-timeout`.
+/// Relays until both sides have closed, either side has failed, or the relay has been idle for `idle-timeout`.
 pub(super) async fn run(
     mut client: impl AsyncRead + AsyncWrite + Unpin,
     mut backend: impl AsyncRead + AsyncWrite + Unpin,
@@ -47,7 +47,7 @@ pub(super) async fn run(
     .await;
 }
 
-/// The side of a direction that has failed.
+/// The end at which one direction of the relay has failed.
 enum Broken {
     Source(io::Error),
     Receiver(io::Error),
@@ -55,7 +55,7 @@ enum Broken {
 
 #[derive(Default)]
 struct Direction {
-    /// The bytes that the receiver has not taken yet.
+    /// The bytes that have been read but not yet written to the receiver.
     backlog: Bytes,
     source_ended: bool,
     done: bool,
@@ -85,7 +85,7 @@ impl Direction {
             self.backlog = Bytes::new();
             if self.source_ended {
                 match ready!(to.as_mut().poll_shutdown(cx)) {
-                    // The receiver has closed first. The other direction reports a reset.
+                    // The receiver has already closed. If it sent a reset, the other direction reports that.
                     Err(error)
                         if matches!(
                             error.kind(),

@@ -1,8 +1,9 @@
-//! Finds the beginning and the end of request headers in the bytes that hyper or h2 reads.
+//! Detects where request headers begin and end in the bytes that hyper or h2 reads.
 //!
-//! hyper reports neither when a header begins, which `header-timeout` needs, nor that it has discarded a length in
-//! favour of `Transfer-Encoding`. Neither library reports what it has rejected, which the access log needs.
-//! Only the libraries parse requests, so a mistake here cannot change their framing.
+//! The libraries do not report three facts that the proxy needs. `header-timeout` needs the time at which a header
+//! began. The check for ambiguous framing needs to know that hyper discarded `Content-Length` in favour of
+//! `Transfer-Encoding`. The access log needs the rejected requests. The scanner only observes, so it cannot affect
+//! framing.
 
 use tokio::time::Instant;
 
@@ -18,7 +19,7 @@ pub(super) enum Scanner {
     Http2(Frames),
 }
 
-/// What the bytes of an HTTP/1 header have shown.
+/// The result of scanning an HTTP/1 request header.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Head {
     pub has_content_length: bool,
@@ -65,7 +66,7 @@ impl Scanner {
         }
     }
 
-    /// Records that the parser has processed all complete frames, because it reads again.
+    /// Records the start of a read. h2 reads only after it has processed all complete frames.
     pub fn begin_read(&mut self) {
         if let Scanner::Http2(frames) = self {
             frames.processed = frames.opened;
@@ -92,10 +93,10 @@ impl Scanner {
         }
     }
 
-    /// Returns the findings on the HTTP/1 header that hyper has just parsed, and stops scanning.
+    /// Returns the scan result for the HTTP/1 header that hyper has just parsed, and stops scanning.
     ///
-    /// There are none for a pipelined request that arrived during its predecessor. If such a request has both framing
-    /// fields, hyper uses `Transfer-Encoding` and closes the connection, which RFC 9112 section 6.1 also permits.
+    /// A pipelined request that arrived during the previous request is not scanned. If it has both `Content-Length` and
+    /// `Transfer-Encoding`, hyper uses the latter and closes the connection, as RFC 9112 section 6.1 permits.
     pub fn take_head(&mut self) -> Head {
         match std::mem::replace(self, Scanner::Off) {
             Scanner::Http1(lines) if lines.complete => lines.head,
@@ -111,7 +112,7 @@ impl Scanner {
     }
 }
 
-/// The beginning of the first line of a request. Later lines can contain credentials.
+/// Returns the beginning of the request line. Later lines are omitted, because they can contain credentials.
 pub(super) fn first_line(request: &[u8]) -> &[u8] {
     let mut lines = request.split(|byte| b"\r\n".contains(byte));
     let line = lines.find(|line| !line.is_empty()).unwrap_or_default();
@@ -168,7 +169,7 @@ pub(super) struct Frames {
     header: [u8; 9],
     header_length: usize,
     payload_left: usize,
-    /// Whether the preface or a field block has begun and not ended.
+    /// Whether the scanner is inside the connection preface or a field block.
     in_block: bool,
     /// Whether the current frame is the last of its block.
     block_ends: bool,
@@ -176,7 +177,7 @@ pub(super) struct Frames {
     last_stream: u32,
     /// Whether the current block is the header of a new stream.
     opens_stream: bool,
-    /// The number of streams whose header is complete, now and at the start of the last read.
+    /// The number of streams with a complete header. `processed` is its value at the start of the last read.
     opened: u32,
     processed: u32,
 }

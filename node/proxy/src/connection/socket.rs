@@ -20,7 +20,7 @@ use crate::delegate::delegate_writes;
 
 /// How long a closing connection waits for a silent client to close its side.
 const LINGER: Duration = Duration::from_secs(5);
-/// How long it waits for a client that goes on sending, as an HTTP/2 client does while it reads a response.
+/// The maximum wait for a client that keeps sending, as an HTTP/2 client does while it reads a response.
 const LONGEST_LINGER: Duration = Duration::from_secs(30);
 
 /// A stream with bytes that were read ahead.
@@ -125,8 +125,8 @@ impl Socket {
 
     /// Sends `last` and closes the connection.
     ///
-    /// Input is discarded until the client closes too. Otherwise the kernel would answer it with a reset, which
-    /// destroys the part of the response that the client has not read yet (RFC 9112 section 9.6).
+    /// This is a lingering close: input is discarded until the client closes too. Otherwise the kernel would answer the
+    /// input with a reset, which destroys the response data that the client has not read yet (RFC 9112 section 9.6).
     pub async fn close(mut self, last: &[u8]) {
         self.client.ends_by_close.set(false);
         let linger = async {
@@ -157,7 +157,7 @@ impl Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         self.client.unwritten.take();
-        // After an orderly close, the client would take an incomplete response for a complete one.
+        // Send a reset. After a FIN, the client would mistake a truncated response for a complete one.
         if self.client.ends_by_close.get() {
             let _ = SockRef::from(self.stream.inner.tcp()).set_linger(Some(Duration::ZERO));
         }
@@ -173,7 +173,7 @@ impl AsyncRead for Socket {
         let start = buffer.filled().len();
         self.client.scanner.borrow_mut().begin_read();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        // hyper would abandon the request. The response wakes the task.
+        // Hide the half-close, because hyper would abandon the request. The response wakes the task later.
         if buffer.filled().len() == start && self.client.may_half_close.get() {
             return Poll::Pending;
         }

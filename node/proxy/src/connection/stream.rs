@@ -1,4 +1,4 @@
-//! Answers one HTTP/2 request of a client, in a task that lasts until the response is written or has stalled.
+//! Serves one HTTP/2 request in its own task, which runs until the response is written or has stalled.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -31,7 +31,7 @@ pub(super) fn spawn(client: &Rc<Client>, request: Request<RecvStream>, reply: Re
     let awaits_continue = !body.is_end_stream() && parts.headers.contains_key(EXPECT);
     let (exchange, response) =
         request::handle(client, Request::from_parts(parts, body), Head::default());
-    // An async block would hold the large future twice.
+    // Use a named future, because an async block would store the large future twice.
     let waiting = Waiting { response, reply: Some(reply), awaits_continue };
     tokio::task::spawn_local(waiting.then(|answer| respond(answer, exchange)));
 }
@@ -92,7 +92,7 @@ async fn respond(answer: Option<(Response<Download>, Reply)>, exchange: Rc<Excha
     drop(body);
     let failure = match sent {
         Some(Ok(())) => None,
-        // A client that has received the announced length need not wait for the end of the stream.
+        // A client may reset the stream once it has received `Content-Length` bytes. That is not a failure.
         Some(Err(Unsent::Reset)) if is_delivered && !sender.is_blocked() => None,
         Some(Err(Unsent::Reset)) => return,
         Some(Err(Unsent::Body(error))) => Some(reset_reason(&error)),
@@ -100,11 +100,11 @@ async fn respond(answer: Option<(Response<Download>, Reply)>, exchange: Rc<Excha
         None => return Box::pin(abandon(sender, &exchange)).await,
     };
     let reason = match failure {
-        // A reset would be reported as the client's own cancellation, or as an internal error.
+        // Send a gRPC status, because the client would report a reset as its own cancellation or an internal error.
         Some(None) if is_grpc => sender.send_trailers(unavailable()).err().map(|_| Reason::CANCEL),
         failure => failure.map(|reason| reason.unwrap_or(Reason::INTERNAL_ERROR)),
     };
-    // A reset discards the queue, so the client first receives what the backend has sent.
+    // Flush the backend's data to the client first, because a reset discards the queued frames.
     match unless_stalled(&exchange, &mut timer, &mut sender, |sender, cx| sender.poll_written(cx))
         .await
     {
@@ -135,7 +135,7 @@ fn unless_stalled<T>(
     })
 }
 
-/// Resets a stalled stream. Only the end of the connection frees the data that waits for a full socket.
+/// Resets a stalled stream. If data stays queued behind a full socket, closes the connection to free that data.
 async fn abandon(mut sender: Sender, exchange: &Exchange) {
     sender.reset(Reason::CANCEL);
     if timeout(NOTICE, poll_fn(|cx| sender.poll_written(cx))).await.is_err() {
@@ -143,8 +143,8 @@ async fn abandon(mut sender: Sender, exchange: &Exchange) {
     }
 }
 
-/// The reason with which a backend has reset its stream, unless that reason means that the response is complete
-/// or that the request was not processed.
+/// Returns the error code of a backend's stream reset. Ignores `NO_ERROR` and `REFUSED_STREAM`, which would indicate to
+/// the client that the response is complete or that the request was not processed.
 fn reset_reason(error: &BoxError) -> Option<Reason> {
     let reset = error.downcast_ref::<h2::Error>().filter(|e| e.is_reset() && e.is_remote())?;
     reset.reason().filter(|reason| ![Reason::NO_ERROR, Reason::REFUSED_STREAM].contains(reason))

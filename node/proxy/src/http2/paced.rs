@@ -1,4 +1,4 @@
-//! Limits what a connection's task reads before the tasks of its streams have run.
+//! Limits how much a connection's task reads before it yields to the tasks of its streams.
 //!
 //! h2 queues all frames that it can read, and closes the connection if too many small frames are queued.
 
@@ -12,14 +12,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::delegate::delegate_writes;
 
-/// The most that h2 reads in one call.
+/// The maximum number of bytes that h2 reads in one call.
 const READ_BYTES: usize = 64 << 10;
 /// The size of a DATA frame with one byte.
 const SMALLEST_FRAME: usize = 10;
-/// What h2 charges to its budget for such a frame.
+/// The amount that h2 deducts from its DATA frame budget for such a frame.
 const FRAME_COST: usize = 256;
 
-/// The bytes that a connection may read in each turn of its task.
+/// The number of bytes that a connection may read in one *turn*, which is one poll of its task.
 pub(crate) struct Pace {
     bytes: usize,
     left: Rc<Cell<usize>>,
@@ -44,7 +44,7 @@ impl Pace {
         self.left.set(self.bytes);
     }
 
-    /// A budget for small frames that one turn cannot exhaust.
+    /// Returns a DATA frame budget for h2 that is large enough for one turn of the smallest frames.
     pub fn frame_budget(&self) -> usize {
         (self.bytes + READ_BYTES) / SMALLEST_FRAME * FRAME_COST
     }

@@ -1,7 +1,7 @@
 //! Receives the body of an HTTP/2 stream.
 //!
-//! A task takes each frame from h2 as soon as it arrives, and joins small frames. The peer's window opens only when the
-//! body is read, so the window bounds the queue.
+//! A task takes each frame from h2 as soon as it arrives, and coalesces small frames. The flow-control window is
+//! released only when the body is read, so the window bounds the queue.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -15,21 +15,21 @@ use http::HeaderMap;
 use hyper::body::Frame;
 use tokio::task::AbortHandle;
 
-/// A smaller frame is copied if it has to wait, because it would keep a whole read buffer alive.
+/// Frames below this size are copied when they are queued, because each would keep a whole read buffer alive.
 const SMALL_FRAME: usize = 4096;
 
 pub(crate) struct Receiver {
     queue: Rc<RefCell<Queue>>,
-    /// Absent if the whole body had arrived at the start.
+    /// The task that fills the queue; `None` if the whole body had already arrived at the start.
     task: Option<AbortHandle>,
-    /// The bytes of the announced length that were not read yet.
+    /// The bytes of `Content-Length` that have not been read yet.
     pub remaining: Option<u64>,
 }
 
 struct Queue {
     stream: RecvStream,
     fragments: VecDeque<Bytes>,
-    /// The small frames behind `fragments`.
+    /// The coalesced small frames that follow `fragments`.
     joined: BytesMut,
     /// How the stream has ended. The trailers are removed when they are read.
     end: Option<Result<Option<Box<HeaderMap>>, h2::Error>>,
@@ -107,7 +107,7 @@ impl Queue {
             }
         };
         self.end = Some(match end {
-            // A server that has sent its whole response may reset the stream to stop the request.
+            // A server that has sent its whole response may reset the stream to stop the request's upload.
             Err(_) if self.stream.is_end_stream() => Ok(None),
             end => end.map(|trailers| trailers.map(Box::new)),
         });

@@ -17,7 +17,7 @@ pub(crate) struct Sender {
     stream: SendStream<Fragment>,
     /// Data that waits for the peer's window, and whether it ends the stream.
     next: Option<(Bytes, bool)>,
-    /// Each queued [`Fragment`] has a clone.
+    /// The state shared with each queued [`Fragment`]. The reference count gives the number of queued fragments.
     queue: Rc<Queue>,
 }
 
@@ -29,7 +29,7 @@ struct Queue {
     last_write: Cell<Option<Instant>>,
 }
 
-/// A part of a body that reports when it leaves the connection's queue.
+/// A buffer of body data that wakes the sender when it leaves the connection's queue.
 pub(crate) struct Fragment(Bytes, Rc<Queue>);
 
 /// The reasons why a body was not sent completely.
@@ -90,7 +90,7 @@ impl Sender {
         }
     }
 
-    /// Waits until the queue is empty, and returns whether all of it was written.
+    /// Waits until the queue is empty, and returns whether all queued data was written.
     pub fn poll_written(&self, cx: &mut Context<'_>) -> Poll<bool> {
         self.poll_queue(cx, 0).map(|()| !self.queue.has_lost_data.get())
     }
@@ -100,7 +100,7 @@ impl Sender {
         self.queue.last_write.get()
     }
 
-    /// Whether data waits for the peer.
+    /// Whether data is waiting for the peer's window or for the socket.
     pub fn is_blocked(&self) -> bool {
         self.next.is_some() || Rc::strong_count(&self.queue) > 1
     }

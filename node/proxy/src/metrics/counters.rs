@@ -47,7 +47,7 @@ pub(super) const BOUNDS_US: [u64; 14] = [
     5_000_000, 10_000_000, 60_000_000,
 ];
 
-/// The index of the sum, which follows the bucket without an upper bound.
+/// The index of the sum, which follows the `+Inf` bucket.
 const SUM: usize = BOUNDS_US.len() + 1;
 
 /// A distribution of durations.
@@ -71,7 +71,7 @@ impl Histogram {
     }
 }
 
-/// Values by name. A value stays registered while a handle to it exists.
+/// Maps names to values. A value stays registered while a handle to it exists.
 pub(super) struct Registry<K, V>(Mutex<Entries<K, V>>);
 
 struct Entries<K, V> {

@@ -1,4 +1,4 @@
-//! Counts what the proxy does, and renders the counts for Prometheus.
+//! Defines the proxy's counters, and renders them for Prometheus.
 //!
 //! The request path holds a handle for each listener, rule and backend, so counting needs no lookup and no lock. A series
 //! exists while its handle does. Labels are names from the configuration or fixed words, never text from a client.
@@ -153,7 +153,7 @@ impl ListenerMetrics {
         self.refusals.add(reason as usize, 1);
     }
 
-    /// Counts a further attempt to send a request.
+    /// Counts a retry of a request.
     pub fn retried(&self) {
         self.events.add(Self::RETRIES, 1);
     }
@@ -182,7 +182,7 @@ impl Drop for OpenConnection {
 /// The counters of one rule.
 #[derive(Default)]
 pub struct RuleMetrics {
-    /// The requests of each class, followed by the bytes.
+    /// The request count of each status class, followed by the bytes received and sent.
     counts: Counters<{ CLASSES.len() + 2 }>,
     time: Histogram,
 }
@@ -206,7 +206,7 @@ impl RuleMetrics {
 /// The counters of one backend.
 #[derive(Default)]
 pub struct BackendMetrics {
-    /// The responses of each class, followed by the connections.
+    /// The response count of each status class, followed by the connection count.
     counts: Counters<{ CLASSES.len() + 1 }>,
     failures: Counters<{ BackendFailure::LABELS.len() }>,
     time: Histogram,

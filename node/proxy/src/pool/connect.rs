@@ -21,7 +21,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 /// The backend to connect to.
 #[derive(Clone, Copy)]
 pub(crate) struct Destination<'a> {
-    /// The group, whose protocol and TLS settings apply. A relay has none.
+    /// The group, whose protocol and TLS settings apply; `None` for a relay.
     pub group: Option<&'a Arc<Group>>,
     pub backend: &'a Arc<Backend>,
     pub address: SocketAddr,
@@ -42,7 +42,7 @@ impl Unopened {
     }
 }
 
-/// Applies `connect-timeout` to `open`, and reports a failure.
+/// Applies `connect-timeout` to `open`, and records a failure against the backend.
 pub(super) async fn attempt<T>(
     to: Destination<'_>,
     open: impl Future<Output = Result<T, Unopened>>,

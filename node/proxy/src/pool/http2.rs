@@ -31,7 +31,7 @@ impl Drop for UploadTask {
 }
 
 impl Open {
-    /// Connects and waits for the backend's settings, so that no request is admitted beyond its limit of streams.
+    /// Connects and waits for the backend's SETTINGS frame, so that requests never exceed its stream limit.
     pub async fn connect(to: Destination<'_>) -> Result<Open, Unopened> {
         let pace = Pace::new(BACKEND_BUFFER);
         let handshake = Builder::new()
@@ -40,10 +40,11 @@ impl Open {
             .max_header_list_size(HEADER_BYTES as u32)
             .max_send_buffer_size(BACKEND_BUFFER)
             .initial_window_size(BACKEND_BUFFER as u32)
-            // Every stream can fill its window, so that slow clients cannot block the others.
+            // The connection window covers all stream windows, so that slow clients cannot block other streams.
             .initial_connection_window_size(2 * STREAMS * BACKEND_BUFFER as u32)
             .data_frame_budget(pace.frame_budget())
-            // h2 counts late frames of cancelled streams as errors, so one client could end the shared connection.
+            // Disable the limit on stream errors. h2 counts late frames of cancelled streams as errors, so one client
+            // could otherwise close the shared connection.
             .max_local_error_reset_streams(None)
             .handshake(pace.limit(connect::stream(to).await?));
         let (sender, mut connection) = handshake.await.map_err(Unopened::because)?;
@@ -74,7 +75,7 @@ impl Open {
         self.0.borrow().current_max_send_streams().min(STREAMS as usize)
     }
 
-    /// Starts a request. After an error, the backend has received nothing of it.
+    /// Starts a request. If this returns an error, the backend has received no part of the request.
     pub fn send(
         &self,
         request: Request<Upload>,
@@ -84,7 +85,7 @@ impl Open {
         if let Some(length) = body.size_hint().exact().filter(|length| *length > 0) {
             head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
         }
-        // A handle refuses further requests while one of its requests waits for a free stream.
+        // Clone the handle, because a handle rejects new requests while an earlier request waits for a free stream.
         let mut handle = self.0.borrow().clone();
         let is_empty = body.is_end_stream();
         let (response, stream) = handle.send_request(Request::from_parts(head, ()), is_empty)?;

@@ -15,15 +15,15 @@ use super::{Http1, Http2, Key};
 use crate::inbound::Inbound;
 use crate::request::Upload;
 
-/// A connection or a stream, for the time of one request.
+/// An HTTP/1 connection or HTTP/2 stream to a backend, held for the duration of one request.
 pub(crate) struct Link {
     pub(super) key: Key,
     pub(super) kind: Kind,
     /// The group's `backend-keep-alive`.
     pub(super) keep_alive: Option<Duration>,
-    /// Whether the connection was open before this request, so that the backend may have been closing it.
+    /// Whether the connection is reused, in which case the request may race with the backend's close.
     pub reused: bool,
-    /// The time after which the backend closes the idle connection, if its response has stated one.
+    /// The backend's idle timeout, if its response announced one in `Keep-Alive`.
     pub announced_timeout: Option<Duration>,
 }
 
@@ -32,7 +32,7 @@ pub(super) enum Kind {
     Http2 { connection: Rc<Http2>, upload: Option<UploadTask>, _stream: Rc<()> },
 }
 
-/// An error before the header of the response.
+/// An error that occurred before the response header arrived.
 pub(crate) struct Broken {
     pub loss: Loss,
     pub cause: String,
@@ -53,7 +53,7 @@ pub(crate) enum Loss {
 }
 
 impl Link {
-    /// Records that the request had credentials for the whole connection.
+    /// Records that the request carried connection-based credentials, such as NTLM.
     pub fn set_had_credentials(&mut self) {
         if let Kind::Http1(connection) = &mut self.kind {
             connection.had_credentials = true;
@@ -106,7 +106,7 @@ impl Broken {
     }
 
     fn of_http2(error: h2::Error) -> Broken {
-        // h2 reports GOAWAY only for the streams that the backend has excluded in it (RFC 9113 section 8.7).
+        // h2 reports GOAWAY only for streams above the frame's last stream ID (RFC 9113 section 8.7).
         let is_refused = error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM);
         let loss = match error.get_io() {
             _ if error.is_remote() && is_refused => Loss::Unprocessed,

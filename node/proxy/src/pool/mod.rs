@@ -29,7 +29,7 @@ use crate::routing::Group;
 
 /// How long a private pool keeps a connection whose backend has announced no limit.
 const PRIVATE_POOL_TIME: Duration = Duration::from_secs(24 * 3600);
-/// A connection is given up this long before the time that its backend has announced, or after half of that time.
+/// An idle connection expires this long before the backend's announced timeout, but not before half of that timeout.
 const CLOSING_MARGIN: Duration = Duration::from_secs(1);
 
 /// The group's pool number and the backend's address.
@@ -40,7 +40,7 @@ pub(crate) struct Pool {
     /// The idle connections, with the preferred one last.
     http1: RefCell<BTreeMap<Key, Vec<Idle>>>,
     http2: RefCell<BTreeMap<Key, Vec<Rc<Http2>>>>,
-    /// The number of further connections that all pools of the thread may keep.
+    /// The number of free slots for idle connections, shared by all pools of the thread.
     places: Rc<Cell<usize>>,
     is_private: bool,
     sweeping: Cell<bool>,
@@ -49,9 +49,9 @@ pub(crate) struct Pool {
 /// Which idle HTTP/1 connections a request may use.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reuse {
-    /// The request is retried if the backend is just closing the connection.
+    /// Any connection, because the request can be retried if it races with the backend's close.
     Any,
-    /// Only connections that the backend will not close yet.
+    /// Only connections that the backend is not about to close.
     Safe,
     Never,
 }
@@ -62,7 +62,7 @@ struct Http1 {
     task: AbortHandle,
     /// See [`Destination::host`].
     host: Option<Box<str>>,
-    /// Whether a request has authenticated the connection, or has begun to.
+    /// Whether a request has started or completed connection-based authentication on this connection.
     had_credentials: bool,
 }
 
@@ -74,7 +74,7 @@ impl Drop for Http1 {
 
 struct Idle {
     connection: Http1,
-    /// The end of [`Reuse::Safe`].
+    /// The time until which [`Reuse::Safe`] may use the connection.
     safe_until: Instant,
     expires: Instant,
     _place: Place,
@@ -86,7 +86,7 @@ struct Http2 {
     open: OnceCell<http2::Open>,
     /// See [`Destination::host`].
     host: Option<Box<str>>,
-    /// Has a clone for each stream.
+    /// Counts the open streams, each of which holds a clone.
     streams: Rc<()>,
     /// The time at which the connection is closed if no request uses it.
     expires: Cell<Instant>,
@@ -105,7 +105,7 @@ impl Http2 {
     }
 }
 
-/// Counts a connection against the thread's limit.
+/// A slot in the thread's limit on idle connections. Dropping it frees the slot.
 struct Place(Rc<Cell<usize>>);
 
 impl Drop for Place {
@@ -139,7 +139,7 @@ impl Pool {
                     (Kind::Http1(Box::pin(connect::attempt(to, connect::http1(to))).await?), false)
                 }
             },
-            // The loop repeats if other requests have filled a connection that this request has waited for.
+            // The loop repeats if other requests took all streams while this request waited for the connection.
             BackendProtocol::Http2 => loop {
                 let connection = self.share(key, to.host);
                 let reused = connection.open.initialized();
@@ -158,7 +158,7 @@ impl Pool {
         Ok(Link { key, kind, keep_alive: group.keep_alive, reused, announced_timeout: None })
     }
 
-    /// Takes back a link whose request and response are complete.
+    /// Returns a link's connection to the pool after its request and response are complete.
     pub fn release(self: &Rc<Pool>, link: Link, now: Instant) {
         let announced = link.announced_timeout.map(|time| time - CLOSING_MARGIN.min(time / 2));
         let configured = if self.is_private { Some(PRIVATE_POOL_TIME) } else { link.keep_alive };
@@ -175,7 +175,7 @@ impl Pool {
         if idle.len() >= IDLE_PER_BACKEND {
             idle.remove(0);
         }
-        // Concurrent requests open further connections, which must not displace the one with the client's login.
+        // Prefer the authenticated connection to the extra connections that concurrent requests have opened.
         let position = if self.is_private && !connection.had_credentials { 0 } else { idle.len() };
         idle.insert(
             position,
@@ -184,8 +184,8 @@ impl Pool {
         self.start_sweeping();
     }
 
-    /// Stops using the connection of a link that has failed, or timed out if `broken` is absent. Its other streams
-    /// continue.
+    /// Removes the connection of a failed link from the pool; its other streams continue. `broken` is `None` on a
+    /// timeout.
     pub fn discard(&self, link: Link, broken: Option<&Broken>) {
         if broken.is_some_and(|broken| broken.loss == Loss::Silent) {
             self.http1.borrow_mut().remove(&link.key);
@@ -210,7 +210,7 @@ impl Pool {
         let position = pool.iter().rposition(|Idle { connection, .. }| {
             connection.sender.is_ready() && connection.host.as_deref() == host
         })?;
-        // A connection that is too old is closed, because the request opens a replacement.
+        // Close an expired connection instead of keeping it, because the request opens a replacement.
         let idle = pool.remove(position);
         let end = if reuse == Reuse::Safe { idle.safe_until } else { idle.expires };
         (Instant::now() < end).then_some(idle.connection)
@@ -262,7 +262,7 @@ impl Pool {
         });
     }
 
-    /// Returns whether connections remain.
+    /// Closes expired connections, and returns whether any connections remain.
     fn sweep(&self) -> bool {
         let (mut http1, mut http2) = (self.http1.borrow_mut(), self.http2.borrow_mut());
         let now = Instant::now();

@@ -41,7 +41,7 @@ impl Destination<'_> {
     }
 }
 
-/// Checks that the backend uses the group's protocol. The request names no resource, and any status passes.
+/// Checks that the backend speaks the group's protocol. For HTTP/1, it sends `OPTIONS *` and accepts any status.
 async fn probe(to: Destination<'_>) -> Result<(), Unopened> {
     match to.group.map(|group| group.protocol) {
         None => connect::stream(to).await.map(drop),

@@ -1,5 +1,5 @@
-//! Ends a backend's connection when the backend's machine stops acknowledging packets, and delays the error of a
-//! write until the backend's last data has been read.
+//! Closes a backend connection when the backend's machine stops acknowledging packets. Also defers a write error until
+//! the backend's remaining data has been read.
 //!
 //! `TCP_USER_TIMEOUT` is unsuitable, because it also ends the connection of a live backend that pauses reading.
 
@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct Watched {
     stream: TcpStream,
-    /// The first write since everything was acknowledged, and the time of the next check.
+    /// While data is unacknowledged: the time of the first such write, and the time of the next check.
     sending: Option<(Instant, Instant)>,
     timer: Timer,
     /// The error of the first write to a connection that the backend has reset.
@@ -48,7 +48,7 @@ impl Watched {
         })
     }
 
-    /// Returns an error when sent data has had no answer for [`SILENCE_TIME`].
+    /// Returns an error once sent data has been unacknowledged for [`SILENCE_TIME`].
     fn poll_silence<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         while let Some((since, check)) = self.sending {
             ready!(self.timer.poll_until(cx, check));
@@ -59,7 +59,7 @@ impl Watched {
             let silence =
                 Duration::from_millis(info.tcpi_last_ack_recv.into()).min(since.elapsed());
             if is_unanswered && silence >= SILENCE_TIME {
-                // Otherwise the kernel would deliver the request if the machine returned.
+                // Discard the unsent data, because the kernel would otherwise deliver it if the machine came back.
                 SockRef::from(&self.stream).set_linger(Some(Duration::ZERO))?;
                 let cause = "the backend's machine does not acknowledge packets";
                 return Poll::Ready(Err(io::Error::new(ErrorKind::TimedOut, cause)));
@@ -76,7 +76,8 @@ impl Watched {
         result: Poll<io::Result<usize>>,
         length: impl FnOnce() -> usize,
     ) -> Poll<io::Result<usize>> {
-        // A backend that rejects an upload often closes at once. hyper and h2 would not read its response after an error.
+        // Defer the error, because hyper and h2 stop reading after a write error. A backend that rejects an upload
+        // often sends its response and closes at once.
         if let Poll::Ready(Err(error)) = &result
             && matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
             && !self.has_read_all
@@ -172,7 +173,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn data_before_a_reset_outlasts_failed_writes() {
+    async fn data_before_a_reset_is_readable_after_failed_write() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut backend, _) = listener.accept().await.unwrap();

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use holdfast_proxy::Limits;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// The descriptors for the connections that receive status 503, the status port, the feed and log files.
+/// The descriptors reserved for connections that receive status 503, the status port, the feed and log files.
 const RESERVED: usize = 512;
 
 /// The descriptors for the event loop of one thread.
@@ -21,8 +21,8 @@ pub fn raise_limit() -> Result<usize> {
     Ok(usize::try_from(hard).unwrap_or(usize::MAX))
 }
 
-/// Validates the requested limits, and chooses the others. A connection needs one descriptor, and a request needs
-/// another for its backend.
+/// Validates the limits that the operator requested, and chooses the remaining limits. A connection needs one
+/// descriptor, and a request needs another for its backend.
 pub fn limits(
     connections: Option<usize>,
     requests: Option<usize>,

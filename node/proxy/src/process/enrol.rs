@@ -1,4 +1,4 @@
-//! Registers a new key in the cluster with a one-time token. A failed enrolment leaves an existing one in force.
+//! Registers a new key in the cluster with a one-time token. If that fails, an existing enrolment stays valid.
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File};
@@ -24,7 +24,7 @@ use super::files;
 use super::identity::Identity;
 use super::saved::StateFile;
 
-/// Holds the key until the cluster's reply has arrived. If the reply is lost, only this key can repeat the request.
+/// The file that stores the key until the cluster has replied. After a lost reply, a retry must use the same key.
 const PENDING_FILE: &str = "enrolling.json";
 
 const MAX_TOKEN_FILE_BYTES: u64 = 16 << 10;
@@ -47,7 +47,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// Detects the mistakes that would otherwise use up the token.
+    /// Validates the options first, so that a mistake does not consume the token.
     pub fn validate(options: EnrolOptions) -> Result<Request> {
         let EnrolOptions { token, token_file, address, status_port, timeout } = options;
         let token = match token_file {
@@ -123,7 +123,7 @@ async fn ask(
     reply.ok().context("it did not reply")?
 }
 
-/// Tries each director of the token at least once.
+/// Sends the enrolment request. Tries each director in the token at least once, even after the timeout.
 async fn register(
     request: &Request,
     credentials: &Credentials,

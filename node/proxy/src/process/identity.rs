@@ -20,7 +20,7 @@ pub struct Identity {
     pub status_port: u16,
     /// The private key in PEM form.
     pub key: Secret,
-    /// The SHA-256 of the token's secret. It identifies a repetition of the same enrolment.
+    /// The SHA-256 of the token's secret, which identifies a retry of the same enrolment.
     pub token_hash: String,
     /// The directors at the time of the enrolment.
     pub directors: Vec<DirectorContact>,

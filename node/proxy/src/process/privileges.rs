@@ -1,4 +1,4 @@
-//! Gives up root's privileges before the program reads a file or opens a socket.
+//! Drops root privileges before the program reads a file or opens a socket.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::prctl;
 use nix::unistd::{Uid, User, setgid, setgroups, setuid};
 
-/// The account to which a process that root has started switches.
+/// The account to which the process switches if root started it.
 pub struct Account(User);
 
 impl Account {
@@ -45,7 +45,7 @@ impl Account {
         provide().with_context(|| format!("cannot create {}", directory.display()))
     }
 
-    /// Switches to this account for good. The caller must not have started a thread.
+    /// Switches to this account permanently. The caller must not have started a thread.
     pub fn assume(self) -> Result<()> {
         let User { name, uid, gid, .. } = self.0;
         prctl::set_no_new_privs()

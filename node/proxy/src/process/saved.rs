@@ -25,7 +25,7 @@ const FORMAT: &[u8] = b"holdfast-proxy state 1\n";
 /// The time between attempts after a write has failed.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// The latest view of the cluster.
+/// The proxy's latest view of the cluster.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct State {
     /// The latest position at which the proxy is known to be enrolled.
@@ -36,7 +36,7 @@ pub struct State {
     pub config: Option<(Position, ProxyConfig)>,
 }
 
-/// The encrypted file of one identity.
+/// The encrypted state file of one proxy identity.
 pub struct StateFile {
     path: PathBuf,
     key: LessSafeKey,

@@ -1,4 +1,4 @@
-//! Opens the listening sockets, and prepares the traffic port for being closed.
+//! Opens the listening sockets, and lets the traffic port refuse new connections before it is closed.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -44,11 +44,11 @@ fn listen(address: SocketAddr) -> Result<TcpListener> {
 
 /// Refuses new connections, but lets handshakes in progress complete.
 ///
-/// Closing a listening socket resets the connections that it has answered and not yet handed to `accept`, and their
-/// requests would fail. A director sends a refused connection to another proxy.
+/// Closing a listening socket resets the connections in its SYN and accept queues, so their requests would fail. A
+/// refused connection does not fail, because the director sends it to another proxy.
 pub fn refuse_new_connections(listener: &TcpListener) -> io::Result<()> {
-    // No SYN matches a socket that is bound to an interface that does not exist, whereas the kernel finds a handshake in
-    // progress by its addresses. Unlike a socket filter, this option needs no privilege. It applies to IPv6 too.
+    // Bind to a nonexistent interface, so that no new SYN matches the socket. Handshakes in progress still match by
+    // their addresses. Unlike a socket filter, this option needs no privilege. It applies to IPv6 too.
     SockRef::from(listener).bind_device_by_index_v4(NonZeroU32::new(i32::MAX as u32))
 }
 
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusal_spares_queued_connections() {
+    fn refusing_new_connections_keeps_the_accept_queue() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let mut queued = TcpStream::connect(address).unwrap();

@@ -19,12 +19,12 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// A further connection closes the oldest one, so that idle clients cannot block the directors' checks.
+/// At this limit, a new connection evicts the oldest one, so that idle clients cannot block the directors' checks.
 const MAX_CONNECTIONS: usize = 64;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 
-/// The sources of the responses.
+/// The data from which the status port builds its responses.
 pub struct Pages {
     pub state: watch::Receiver<ProxyState>,
     pub metrics: Arc<Metrics>,
@@ -45,7 +45,7 @@ impl Pages {
             _ if method != Method::GET && method != Method::HEAD => {
                 (StatusCode::METHOD_NOT_ALLOWED, "use GET or HEAD\n".into())
             }
-            // Directors check `/livez`. They reset the clients of a proxy that fails, so a stopping proxy must pass.
+            // A stopping proxy must pass `/livez`, because directors reset the clients of a proxy that fails it.
             ("/healthz", ProxyState::Starting | ProxyState::Stopping)
             | ("/livez", ProxyState::Starting) => (StatusCode::SERVICE_UNAVAILABLE, word.into()),
             ("/healthz" | "/livez", _) => (StatusCode::OK, word.into()),
@@ -69,7 +69,7 @@ impl Pages {
         });
         let mut builder = http1::Builder::new();
         builder.keep_alive(false).half_close(true).max_buf_size(MAX_REQUEST_BYTES);
-        // A failure concerns only the client that caused it.
+        // Ignore errors, because they affect only this client.
         let _ =
             timeout(CONNECTION_TIMEOUT, builder.serve_connection(TokioIo::new(stream), service))
                 .await;

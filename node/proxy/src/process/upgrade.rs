@@ -4,8 +4,8 @@
 //! socket as its standard input. On that socket:
 //!
 //! 1. The old process sends one byte with the two listening sockets, then its state in the format of the saved file,
-//!    and then shuts down its direction.
-//! 2. The new process sends one byte when it serves.
+//!    and then shuts down its write side.
+//! 2. The new process sends one byte once it is serving.
 //!
 //! The two processes are of different releases, so this exchange must remain compatible.
 
@@ -31,7 +31,7 @@ use super::sockets::Sockets;
 
 const VARIABLE: &str = "HOLDFAST_PROXY_HANDOVER";
 
-/// The time in which the new process must serve.
+/// The time within which the new process must start serving.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The new process, as the old process sees it.
@@ -55,7 +55,7 @@ impl Successor {
         ours.set_nonblocking(true)?;
         let channel = tokio::net::UnixStream::from_std(ours)?;
 
-        // `/proc/self/exe` would name the replaced file, or the former target of a symbolic link.
+        // Use `argv[0]`, because `/proc/self/exe` names the replaced file or the former target of a symbolic link.
         let mut arguments = std::env::args_os();
         let program = arguments.next().context("the program has no name")?;
         let child = Command::new(&program)
@@ -75,7 +75,7 @@ impl Successor {
 
     /// Stops the new process gracefully, because it may already have clients.
     pub fn stop(self) {
-        // The ID is valid until the task has waited for the process, which it does only after a failure.
+        // The PID is valid until the task has reaped the process, which the task does only after a failure.
         if !self.started.is_finished() {
             let _ = kill(Pid::from_raw(self.pid as i32), Signal::SIGTERM);
         }
@@ -132,7 +132,7 @@ impl Predecessor {
 
     /// Reports that this process serves, so that the old process drains.
     pub fn release(mut self) {
-        // If the old process has died, this one serves alone.
+        // Ignore errors. If the old process has died, this process serves alone.
         let _ = self.0.write_all(&[0]);
     }
 }

@@ -49,7 +49,7 @@ impl Download {
         }
     }
 
-    /// Whether all of the body was read. An HTTP/2 backend may end its stream later than the announced length.
+    /// Whether the whole body has been read. An HTTP/2 backend may send END_STREAM after the body's last byte.
     pub fn is_delivered(&self) -> bool {
         self.is_end_stream() || self.size_hint().exact() == Some(0)
     }

@@ -41,7 +41,7 @@ pub(crate) struct Exchange {
     tunnel: Cell<Option<Upgraded>>,
     /// The `idle-timeout` of the request's rule.
     pub idle_timeout: Cell<Duration>,
-    /// Whether the response's body has paused because of the backend.
+    /// Whether the response body is waiting for data from the backend.
     pub(super) waits_for_backend: Cell<bool>,
     /// Whether the whole response was written.
     is_complete: Cell<bool>,
@@ -146,11 +146,11 @@ impl Exchange {
     /// Counts the request as in flight at its backend until it ends.
     pub fn hold(&self, lease: Lease) {
         self.lease.replace(Some(lease));
-        // A failure of an earlier attempt does not explain a later one.
+        // Clear the error detail of earlier attempts, because it would not explain a later failure.
         self.detail.take();
     }
 
-    /// Ends the request at its backend, although the client may still be receiving the response.
+    /// Stops counting the request as in flight at its backend. The client may still be receiving the response.
     pub(super) fn release_backend(&self) {
         self.lease.take();
     }

@@ -26,7 +26,7 @@ macro_rules! failures {
                 }
             }
 
-            /// The reason in the metrics. Failures of backends are counted for the backend instead.
+            /// The refusal reason in the metrics. Backend failures have none, because they are counted per backend.
             pub fn refusal(self) -> Option<Refusal> {
                 use Refusal::*;
                 match self {

@@ -29,7 +29,7 @@ pub(super) async fn forward(
     let client = &exchange.client;
     let accepts_gzip = listener.gzip && gzip::is_accepted(&request.headers);
     headers::prepare_request(&mut request.headers, valid, client);
-    // The listener's own cookie is searched for in one field.
+    // Join the `Cookie` fields, because `Cookie::take` searches only one field.
     if request.version == Version::HTTP_2 || listener.cookie.is_some() {
         headers::join_cookies(&mut request.headers);
     }
@@ -67,10 +67,10 @@ pub(super) async fn forward(
     }
     client.bind_if_private(lease.spec.id);
     link.announced_timeout = headers::keep_alive_timeout(&head.headers);
-    // After an HTTP/1.0 response, hyper would send the next request as HTTP/1.0 and omit a chunked body.
+    // Do not reuse an HTTP/1.0 connection: hyper would send the next request as HTTP/1.0 and omit a chunked body.
     let mut reusable = std::mem::replace(&mut head.version, Version::HTTP_11) != Version::HTTP_10;
     if head.status == StatusCode::NO_CONTENT {
-        // HTTP/2 clients reject the length. The backend may also send the body that it has announced.
+        // HTTP/2 clients reject a 204 response with a length. The backend may also still send the announced body.
         let length = head.headers.remove(CONTENT_LENGTH);
         reusable &= length.is_none_or(|length| length == "0")
             && !head.headers.contains_key(TRANSFER_ENCODING);
@@ -94,7 +94,7 @@ pub(super) async fn forward(
             let _link = link;
             let backend =
                 timeout(listener.timeouts.connect, upgraded).await.ok().and_then(Result::ok);
-            // The rest of a body would arrive in the new protocol.
+            // Fail if the request body is incomplete, because its remainder would arrive in the new protocol.
             let backend = backend.filter(|_| exchange.has_whole_request());
             exchange.set_tunnel(backend.ok_or(Failure::BackendFailed)?);
             Ok(Response::from_parts(head, Download::fixed(Bytes::new(), exchange.clone())))
@@ -115,7 +115,7 @@ pub(super) async fn forward(
     Ok(Response::from_parts(head, body))
 }
 
-/// Gives the request the form that the group's protocol needs.
+/// Converts the request's version, target and header fields to the group's protocol.
 fn address_to(
     group: &Group,
     request: &mut Parts,

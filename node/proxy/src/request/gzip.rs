@@ -17,7 +17,7 @@ use super::download::Item;
 use super::headers::{has_token, items};
 use crate::limits::COMPRESSORS;
 
-/// Shorter bodies gain less than the format's overhead.
+/// Shorter bodies are not compressed, because the saving is less than gzip's overhead.
 const MIN_LENGTH: u64 = 256;
 const LEVEL: u32 = 3;
 const INFALLIBLE: &str = "writing to a vector cannot fail";
@@ -50,7 +50,7 @@ pub(super) fn negotiate(
     compressors: &Rc<()>,
 ) -> Option<Box<Compressor>> {
     if status == StatusCode::NOT_MODIFIED {
-        // A cache that holds the compressed form needs the same validator again.
+        // A cache that holds the compressed response must receive the same weak `ETag` again.
         if let Some(weak) = weak_etag(headers)
             && items(request, &IF_NONE_MATCH).any(|tag| tag == weak.as_bytes())
         {
@@ -94,7 +94,7 @@ fn add_vary(headers: &mut HeaderMap) {
     }
 }
 
-/// The weak form of a strong `ETag`, which would promise identical bytes.
+/// Returns the weak form of a strong `ETag`. A strong tag promises identical bytes, which compression breaks.
 fn weak_etag(headers: &HeaderMap) -> Option<HeaderValue> {
     let strong =
         headers.get(ETAG).map(HeaderValue::as_bytes).filter(|tag| !tag.starts_with(b"W/"))?;
@@ -140,7 +140,7 @@ impl Compressor {
         self.encoder.is_none() && self.trailers.is_none()
     }
 
-    /// Returns the next compressed frame. Whenever `source` pauses, everything so far is flushed to the client.
+    /// Returns the next compressed frame. Whenever `source` is pending, the encoder is flushed to the client.
     pub fn poll(
         &mut self,
         cx: &mut Context<'_>,

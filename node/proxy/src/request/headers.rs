@@ -29,7 +29,7 @@ pub(crate) fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> 
     items(headers, name).any(|item| item.eq_ignore_ascii_case(token.as_bytes()))
 }
 
-/// Turns a client's fields into those for a backend.
+/// Rewrites a client's header fields for the backend.
 pub(super) fn prepare_request(headers: &mut HeaderMap, valid: &Valid, client: &Client) {
     let accepts_trailers = has_token(headers, &TE, "trailers");
     remove_connection_options(headers);
@@ -49,7 +49,7 @@ pub(super) fn prepare_request(headers: &mut HeaderMap, valid: &Valid, client: &C
     headers.insert(FORWARDED_HOST, valid.host.clone());
 }
 
-/// Removes the fields that a client must not add after the body, because some servers merge them into the header.
+/// Removes the fields that a client must not send as trailers, because some servers merge trailers into the header.
 pub(super) fn prepare_request_trailers(trailers: &mut HeaderMap) {
     remove_where(trailers, |name| {
         is_hop_by_hop(name) || is_claim_about_client(name) || *name == HOST
@@ -69,13 +69,13 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     matches!(subtype, Some([] | [b'+' | b';', ..]))
 }
 
-/// Whether a request has credentials that authenticate its whole connection (RFC 4559 section 6).
+/// Whether a request uses connection-based authentication, such as NTLM (RFC 4559 section 6).
 pub(super) fn authenticates_connection(request: &HeaderMap) -> bool {
     has_connection_scheme(request, &AUTHORIZATION)
         || has_connection_scheme(request, &PROXY_AUTHORIZATION)
 }
 
-/// Whether a response demands such credentials.
+/// Whether a response asks for connection-based authentication.
 pub(super) fn challenges_connection(status: StatusCode, response: &HeaderMap) -> bool {
     match status {
         StatusCode::UNAUTHORIZED => has_connection_scheme(response, &WWW_AUTHENTICATE),
@@ -139,7 +139,7 @@ fn is_hop_by_hop(name: &HeaderName) -> bool {
     )
 }
 
-/// Whether servers commonly trust a field to come from their proxy.
+/// Whether servers commonly assume that their proxy has set this field, so that a client could spoof it.
 fn is_claim_about_client(name: &HeaderName) -> bool {
     let listed = |name: &str| {
         name.starts_with("x-forwarded")
@@ -160,7 +160,7 @@ fn is_claim_about_client(name: &HeaderName) -> bool {
                     | "proxy"
             )
     };
-    // CGI and its descendants give `X_Forwarded_For` the same variable as `X-Forwarded-For`.
+    // CGI and similar interfaces map `X_Forwarded_For` to the same variable as `X-Forwarded-For`.
     let name = name.as_str();
     listed(name)
         || name.bytes().any(|byte| matches!(byte, b'_' | b'.'))

@@ -32,7 +32,7 @@ use crate::routing::{Action, Listener, Rule, RuleIndex};
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-/// Begins a request, and returns its record and the future of its response.
+/// Begins a request, and returns its exchange and the future of its response.
 pub(crate) fn handle(
     client: &Rc<Client>,
     request: Request<Inbound>,
@@ -141,7 +141,7 @@ async fn act(
     Ok(response)
 }
 
-/// A response from the proxy itself.
+/// Builds a response that the proxy generates itself.
 fn local(
     status: StatusCode,
     content_type: HeaderValue,

@@ -24,7 +24,7 @@ use crate::pool::{Broken, Destination, Link, Loss, Reuse, Unopened};
 use crate::routing::{Lease, Listener, Rule, Selection};
 use crate::timer::Timer;
 
-/// How long the body of a request with `Expect: 100-continue` waits for a backend that ignores the field.
+/// How long a request with `Expect: 100-continue` waits for the backend's status 100 before it sends its body anyway.
 const CONTINUE_TIME: Duration = Duration::from_secs(1);
 
 /// The ways in which an attempt fails.
@@ -47,7 +47,7 @@ pub(super) async fn send(
     let idempotent = request.method.is_idempotent();
     let is_http2 = group.protocol == BackendProtocol::Http2;
     exchange.source.borrow_mut().direct(is_http2, &rule.request_edits);
-    // An HTTP/2 backend can refuse a request after it was sent.
+    // Buffer even a non-idempotent request for HTTP/2, because the backend can refuse it without processing it.
     if idempotent || is_http2 {
         exchange.source.borrow_mut().enable_replay();
     }
@@ -83,13 +83,13 @@ pub(super) async fn send(
                 let is_unprocessed = broken.loss == Loss::Unprocessed;
                 let repeatable = exchange.source.borrow().is_replayable()
                     && (is_unprocessed || is_lost && idempotent);
-                // A server that limits the requests of a connection can refuse a request on several in a row.
+                // A server that limits the requests per connection can send GOAWAY on several connections in a row.
                 let is_goaway = is_http2 && is_unprocessed && !broken.was_reset;
                 goaways += u32::from(is_goaway);
                 let has_attempt = reuse != Reuse::Never || is_goaway && goaways <= GOAWAYS_RETRIED;
                 may_reconnect = repeatable && has_attempt && (link.reused || is_unprocessed);
                 pool.discard(link, Some(&broken));
-                // A backend may close or refuse on a connection that is in use. That is no reason to avoid the backend.
+                // Retry the same backend on a new connection. Closing a reused connection is not a backend failure.
                 if may_reconnect && broken.loss != Loss::Silent {
                     reuse = Reuse::Never;
                     rule.report.listener.retried();
@@ -102,7 +102,7 @@ pub(super) async fn send(
                 } else {
                     Failure::BackendFailed
                 };
-                // A request that crashes backends must not reach all of them.
+                // Retry a lost request only once, so that a request that crashes backends cannot reach all of them.
                 if !repeatable || is_lost && std::mem::replace(&mut lost_before, true) {
                     return Err(failure);
                 }
@@ -112,7 +112,7 @@ pub(super) async fn send(
         selection.exclude(&lease);
         (lease, reuse) = match selection.lease() {
             Ok(other) => (other, usual),
-            // A firewall may have dropped the state of the old connection.
+            // Reconnect to the same backend, because a firewall may have dropped only the old connection's state.
             Err(_) if may_reconnect => (lease, Reuse::Never),
             Err(_) => return Err(failure),
         };
@@ -178,7 +178,7 @@ fn copy(original: &Parts, valid: &Valid, exchange: &Rc<Exchange>) -> Request<Upl
     if request.body().size_hint().exact().is_none() {
         request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
-    // hyper sends status 100 to the client when the body is first read, so the backend decides on that.
+    // hyper sends status 100 to the client at the first read of the body, so delay that read until the backend agrees.
     if valid.awaits_continue {
         request.headers_mut().insert(EXPECT, HeaderValue::from_static("100-continue"));
         let agreed = Arc::new(Notify::new());

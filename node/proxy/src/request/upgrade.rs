@@ -1,4 +1,4 @@
-//! Passes a change of protocol, such as to WebSocket, from an HTTP/1.1 client to its backend (RFC 9110 section 7.8).
+//! Passes a protocol upgrade, such as WebSocket, from an HTTP/1.1 client to its backend (RFC 9110 section 7.8).
 
 use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderMap, HeaderValue};
@@ -8,7 +8,7 @@ use super::headers::{has_token, items};
 /// Protocols that carry further HTTP requests, which would then evade the listener's rules.
 const FORBIDDEN: [&[u8]; 4] = [b"h2c", b"h2", b"http", b"tls"];
 
-/// The protocols that a request offers and that may pass.
+/// Returns the protocols in a request's `Upgrade` field, without the forbidden ones.
 pub(super) fn offered(headers: &HeaderMap) -> Option<HeaderValue> {
     if !headers.contains_key(UPGRADE) || !has_token(headers, &CONNECTION, "upgrade") {
         return None;
@@ -18,7 +18,7 @@ pub(super) fn offered(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 fn may_pass(protocol: &[u8]) -> bool {
-    // A lenient server could find a forbidden name inside a malformed item, or before the number of a draft.
+    // Check every word, because a lenient server could find a forbidden name in a malformed item or a draft's name.
     let mut words = protocol.split(|byte| !byte.is_ascii_alphanumeric());
     !protocol.is_empty()
         && !words.any(|word| FORBIDDEN.iter().any(|name| word.eq_ignore_ascii_case(name)))

@@ -1,4 +1,4 @@
-//! Streams a request body to a backend, and keeps a short body so that the request can be retried.
+//! Streams a request body to a backend, and buffers a short body so that the request can be retried.
 
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
@@ -21,17 +21,17 @@ pub(super) struct Source {
     /// The part that is still to be read.
     body: Option<Inbound>,
     length: Option<u64>,
-    /// Everything that was read so far, as long as `is_replayable` holds.
+    /// A copy of the data read so far. It is valid only while `is_replayable` is true.
     replay: Vec<Bytes>,
     replay_room: usize,
     is_replayable: bool,
-    /// The number of the attempt that may read.
+    /// The number of the current attempt, which is the only attempt that may read.
     attempt: u32,
-    /// The task of an attempt that waits for the client.
+    /// The waker of the attempt that is waiting for data from the client.
     waiting: Option<Waker>,
     to_http2: bool,
     received: u64,
-    /// The edits of the header, which trailers must not undo.
+    /// The rule's header edits. Edited fields are removed from trailers, so that trailers cannot undo the edits.
     edits: Option<Edits>,
     pub has_failed: bool,
 }
@@ -43,14 +43,14 @@ impl Source {
         self.body = Some(body).filter(|body| !body.is_end_stream());
     }
 
-    /// Records where the body goes.
+    /// Records the backend's protocol and the rule's header edits.
     pub fn direct(&mut self, to_http2: bool, edits: &Edits) {
         self.to_http2 = to_http2;
         self.edits = self.body.as_ref().map(|_| edits.clone());
         self.end_at_length();
     }
 
-    /// An HTTP/1 backend's request ends with its length, whereas an HTTP/2 client can end it in a later frame.
+    /// Ends the body at `Content-Length` for an HTTP/1 backend. An HTTP/2 client may send END_STREAM in a later frame.
     fn end_at_length(&mut self) {
         if !self.to_http2 && self.length == Some(self.received) {
             self.body = None;
@@ -67,7 +67,7 @@ impl Source {
         self.is_replayable && !self.has_failed
     }
 
-    /// Whether the whole body is known to fit into the copy for a retry.
+    /// Whether the whole body is known to fit into the replay buffer.
     pub fn fits_replay(&self) -> bool {
         self.length.is_some_and(|length| length <= REPLAY_BYTES as u64)
     }

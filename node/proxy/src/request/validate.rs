@@ -1,4 +1,4 @@
-//! Rejects the requests and responses that two programs could read differently (RFC 9112 sections 3 and 6).
+//! Rejects ambiguous requests and responses, which enable request smuggling (RFC 9112 sections 3 and 6).
 
 use std::net::{Ipv6Addr, SocketAddr};
 
@@ -10,7 +10,7 @@ use super::{Failure, upgrade};
 use crate::connection::Head;
 use crate::limits::HEADER_BYTES;
 
-/// The findings on a valid request.
+/// The values extracted from a valid request.
 pub(super) struct Valid {
     /// The host with its port, as the client has sent it.
     pub host: HeaderValue,
@@ -87,12 +87,12 @@ pub(super) fn request(
     })
 }
 
-/// Whether the framing of a backend's response is unambiguous. Removes a length that was merely repeated.
+/// Whether the framing of a backend's response is unambiguous. Removes `Content-Length` if it repeats one value.
 pub(super) fn response(headers: &mut HeaderMap) -> bool {
     if headers.contains_key(TRANSFER_ENCODING) {
         return is_only_chunked(headers) && !headers.contains_key(CONTENT_LENGTH);
     }
-    // hyper has rejected lengths that differ, and writes the field again.
+    // hyper has already rejected conflicting lengths, and will generate the field again.
     if !has_plain_length(headers) {
         headers.remove(CONTENT_LENGTH);
     }

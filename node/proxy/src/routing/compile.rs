@@ -31,14 +31,14 @@ pub(crate) struct Compiler {
     /// The last usable version of each listener.
     specs: BTreeMap<String, ListenerSpec>,
     groups: BTreeMap<String, Arc<Group>>,
-    /// Has the entry of a removed backend until its last request has ended.
+    /// The state of each backend. A removed backend keeps its entry until its last request has ended.
     backends: BTreeMap<BackendId, Weak<BackendState>>,
     last_pool: u64,
     probe_interval: Duration,
     logged_problems: Vec<String>,
 }
 
-/// What the listeners of one configuration have in common.
+/// The values that all listeners of one configuration share.
 struct Common<'a> {
     config: &'a ProxyConfig,
     secret: hmac::Key,
@@ -60,7 +60,7 @@ impl Compiler {
         }
     }
 
-    /// Returns the routing and the problems of the parts that are unusable.
+    /// Returns the routing, and a message for each unusable part of the configuration.
     pub fn compile(&mut self, config: &ProxyConfig) -> (Routing, Vec<String>) {
         let mut problems = self.tls.update(config);
         let common = Common {
@@ -113,7 +113,7 @@ impl Compiler {
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
-    /// The backends that requests may use but that keep failing, with the causes.
+    /// Returns the backends that are in service but keep failing, each with the cause.
     pub fn unusable_backends(&self) -> BTreeMap<BackendId, String> {
         let backends = self.groups.values().flat_map(|group| &group.backends);
         let serving = backends.filter(|backend| backend.spec.keeps_clients);
@@ -122,7 +122,7 @@ impl Compiler {
         unusable.take(MAX_UNUSABLE_BACKENDS).collect()
     }
 
-    /// Retires the records of `old_groups` that the current groups have not taken over.
+    /// Stops the probes of the backends in `old_groups` whose usability record the current groups no longer use.
     fn retire_usability(&self, old_groups: &BTreeMap<String, Arc<Group>>) {
         let current = self.groups.values().flat_map(|group| &group.backends);
         let current: HashSet<_> = current.map(|backend| Arc::as_ptr(&backend.usability)).collect();
@@ -285,7 +285,7 @@ fn final_status(number: u16) -> anyhow::Result<StatusCode> {
     status.with_context(|| format!("{number} is not the status of a final response"))
 }
 
-/// The port on which the listener's VIP serves HTTPS. It is 443 unless only other ports serve it.
+/// The port on which the listener's VIP serves HTTPS. Port 443 is preferred, and is also the default.
 fn https_port(config: &ProxyConfig, from: &ListenerSpec) -> u16 {
     let port_of = |protocol| {
         let secure =

@@ -48,7 +48,7 @@ impl Entry {
     }
 }
 
-/// What a request's cookie contains.
+/// The persistence data that a client has presented in its cookie.
 #[derive(Default)]
 pub(crate) struct Presented {
     /// The entries that are authentic and have not expired.
@@ -74,7 +74,7 @@ impl Cookie {
         secret: &hmac::Key,
     ) -> anyhow::Result<Cookie> {
         let name = listener.options.http.cookie_name().to_owned();
-        // Both kinds of name are tokens.
+        // Cookie names and header names have the same syntax (a token).
         anyhow::ensure!(name.parse::<HeaderName>().is_ok(), "{name:?} is not a cookie name");
         let lifetime_seconds = listener.options.http.cookie_lifetime_ms.map(|ms| ms.div_ceil(1000));
         let mut attributes = "; Path=/; HttpOnly".to_owned();
@@ -86,7 +86,8 @@ impl Cookie {
         Ok(Cookie { mode, name, lifetime_seconds, attributes, key })
     }
 
-    /// Removes the proxy's cookie or mark from a request, and returns its content. The request has one `Cookie` field.
+    /// Removes the proxy's cookie, or its prefix on the application's cookie, from a request, and returns the content.
+    /// The request must have at most one `Cookie` field.
     pub fn take(&self, headers: &mut HeaderMap) -> Presented {
         let mut presented = Presented::default();
         let Some(field) = headers.get(COOKIE) else { return presented };
@@ -121,7 +122,7 @@ impl Cookie {
         presented
     }
 
-    /// Makes the cookie in a response name `backend`.
+    /// Sets or updates the cookie in a response, so that it identifies `backend`.
     pub fn set(
         &self,
         headers: &mut HeaderMap,
@@ -183,13 +184,13 @@ impl Cookie {
         URL_SAFE_NO_PAD.decode_slice(text, &mut entry.0).ok()?;
         let (signed, mac) = entry.0.split_at(SIGNED_BYTES);
         let expected = hmac::sign(&self.key, signed);
-        // The comparison takes the same time wherever the MACs differ.
+        // Compare the MACs in constant time.
         let difference = mac.iter().zip(expected.as_ref()).fold(0, |sum, (a, b)| sum | (a ^ b));
         (std::hint::black_box(difference) == 0 && now() <= entry.expiry()).then_some(entry)
     }
 }
 
-/// Separates the entries from the application's value. The entries are empty if the value has no mark.
+/// Separates the entries from the application's value. The entries are empty if the value lacks the proxy's prefix.
 fn split_mark(value: &[u8]) -> (&[u8], &[u8]) {
     let is_base64 = |byte: &&u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
     let length = value.iter().take_while(is_base64).count();

@@ -17,7 +17,7 @@ enum Edit {
 }
 
 impl Edits {
-    /// Adds removals and then settings. A name that is set several times gets all the values.
+    /// Appends the header removals, then the header assignments. A name that is set repeatedly gets all values.
     pub(super) fn then(mut self, remove: &[String], set: &[String]) -> anyhow::Result<Edits> {
         for name in remove {
             let parsed = name.parse().with_context(|| format!("{name:?} is not a header name"))?;
@@ -39,7 +39,7 @@ impl Edits {
         Ok(self)
     }
 
-    /// Removes a client's fields that have an edited name. CGI and its descendants do not distinguish `-`, `_` and `.`.
+    /// Removes the client's fields that an edit names. `-`, `_` and `.` count as equal, as they do in CGI.
     pub fn remove_edited(&self, headers: &mut HeaderMap) {
         let fold = |byte: u8| if matches!(byte, b'_' | b'.') { b'-' } else { byte };
         for Edit::Remove(edited) | Edit::Set(edited, _) | Edit::Append(edited, _) in self.0.iter() {

@@ -42,7 +42,7 @@ pub(crate) struct Backend {
     pub metrics: Arc<BackendMetrics>,
 }
 
-/// The state of a backend that outlasts a configuration.
+/// The state of a backend that is kept across configuration changes.
 #[derive(Default)]
 pub(super) struct BackendState {
     pub requests: AtomicU32,
@@ -63,7 +63,7 @@ pub(crate) enum Unavailable {
 }
 
 impl Lease {
-    /// For a client whose cookie names the backend. As at layer 4, the limit does not move such a client.
+    /// Ignores the request limit, for a client that is bound to the backend. As at layer 4, persistence takes priority.
     pub(super) fn beyond_limit(backend: &Arc<Backend>) -> Lease {
         backend.state.requests.fetch_add(1, Relaxed);
         Lease(backend.clone())
@@ -93,7 +93,7 @@ impl Drop for Lease {
 }
 
 impl Backend {
-    /// Counts a failure, and logs its cause unless the backend has had a recent warning.
+    /// Counts a failure, and logs its cause at most once in [`WARNING_INTERVAL`].
     pub fn failed(&self, failure: BackendFailure, cause: &str) {
         self.metrics.failed(failure);
         let mut last = self.state.last_warning.lock();
@@ -119,7 +119,7 @@ impl Backend {
 }
 
 impl Group {
-    /// Whether a request without a cookie could be scheduled, apart from the limits of requests.
+    /// Whether a request without a cookie could be scheduled, ignoring the backends' request limits.
     pub(super) fn is_available(&self) -> bool {
         self.backends.iter().any(|backend| backend.spec.weight > 0)
     }
@@ -133,7 +133,7 @@ impl Group {
     ) -> Result<Lease, Unavailable> {
         let mut usable = (self.backends.iter())
             .filter(|backend| backend.spec.weight > 0 && !tried.contains(&backend.spec.id));
-        // The loop repeats only if another thread has taken a backend's last place.
+        // The loop repeats only if another thread has just filled the chosen backend to its limit.
         loop {
             let mut candidates = usable.clone().filter(|backend| backend.has_room());
             let chosen = match scheduler {
@@ -151,8 +151,8 @@ impl Group {
         }
     }
 
-    /// Converts the credits from the weights of `previous`. After a reduction of the weights, the old credits would give
-    /// one backend many turns in a row.
+    /// Rescales the round-robin credits from the total weight of `previous` to the new total. If the weights have
+    /// shrunk, the old credits would give one backend many turns in a row.
     pub(super) fn rescale_credits(&self, previous: &Group) {
         let total = |group: &Group| -> i128 {
             group.backends.iter().map(|backend| i128::from(backend.spec.weight)).sum()
@@ -182,7 +182,7 @@ impl Group {
         Some(chosen)
     }
 
-    /// The backends with the fewest requests for their weight take turns.
+    /// Weighted least connections. Ties are broken by round robin.
     fn least_loaded<'a>(
         &self,
         candidates: impl Iterator<Item = &'a Arc<Backend>> + Clone,

@@ -59,7 +59,7 @@ pub(crate) enum Action {
     NotFound,
 }
 
-/// Where the requests of a rule are counted and logged. A long request holds this instead of its whole configuration.
+/// The metrics and access log of a rule. A long request holds only this, so an old configuration can be freed.
 pub(crate) struct Report {
     pub rule: String,
     pub listener: Arc<ListenerMetrics>,
@@ -82,9 +82,9 @@ impl Listener {
 
     /// Finds the rule for a host name without a port, and a path as the client sent it.
     ///
-    /// Returns `None` if the treatment depends on how a server reads the path, because the request could then evade a
-    /// rule. Of several rules that forward it alike, the last applies, so that `/static/../account` does not receive the
-    /// response headers of `/static`.
+    /// Returns `None` if different interpretations of the path lead to different treatment, because the request could
+    /// then evade a rule. If all matching rules forward it identically, the last rule applies, so that
+    /// `/static/../account` does not receive the response headers of `/static`.
     pub fn find_rule(&self, host: &str, path: &str) -> Option<RuleIndex> {
         let first = self.rules.iter().position(|rule| rule.matches_host(host));
         if first.is_none_or(|index| matches!(self.rules[index].path, PathCondition::Any)) {

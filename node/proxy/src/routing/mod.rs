@@ -28,7 +28,7 @@ pub(crate) use self::target::{Selection, Target};
 #[derive(Default)]
 pub(crate) struct Routing {
     lips: Vec<Prefix>,
-    /// The ranges of ports of each VIP. Listeners with a single port come first, because they take precedence.
+    /// The port ranges and listeners of each VIP. Single-port listeners come first, because they take precedence.
     fronts: BTreeMap<IpAddr, Vec<(NumberSet, Arc<Listener>)>>,
 }
 

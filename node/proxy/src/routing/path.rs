@@ -1,7 +1,7 @@
 //! Matches paths against rules.
 //!
-//! A path is forwarded as the client sent it, and servers differ in how they read `..`, `//`, `%2F`, `\` and `;`. A
-//! path with any of these is therefore matched in every reading, and is accepted only if all are treated alike.
+//! A path is forwarded as the client sent it, and servers differ in how they normalize `..`, `//`, `%2F`, `\` and `;`.
+//! Each possible normalization is a *reading*. A path is accepted only if all of its readings are treated alike.
 
 use std::borrow::Cow;
 
@@ -40,7 +40,7 @@ impl PathCondition {
     }
 }
 
-// A reading is a combination of these bits. Every reading decodes percent signs, except in `%2F`.
+// A reading is a combination of these bits. Every reading decodes percent-encoding, except for `%2F`.
 const ENCODED_SLASH_SEPARATES: u8 = 1;
 const BACKSLASH_SEPARATES: u8 = 2;
 const PARAMETERS_ARE_IGNORED: u8 = 4;
@@ -51,7 +51,7 @@ const ENCODED_BACKSLASH_SEPARATES: u8 = 64;
 /// A server that parses the target as a URL reference reads `//name/path` as a host and a path.
 const HOST_IS_SKIPPED: u8 = 128;
 
-// A path that needs more work than this counts as ambiguous.
+// A path that exceeds either of these limits is treated as ambiguous.
 const MAX_READINGS: usize = 64;
 const MAX_BYTES_READ: usize = 64 << 10;
 

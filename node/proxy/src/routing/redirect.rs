@@ -24,7 +24,7 @@ impl Redirect {
     }
 
     pub fn status(&self, method: &Method) -> StatusCode {
-        // After status 301, clients repeat other requests as GET and lose their bodies.
+        // Use status 308 for other methods, because clients follow status 301 with a GET request without the body.
         self.status.unwrap_or(match *method {
             Method::GET | Method::HEAD => StatusCode::MOVED_PERMANENTLY,
             _ => StatusCode::PERMANENT_REDIRECT,
@@ -48,7 +48,7 @@ impl Redirect {
                 _ => location.extend(["{", piece]),
             }
         }
-        // Browsers read `//name` and `/\name` as another host, which the client's path must not be able to choose.
+        // Prevent an open redirect: browsers interpret `//name` and `/\name` as another host.
         if location.starts_with('/') && !self.template.starts_with("//") {
             location = format!("/{}", location.trim_start_matches(['/', '\\']));
         }

@@ -13,7 +13,7 @@ use siphasher::sip::SipHasher13;
 use super::{Backend, Group, Lease, Listener, Presented, Unavailable};
 use crate::limits::BACKENDS_TRIED;
 
-/// 2^64 divided by the golden ratio. Its multiples are spread evenly over all 64-bit numbers, even a few of them.
+/// 2^64 divided by the golden ratio. Even a few consecutive multiples are spread evenly over the 64-bit range.
 const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The groups that share a rule's requests, with their weights.
@@ -25,7 +25,7 @@ pub(crate) struct Target {
 /// The choice of backends for one request.
 pub(crate) struct Selection<'a> {
     pub group: &'a Arc<Group>,
-    /// The backend that has authenticated the client's connection, or that its cookie names.
+    /// The backend that has authenticated the client's connection, or that the client's cookie identifies.
     named: Option<&'a Arc<Backend>>,
     scheduler: Scheduler,
     hash: u64,
@@ -44,7 +44,7 @@ impl Target {
 
     /// Selects the group. Returns `None` if no group has a backend for the request.
     ///
-    /// `bound` has the backends that may have authenticated the client's connection.
+    /// `bound` lists the backends that may have authenticated the client's connection.
     pub fn select(
         &self,
         listener: &Listener,
@@ -55,7 +55,7 @@ impl Target {
         let mut hasher = SipHasher13::new_with_key(&listener.hash_key);
         let mut scheduler = listener.scheduler;
         if let Some(session) = cookie.session() {
-            // If the cookie names no usable backend, the hash keeps the session on one substitute.
+            // Hash the session, so that it stays on one substitute if the cookie identifies no usable backend.
             scheduler = Scheduler::SourceHash;
             hasher.write(session);
         } else {
@@ -75,7 +75,7 @@ impl Target {
         Some(Selection { group, named, scheduler, hash, tried: Vec::new() })
     }
 
-    /// The latest of these backends that is in one of the groups and still takes its clients.
+    /// Finds the most recent backend in `bound` that is in one of the groups and still serves its existing clients.
     fn bound_to(&self, bound: &[BackendId]) -> Option<(&Arc<Group>, Option<&Arc<Backend>>)> {
         bound.iter().rev().find_map(|id| {
             self.shares.iter().find_map(|(group, _)| {
@@ -85,7 +85,7 @@ impl Target {
         })
     }
 
-    /// The group that the cookie names, and the backend if it still takes its clients.
+    /// Finds the group that the cookie identifies, and the backend too if it still serves its existing clients.
     fn named_by(&self, cookie: &Presented) -> Option<(&Arc<Group>, Option<&Arc<Backend>>)> {
         cookie.entries().iter().find_map(|entry| {
             let (group, _) = self.shares.iter().find(|(group, _)| group.tag == entry.group())?;
@@ -112,7 +112,7 @@ impl Target {
 }
 
 impl Selection<'_> {
-    /// Takes a place at the backend to try next.
+    /// Selects the next backend to try, and counts the request as in flight there.
     pub fn lease(&self) -> Result<Lease, Unavailable> {
         if self.tried.len() >= BACKENDS_TRIED {
             return Err(Unavailable::NoBackend);

@@ -1,8 +1,8 @@
 //! Tracks whether the proxy can use a backend. A health check cannot show this, because directors connect from other
 //! addresses, verify no certificates, and may use another protocol.
 //!
-//! Failed requests only start the proxy's own probes, which decide. A client could otherwise make a backend appear
-//! unusable, by asking for a path or a host that the backend refuses.
+//! A failed request only starts the proxy's own probes, and only those can mark the backend as unusable. A client could
+//! otherwise do so by requesting a path or a host that the backend refuses.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -18,7 +18,7 @@ const CAUSE_CHARS: usize = 160;
 /// The recent failures of a backend. The compiler replaces this record when the backend's settings change.
 pub(crate) struct Usability {
     pub probe_interval: Duration,
-    /// Whether nothing has succeeded since the last failure. It saves successful requests from taking the lock.
+    /// Whether nothing has succeeded since the last failure. Successful requests check this flag to avoid the lock.
     is_failing: AtomicBool,
     state: Mutex<State>,
 }
@@ -46,14 +46,14 @@ impl Usability {
         }
     }
 
-    /// Records a failed request. Returns true if the caller is to probe the backend, because no other task does.
+    /// Records a failed request. Returns true if the caller must start probing, because no other task is probing yet.
     pub fn request_failed(&self) -> bool {
         let mut state = self.state.lock();
         self.is_failing.store(true, Relaxed);
         !std::mem::replace(&mut state.is_probed, true)
     }
 
-    /// Returns whether another probe is needed. Otherwise the caller must stop probing.
+    /// Returns whether another probe is needed. If not, the caller must stop probing.
     pub fn continue_probing(&self) -> bool {
         let mut state = self.state.lock();
         state.is_probed = self.is_failing.load(Relaxed) && !state.is_retired;

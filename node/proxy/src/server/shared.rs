@@ -13,7 +13,7 @@ use crate::limits::{EXCESS_CONNECTIONS, Limits};
 use crate::metrics::Metrics;
 use crate::routing::Routing;
 
-/// A deadline that is further away is shortened to this time, so that it cannot overflow.
+/// The longest drain. Longer times are clamped, so that the deadline cannot overflow.
 const LONGEST_DRAIN: Duration = Duration::from_secs(365 * 24 * 3600);
 
 pub(crate) struct Shared {
@@ -24,7 +24,7 @@ pub(crate) struct Shared {
     pub requests: AtomicUsize,
     /// The number of open connections of each worker.
     connections: Vec<AtomicUsize>,
-    /// Whether `drain` has a value. It saves requests from taking the lock.
+    /// Whether `drain` has a value. Requests check this flag to avoid the lock.
     draining: AtomicBool,
     drain: Mutex<Option<Drain>>,
 }
@@ -41,7 +41,7 @@ impl Drain {
         self.deadline <= Instant::now()
     }
 
-    /// The time at which a connection is closed. A connection that arrives after the deadline gets the drain's length.
+    /// When to close a connection. A connection accepted after the deadline gets the drain's full duration.
     pub fn deadline_for(&self, accepted: Instant) -> Instant {
         if accepted < self.deadline {
             self.deadline
@@ -73,7 +73,7 @@ impl Shared {
         self.connections.iter().map(|count| count.load(Relaxed)).sum()
     }
 
-    /// Assigns a new connection to the worker with the fewest. Returns `None` if there is no room even to refuse it.
+    /// Assigns a new connection to the least loaded worker. Returns `None` if even the excess connections are used up.
     pub fn admit(self: &Arc<Shared>) -> Option<Slot> {
         let open = self.connections();
         if open >= self.limits.max_connections.saturating_add(EXCESS_CONNECTIONS) {
@@ -109,7 +109,7 @@ impl Shared {
 pub(crate) struct Slot {
     shared: Arc<Shared>,
     pub worker: usize,
-    /// Whether the connection is beyond the limit.
+    /// Whether the connection exceeds `max_connections`.
     pub excess: bool,
 }
 

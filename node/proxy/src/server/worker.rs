@@ -35,7 +35,7 @@ pub(crate) struct Worker {
     pub index: usize,
     pub shared: Arc<Shared>,
     pub pool: Rc<Pool>,
-    /// Has a clone for each response that is being compressed.
+    /// Counts the responses that are being compressed, each of which holds a clone.
     pub compressors: Rc<()>,
     connections: RefCell<BTreeMap<u64, Waker>>,
     next_connection: Cell<u64>,

@@ -34,8 +34,8 @@ struct Settings {
 pub struct BackendTls {
     settings: Settings,
     template: Result<(ClientConfig, Option<ServerName<'static>>), String>,
-    /// A configuration with its own session cache for each backend. rustls finds sessions by server name, which the
-    /// backends may share although they cannot read each other's tickets.
+    /// A configuration with its own session cache for each backend. rustls looks up sessions by server name, and
+    /// backends that share a name may be unable to decrypt each other's tickets.
     configs: Mutex<HashMap<IpAddr, Arc<ClientConfig>>>,
 }
 
@@ -66,7 +66,7 @@ impl BackendTls {
         self.template.as_ref().err()
     }
 
-    /// Performs the handshake with the backend at `address`. The caller limits the time.
+    /// Performs the handshake with the backend at `address`. The caller applies the timeout.
     ///
     /// `host` is the server name if the group has none of its own.
     pub async fn connect<IO: AsyncRead + AsyncWrite + Unpin>(

@@ -21,15 +21,15 @@ pub(super) struct Certificate {
     pub key: Arc<CertifiedKey>,
     /// The DNS names and IP addresses among the subject alternative names, in lower case and sorted.
     pub names: Vec<String>,
-    /// The period in which the server's own certificate is valid, in seconds since the Unix epoch.
+    /// The validity period of the leaf certificate, in seconds since the Unix epoch.
     period: Range<i64>,
     /// The period in which every certificate of the chain is valid.
     chain_period: Range<i64>,
-    /// The replaced version, if this version was not valid yet when it arrived. It counts as valid only until then.
+    /// The previous version, if this version arrived before its validity began. It is presented only until that time.
     pub predecessor: Option<Arc<Certificate>>,
 }
 
-/// How clients rate a certificate's dates, from best to worst.
+/// The validity of a certificate's dates as a client sees it, from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Validity {
     Valid,
@@ -58,7 +58,7 @@ impl Certificate {
         Ok(Certificate { key: Arc::new(key), names, period: own, chain_period, predecessor: None })
     }
 
-    /// Keeps the version that this certificate replaces, if clients would still reject this certificate.
+    /// Keeps the previous version as a fallback if this certificate's chain is not valid yet.
     pub fn succeeding(mut self, previous: Option<Arc<Certificate>>) -> Certificate {
         let (now_s, start_s) = (UnixTime::now().as_secs() as i64, self.chain_period.start);
         let mut versions = previous.iter().flat_map(|p| std::iter::once(p).chain(&p.predecessor));
@@ -85,7 +85,7 @@ impl Certificate {
         }
     }
 
-    /// Whether the certificate lists a name, or a wildcard that stands for it.
+    /// Whether the certificate lists `name`, or a wildcard that matches it.
     pub fn covers(&self, name: &str) -> bool {
         let lists = |name: &str| self.names.binary_search_by(|own| own.as_str().cmp(name)).is_ok();
         lists(name) || name.split_once('.').is_some_and(|(_, parent)| lists(&format!("*.{parent}")))
@@ -150,7 +150,7 @@ fn without_bom(text: &str) -> &[u8] {
     text.trim_start_matches('\u{feff}').as_bytes()
 }
 
-/// The values parsed from named sources.
+/// Caches the values parsed from named sources.
 pub(super) struct Cache<S, T>(BTreeMap<String, Parsed<S, T>>);
 
 struct Parsed<S, T> {
@@ -167,7 +167,7 @@ impl<S, T> Default for Cache<S, T> {
 }
 
 impl<S: Clone + PartialEq, T> Cache<S, T> {
-    /// Parses the sources that have changed, and forgets those that are absent. `parse` also receives the value in force.
+    /// Parses the changed sources and removes the absent ones. `parse` also receives the current value.
     pub fn update(
         &mut self,
         sources: &BTreeMap<String, S>,

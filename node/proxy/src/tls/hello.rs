@@ -7,7 +7,7 @@ use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// The most bytes that the records of a ClientHello may take.
+/// The maximum total size of the records that carry a ClientHello.
 pub const MAX_HELLO_BYTES: usize = 64 * 1024;
 
 const HANDSHAKE_RECORD: u8 = 22;
@@ -30,7 +30,7 @@ pub enum HelloError {
 }
 
 /// Reads until `buffer` holds a whole ClientHello, and returns its server name in lower case. `buffer` may already hold
-/// the first bytes. Nothing is removed from it, so the caller can forward it. The caller limits the time.
+/// the first bytes. Nothing is removed from it, so the caller can forward it. The caller applies the timeout.
 pub async fn read_server_name<IO: AsyncRead + Unpin>(
     io: &mut IO,
     buffer: &mut Vec<u8>,
@@ -88,11 +88,11 @@ impl Records {
     }
 }
 
-/// Returns `None` if the ClientHello is malformed. Several names count as malformed, because the backend might choose
-/// another one than the proxy.
+/// Returns `None` if the ClientHello is malformed. Several server names count as malformed, because the backend and the
+/// proxy might choose different names.
 fn server_name(mut hello: &[u8]) -> Option<Option<String>> {
     let input = &mut hello;
-    // The version, the random value, the session ID, the cipher suites and the compression methods.
+    // Skip the version, the random value, the session ID, the cipher suites and the compression methods.
     input.split_off(..34)?;
     for length_bytes in [1, 2, 1] {
         vector(input, length_bytes)?;
@@ -117,7 +117,7 @@ fn server_name(mut hello: &[u8]) -> Option<Option<String>> {
     input.is_empty().then_some(found)
 }
 
-/// Removes a vector, which begins with its length, from the input.
+/// Removes a length-prefixed vector from the input, and returns its content.
 fn vector<'a>(input: &mut &'a [u8], length_bytes: usize) -> Option<&'a [u8]> {
     let length = input.split_off(..length_bytes)?.iter().fold(0, |n, b| n << 8 | usize::from(*b));
     input.split_off(..length)

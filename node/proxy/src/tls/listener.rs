@@ -73,7 +73,7 @@ impl ListenerTls {
         Ok(Arc::new(ListenerTls { config, selection, policy, certificates, secret }))
     }
 
-    /// Performs the handshake with a client, and counts its result. The caller limits the time.
+    /// Performs the handshake with a client, and counts its result. The caller applies the timeout.
     pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(
         &self,
         io: IO,

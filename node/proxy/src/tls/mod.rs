@@ -36,8 +36,8 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(provider)
 });
 
-/// The TLS configurations in force. They are rebuilt only where an update changes them, because every change of a
-/// backend's health is an update.
+/// The current TLS configurations. An update rebuilds only the changed ones, because updates are frequent: every change
+/// of a backend's health causes one.
 #[derive(Default)]
 pub struct TlsConfigs {
     certificates: Cache<ProxyCertificate, Certificate>,

@@ -13,10 +13,10 @@ use rustls::{NamedGroup, SignatureScheme, SupportedCipherSuite};
 use super::PROVIDER;
 use super::certificates::{Certificate, Validity};
 
-/// The certificates that can serve a name, as a list of the closer matches and a list of the others.
+/// The candidate certificates for a name: the closer matches, then the other matches.
 type Candidates<'s> = [&'s [Arc<Certificate>]; 2];
 
-/// A listener's certificates by name. RSA certificates follow their equals, because their signatures cost most.
+/// A listener's certificates by name. Among equal candidates RSA comes last, because its signatures are the slowest.
 #[derive(Debug)]
 pub(super) struct Selection {
     exact: HashMap<String, Vec<Arc<Certificate>>>,
@@ -24,7 +24,7 @@ pub(super) struct Selection {
     wildcard: HashMap<String, Vec<Arc<Certificate>>>,
     /// The first certificate, and the others that have the same names.
     default: Vec<Arc<Certificate>>,
-    /// The other certificates that cover names of the first certificate. Those that cover most come first.
+    /// The other certificates that cover names of the first certificate, in descending order of names covered.
     substitutes: Vec<Arc<Certificate>>,
     clock: Arc<dyn TimeProvider>,
 }
@@ -63,7 +63,7 @@ impl Selection {
         self.clock.current_time().map_or(0, |time| time.as_secs() as i64)
     }
 
-    /// Returns the certificates that name a host exactly, and those that cover it with a wildcard. A wildcard stands for
+    /// Returns the certificates that name a host exactly, and those that cover it with a wildcard. A wildcard matches
     /// one label (RFC 9525 section 6.3). The host must be in lower case.
     fn covering(&self, host: &str) -> Candidates<'_> {
         let host = host.strip_suffix('.').unwrap_or(host);
@@ -102,8 +102,8 @@ fn rate(
     Some((certificate.validity(now_s), fails_in_tls12(certificate, scheme, hello)))
 }
 
-/// Whether the client offers TLS 1.2, in which its cipher suites or its curves exclude the certificate's key. rustls
-/// does not reveal the negotiated version, and some clients without TLS 1.3 still list the suites of that version.
+/// Whether the client offers TLS 1.2, but its cipher suites or curves exclude this certificate's key in that version.
+/// rustls does not expose the negotiated version, and some clients without TLS 1.3 still list TLS 1.3 suites.
 fn fails_in_tls12(
     certificate: &Certificate,
     scheme: SignatureScheme,
@@ -135,7 +135,7 @@ impl ResolvesServerCert for Selection {
         // rustls has converted the name to lower case.
         best(self.covering(hello.server_name().unwrap_or_default()))
             .or_else(|| best(self.defaults()))
-            // With an unusable certificate, rustls sends the alert that names the cause.
+            // Fall back to a certificate that the client cannot use, so that rustls sends an alert with the cause.
             .or_else(|| Some(self.default.first()?.key.clone()))
     }
 }

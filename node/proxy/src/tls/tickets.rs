@@ -25,7 +25,7 @@ pub(super) struct Tickets {
 
 impl Tickets {
     pub fn new(secret: &str, listener: &str, authority: Option<[u8; 32]>) -> Tickets {
-        // Anyone could derive the keys from an empty secret.
+        // Replace an empty secret with a random one, because anyone could derive the keys from it.
         let random: [u8; 32] = rand::random();
         let secret = if secret.is_empty() { &random } else { secret.as_bytes() };
         let mut context = hmac::Context::with_key(&hmac::Key::new(HMAC_SHA256, secret));
@@ -59,8 +59,8 @@ impl Tickets {
         if !(hour.saturating_sub(LIFETIME_HOURS)..=hour + 1).contains(&issued) {
             return None;
         }
-        // A resumed session receives new tickets, so a client could outlast its certificate for ever. It must present
-        // the certificate again each day.
+        // Require a full handshake each day. A resumed session receives new tickets, so a client could otherwise keep
+        // resuming after its certificate has expired.
         if self.verifies_clients && issued / 24 != hour / 24 {
             return None;
         }

@@ -29,7 +29,7 @@ fn windows_server(backend: Scripted) -> JoinHandle<()> {
 }
 
 #[tokio::test]
-async fn login_serves_only_the_connection_of_its_client() {
+async fn authenticated_backend_connection_is_not_shared() {
     for (field, scheme) in [
         ("Authorization", "NTLM"),
         ("Authorization", "negotiate"),
@@ -83,7 +83,7 @@ async fn challenged_backend_connection_closes_with_its_client() {
 }
 
 #[tokio::test]
-async fn only_connection_schemes_need_an_http2_connection_of_their_own() {
+async fn only_connection_based_authentication_gets_private_http2_connection() {
     let echo = Echo::start_with("a", true, None).await;
     let mut config = config([echo.spec()]);
     config.app().protocol = BackendProtocol::Http2;
@@ -97,7 +97,7 @@ async fn only_connection_schemes_need_an_http2_connection_of_their_own() {
 }
 
 #[tokio::test]
-async fn connection_with_the_login_is_preferred_after_concurrent_requests() {
+async fn authenticated_connection_is_preferred_after_concurrent_requests() {
     let backend = Scripted::start().await;
     let proxy = Proxy::start(config([backend.spec()]));
     let client = proxy.http2().await;

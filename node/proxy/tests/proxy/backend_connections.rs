@@ -98,7 +98,7 @@ async fn with_vanished_connection(proxy: &Proxy, backend: &Scripted) -> (Wire, W
 }
 
 #[tokio::test]
-async fn vanished_backend_is_given_up_but_a_paused_one_is_not() {
+async fn unreachable_backend_times_out_but_paused_backend_does_not() {
     let backends = [Scripted::start().await, Scripted::start().await, Scripted::start().await];
     let mut proxies = backends.each_ref().map(|backend| Proxy::start(config([backend.spec()])));
 
@@ -134,7 +134,7 @@ async fn vanished_backend_is_given_up_but_a_paused_one_is_not() {
 }
 
 #[tokio::test]
-async fn backend_that_vanishes_before_its_response_is_given_up() {
+async fn backend_unreachable_before_its_response_times_out() {
     let backend = Scripted::start().await;
     let proxy = Proxy::start(config([backend.spec()]));
     let mut client = proxy.connect().await;

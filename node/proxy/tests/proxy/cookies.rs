@@ -158,7 +158,7 @@ async fn proxy_enforces_the_lifetime() {
 }
 
 #[tokio::test]
-async fn application_cookie_is_marked_and_restored() {
+async fn application_cookie_is_prefixed_and_restored() {
     let mut proxy = Proxy::start(site(CookieMode::Application).await);
     assert_eq!(proxy.get("/", &[]).await.field("set-cookie"), None);
     for untouched in ["other=1", "sidecar=1", "sid=; Max-Age=0"] {

@@ -132,7 +132,7 @@ async fn handover_under_load_fails_no_request() {
 }
 
 #[tokio::test]
-async fn response_that_waits_for_the_window_outlasts_the_grace_period() {
+async fn flow_controlled_response_outlasts_the_grace_period() {
     let mut config = config([]);
     config.rule(|rule| (rule.status, rule.body) = (Some(200), Some("x".repeat(100_000))));
     let proxy = Proxy::start_with(config, 1, grace(Duration::from_millis(200)));

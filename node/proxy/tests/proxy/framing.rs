@@ -51,7 +51,7 @@ async fn ambiguous_requests_never_reach_a_backend() {
 }
 
 #[tokio::test]
-async fn both_framing_fields_are_rejected_after_other_requests() {
+async fn content_length_with_chunked_is_rejected_on_reused_connection() {
     let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
     let mut client = proxy.connect().await;
     let chunked = "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n";
@@ -63,7 +63,7 @@ async fn both_framing_fields_are_rejected_after_other_requests() {
 }
 
 #[tokio::test]
-async fn pipelined_request_with_both_fields_smuggles_nothing() {
+async fn pipelined_content_length_with_chunked_smuggles_nothing() {
     let echo = Echo::start("a").await;
     let proxy = Proxy::start(config([echo.spec()]));
     let mut client = proxy.connect().await;
@@ -181,7 +181,7 @@ async fn http10_server_does_not_close_the_client() {
 }
 
 #[tokio::test]
-async fn head_keeps_the_length_without_a_body() {
+async fn head_response_keeps_content_length() {
     let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
     let mut client = proxy.connect().await;
     client.send("HEAD / HTTP/1.1\r\nHost: a\r\n\r\n").await;

@@ -32,7 +32,7 @@ async fn relayed(
 }
 
 #[tokio::test]
-async fn text_is_compressed_with_adapted_fields() {
+async fn text_is_compressed_and_headers_are_updated() {
     let body: String = (0..200_000).map(|number| format!("<p>{number}</p>")).collect();
     let response = relayed(
         true,

@@ -30,7 +30,7 @@ async fn client_cannot_forge_address_scheme_or_host() {
 }
 
 #[tokio::test]
-async fn fields_of_one_connection_are_removed() {
+async fn hop_by_hop_headers_are_removed() {
     let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
     let fields = [
         "Connection: upgrade, private",
@@ -52,7 +52,7 @@ async fn fields_of_one_connection_are_removed() {
 }
 
 #[tokio::test]
-async fn rule_edits_follow_those_of_the_listener() {
+async fn rule_header_edits_apply_after_listener_edits() {
     let mut config = config([Echo::start("a").await.spec()]);
     config.http().set_request_headers = vec!["A: listener".into(), "B: listener".into()];
     config.http().remove_request_headers = vec!["C".into()];

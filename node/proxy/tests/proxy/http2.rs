@@ -127,7 +127,7 @@ async fn reset_without_error_does_not_complete_a_response() {
 }
 
 #[tokio::test]
-async fn full_backend_connection_is_joined_by_another() {
+async fn stream_limit_opens_another_backend_connection() {
     let (proxy, mut calls) = with_http2_backend(2).await;
     let client = proxy.http2().await;
     let mut open = Vec::new();
@@ -197,7 +197,7 @@ async fn cancellation_reaches_a_backend_that_stopped_reading() {
 }
 
 #[tokio::test]
-async fn cold_burst_respects_the_limit_of_the_backend() {
+async fn first_burst_respects_backend_stream_limit() {
     for max_streams in [1, 10] {
         let (proxy, mut calls) = with_http2_backend(max_streams).await;
         let client = proxy.http2().await;
@@ -269,7 +269,7 @@ async fn small_frames_wait_for_a_paused_backend() {
 }
 
 #[tokio::test]
-async fn paused_streams_of_small_frames_spare_other_clients() {
+async fn paused_streams_of_small_frames_do_not_affect_other_clients() {
     let (proxy, mut calls) = with_http2_backend(100).await;
     let (slow, other) = (proxy.http2().await, proxy.http2().await);
     let mut paused = Vec::new();
@@ -363,7 +363,7 @@ async fn length_of_status_204_is_removed_and_ends_the_backend_connection() {
 }
 
 #[tokio::test]
-async fn request_outlasts_several_connections_that_go_away() {
+async fn request_is_retried_after_repeated_goaway() {
     let backend = Scripted::start().await;
     let mut config = config([backend.spec()]);
     config.app().protocol = BackendProtocol::Http2;

@@ -157,7 +157,7 @@ async fn requests_beyond_the_limit_get_503() {
 }
 
 #[tokio::test]
-async fn client_learns_the_limit_of_streams() {
+async fn client_receives_max_concurrent_streams() {
     let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
     let client = proxy.http2().await;
     client.get("http://a/", &[]).await;

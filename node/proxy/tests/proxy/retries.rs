@@ -52,7 +52,7 @@ async fn idempotent_request_survives_a_dying_pooled_connection() {
 }
 
 #[tokio::test]
-async fn sent_post_or_large_put_is_never_repeated() {
+async fn sent_post_or_large_put_is_never_retried() {
     let large =
         format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 70000\r\n\r\n{}", "x".repeat(70_000));
     for request in [POST, "POST / HTTP/1.1\r\nHost: a\r\n\r\n", &large] {
@@ -137,7 +137,7 @@ async fn response_timeout_begins_after_the_request_body() {
 }
 
 #[tokio::test]
-async fn departed_client_closes_the_backend_connection() {
+async fn client_disconnect_closes_the_backend_connection() {
     let backend = Scripted::start().await;
     let proxy = Proxy::start(config([backend.spec()]));
     let mut client = proxy.connect().await;
@@ -151,7 +151,7 @@ async fn departed_client_closes_the_backend_connection() {
 }
 
 #[tokio::test]
-async fn post_is_repeated_only_if_its_stream_was_refused() {
+async fn post_is_retried_only_if_its_stream_was_refused() {
     for (reason, repeated) in
         [(h2::Reason::REFUSED_STREAM, true), (h2::Reason::INTERNAL_ERROR, false)]
     {

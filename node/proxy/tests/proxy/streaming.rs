@@ -25,7 +25,7 @@ async fn write_until_blocked(wire: &mut Wire) -> usize {
 }
 
 #[tokio::test]
-async fn slow_reader_holds_the_writer_back_in_both_directions() {
+async fn slow_reader_causes_backpressure_in_both_directions() {
     let backend = Scripted::start().await;
     let proxy = Proxy::start(config([backend.spec()]));
     let mut client = proxy.connect().await;
@@ -142,7 +142,7 @@ async fn websocket_survives_a_change_of_configuration() {
 }
 
 #[tokio::test]
-async fn bytes_beside_the_upgrade_are_relayed_until_idle() {
+async fn bytes_sent_with_the_upgrade_are_relayed_until_idle() {
     let backend = Scripted::start().await;
     let mut proxy = Proxy::start(config([backend.spec()]));
     let (mut client, mut server) = websocket(&proxy, &backend).await;

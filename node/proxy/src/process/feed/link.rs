@@ -21,15 +21,15 @@ const SILENT_AFTER: Duration = Duration::from_secs(1);
 /// The pause before a new connection.
 pub const RECONNECT_PAUSE: Duration = Duration::from_millis(300);
 
-/// What all links send.
+/// The state that every link reports to its director.
 #[derive(Clone, Default)]
 pub struct Outgoing {
     pub report: ProxyReport,
-    /// The director that is asked for the configuration.
+    /// The director from which the proxy requests the configuration.
     pub source: Option<SocketAddr>,
 }
 
-/// What a link has observed.
+/// An event that a link passes to the feed.
 pub enum Event {
     Message(DirectorMessage),
     /// The director is unreachable or silent, for the given reason.
@@ -65,7 +65,7 @@ impl Link {
     async fn exchange(&self) -> Result<Infallible> {
         let (reader, writer) = tokio::io::split(self.credentials.connect(&self.director).await?);
         tokio::select! {
-            // A director that closes the connection may have sent the reason first.
+            // Read first, because a director that closes the connection may have sent the reason.
             biased;
             failed = self.receive(reader) => failed,
             failed = self.report(writer) => failed,

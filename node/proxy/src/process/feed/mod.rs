@@ -1,4 +1,4 @@
-//! Follows the cluster. A [`link`] to every director passes messages to the [`view`], which makes the decisions.
+//! Tracks the cluster's state. A [`link`] to every director passes messages to the [`view`], which makes the decisions.
 
 mod connection;
 mod link;
@@ -17,7 +17,7 @@ pub use view::{Effect, View};
 
 use super::saved::State;
 
-/// The number of messages that may wait for the supervisor. A link whose message does not fit stops reading.
+/// The number of messages that may be queued for the supervisor. Links stop reading while the queue is full.
 const QUEUE_LENGTH: usize = 8;
 
 struct Peer {
@@ -69,7 +69,7 @@ impl Feed {
         self.peers.values().all(|peer| peer.works.is_some())
     }
 
-    /// Replaces the report for all directors. Changes of the load alone wait for the next periodic report.
+    /// Replaces the report for all directors. If only the load has changed, it is sent with the next periodic report.
     pub fn report(&mut self, report: ProxyReport) {
         let next = Outgoing { report, source: self.view.source() };
         self.outgoing.send_if_modified(|outgoing| {

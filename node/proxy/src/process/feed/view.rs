@@ -8,19 +8,19 @@ use holdfast_schema::proxy::{DirectorMessage, DrainOrder, Heartbeat, Position};
 
 use crate::process::saved::State;
 
-/// The source is replaced when another director has been more current for this long. The heartbeats of two directors
-/// that are equally current differ for a shorter time.
+/// How long the source may lag behind another director before it is replaced. The heartbeats of two up-to-date
+/// directors differ for less than this time.
 const LAG_LIMIT: Duration = Duration::from_millis(400);
 
 /// The consequence of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
     None,
-    /// The state has changed, except for the configuration.
+    /// The member list or its position has changed, but not the configuration.
     Membership,
     /// The state has a new configuration.
     Config,
-    /// A configuration was ignored. The director would not send it again on the same connection.
+    /// A configuration was ignored. Reconnect, because the director would not resend it on the same connection.
     Reconnect,
     /// The cluster has removed the proxy.
     Removed,
@@ -63,7 +63,8 @@ impl View {
         let effect = match message {
             DirectorMessage::Heartbeat(heartbeat) => self.heartbeat(from, heartbeat),
             DirectorMessage::Config { position, config } => {
-                // Backend health has no position, so a late message from a former source may be older than it seems.
+                // Accept only the current source. Health changes do not advance the position, so a late message from a
+                // former source may be stale even if its position is current.
                 if self.source == Some(from) && position >= self.position() {
                     self.state.config = Some((position, *config));
                     self.state.enrolled_at = self.state.enrolled_at.max(position);

@@ -1,5 +1,5 @@
-//! Ends the process without failing a request. The process follows the feed until its last connection has ended, so that
-//! backend health stays current and the cluster counts its connections.
+//! Shuts the process down gracefully. The process follows the feed until its last connection has closed, so that
+//! backend health stays current and the cluster can count its connections.
 
 use std::time::Duration;
 
@@ -103,7 +103,7 @@ impl Supervisor {
         }
     }
 
-    /// The server closes the remaining connections at the deadline. The limit here only guards against a stalled thread.
+    /// Waits for the last client. The server closes clients at the deadline, so `limit` only covers a stalled thread.
     async fn wait_for_clients(&mut self) {
         let limit = Instant::now() + self.drain_timeout + Duration::from_secs(2);
         while self.server.load().connections > 0 && Instant::now() < limit {
@@ -124,7 +124,7 @@ impl Supervisor {
         Err(NotEnrolled(format!("the cluster has removed the proxy {}", self.identity.name)).into())
     }
 
-    /// Leaves the file of another process, which may have been started during this one's drain.
+    /// Removes the PID file, unless it belongs to another process that was started during this process's drain.
     fn remove_pid_file(&self) {
         let path = self.state_dir.join(PID_FILE);
         let own = format!("{}\n", std::process::id()).into_bytes();

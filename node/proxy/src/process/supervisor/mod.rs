@@ -1,4 +1,4 @@
-//! Connects the feed, the signals and the server for the lifetime of the process. [`exit`] ends it.
+//! Connects the feed, the signals and the server for the lifetime of the process. [`exit`] handles shutdown.
 
 mod exit;
 mod signals;
@@ -26,21 +26,21 @@ use super::sockets::Sockets;
 use super::status::{Pages, StatusPort};
 use super::upgrade::{Predecessor, Successor};
 
-/// Contains the ID of the process that accepts connections.
+/// The file that contains the ID of the process that accepts connections.
 const PID_FILE: &str = "pid";
 
 /// The longest time between two readings of the server's load.
 const TICK: Duration = Duration::from_millis(250);
 
-/// How long a new process waits for the directors before it releases the old process. A director that knows only the
-/// old, stopping process sends the proxy no new connections.
+/// How long a new process waits to reach the directors before it lets the old process drain. A director that knows only
+/// the old, stopping process sends the proxy no new connections.
 const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The limits on the problems in a report, which keep it below the directors' limit on a message.
+/// The limits on the problems in a report, which keep the report within the directors' maximum message size.
 const MAX_PROBLEMS: usize = 16;
 const MAX_PROBLEM_CHARS: usize = 500;
 
-/// What a supervisor starts with.
+/// The inputs of [`Supervisor::start`].
 pub struct Parts {
     pub state_dir: PathBuf,
     pub drain_timeout: Duration,
@@ -64,10 +64,10 @@ pub struct Supervisor {
     state: watch::Sender<ProxyState>,
     /// The parts of the configuration that the server could not apply.
     problems: Vec<String>,
-    /// The cluster's order that the server follows.
+    /// The cluster's drain order that the server is following.
     drain: Option<DrainOrder>,
     stopping: bool,
-    // The following parts are given up during the exit.
+    // This field and the following fields become `None` during shutdown.
     sockets: Option<Sockets>,
     status_port: Option<StatusPort>,
     saver: Option<Saver>,
@@ -124,7 +124,7 @@ impl Supervisor {
         let pid = format!("{}\n", std::process::id());
         match predecessor {
             Some(predecessor) => predecessor.release(),
-            // The proxy is ready without the cluster, so that a director's absence cannot delay the machine's start.
+            // Report readiness without waiting for the cluster, so that an absent director cannot delay booting.
             None => notify(&[NotifyState::Ready]),
         }
         if let Err(error) = files::replace(&self.state_dir.join(PID_FILE), pid.as_bytes()) {

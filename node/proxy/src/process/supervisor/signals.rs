@@ -2,7 +2,7 @@
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// What a signal requests.
+/// The action that a signal requests.
 pub enum Order {
     Stop,
     Upgrade,

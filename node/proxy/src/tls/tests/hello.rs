@@ -60,7 +60,7 @@ async fn fragmented_hello_is_read_and_kept() {
 }
 
 #[test]
-fn old_and_nameless_clients_are_accepted() {
+fn tls10_and_clients_without_sni_are_accepted() {
     assert_eq!(read(&records(&old_hello(&["A.Test."]), 999)).unwrap().as_deref(), Some("a.test"));
     assert_eq!(read(&records(&old_hello(&[]), 999)).unwrap(), None);
     assert_eq!(read(&records(&real_hello("192.0.2.1"), 999)).unwrap(), None);

@@ -8,7 +8,7 @@ use super::machine::{Machine, fails, succeeds};
 use super::traffic::{Serving, config};
 
 #[test]
-fn token_is_read_from_files_as_people_save_them() {
+fn token_file_format_is_lenient() {
     let (cluster, machine) = (Cluster::start(1).unwrap(), Machine::new());
     let file = machine.path("token");
     let forms: [fn(&str) -> String; 3] = [

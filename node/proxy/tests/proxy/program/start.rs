@@ -106,7 +106,7 @@ fn restart_without_the_cluster_serves_the_encrypted_configuration() {
 }
 
 #[test]
-fn failed_save_is_counted_and_repeated() {
+fn failed_save_is_counted_and_retried() {
     let Serving { proxy, machine, cluster, .. } = Serving::start(|_| {}, &[]);
     let (obstacle, saved) = (machine.path("state/state.new"), machine.path("state/state.bin"));
     eventually("the temporary file is free", || fs::create_dir(&obstacle).is_ok());
