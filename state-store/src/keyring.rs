@@ -122,6 +122,11 @@ impl Keyring {
         }
     }
 
+    /// Reports the additions of keys through `changed`, which may have other senders.
+    pub(crate) fn reporting_to(self, changed: watch::Sender<()>) -> Keyring {
+        Keyring { changed, ..self }
+    }
+
     /// Returns a key, if this director has it.
     pub fn get(&self, id: StorageKeyId) -> Option<StorageKey> {
         self.keys.read().get(&id).cloned()
@@ -168,7 +173,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Subscribes to the additions of keys.
+    /// Subscribes to a channel that is notified at least when a key is added.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }

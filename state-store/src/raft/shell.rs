@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use holdfast_schema::cluster::DirectorId;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::driver::{Driver, DriverConfig, Input, Peers, Routes};
 use super::feed::Feed;
@@ -41,6 +42,8 @@ pub struct Environment {
     pub transport: Arc<dyn Transport>,
     /// The runtime that sends snapshots.
     pub runtime: tokio::runtime::Handle,
+    /// Notified when a group's leader, term, configuration or readiness changes.
+    pub changes: watch::Sender<()>,
 }
 
 impl Input {
@@ -225,14 +228,14 @@ pub fn start<M: Machine>(
     (handle, inputs): (Handle, Receiver<Input>),
 ) -> std::io::Result<DriverThread> {
     let (name, metrics) = (config.name, config.metrics.clone());
-    let Environment { db, transport, runtime } = environment;
+    let Environment { db, transport, runtime, changes } = environment;
     let disk = writer::start(name, db, metrics, handle.inputs.clone())?;
     let peers = Arc::new(Network { transport, runtime, driver: handle.clone() });
     let driver = Driver::new(config, groups, disk, peers, routes, feed, Duration::ZERO);
     let states = driver.states();
+    let started = Instant::now();
+    let mut driver_loop = DriverLoop { driver, inputs, handle: handle.clone(), changes, started };
     let published = states.clone();
-    let mut driver_loop =
-        DriverLoop { driver, inputs, handle: handle.clone(), started: Instant::now() };
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         // raft-rs panics on violated invariants. Catch the panic and mark the replicas as halted.
         let result = catch_unwind(AssertUnwindSafe(|| driver_loop.run()));
@@ -243,6 +246,7 @@ pub fn start<M: Machine>(
         };
         tracing::error!(driver = name, reason, "the Raft driver failed");
         published.iter().for_each(|s| s.halt(&reason));
+        driver_loop.changes.send_replace(());
     })?;
     Ok(DriverThread { handle, states, thread: Some(thread) })
 }
@@ -251,6 +255,7 @@ struct DriverLoop<M: Machine> {
     driver: Driver<M>,
     inputs: Receiver<Input>,
     handle: Handle,
+    changes: watch::Sender<()>,
     started: Instant,
 }
 
@@ -277,6 +282,9 @@ impl<M: Machine> DriverLoop<M> {
                 self.driver.handle_input(update, now)?;
             }
             self.driver.poll(self.started.elapsed())?;
+            if self.driver.groups.iter().filter(|g| g.state.take_changed()).count() > 0 {
+                self.changes.send_replace(());
+            }
         }
     }
 }

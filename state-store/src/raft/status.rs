@@ -27,6 +27,8 @@ pub struct GroupState {
     conf: Mutex<ConfState>,
     halted: Mutex<Option<String>>,
     lost_entries: AtomicBool,
+    /// Whether anything other than the log positions and the number of sessions has changed since `take_changed`.
+    changed: AtomicBool,
 }
 
 /// The part of a replica's state that changes with every entry.
@@ -47,7 +49,19 @@ pub struct Progress {
 }
 
 impl GroupState {
+    fn mark_changed(&self) {
+        self.changed.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn take_changed(&self) -> bool {
+        self.changed.swap(false, Ordering::Relaxed)
+    }
+
     pub(super) fn publish(&self, p: Progress) {
+        let old = self.progress();
+        if (old.leader, old.term, old.is_leader) != (p.leader, p.term, p.is_leader) {
+            self.mark_changed();
+        }
         self.leader.store(p.leader, Ordering::Relaxed);
         self.term.store(p.term, Ordering::Relaxed);
         self.committed.store(p.committed, Ordering::Relaxed);
@@ -60,6 +74,7 @@ impl GroupState {
 
     pub(super) fn set_conf(&self, conf: ConfState) {
         *self.conf.lock() = conf;
+        self.mark_changed();
     }
 
     pub(super) fn set_replica(&self, replica: u64) {
@@ -74,10 +89,12 @@ impl GroupState {
 
     pub(super) fn set_caught_up(&self, caught_up: bool) {
         self.caught_up.store(caught_up, Ordering::Relaxed);
+        self.mark_changed();
     }
 
     pub(super) fn halt(&self, reason: &str) {
         self.halted.lock().get_or_insert_with(|| reason.to_owned());
+        self.mark_changed();
     }
 
     pub(super) fn set_lost_entries(&self) {
@@ -136,6 +153,7 @@ impl GroupState {
 
     pub(super) fn set_sink_synced(&self, sink_synced: bool) {
         self.sink_synced.store(sink_synced, Ordering::Release);
+        self.mark_changed();
     }
 
     /// Whether this group has sent its whole state to the sink. Groups send their state to a new sink one at a time,

@@ -119,6 +119,12 @@ impl Dependencies {
             seed: rand::random(),
         }
     }
+
+    fn environment(&self, db: &Database, transport: &Arc<dyn Transport>) -> Environment {
+        let (runtime, changes) =
+            (tokio::runtime::Handle::current(), self.published.changes.clone());
+        Environment { db: db.clone(), transport: transport.clone(), runtime, changes }
+    }
 }
 
 impl Member {
@@ -159,7 +165,7 @@ impl Member {
         let shards = identity.generations.len() as u16;
         let inputs = raft::inputs(&deps.metrics);
         let routes = control_routes(&published);
-        let environment = driver_environment(&control_db, &transport);
+        let environment = deps.environment(&control_db, &transport);
         let running = raft::start(config, vec![group], environment, routes, None, inputs)
             .map_err(thread_error)?;
         Ok(Member {
@@ -226,7 +232,7 @@ impl Member {
         let inputs = raft::inputs(&self.deps.metrics);
         let routes = session_routes(&self.deps.published);
         let feed = Some(self.feed.clone());
-        let environment = driver_environment(&db, &self.transport);
+        let environment = self.deps.environment(&db, &self.transport);
         let running =
             raft::start(config, groups, environment, routes, feed, inputs).map_err(thread_error)?;
         Ok(Groups::new(running))
@@ -252,6 +258,7 @@ impl Member {
         if let Some(sessions) = self.sessions.get() {
             sessions.handle.notify_attached();
         }
+        self.deps.published.notify();
     }
 
     /// Returns the stored replica if it has this replica ID, and otherwise creates an empty replica.
@@ -383,6 +390,7 @@ impl Member {
         // This director is the one leaving, so it must not notify any peer that the peer was removed.
         self.transport.set_next_director_id(DirectorId(0));
         self.transport.set_members(&[]);
+        self.deps.published.notify();
     }
 
     /// Why this director no longer participates in the cluster, if that is the case.
@@ -401,6 +409,7 @@ impl Member {
     pub fn set_announced(&self) {
         self.announced.store(self.incarnation, Ordering::Relaxed);
         self.transport.set_incarnation(self.incarnation);
+        self.deps.published.notify();
     }
 
     /// The director that leads the control group, as far as the local replica knows.
@@ -492,11 +501,6 @@ impl Member {
 
 fn expiry_s(identity: &Identity) -> i64 {
     inspect_pem(&identity.chain_pem).map_or(0, |facts| facts.not_after_s)
-}
-
-fn driver_environment(db: &Database, transport: &Arc<dyn Transport>) -> Environment {
-    let runtime = tokio::runtime::Handle::current();
-    Environment { db: db.clone(), transport: transport.clone(), runtime }
 }
 
 fn thread_error(e: std::io::Error) -> StoreError {

@@ -212,6 +212,7 @@ impl Store {
     /// Transfers leadership, records a clean shutdown and stops.
     pub async fn shutdown(self) {
         let member = self.shared.member.write().take();
+        self.shared.published.notify();
         if let Some(member) = member {
             member.stop().await;
         }

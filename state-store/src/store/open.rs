@@ -50,11 +50,12 @@ impl Store {
         storage::format::check(&config.data_dir)?;
         let OpenedDatabase { db: control_db, identity, lost } =
             damage::open(&config.data_dir, &config.name)?;
+        let published = Arc::new(Published::default());
         let shared = Arc::new(Shared {
-            keyring: Keyring::open(&config.data_dir),
+            keyring: Keyring::open(&config.data_dir).reporting_to(published.changes.clone()),
             config,
             connector,
-            published: Arc::new(Published::default()),
+            published,
             sink: Arc::default(),
             metrics: Arc::new(Metrics::default()),
             control_db,
@@ -209,6 +210,7 @@ impl Store {
                     if let Err(e) = member.adopt_replica(replica) {
                         tracing::error!(%e, "session groups cannot be started");
                         member.fatal.lock().get_or_insert(e.to_string());
+                        self.shared.published.notify();
                         return Err(e);
                     }
                     member.set_announced();

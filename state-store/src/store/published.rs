@@ -75,20 +75,13 @@ fn member_view(member: &Member, replica: u64) -> MemberView {
 type Waiters = HashMap<RequestId, Vec<oneshot::Sender<ControlOutcome>>>;
 
 /// The latest view, and the tasks that wait for updates.
+#[derive(Default)]
 pub struct Published {
     view: RwLock<Option<Arc<View>>>,
     cluster: watch::Sender<Option<Arc<ClusterState>>>,
     waiters: Mutex<Waiters>,
-}
-
-impl Default for Published {
-    fn default() -> Self {
-        Published {
-            view: RwLock::default(),
-            cluster: watch::Sender::new(None),
-            waiters: Mutex::default(),
-        }
-    }
+    /// The sender behind [`super::Store::changes`].
+    pub changes: watch::Sender<()>,
 }
 
 impl Published {
@@ -123,6 +116,12 @@ impl Published {
         *current = Some(Arc::new(view));
         drop(current);
         self.cluster.send_replace(Some(cluster));
+        self.notify();
+    }
+
+    /// Reports that the store's status may have changed.
+    pub fn notify(&self) {
+        self.changes.send_replace(());
     }
 
     /// Returns a receiver for the outcome of a request that this director is about to propose.

@@ -45,6 +45,25 @@ fn group_status(
 }
 
 impl Store {
+    /// Subscribes to changes of the store's status: its phase and identity, the groups' leaders, terms and voters,
+    /// whether it has caught up, which peers are up, and the storage keys. Log positions, session counts, heartbeat
+    /// ages and round-trip times cause no notification. A notification does not prove that anything has changed.
+    pub fn changes(&self) -> tokio::sync::watch::Receiver<()> {
+        self.shared.published.changes.subscribe()
+    }
+
+    /// Waits until there is a [`Store::failure`], and returns it.
+    pub async fn failed(&self) -> String {
+        let mut changes = self.changes();
+        loop {
+            if let Some(reason) = self.failure() {
+                return reason;
+            }
+            // The channel stays open, because the store owns a sender.
+            let _ = changes.changed().await;
+        }
+    }
+
     /// The other members as this director sees them.
     pub fn peers(&self) -> Vec<PeerStatus> {
         let (Some(member), Some(view)) = (self.shared.member(), self.shared.published.view())

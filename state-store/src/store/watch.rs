@@ -96,11 +96,17 @@ fn eviction_reason(me: &Member, cluster: &ClusterState) -> Option<String> {
     }
 }
 
-/// Declares members down or up, while this director is the control leader.
+/// Reports changes in the set of peers that are up. The control leader also declares members down or up.
 async fn track_liveness(shared: Weak<Shared>, member: Weak<Member>) {
+    let mut were_up = Vec::new();
     loop {
         tokio::time::sleep(LIVENESS_INTERVAL).await;
         let Some((store, me)) = upgrade_both(&shared, &member) else { return };
+        let up: Vec<DirectorId> = store.peers().iter().filter(|p| p.up).map(|p| p.id).collect();
+        if up != were_up {
+            were_up = up;
+            store.shared.published.notify();
+        }
         if !me.leads_control() {
             continue;
         }

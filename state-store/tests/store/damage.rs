@@ -151,8 +151,7 @@ async fn director_recovers_from_lost_acknowledged_writes() {
     let (mut lab, node) = cluster_with_stopped_follower().await;
     truncate_log(&node.config.data_dir.join("control"), "spare-1-4");
     let node = restart(&lab, node).await.unwrap();
-    lab.until("noticed", || node.store.failure().is_some()).await;
-    let reason = node.store.failure().unwrap();
+    let reason = tokio::time::timeout(crate::lab::TIMEOUT, node.store.failed()).await.unwrap();
     assert!(reason.contains("has acknowledged entry"), "{reason}");
     let node = stop(&lab, node).await;
     // The damage is now recorded on disk, so every later start detects it.

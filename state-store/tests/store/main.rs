@@ -1,5 +1,6 @@
 //! Tests of whole stores, with RocksDB and real threads.
 
+mod changes;
 mod cluster;
 mod crash;
 mod damage;
