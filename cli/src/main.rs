@@ -21,7 +21,6 @@ mod doctor;
 mod edit;
 mod failure;
 mod flags;
-mod import;
 mod machine;
 mod output;
 mod passphrase;

@@ -4,6 +4,7 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use clap::Args;
+use holdfast_import::printable;
 use holdfast_schema::admin::{
     ChangeNote, ChangeResponse, ConfigDocument, ConfirmRequest, PendingStatus, RevisionList,
     RollbackRequest,
@@ -19,7 +20,6 @@ use super::{Context, apply};
 use crate::args::{Force, Note};
 use crate::client::Response;
 use crate::failure::Failure;
-use crate::import::text::printable;
 use crate::table::Table;
 use crate::{coverage, diff, edit};
 

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use holdfast_import::{self as import, Files, MAX_BYTES, Mark, Note, Options, Program};
 use holdfast_schema::config::{NumberSet, limits};
 use holdfast_schema::prefix::Prefix;
 use serde_json::{Value, json};
 
 use super::Context;
 use crate::failure::Failure;
-use crate::import::{self, Files, MAX_BYTES, Mark, Note, Options, Program};
 
 /// The arguments of `holdfast import`.
 #[derive(Args, Debug)]

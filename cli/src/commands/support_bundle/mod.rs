@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use holdfast_import::printable;
 use holdfast_schema::config::format_millis;
 use serde_json::json;
 use time::OffsetDateTime;
@@ -22,7 +23,6 @@ use tokio::time::Instant;
 
 use super::Context;
 use crate::failure::Failure;
-use crate::import::text::printable;
 use crate::{private_file, values};
 
 /// The maximum size of one file in the bundle.

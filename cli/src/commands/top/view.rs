@@ -1,5 +1,6 @@
 //! Draws the screen. Only visible rows are formatted, so the time does not grow with the number of backends.
 
+use holdfast_import::printable;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style};
@@ -7,7 +8,6 @@ use ratatui::text::{Line, Span};
 
 use super::model::{NUMBERS, Row, Severity, number_text};
 use super::screen::{PANES, PROBLEMS, Screen};
-use crate::import::text::printable;
 
 /// With fewer lines than this for the panes, only the focused pane is shown.
 const ALL_PANES_LINES: u16 = 14;

@@ -1,0 +1,166 @@
+//! Builds the listeners of a service.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use holdfast_schema::config::{
+    ClientAddress, ListenerProtocol, ListenerSpec, NumberSet, Settings, limits,
+};
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::session::ForwardingMode;
+
+use super::{Addresses, Claims, Names, access, check_count, clamp, valid_name};
+use crate::context::Context;
+use crate::model::{Front, Service, TLS_REASON, pool_label};
+use crate::statement::Origin;
+use crate::{Class, Error};
+
+/// Decides how a front's TLS is carried. Returns false if no listener can serve the front.
+fn carries_application(context: &mut Context<'_>, service: &Service, front: &Front) -> bool {
+    if matches!(service.protocol, Some(ListenerProtocol::Http | ListenerProtocol::Https)) {
+        return true;
+    }
+    if front.tls != service.server_tls {
+        let side = if front.tls { "clients" } else { "servers" };
+        let reason = format!("has no listener, because only the {side} use TLS, and {TLS_REASON}");
+        context.note(&front.origin, Class::LeftOut, reason);
+        return false;
+    }
+    if front.tls {
+        let reason =
+            "TLS is passed through, so the servers need the certificate that clients expect";
+        context.note(&front.origin, Class::Approximated, reason);
+    }
+    true
+}
+
+/// Returns one listener for each VIP and protocol of the service. The listeners name their groups by [`pool_label`].
+pub(super) fn of_service(
+    context: &mut Context<'_>,
+    addresses: &mut Addresses,
+    claims: &Claims,
+    names: &mut Names,
+    service: &Service,
+) -> Result<Vec<(Origin, ListenerSpec)>, Error> {
+    let mut merged: Vec<(&Front, IpAddr, Vec<RangeInclusive<u16>>)> = Vec::new();
+    let mut positions = HashMap::new();
+    for front in &service.fronts {
+        if !carries_application(context, service, front) {
+            continue;
+        }
+        for (vip, ports) in addresses.of_front(context, front)? {
+            let Some(ports) = claims.remaining(context, front, vip, &ports)? else { continue };
+            let position = *positions.entry((vip, front.protocol)).or_insert(merged.len());
+            if position == merged.len() {
+                merged.push((front, vip, Vec::new()));
+            }
+            merged[position].2.extend_from_slice(ports.ranges());
+        }
+        check_count(context, "listeners", merged.len(), limits::LISTENERS)?;
+    }
+    if service.rules.iter().filter(|rule| rule.negated).count() > access::MAX_NEGATED {
+        let message =
+            format!("the service has more than {} negated access rules", access::MAX_NEGATED);
+        return Err(context.error(service.origin.place, &message, "merge the rules"));
+    }
+    let mut listeners: Vec<(Origin, ListenerSpec)> = Vec::new();
+    for (front, vip, ranges) in merged {
+        let Some(ports) = NumberSet::new(ranges) else { continue };
+        let protocol = service.protocol.unwrap_or(front.protocol.into());
+        let name = match (service.name.as_str(), ports.only()) {
+            ("", Some(port)) => format!("{protocol}-{vip}-{port}"),
+            ("", None) => format!("{protocol}-{vip}"),
+            (name, _) => name.to_owned(),
+        };
+        let group = service.pool.map(pool_label).unwrap_or_default();
+        let mut listener =
+            ListenerSpec::new(names.unique(&name), vip, ports.first(), protocol, group);
+        context.spend(service.origin.place, service.options.http.rules.len() * 16)?;
+        listener.options = service.options.clone();
+        listener.options.ports = ports.only().is_none().then_some(ports);
+        apply_settings(context, service, &mut listener)?;
+        listeners.push((front.origin.clone(), listener));
+    }
+    if listeners.len() > 1
+        && service.options.max_connections.or(service.options.max_new_connections).is_some()
+    {
+        let reason =
+            "became several listeners, and its connection limits apply to each of them separately";
+        context.note(&service.origin, Class::Approximated, reason);
+    }
+    Ok(listeners)
+}
+
+fn apply_settings(
+    context: &mut Context<'_>,
+    service: &Service,
+    listener: &mut ListenerSpec,
+) -> Result<(), Error> {
+    let origin = &service.origin;
+    let is_tcp = listener.transport() == Protocol::Tcp;
+    listener.mode = service.mode;
+    if let Some(idle) = if is_tcp { service.tcp_idle_ms } else { service.udp_idle_ms } {
+        listener.idle_timeout_ms =
+            clamp(context, origin, "idle-timeout", idle, &limits::IDLE_TIMEOUT_MS);
+    }
+    let options = &mut listener.options;
+    if let Some(length) = service.persistence_prefix.map(u32::from) {
+        let (field, range) = match listener.vip {
+            IpAddr::V4(_) => (&mut options.persistence_prefix, limits::PREFIX_LENGTH),
+            IpAddr::V6(_) => (&mut options.persistence_prefix6, limits::PREFIX6_LENGTH),
+        };
+        let length = clamp(context, origin, "persistence-prefix", length, &range);
+        *field = (length != *range.end()).then_some(length as u8);
+    }
+    for (key, value, range) in [
+        ("persistence", &mut options.persistence_ms, limits::PERSISTENCE_MS),
+        ("cookie-lifetime", &mut options.http.cookie_lifetime_ms, limits::PERSISTENCE_MS),
+        ("header-timeout", &mut options.http.header_timeout_ms, limits::HTTP_TIMEOUT_MS),
+        ("connect-timeout", &mut options.http.connect_timeout_ms, limits::HTTP_TIMEOUT_MS),
+        ("response-timeout", &mut options.http.response_timeout_ms, limits::HTTP_TIMEOUT_MS),
+        ("max-connections", &mut options.max_connections, limits::CONNECTIONS),
+        (
+            "max-connections-per-client",
+            &mut options.max_connections_per_client,
+            limits::CONNECTIONS,
+        ),
+        ("max-new-connections", &mut options.max_new_connections, limits::NEW_CONNECTIONS),
+        (
+            "max-new-connections-per-client",
+            &mut options.max_new_connections_per_client,
+            limits::NEW_CONNECTIONS,
+        ),
+    ] {
+        *value = value.map(|value| clamp(context, origin, key, value, &range));
+    }
+    // The other programs count each IPv6 address as a client.
+    let per_client = options.max_connections_per_client.or(options.max_new_connections_per_client);
+    options.client_prefix6 = (listener.vip.is_ipv6() && per_client.is_some()).then_some(128);
+    options.retries =
+        clamp(context, origin, "retries", options.retries.into(), &limits::RETRIES) as u8;
+    options.persistence_table = options.persistence_table.as_deref().map(valid_name);
+    if !is_tcp && options.client_address != ClientAddress::None {
+        context.note(origin, Class::LeftOut, "the PROXY protocol is not available for UDP");
+    }
+    context.spend(origin.place, service.rules.iter().map(|rule| 1 + rule.prefixes.len()).sum())?;
+    let (allow, deny) = access::lists(&service.rules, listener.vip);
+    (options.allow, options.deny) = (allow.into(), deny.into());
+    // Invalid keys of level 5 remove the listener later, because it would be more open without them.
+    listener.reset_ineffective(&|key| key.name == "port" || key.since >= 5);
+
+    let requirement = match service.mode {
+        ForwardingMode::FullNat => return Ok(()),
+        ForwardingMode::Dnat => {
+            "mode `dnat` needs routes that lead the servers' replies to the directors (docs/dnat.md)"
+        }
+        ForwardingMode::DsrL2 => {
+            "mode `dsr-l2` needs the servers on the directors' link, with the VIP (docs/dsr.md)"
+        }
+        ForwardingMode::DsrTunnel => {
+            "mode `dsr-tunnel` needs servers that accept tunnels from the LIPs (docs/dsr.md)"
+        }
+    };
+    context.note(origin, Class::Network, requirement);
+    Ok(())
+}

@@ -1,0 +1,336 @@
+//! Translates haproxy's rules on the client's address, and its limits on a client's connections and rate.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::Ipv4Addr;
+use std::rc::Rc;
+
+use holdfast_schema::config::ListenerProtocol;
+use holdfast_schema::prefix::Prefix;
+
+use super::conditions::{self, Acls, Facts, is_client_hello, is_or};
+use super::harmless;
+use super::sticking::{stick_table, take_table};
+use crate::context::Context;
+use crate::model::{DENIED_REASON, INCOMPLETE_REASON, Rule, Service};
+use crate::routing::{Cell, Truth};
+use crate::statement::{Place, Statement, is_one_of};
+use crate::text::{excerpt, printable};
+use crate::values::{self, millis, number};
+use crate::{Class, Error};
+
+/// The number of rule sets in a section: `tcp-request connection`, `session` and `content`, and `http-request`.
+pub const PHASES: usize = 4;
+const CONTENT_PHASE: usize = 2;
+const HTTP_PHASE: usize = 3;
+/// The phase of the rules that choose a backend. It follows the phases of the frontend and the backend.
+pub const ROUTE_PHASE: usize = 2 * PHASES;
+
+/// A test of a sample, such as `src 10.0.0.0/8`: its statement and the range of its words.
+#[derive(Clone, Copy)]
+struct Test<'s> {
+    statement: &'s Statement,
+    start: usize,
+    end: usize,
+}
+
+/// A condition of the form "any of the tests holds", or the negation of that.
+struct Condition<'s> {
+    tests: Vec<Test<'s>>,
+    negated: bool,
+}
+
+/// Adds the rules of a proxy's sections to a service. Returns the places of the rules that were added.
+///
+/// An HTTP listener applies the other rules to each request (`requests.rs`). Any other listener denies every client
+/// that such a rule may refuse.
+pub fn read(
+    context: &mut Context<'_>,
+    sections: &[&Statement],
+    tables: &HashMap<&str, &Statement>,
+    facts: Facts,
+    service: &mut Service,
+) -> Result<BTreeSet<Place>, Error> {
+    let mut added = BTreeSet::new();
+    let Some(section) = sections.last() else { return Ok(added) };
+    let all =
+        |keywords: &'static str| sections.iter().flat_map(move |section| section.all(keywords));
+    let acls = Acls::new(sections, facts);
+    let tracker = all("tcp-request")
+        .find(|rule| rule.word(2).starts_with("track-sc") && rule.word(3) == "src");
+    let table = stick_table(section, tracker, tables).map(|(_, table)| table);
+    // For each phase, whether an earlier rule admits clients, and whether such a rule is lost.
+    let (mut has_allow, mut lost_allow) = ([false; PHASES], [false; PHASES]);
+    for rule in all("tcp-request http-request") {
+        let (phase, action) = match (rule.keyword(), rule.word(1)) {
+            ("tcp-request", "connection") if !facts.is_backend => (0, rule.word(2)),
+            ("tcp-request", "session") if !facts.is_backend => (1, rule.word(2)),
+            ("tcp-request", "content") => (CONTENT_PHASE, rule.word(2)),
+            ("http-request", action) if facts.is_http() => (HTTP_PHASE, action),
+            _ => continue,
+        };
+        let allow = matches!(action, "accept" | "allow");
+        let is_known = allow || matches!(action, "reject" | "deny" | "silent-drop");
+        let is_per_request = !is_known || lost_allow[phase] && phase >= CONTENT_PHASE;
+        if is_one_of(action, harmless::ACTIONS) || facts.is_http() && is_per_request {
+            continue;
+        }
+        let origin = rule.origin();
+        let condition = condition(context, rule, &acls)?;
+        if let (Some(Condition { tests, negated: false }), Some(table)) = (&condition, table)
+            && let ([test], false, true) = (tests.as_slice(), allow, is_known)
+            && limit(context, rule, test, table, tracker.is_some(), service).is_some()
+        {
+            tracker.inspect(|rule| rule.take_first(if rule.word(4) == "table" { 6 } else { 4 }));
+            take_table(table);
+            [rule, test.statement].into_iter().for_each(Statement::take_all);
+            added.insert(rule.place);
+            if has_allow[phase] {
+                let reason =
+                    "the limit also applies to the clients that an earlier rule exempts from it";
+                context.note(&origin, Class::LeftOut, reason);
+            }
+            continue;
+        }
+        let number = phase + if facts.is_backend { PHASES } else { 0 };
+        let is_exact = match facts.is_http() {
+            true => add_addresses(context, rule, condition, facts, number, allow, service)?,
+            false => {
+                let general = acls.condition(context, rule)?;
+                // The verdict on the server names that no rule mentions does not hold for the others.
+                let truth = if general.test.has_host() {
+                    Truth::Unknown
+                } else {
+                    general.test.at(&Cell::default())
+                };
+                if general.counts {
+                    general.note(context, rule);
+                }
+                if truth == Truth::No {
+                    rule.take_all();
+                    continue;
+                }
+                add_rule(context, &acls, rule, number, allow, truth, service)?
+            }
+        };
+        has_allow[phase] |= allow;
+        lost_allow[phase] |= allow && !is_exact;
+        if is_exact && is_known {
+            rule.take_all();
+            added.insert(rule.place);
+            if lost_allow[phase] && !allow {
+                let reason =
+                    "also denies the clients that an earlier rule, which is left out, admitted";
+                context.note(&origin, Class::LeftOut, reason);
+            } else if phase == HTTP_PHASE && !allow {
+                context.note(&origin, Class::Approximated, "denied clients get no HTTP response");
+            }
+        } else if !allow && !facts.is_http() {
+            context.explain(rule, Class::LeftOut, DENIED_REASON);
+        }
+    }
+    Ok(added)
+}
+
+/// Adds a rule to the lists of a listener that can test only the client's address. `truth` is the value of the rule's
+/// condition for any client. Returns false if the lists deny more clients than the rule does.
+pub fn add_rule(
+    context: &mut Context<'_>,
+    acls: &Acls<'_>,
+    rule: &Statement,
+    phase: usize,
+    allow: bool,
+    truth: Truth,
+    service: &mut Service,
+) -> Result<bool, Error> {
+    if truth != Truth::Yes {
+        let condition = condition(context, rule, acls)?;
+        if add_addresses(context, rule, condition, acls.facts, phase, allow, service)? {
+            return Ok(true);
+        }
+    }
+    if truth == Truth::Yes || !allow {
+        service.rules.push(Rule { allow, ..Rule::deny_all(phase) });
+    }
+    Ok(truth == Truth::Yes)
+}
+
+/// Adds a rule whose condition tests only the client's address. Returns false for any other rule.
+fn add_addresses(
+    context: &mut Context<'_>,
+    rule: &Statement,
+    condition: Option<Condition<'_>>,
+    facts: Facts,
+    phase: usize,
+    allow: bool,
+    service: &mut Service,
+) -> Result<bool, Error> {
+    let Some(Condition { tests, negated }) = condition else { return Ok(false) };
+    let Some(Sources { prefixes, is_complete }) = sources(context, &tests, facts)? else {
+        return Ok(false);
+    };
+    // Without the other items, a list of clients to admit is shorter, which is safe.
+    if is_complete || allow != negated {
+        service.rules.push(Rule { phase, allow, negated, prefixes });
+    } else if !allow {
+        service.rules.push(Rule::deny_all(phase));
+    }
+    if !is_complete {
+        context.note(&rule.origin(), Class::LeftOut, INCOMPLETE_REASON);
+    }
+    tests.iter().for_each(|test| test.statement.take_all());
+    Ok(true)
+}
+
+/// Parses the condition of a rule. It may have the forms `A or B` and `!A !B`.
+fn condition<'s>(
+    context: &mut Context<'_>,
+    rule: &'s Statement,
+    acls: &Acls<'s>,
+) -> Result<Option<Condition<'s>>, Error> {
+    let start = conditions::start(rule);
+    if start == rule.len() {
+        return Ok(Some(Condition { tests: Vec::new(), negated: true }));
+    }
+    let (mut tests, mut terms, mut negations, mut alternatives) = (Vec::new(), 0, 0, 0);
+    let (mut index, mut is_negated) = (start + 1, false);
+    while index < rule.len() {
+        let word = rule.word(index).trim_start_matches('!');
+        is_negated ^= (rule.word(index).len() - word.len()) % 2 == 1;
+        let before = tests.len();
+        match word {
+            "" => {}
+            _ if is_or(word) => alternatives += 1,
+            "{" => {
+                let Some(length) = rule.words_from(index).position(|word| word == "}") else {
+                    return Ok(None);
+                };
+                tests.push(Test { statement: rule, start: index + 1, end: index + length });
+                index += length;
+            }
+            name => match acls.named(rule, name) {
+                [] => return Ok(None),
+                lines => tests.extend(lines.iter().map(|acl| Test {
+                    statement: acl,
+                    start: 2,
+                    end: acl.len(),
+                })),
+            },
+        }
+        if tests.len() > before {
+            terms += 1;
+            negations += usize::from(std::mem::take(&mut is_negated));
+        }
+        let words = tests[before..].iter().map(|test| 1 + test.end.saturating_sub(test.start));
+        context.spend(rule.place, words.sum())?;
+        index += 1;
+    }
+    let is_union = negations == 0 && alternatives + 1 == terms;
+    let is_complement = negations == terms && terms > 0 && alternatives == 0;
+    let negated = is_complement != (rule.word(start) == "unless");
+    Ok((is_union || is_complement).then_some(Condition { tests, negated }))
+}
+
+/// The addresses in a list of clients.
+struct Sources {
+    prefixes: Rc<[Prefix]>,
+    /// False if the list also has items that are not addresses, such as host names.
+    is_complete: bool,
+}
+
+/// The clients that the tests list, if all of them test only the client's address.
+fn sources(
+    context: &mut Context<'_>,
+    tests: &[Test<'_>],
+    facts: Facts,
+) -> Result<Option<Sources>, Error> {
+    let mut items = Vec::new();
+    for Test { statement, start, end } in tests {
+        // Every client of a `tls` listener begins with a ClientHello.
+        if facts.protocol == Some(ListenerProtocol::Tls)
+            && !facts.lacks_content
+            && is_client_hello(statement, *start, *end)
+        {
+            items.extend(["0.0.0.0/0", "::/0"].map(values::prefix));
+            continue;
+        }
+        if statement.word(*start) != "src" {
+            return Ok(None);
+        }
+        for index in
+            (start + 1..*end).filter(|index| !is_one_of(statement.word(*index), "-f -n -i --"))
+        {
+            match (statement.word(index - 1), statement.word(index)) {
+                (_, "-m") | ("-m", "ip") => continue,
+                ("-f", _) => {}
+                (_, item) => {
+                    items.push(values::prefix(item));
+                    continue;
+                }
+            }
+            let files = context.include(statement, index, statement.place.file, 0, "")?;
+            if files.is_empty() {
+                let name = excerpt([statement.word(index)]);
+                let message = format!(
+                    "an access rule needs the address list `{}`, which cannot be read",
+                    printable(&name)
+                );
+                let hint = "put the list at that path, or remove the rule if the listener may admit every client";
+                return Err(context.error(statement.place, &message, hint));
+            }
+            let lines = files.iter().flat_map(|file| file.text.lines());
+            let listed = lines.filter_map(|line| line.split('#').next()?.split_whitespace().next());
+            items.extend(listed.map(values::prefix));
+        }
+    }
+    // haproxy compares an IPv4 client with an IPv6 prefix by its mapped address.
+    let mapped = Ipv4Addr::UNSPECIFIED.to_ipv6_mapped().into();
+    if items.iter().flatten().any(|prefix| prefix.contains(mapped)) {
+        items.push(values::prefix("0.0.0.0/0"));
+    }
+    let is_complete = items.iter().all(Option::is_some);
+    Ok(Some(Sources { prefixes: items.into_iter().flatten().collect(), is_complete }))
+}
+
+/// Translates a test such as `sc0_conn_cur ge 10` or `src_conn_rate gt 20` into a limit per client.
+fn limit(
+    context: &mut Context<'_>,
+    rule: &Statement,
+    test: &Test<'_>,
+    table: &Statement,
+    tracks_source: bool,
+    service: &mut Service,
+) -> Option<()> {
+    let word = |offset| test.statement.word(test.start + offset);
+    let (source, counter) = word(0).split('(').next()?.split_once('_')?;
+    let is_per_client = source == "src" || tracks_source && is_one_of(source, "sc sc0 sc1 sc2");
+    if !is_per_client || test.end != test.start + 3 {
+        return None;
+    }
+    // A tracked counter already includes the new connection, and the `src_` counters are read before it is tracked.
+    let first_refused =
+        number(word(2))?.checked_add(["ge", "gt"].iter().position(|op| *op == word(1))? as u32)?;
+    let allowed =
+        first_refused.checked_sub(u32::from(source != "src")).filter(|count| *count > 0)?;
+    let lower = |limit: &mut Option<u32>, value: u32| {
+        *limit = Some(limit.map_or(value, |old| old.min(value)))
+    };
+    match counter {
+        "conn_cur" => lower(&mut service.options.max_connections_per_client, allowed),
+        "conn_rate" => {
+            let period = table
+                .words_from(0)
+                .find_map(|word| word.split_once("conn_rate(")?.1.split(')').next());
+            let period = period.and_then(millis).filter(|ms| *ms > 0)?;
+            let per_second = (u64::from(allowed) * 1_000).div_ceil(period.into());
+            let limit = &mut service.options.max_new_connections_per_client;
+            lower(limit, u32::try_from(per_second).unwrap_or(u32::MAX));
+            if period != 1_000 {
+                let reason =
+                    format!("became a limit of {per_second} per second, which allows other bursts");
+                context.note(&rule.origin(), Class::Approximated, reason);
+            }
+        }
+        _ => return None,
+    }
+    Some(())
+}

@@ -1,0 +1,119 @@
+//! Translates the `stick` rules of a backend.
+
+use std::collections::HashMap;
+
+use holdfast_schema::config::limits;
+
+use crate::Class;
+use crate::context::Context;
+use crate::model::Service;
+use crate::statement::{Statement, is_one_of};
+use crate::values::{millis, prefix_length};
+
+/// The samples that differ from client to client, so that a rule on them lets all servers receive clients.
+const CLIENT_SAMPLES: &str = "src src_port cook* req.cook* res.cook* scook* hdr* req.hdr* req.fhdr* res.hdr* shdr* \
+    urlp* url_param* payload* req.payload* res.payload* rdp_cookie* req.rdp_cookie* ssl_fc_session_id ssl_c_*";
+/// The samples that are equal for all clients of a listener.
+const SHARED_SAMPLES: &str =
+    "dst dst_port be_id be_name fe_id fe_name always_true int(* str(* bool(*";
+
+/// The cause of a closure for a rule that keeps different clients on one server.
+pub const SHARED_CAUSE: &str =
+    "keeps different clients on one server, which this listener cannot do";
+
+/// The length of the prefix whose clients share a server. The inner `None` stands for single addresses.
+fn prefix(rule: &Statement) -> Option<Option<u8>> {
+    match rule.word(2).strip_prefix("src") {
+        Some("") => Some(None),
+        Some(converter) => {
+            prefix_length(converter.strip_prefix(",ipmask(")?.strip_suffix(')')?).map(Some)
+        }
+        None => (is_one_of(rule.word(2), SHARED_SAMPLES) && !rule.word(2).contains(','))
+            .then_some(Some(0)),
+    }
+}
+
+fn lookups(backend: &Statement) -> impl Iterator<Item = &Statement> {
+    backend.all("stick").filter(|rule| matches!(rule.word(1), "on" | "match"))
+}
+
+/// The rules that may keep all clients on one server, as for a database with one writer.
+pub fn shared_rules(backend: &Statement) -> impl Iterator<Item = &Statement> {
+    lookups(backend).filter(|rule| match prefix(rule) {
+        Some(length) => length == Some(0),
+        None => {
+            !is_one_of(rule.word(2), CLIENT_SAMPLES)
+                || rule.word(2).to_ascii_lowercase().contains("(host)")
+        }
+    })
+}
+
+/// The word after an option of a statement, which is not marked as used.
+fn word_after<'s>(statement: &'s Statement, option: &str) -> Option<&'s str> {
+    statement.words_from(0).skip_while(|word| *word != option).nth(1)
+}
+
+/// The name and statement of the table that a rule names, or else of the section's own table.
+pub fn stick_table<'s>(
+    section: &'s Statement,
+    rule: Option<&'s Statement>,
+    tables: &HashMap<&str, &'s Statement>,
+) -> Option<(&'s str, &'s Statement)> {
+    match rule.and_then(|rule| word_after(rule, "table")) {
+        Some(name) => Some((name, tables.get(name)?)),
+        None => Some((section.word(1), section.last("stick-table")?)),
+    }
+}
+
+/// Translates the rules that keep a client's address, or all clients, on one server.
+pub fn persistence(
+    context: &mut Context<'_>,
+    backend: &Statement,
+    tables: &HashMap<&str, &Statement>,
+    service: &mut Service,
+) {
+    let rules = || backend.all("stick").filter(|rule| prefix(rule).is_some());
+    let lookup = lookups(backend)
+        .filter_map(|rule| Some((rule, prefix(rule)?, stick_table(backend, Some(rule), tables)?)))
+        .min_by_key(|(_, length, _)| length.unwrap_or(u8::MAX));
+    if lookup.is_none_or(|(_, length, _)| length != Some(0)) {
+        shared_rules(backend).for_each(|rule| service.close(context, &rule.origin(), SHARED_CAUSE));
+    }
+    let Some((lookup, length, (name, table))) = lookup else {
+        for rule in rules().filter(|_| lookups(backend).next().is_none()) {
+            let reason =
+                "has no effect without `stick match`; if clients should stick, set `persistence`";
+            context.explain(rule, Class::NotNeeded, reason);
+        }
+        return;
+    };
+    for rule in rules().filter(|rule| rule.word(2) == lookup.word(2)) {
+        rule.take_first(if rule.word(3) == "table" && rule.word(4) == name { 5 } else { 3 });
+    }
+    if length == Some(0) {
+        let reason = "became persistence for all clients together; drain the other servers during the switch, so that \
+                      the current server is chosen";
+        context.note(&lookup.origin(), Class::Approximated, reason);
+    }
+    let expiry = word_after(table, "expire").and_then(millis);
+    if expiry.is_none() {
+        context.note(
+            &table.origin(),
+            Class::Approximated,
+            "has no `expire`, so `persistence` has its maximum",
+        );
+    }
+    take_table(table);
+    service.options.persistence_ms = expiry.or(Some(*limits::PERSISTENCE_MS.end()));
+    service.options.persistence_table = Some(name.chars().take(limits::NAME_CHARS).collect());
+    service.persistence_prefix = length;
+}
+
+/// Marks the options of a `stick-table` as used that only describe its storage.
+pub fn take_table(table: &Statement) {
+    for index in (1..table.len())
+        .filter(|index| is_one_of(table.word(*index), "type size expire store peers"))
+    {
+        table.option(index, Some);
+    }
+}

@@ -1,0 +1,150 @@
+//! Translates the directives of nginx's `http` blocks that change headers.
+
+use super::directives::Levels;
+use crate::Class;
+use crate::context::Context;
+use crate::model::{CREDENTIAL_REASON, FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, Host};
+use crate::routing::Edit;
+use crate::statement::Statement;
+use crate::values::split_port;
+
+/// The changes of response headers that `add_header` makes.
+pub fn added_headers(context: &mut Context<'_>, levels: &Levels<'_>) -> Vec<Edit> {
+    let mut edits: Vec<Edit> = Vec::new();
+    for statement in levels.all("add_header") {
+        let name = statement.word(1);
+        let edit = levels
+            .constant(statement.word(2))
+            .and_then(|value| Edit::new(true, name, Some(&value)));
+        match edit {
+            Some(_) if edits.iter().any(|other| other.name.eq_ignore_ascii_case(name)) => {
+                context.explain(
+                    statement,
+                    Class::LeftOut,
+                    "only the first value of a header is imported",
+                );
+            }
+            Some(edit) => {
+                let reason =
+                    "is set for every status, and replaces the server's header of this name";
+                context.explain(statement, Class::Approximated, reason);
+                edits.push(edit);
+            }
+            None => context.explain(statement, Class::LeftOut, HEADER_REASON),
+        }
+    }
+    edits
+}
+
+/// The changes of headers for requests that `module`, which is `proxy` or `grpc`, passes to `authority`. A `Host` that
+/// no listener can set is added to `closed_by`, because clients could otherwise choose the servers' virtual host.
+pub fn proxy_headers<'s>(
+    context: &mut Context<'_>,
+    levels: &Levels<'s>,
+    module: &str,
+    authority: &str,
+    closed_by: &mut Vec<&'s Statement>,
+) -> Vec<Edit> {
+    let statements = levels.all(&format!("{module}_set_header"));
+    let sets_host =
+        statements.iter().any(|statement| statement.word(1).eq_ignore_ascii_case("host"));
+    let mut edits =
+        Vec::from_iter(Edit::new(false, "Host", Some(authority)).filter(|_| !sets_host));
+    for statement in statements {
+        let (name, value) = (statement.word(1), statement.word(2));
+        let not_needed = match (name.to_ascii_lowercase().as_str(), value) {
+            ("host", _) if matches!(split_port(value).0, "$host" | "$http_host") => {
+                Some("proxies keep the client's Host")
+            }
+            ("connection" | "upgrade", _) => {
+                Some("proxies manage connections and WebSockets by themselves")
+            }
+            ("x-forwarded-for", "$proxy_add_x_forwarded_for" | "$remote_addr")
+            | ("x-forwarded-proto", "$scheme")
+            | ("x-forwarded-host", "$host" | "$http_host") => Some(FORWARDED_REASON),
+            (name, _) if repeats_client(name, value) => Some("proxies pass on the client's header"),
+            _ => None,
+        };
+        if let Some(reason) = not_needed {
+            context.explain(statement, Class::NotNeeded, reason);
+            continue;
+        }
+        let value = levels.constant(&value.replace("$proxy_host", authority));
+        let exact =
+            value.and_then(|value| Edit::new(false, name, Some(&*value).filter(|v| !v.is_empty())));
+        let removal = Edit::new(false, name, None);
+        match (&exact, &removal) {
+            (Some(edit), _)
+                if edit.value.is_some() && name.eq_ignore_ascii_case("authorization") =>
+            {
+                context.explain(statement, Class::Approximated, CREDENTIAL_REASON)
+            }
+            (Some(_), _) => statement.take_first(3),
+            (None, Some(_)) => context.explain(statement, Class::LeftOut, FORGEABLE_REASON),
+            (None, None) => context.explain(statement, Class::LeftOut, HEADER_REASON),
+        }
+        if exact.is_none() && name.eq_ignore_ascii_case("host") {
+            closed_by.push(statement);
+        }
+        edits.extend(exact.or(removal));
+    }
+    let hidden = levels.all(&format!("{module}_hide_header"));
+    edits.extend(
+        hidden
+            .iter()
+            .filter_map(|statement| statement.value(1, |name| Edit::new(true, name, None))),
+    );
+    edits
+}
+
+/// Whether a value is the client's own header of this name, which is in lower case, and proxies leave that unchanged.
+fn repeats_client(name: &str, value: &str) -> bool {
+    let variable = name.replace('-', "_");
+    !name.starts_with("x-forwarded-")
+        && (value.eq_ignore_ascii_case(&format!("$http_{variable}"))
+            || (name, value) == ("content-type", "$content_type"))
+}
+
+/// Decides whether the requests for a server's own names keep their `Host`, although nginx replaces it.
+///
+/// A server builds its redirects from the `Host` that it receives. nginx rewrites them by default, whereas proxies do
+/// not, so clients would be redirected to the upstream's name. All other requests get nginx's `Host`, so that clients
+/// cannot choose a virtual host that the file does not name.
+pub fn keeps_named_hosts(
+    context: &mut Context<'_>,
+    levels: &Levels<'_>,
+    pass: &Statement,
+    authority: &str,
+    edits: &[Edit],
+) -> bool {
+    let is_replaced = |edit: &Edit| {
+        edit.name.eq_ignore_ascii_case("host") && edit.value.as_deref() == Some(authority)
+    };
+    if pass.keyword() != "proxy_pass"
+        || !edits.iter().any(is_replaced)
+        || levels.last("proxy_redirect").is_some_and(|statement| statement.word(1) == "off")
+    {
+        return false;
+    }
+    // A server with a full domain name may belong to another site, which needs that name.
+    let is_foreign =
+        matches!(Host::parse(split_port(authority).0), Host::Name(name) if name.contains('.'));
+    let keeps = levels.has_exact_name && !is_foreign;
+    let (class, result) = match keeps {
+        true => (
+            Class::Approximated,
+            "so the servers receive the client's Host if `server_name` lists it",
+        ),
+        false => (
+            Class::LeftOut,
+            "so clients may be redirected to this name; remove `Host` from `set-request-headers` if the servers \
+             accept the client's",
+        ),
+    };
+    context.note(
+        &pass.origin(),
+        class,
+        format!("proxies do not rewrite redirects (`proxy_redirect`), {result}"),
+    );
+    keeps
+}

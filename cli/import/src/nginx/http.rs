@@ -1,0 +1,275 @@
+//! Translates the servers of an `http` block. All servers with the same `listen` address become one service.
+
+use std::collections::{HashMap, HashSet};
+
+use holdfast_schema::config::{AccessLog, ListenerProtocol, LogFormat};
+
+use super::directives::{self, Levels, Script};
+use super::harmless::Module;
+use super::locations::{Kind, Location, Reader};
+use super::selection::{self, Names, Server};
+use super::sockets::{self, Listen};
+use super::{Scope, access};
+use crate::context::Context;
+use crate::model::{Front, GZIP_REASON, MONITORING_REASON, Model, Rule, Service, UNKNOWN_CAUSE};
+use crate::routing::{self, Cells, Test};
+use crate::statement::Statement;
+use crate::values::seconds;
+use crate::{Class, Error};
+
+/// nginx's defaults of `proxy_read_timeout` and `keepalive_timeout`.
+const READ_TIMEOUT_MS: u32 = 60_000;
+const KEEP_ALIVE_MS: u32 = 75_000;
+
+/// An address, and the servers that listen on it. The parameters of each `listen` apply to all of them.
+struct Socket<'s> {
+    front: Front,
+    blocks: Vec<&'s Statement>,
+    /// The index of the default server.
+    default: usize,
+    closed_by: Vec<&'s Statement>,
+}
+
+pub fn read<'s>(
+    context: &mut Context<'_>,
+    scope: &Scope<'s>,
+    model: &mut Model,
+) -> Result<(), Error> {
+    let blocks = || scope.statements.iter().filter(|statement| statement.keyword() == "server");
+    let (mut sockets, mut positions) = (Vec::<Socket<'s>>::new(), HashMap::new());
+    for block in blocks() {
+        let has_tls = block.last("ssl").is_some_and(|switch| switch.take(1) == "on");
+        for Listen { front, is_default, closed_by } in
+            sockets::of_server(context, block, Module::Http)
+        {
+            let tls = has_tls || front.tls;
+            let key = (front.host.clone(), front.ports.to_string());
+            let position = *positions.entry(key).or_insert(sockets.len());
+            if position == sockets.len() {
+                sockets.push(Socket {
+                    front,
+                    blocks: Vec::new(),
+                    default: 0,
+                    closed_by: Vec::new(),
+                });
+            }
+            let socket = &mut sockets[position];
+            socket.front.tls |= tls;
+            socket.closed_by.extend(closed_by);
+            if is_default {
+                socket.default = socket.blocks.len();
+            }
+            socket.blocks.push(block);
+        }
+    }
+    for socket in &sockets {
+        match service(context, scope, socket, model)? {
+            Some(service) => model.services.push(service),
+            None => model.reserved.push(socket.front.clone()),
+        }
+    }
+    for block in blocks() {
+        let is_status = |location: &Statement| location.last("stub_status").is_some();
+        if block.last("location").is_some() && block.all("location").all(is_status) {
+            context.explain(block, Class::NotNeeded, MONITORING_REASON);
+        } else if block.is_handled() {
+            for named in block.all("location").filter(|location| !location.is_handled()) {
+                context.explain(named, Class::LeftOut, "proxies have no internal redirects");
+            }
+            Module::Http.explain_rest(context, &block.children);
+        } else {
+            context.explain(block, Class::LeftOut, super::UNUSED_REASON);
+        }
+    }
+    Ok(())
+}
+
+fn service<'s>(
+    context: &mut Context<'_>,
+    scope: &Scope<'s>,
+    Socket { front, blocks, default, closed_by }: &Socket<'s>,
+    model: &mut Model,
+) -> Result<Option<Service>, Error> {
+    let mut reader = Reader { scope, model, cells: Cells::default(), forwarding: Vec::new() };
+    let (mut servers, mut names) = (Vec::new(), HashSet::new());
+    let mut cells = Cells::default();
+    for (index, block) in blocks.iter().enumerate() {
+        let inherited = scope.statements.len() / 8 + scope.settings.rules.len();
+        context.spend(block.place, inherited + block.children.len() / 4 + 200)?;
+        let names = Names::read(context, block, &mut names);
+        let only_names = names.exact().filter(|_| index != *default);
+        servers.push(server(context, &mut reader, front, block, names)?);
+        cells.merge(std::mem::take(&mut reader.cells), only_names);
+    }
+    let is_useful = |server: &Server<'_>| {
+        server.scripts.iter().any(Script::answers)
+            || server.locations.iter().any(Location::is_useful)
+    };
+    if !servers.iter().any(is_useful) {
+        return Ok(None);
+    }
+    blocks.iter().for_each(|block| _ = block.take(0));
+    let main = servers[*default].levels.clone();
+    let name = Some(main.server_name).filter(|name| name.contains(char::is_alphanumeric));
+    let mut service = Service::new(blocks[*default].origin(), name.unwrap_or_default(), 0);
+    service.fronts = vec![front.clone()];
+    service.protocol =
+        Some(if front.tls { ListenerProtocol::Https } else { ListenerProtocol::Http });
+    if front.tls {
+        terminate_tls(context, &mut servers, *default, &mut service);
+    }
+    move_access_rules(context, &mut servers, &mut service);
+    closed_by.iter().for_each(|listen| service.close(context, &listen.origin(), UNKNOWN_CAUSE));
+    settings(context, &reader, &main, &servers, &mut service);
+    scope.limit(main.last("limit_conn"), &mut service);
+    routing::apply(context, &mut service, &cells, |cell| {
+        selection::decide(&servers, *default, cell)
+    })?;
+    Ok(Some(service))
+}
+
+fn server<'s>(
+    context: &mut Context<'_>,
+    reader: &mut Reader<'_, 's>,
+    front: &Front,
+    block: &'s Statement,
+    names: Names<'s>,
+) -> Result<Server<'s>, Error> {
+    names.tests.iter().for_each(|test| reader.cells.add(test));
+    names.others.iter().for_each(|_| reader.cells.add(&Test::UNKNOWN));
+    let first_name = block.all("server_name").next().map_or("", |statement| statement.word(1));
+    let levels = Levels {
+        blocks: vec![reader.scope.statements, &block.children],
+        restrictions: Module::Http.restrictions(&block.children, &reader.scope.restrictions),
+        server_name: first_name.trim_start_matches('.'),
+        has_exact_name: names.tests.iter().any(|test| matches!(test, Test::Host(_))),
+        tls: front.tls,
+        port: front.ports.only(),
+    };
+    let mut rules = access::rules(context, &block.children);
+    if rules.is_empty() {
+        rules.clone_from(&reader.scope.settings.rules);
+    }
+    let scripts = directives::scripts(context, &levels, block, &mut reader.cells);
+    let mut locations = reader.locations(context, &levels, block, &rules)?;
+    if !locations.iter().any(|location| location.kind != Kind::Exact && location.path == "/") {
+        locations.extend(reader.implicit_location(context, &levels, block, rules)?);
+    }
+    Ok(Server { block, levels, names, scripts, locations, closed_by: None })
+}
+
+fn terminate_tls(
+    context: &mut Context<'_>,
+    servers: &mut [Server<'_>],
+    default: usize,
+    service: &mut Service,
+) {
+    let http = &mut service.options.http;
+    // Clients without a known server name get the first certificate.
+    for Server { levels, .. } in [&servers[default]].into_iter().chain(servers.iter()) {
+        for (chain, key) in
+            levels.all("ssl_certificate").into_iter().zip(levels.all("ssl_certificate_key"))
+        {
+            let name = context.certificate(&chain.origin(), chain.take(1), key.take(1));
+            if !http.certificates.contains(&name) {
+                http.certificates.push(name);
+            }
+        }
+    }
+    fn required<'s>(server: &Server<'s>) -> Option<&'s Statement> {
+        server.levels.last("ssl_verify_client").filter(|statement| statement.word(1) == "on")
+    }
+    fn ca<'s>(server: &Server<'s>) -> Option<&'s Statement> {
+        required(server).and(server.levels.last("ssl_client_certificate"))
+    }
+    let file = |server: &Server<'_>| ca(server).map(|statement| statement.word(1).to_owned());
+    let shared = ca(&servers[0]).filter(|_| servers.iter().all(|s| file(s) == file(&servers[0])));
+    http.client_ca =
+        shared.map(|statement| context.authority(&statement.origin(), statement.word(1)));
+    for server in servers {
+        let Some(statement) = required(server) else { continue };
+        statement.take(1);
+        server.closed_by = shared.is_none().then_some(statement);
+        ca(server).filter(|_| shared.is_some()).inspect(|statement| _ = statement.take(1));
+    }
+}
+
+/// Turns the access rules into the listener's lists, if all locations have the same rules.
+fn move_access_rules(context: &mut Context<'_>, servers: &mut [Server<'_>], service: &mut Service) {
+    fn collect<'l>(locations: &'l mut [Location<'_>], all: &mut Vec<&'l mut Vec<Rule>>) {
+        for Location { rules, nested, .. } in locations {
+            all.push(rules);
+            collect(nested, all);
+        }
+    }
+    let mut all = Vec::new();
+    servers.iter_mut().for_each(|server| collect(&mut server.locations, &mut all));
+    all.retain(|rules| access::verdict(rules) != Some(false));
+    if all
+        .first()
+        .is_some_and(|first| access::verdict(first).is_none() && all.iter().all(|r| r == first))
+    {
+        all.into_iter().for_each(|rules| service.rules = std::mem::take(rules));
+        let reason = "its `allow` and `deny` apply to the whole listener, and denied clients get no HTTP response";
+        context.note(&service.origin, Class::Approximated, reason);
+    }
+}
+
+/// Applies the settings that nginx has for each location, and Holdfast for each listener.
+fn settings(
+    context: &mut Context<'_>,
+    reader: &Reader<'_, '_>,
+    main: &Levels<'_>,
+    servers: &[Server<'_>],
+    service: &mut Service,
+) {
+    let mut longest = |keywords: [&str; 2], default: Option<u32>| {
+        let find = |levels: &Levels<'_>| {
+            let statement = keywords.iter().find_map(|keyword| levels.last(keyword));
+            statement.and_then(|s| Some((s.origin(), s.value(1, seconds)?)))
+        };
+        let found: Vec<_> = reader.forwarding.iter().map(|(levels, ..)| find(levels)).collect();
+        let longest =
+            found.iter().map(|found| found.as_ref().map(|found| found.1).or(default)).max()?;
+        for (origin, _) in found.iter().flatten().filter(|found| Some(found.1) != longest) {
+            context.note(
+                origin,
+                Class::Approximated,
+                "the listener has the longest value among its locations",
+            );
+        }
+        longest
+    };
+    let read = longest(["proxy_read_timeout", "grpc_read_timeout"], Some(READ_TIMEOUT_MS));
+    let connect = longest(["proxy_connect_timeout", "grpc_connect_timeout"], None);
+    let duration = |keyword| main.last(keyword).and_then(|statement| statement.value(1, seconds));
+    service.tcp_idle_ms = read.max(duration("keepalive_timeout").or(Some(KEEP_ALIVE_MS)));
+    let http = &mut service.options.http;
+    http.response_timeout_ms = read.filter(|_| read != service.tcp_idle_ms);
+    (http.connect_timeout_ms, http.header_timeout_ms) =
+        (connect, duration("client_header_timeout"));
+    for (levels, ..) in &reader.forwarding {
+        if let Some(statement) = levels.last("gzip").filter(|switch| switch.take(1) == "on") {
+            http.gzip = true;
+            context.explain(statement, Class::Approximated, GZIP_REASON);
+        }
+    }
+    let logs = servers.iter().flat_map(|server| server.levels.all("access_log"));
+    for statement in logs.filter(|statement| statement.word(1) != "off") {
+        let is_file =
+            !statement.word(1).starts_with("/dev/") && !statement.word(1).starts_with("syslog:");
+        http.access_log = if is_file { AccessLog::Files } else { AccessLog::Journal };
+        http.access_log_format = LogFormat::Combined;
+        let reason = "became `access-log`, in the combined format and for the whole listener";
+        context.explain(statement, Class::Approximated, reason);
+    }
+    let Some((_, _, scheduler)) = reader.forwarding.first() else { return };
+    service.options.scheduler = *scheduler;
+    for (_, pass, _) in reader.forwarding.iter().filter(|(_, _, other)| other != scheduler) {
+        context.note(
+            &pass.origin(),
+            Class::Approximated,
+            "gets the scheduler of its listener's first upstream",
+        );
+    }
+}

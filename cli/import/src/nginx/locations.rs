@@ -1,0 +1,361 @@
+//! Reads the locations of an nginx server.
+
+use holdfast_schema::config::{BackendProtocol, Scheduler};
+
+use super::directives::{self, Levels, Script};
+use super::harmless::Module;
+use super::{Scope, access, headers, variables};
+use crate::certificates::SYSTEM_CA;
+use crate::context::Context;
+use crate::model::{MONITORING_REASON, Model, Pool, REWRITE_REASON, Rule};
+use crate::routing::{Cell, Cells, Edit, Outcome, Test, refuses, status};
+use crate::statement::Statement;
+use crate::{Class, Error};
+
+/// The number of a location's restrictions that are reported as the cause of its review rules. It bounds the work for
+/// each cell. The further restrictions still get the note that they are left out.
+const MAX_CLOSERS: usize = 16;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Exact,
+    Prefix,
+    /// A prefix with `^~`, after which no regular expression is tried.
+    FinalPrefix,
+    Pattern,
+}
+
+pub struct Location<'s> {
+    pub statement: &'s Statement,
+    pub kind: Kind,
+    pub path: &'s str,
+    pub test: Test,
+    /// Whether nginx redirects the path without its final `/` to this location.
+    pub attracts_parent: bool,
+    scripts: Vec<Script<'s>>,
+    pub rules: Vec<Rule>,
+    /// The statements that restrict access in a way that rules cannot reproduce, and a `proxy_pass` that changes the
+    /// path.
+    closed_by: Vec<&'s Statement>,
+    /// The pool, or `None` if nginx serves the requests itself.
+    pool: Option<usize>,
+    edits: Vec<Edit>,
+    /// See [`headers::keeps_named_hosts`].
+    keeps_named_hosts: bool,
+    pub nested: Vec<Location<'s>>,
+}
+
+/// The state that all locations of one listener share.
+pub struct Reader<'r, 's> {
+    pub scope: &'r Scope<'s>,
+    pub model: &'r mut Model,
+    pub cells: Cells,
+    /// The settings and the scheduler of each location that passes requests on.
+    pub forwarding: Vec<(Levels<'s>, &'s Statement, Scheduler)>,
+}
+
+impl<'s> Reader<'_, 's> {
+    /// Reads the locations in a block whose settings are `levels` and whose access rules are `inherited`.
+    pub fn locations(
+        &mut self,
+        context: &mut Context<'_>,
+        levels: &Levels<'s>,
+        block: &'s Statement,
+        inherited: &[Rule],
+    ) -> Result<Vec<Location<'s>>, Error> {
+        let mut locations = Vec::new();
+        for statement in block.all("location") {
+            let (modifier, path) = arguments(statement);
+            let (kind, test) = match modifier {
+                "=" => (Kind::Exact, literal(path, Test::path)),
+                "" => (Kind::Prefix, literal(path, Test::prefix)),
+                "^~" => (Kind::FinalPrefix, literal(path, Test::prefix)),
+                "~" => (Kind::Pattern, Test::path_pattern(path).exactly()),
+                "~*" => (Kind::Pattern, Test::path_pattern(path).exactly().or_similar()),
+                "@" => continue,
+                _ => (Kind::Pattern, Test::UNKNOWN),
+            };
+            statement.take_first(3);
+            if test.has_unknown_part() {
+                let reason =
+                    "rules match only a literal path or prefix, so no rule selects this location";
+                context.note(&statement.origin(), Class::LeftOut, reason);
+            } else if let Some(reason) = test.approximation() {
+                context.note(&statement.origin(), Class::Approximated, reason);
+            }
+            self.cells.add(&test);
+            let passes = statement
+                .last("proxy_pass grpc_pass fastcgi_pass uwsgi_pass scgi_pass memcached_pass");
+            let parent =
+                path.strip_suffix('/').filter(|_| kind != Kind::Pattern && passes.is_some());
+            parent.inspect(|parent| self.cells.add(&Test::path(parent)));
+            let levels = levels.inside(statement);
+            let statements: usize = levels.blocks.iter().map(|block| block.len()).sum();
+            context.spend(
+                statement.place,
+                statements / 4 + inherited.len() + levels.restrictions.len() / 8 + 16,
+            )?;
+            let mut rules = access::rules(context, &statement.children);
+            if rules.is_empty() {
+                rules = inherited.to_vec();
+            }
+            let mut closed_by = levels.restrictions.clone();
+            if access::verdict(&rules).is_none() {
+                // The rules then test an address from a header, whereas a listener's lists test that of the connection.
+                closed_by.extend(levels.last("set_real_ip_from"));
+            }
+            let mut location = Location {
+                scripts: directives::scripts(context, &levels, statement, &mut self.cells),
+                nested: self.locations(context, &levels, statement, &rules)?,
+                attracts_parent: parent.is_some(),
+                keeps_named_hosts: false,
+                closed_by,
+                pool: None,
+                edits: Vec::new(),
+                statement,
+                kind,
+                path,
+                test,
+                rules,
+            };
+            self.complete(context, &levels, &mut location)?;
+            Module::Http.explain_rest(context, &statement.children);
+            locations.push(location);
+        }
+        Ok(locations)
+    }
+
+    /// The location for the requests that match no other, if a server's `try_files` passes them on.
+    pub fn implicit_location(
+        &mut self,
+        context: &mut Context<'_>,
+        levels: &Levels<'s>,
+        server: &'s Statement,
+        rules: Vec<Rule>,
+    ) -> Result<Option<Location<'s>>, Error> {
+        if fallback(levels, server).is_none() {
+            return Ok(None);
+        }
+        let mut location = Location {
+            statement: server,
+            kind: Kind::Prefix,
+            path: "",
+            test: true.into(),
+            attracts_parent: false,
+            scripts: Vec::new(),
+            rules,
+            closed_by: levels.restrictions.clone(),
+            pool: None,
+            edits: Vec::new(),
+            keeps_named_hosts: false,
+            nested: Vec::new(),
+        };
+        self.complete(context, levels, &mut location)?;
+        Ok(Some(location))
+    }
+
+    /// Reads the pool and the header changes of a location, from its own block or from its [`fallback`].
+    fn complete(
+        &mut self,
+        context: &mut Context<'_>,
+        levels: &Levels<'s>,
+        location: &mut Location<'s>,
+    ) -> Result<(), Error> {
+        let block = location.statement;
+        let named = fallback(levels, block);
+        let mut levels = levels.clone();
+        if let Some((try_files, named)) = named {
+            context.spend(named.place, named.children.len() + levels.restrictions.len())?;
+            let reason = "proxies serve no files, so the servers of the named location would also receive the \
+                          requests for existing files";
+            context.explain(try_files, Class::LeftOut, reason);
+            named.take_all();
+            // A named location inherits from its server, and has its own access rules and restrictions.
+            levels.blocks.truncate(2);
+            levels = levels.inside(named);
+            location.closed_by.push(try_files);
+            location.closed_by.extend(&levels.restrictions);
+            location.closed_by.extend(named.all("if return rewrite internal"));
+            if block.last("allow deny").or(named.last("allow deny")).is_some() {
+                location.closed_by.extend(levels.all("deny"));
+            }
+        }
+        self.content(context, &levels, named.map_or(block, |(_, named)| named), location)?;
+        location.edits.extend(headers::added_headers(context, &levels));
+        named.inspect(|(_, named)| Module::Http.explain_rest(context, &named.children));
+        let edits = location.edits.iter().map(Edit::size).sum();
+        self.cells.edits = self.cells.edits.max(edits);
+        context.spend(block.place, edits)
+    }
+
+    /// Reads where `block` sends the requests of a location.
+    fn content(
+        &mut self,
+        context: &mut Context<'_>,
+        levels: &Levels<'s>,
+        block: &'s Statement,
+        location: &mut Location<'s>,
+    ) -> Result<(), Error> {
+        let Some(pass) =
+            block.last("proxy_pass grpc_pass").filter(|_| block.last("internal").is_none())
+        else {
+            if let Some(statement) = block.last("stub_status") {
+                context.explain(statement, Class::NotNeeded, MONITORING_REASON);
+            } else if let Some(statement) = block.last("internal") {
+                for statement in block.all("proxy_pass grpc_pass").chain([statement]) {
+                    context.explain(
+                        statement,
+                        Class::LeftOut,
+                        "proxies have no internal redirects",
+                    );
+                }
+            } else if location.scripts.is_empty() && access::verdict(&location.rules) != Some(false)
+            {
+                let reason = "proxies serve no files and use only HTTP with servers, so its requests get 404";
+                context.note(&block.origin(), Class::LeftOut, reason);
+            }
+            return Ok(());
+        };
+        let module = pass.keyword().trim_end_matches("_pass");
+        // The variables of a named location may have been set in another location.
+        let resolved = std::ptr::eq(block, location.statement)
+            .then(|| variables::resolve(levels, pass.word(1)))
+            .flatten();
+        let url = resolved.as_deref().unwrap_or(pass.take(1));
+        let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+        let keeps_target = rest.ends_with("$request_uri");
+        let rest = rest.strip_suffix("$request_uri").unwrap_or(rest);
+        let (authority, path) = match rest.starts_with("unix:") {
+            true => (rest, ""),
+            false => rest.split_at(rest.find('/').unwrap_or(rest.len())),
+        };
+        let tls = matches!(scheme, "https" | "grpcs");
+        let target = (!authority.contains('$')).then(|| {
+            self.scope.target(context, pass, authority, if tls { 443 } else { 80 }, self.model)
+        });
+        let Some(upstream) = target.flatten() else {
+            context.explain(
+                pass,
+                Class::LeftOut,
+                "names no fixed server or upstream, so its requests get 404",
+            );
+            return Ok(());
+        };
+        location.closed_by.extend(block.last("try_files"));
+        // After a variable, a path replaces the request's whole path, and not only the location's prefix.
+        let is_same = match keeps_target {
+            true => path == "/",
+            false => resolved.is_none() && path == location.path,
+        };
+        if !path.is_empty() && !is_same {
+            context.note(&pass.origin(), Class::LeftOut, REWRITE_REASON);
+            location.closed_by.push(pass);
+        }
+        let mut wanted = Pool { origin: pass.origin(), ..Default::default() };
+        if module == "grpc" {
+            wanted.connection.backend_protocol = BackendProtocol::Http2;
+        }
+        if tls {
+            let setting = |name: &str| levels.last(&format!("{module}_ssl_{name}"));
+            let ca = levels.is_on(&format!("{module}_ssl_verify")).then(|| {
+                match setting("trusted_certificate") {
+                    Some(statement) => context.authority(&statement.origin(), statement.take(1)),
+                    None => context.authority(&pass.origin(), SYSTEM_CA),
+                }
+            });
+            let sends_name = levels.is_on(&format!("{module}_ssl_server_name"));
+            let host = authority.split(':').next().unwrap_or_default();
+            let name = setting("name").map_or(host, |statement| statement.take(1));
+            let name = Some(name).filter(|_| sends_name || ca.is_some());
+            wanted.use_tls(context, ca, name);
+        }
+        location.pool =
+            Some(self.scope.variant(context, upstream.pool, wanted.connection, self.model)?);
+        location.edits =
+            headers::proxy_headers(context, levels, module, authority, &mut location.closed_by);
+        // nginx corrects no redirects by default if `proxy_pass` has variables.
+        location.keeps_named_hosts = resolved.is_none()
+            && headers::keeps_named_hosts(context, levels, pass, authority, &location.edits);
+        self.forwarding.push((levels.clone(), pass, upstream.scheduler));
+        Ok(())
+    }
+}
+
+/// The `try_files` of a block, and the named location that passes on the requests for which it finds no file.
+fn fallback<'s>(
+    levels: &Levels<'s>,
+    block: &'s Statement,
+) -> Option<(&'s Statement, &'s Statement)> {
+    let try_files = block
+        .last("try_files")
+        .filter(|_| block.last("proxy_pass grpc_pass internal").is_none())?;
+    let name = Some(try_files.word(try_files.len() - 1)).filter(|name| name.starts_with('@'))?;
+    let named = levels.blocks[1].iter().find(|s| s.keyword() == "location" && s.word(1) == name)?;
+    named.last("proxy_pass grpc_pass").map(|_| (try_files, named))
+}
+
+/// Splits the arguments of `location` into modifier and path. nginx needs no space between them.
+fn arguments(statement: &Statement) -> (&str, &str) {
+    if statement.len() > 2 {
+        return (statement.word(1), statement.word(2));
+    }
+    let word = statement.word(1);
+    let modifier = ["=", "^~", "~*", "~", "@"].into_iter().find(|m| word.starts_with(m));
+    word.split_at(modifier.map_or(0, str::len))
+}
+
+/// The test for the path of a location that is no regular expression.
+fn literal(path: &str, test: fn(&str) -> Test) -> Test {
+    match path {
+        // nginx compares the decoded path with the text as it stands, whereas rules decode both.
+        _ if path.contains('%') => Test::UNKNOWN,
+        _ if path.is_empty() || path.starts_with('/') => test(path).exactly(),
+        _ => false.into(),
+    }
+}
+
+impl<'s> Location<'s> {
+    /// Whether the location passes requests on or answers them, so that a listener is of use.
+    pub fn is_useful(&self) -> bool {
+        self.pool.is_some()
+            || self.scripts.iter().any(Script::answers)
+            || self.nested.iter().any(Location::is_useful)
+    }
+
+    /// Whether the location passes every request of a cell to the same servers as `other`, with the same headers.
+    pub fn forwards_like(&self, other: &Location<'_>, cell: &Cell<'_>) -> bool {
+        let [own, others] =
+            [&self.edits, &other.edits].map(|edits| edits.iter().filter(|e| !e.in_response));
+        self.pool.is_some()
+            && self.pool == other.pool
+            && self.closed_by.is_empty()
+            && !self.scripts.iter().any(|script| script.may_apply(cell))
+            && access::verdict(&self.rules) == Some(true)
+            && own.eq(others)
+    }
+
+    /// `is_named` is true if the cell's host is an exact name of the location's server.
+    pub fn decide(&self, cell: &Cell<'_>, is_named: bool, outcome: &mut Outcome<'s>) {
+        if !directives::run(&self.scripts, cell, outcome) {
+            match (access::verdict(&self.rules), self.pool) {
+                (Some(false), _) => outcome.answer(&status(403)),
+                (_, None) => outcome.answer(&status(404)),
+                (verdict, Some(pool)) => {
+                    outcome.forward(pool);
+                    outcome.closed_by.extend(self.closed_by.iter().take(MAX_CLOSERS));
+                    outcome.closed_by.extend(verdict.is_none().then_some(self.statement));
+                }
+            }
+        }
+        let keeps_host = is_named && self.keeps_named_hosts;
+        let applies = |edit: &&Edit| match edit.in_response {
+            true => !refuses(&outcome.rule),
+            false => {
+                outcome.rule.group.is_some()
+                    && !(keeps_host && edit.name.eq_ignore_ascii_case("host"))
+            }
+        };
+        let edits: Vec<_> = self.edits.iter().filter(applies).collect();
+        edits.into_iter().for_each(|edit| outcome.edit(edit));
+    }
+}

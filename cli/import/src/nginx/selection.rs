@@ -1,0 +1,199 @@
+//! Selects the server and the location of a cell as nginx does.
+//!
+//! A name or a location that rules cannot match may receive some requests of a cell. Such a *rival* closes the cell,
+//! unless it treats the requests in the same way as the selected location.
+
+use std::collections::HashSet;
+
+use super::directives::{self, Levels, Script};
+use super::locations::{Kind, Location};
+use crate::Class;
+use crate::context::Context;
+use crate::routing::{self, Cell, Outcome, Test, Truth, status};
+use crate::statement::Statement;
+
+pub struct Server<'s> {
+    pub block: &'s Statement,
+    pub levels: Levels<'s>,
+    pub names: Names<'s>,
+    pub scripts: Vec<Script<'s>>,
+    pub locations: Vec<Location<'s>>,
+    /// The statement that requires client certificates, if the listener cannot require the same.
+    pub closed_by: Option<&'s Statement>,
+}
+
+/// The names of a server.
+#[derive(Default)]
+pub struct Names<'s> {
+    pub tests: Vec<Test>,
+    /// The names that rules cannot match.
+    pub others: Vec<&'s str>,
+}
+
+impl<'s> Names<'s> {
+    /// `taken` holds the names of the earlier servers with the same address. nginx ignores a name that conflicts with them.
+    pub fn read(
+        context: &mut Context<'_>,
+        block: &'s Statement,
+        taken: &mut HashSet<String>,
+    ) -> Names<'s> {
+        let mut names = Names::default();
+        for statement in block.all("server_name") {
+            statement.take_all();
+            for name in statement.words_from(1).filter(|name| !matches!(*name, "_" | "")) {
+                let patterns = match name.strip_prefix('.') {
+                    Some(domain) => vec![domain.to_owned(), format!("*{name}")],
+                    None => vec![name.to_owned()],
+                };
+                let tests: Vec<_> = patterns.iter().map(|pattern| Test::host(pattern)).collect();
+                if tests.contains(&Test::UNKNOWN) {
+                    let reason = "rules match only exact names and `*.DOMAIN`";
+                    context.note(&statement.origin(), Class::LeftOut, reason);
+                    names.others.push(name);
+                } else if patterns.iter().all(|pattern| taken.insert(pattern.to_ascii_lowercase()))
+                {
+                    names.tests.extend(tests);
+                }
+            }
+        }
+        names
+    }
+
+    /// The names, if all of them are exact.
+    pub fn exact(&self) -> Option<Vec<String>> {
+        let name =
+            |test: &Test| if let Test::Host(name) = test { Some(name.clone()) } else { None };
+        self.others.is_empty().then(|| self.tests.iter().map(name).collect())?
+    }
+
+    /// Whether a name that rules cannot match may take precedence over `matched`, or over the default server.
+    fn may_outrank(&self, matched: Option<&Test>) -> bool {
+        match matched {
+            None => !self.others.is_empty(),
+            Some(Test::Subdomain(suffix)) => {
+                self.others.iter().any(|name| !name.starts_with('~') && name.ends_with(suffix))
+            }
+            Some(_) => false,
+        }
+    }
+}
+
+/// Decides a cell by the server that nginx selects: by exact name, then by the longest wildcard, or else the default.
+pub fn decide<'s>(servers: &[Server<'s>], default: usize, cell: &Cell<'_>) -> Outcome<'s> {
+    let names =
+        servers.iter().flat_map(|server| server.names.tests.iter().map(move |name| (name, server)));
+    let matched =
+        names.filter(|(name, _)| name.at(cell).holds()).max_by_key(|(name, _)| name.specificity());
+    let (name, server) =
+        (matched.map(|(name, _)| name), matched.map_or(&servers[default], |(_, server)| server));
+    let mut outcome = Outcome::default();
+    outcome.closed_by.extend(server.closed_by);
+    let (mut selected, mut rivals) = (None, Vec::new());
+    if !directives::run(&server.scripts, cell, &mut outcome) {
+        match select(&server.locations, cell, &mut rivals).0 {
+            Choice::Location(location) => {
+                location.decide(cell, matches!(name, Some(Test::Host(_))), &mut outcome);
+                selected = Some(location);
+            }
+            Choice::AddSlash => {
+                let redirect = routing::redirect(301, &format!("{}/{{query}}", cell.path), true);
+                outcome.answer(&redirect.unwrap_or(status(404)));
+            }
+            Choice::Nothing => outcome.answer(&status(404)),
+        }
+    }
+    let is_alike =
+        |rival: &Location<'_>| selected.is_some_and(|location| rival.forwards_like(location, cell));
+    outcome
+        .closed_by
+        .extend(rivals.into_iter().filter(|rival| !is_alike(rival)).map(|rival| rival.statement));
+    for rival in servers
+        .iter()
+        .filter(|other| !std::ptr::eq(*other, server) && other.names.may_outrank(name))
+    {
+        let mut locations = Vec::new();
+        let choice = select(&rival.locations, cell, &mut locations).0;
+        if rival.closed_by.is_some()
+            || rival.scripts.iter().any(|script| script.may_apply(cell))
+            || !matches!(choice, Choice::Location(location) if is_alike(location))
+            || !locations.into_iter().all(is_alike)
+        {
+            outcome.closed_by.push(rival.block);
+        }
+    }
+    // A redirect reaches no server and has no content.
+    if outcome.rule.redirect.is_some() {
+        outcome.closed_by.clear();
+    }
+    outcome
+}
+
+#[derive(Clone, Copy)]
+enum Choice<'l, 's> {
+    Location(&'l Location<'s>),
+    /// A redirect from `/a` to `/a/`.
+    AddSlash,
+    Nothing,
+}
+
+/// Returns the choice for a cell, and whether it is final. An exact path comes first, then the first regular
+/// expression, and then the longest prefix.
+fn select<'l, 's>(
+    locations: &'l [Location<'s>],
+    cell: &Cell<'_>,
+    rivals: &mut Vec<&'l Location<'s>>,
+) -> (Choice<'l, 's>, bool) {
+    let holds = |location: &&Location<'_>| location.test.at(cell).holds();
+    let literals = || locations.iter().filter(|location| location.kind != Kind::Pattern);
+    if let Some(exact) = literals().filter(holds).find(|location| location.kind == Kind::Exact) {
+        return (Choice::Location(exact), true);
+    }
+    if cell.is_exact
+        && !literals().any(|location| location.path == cell.path)
+        && literals().any(|l| l.attracts_parent && l.path.strip_suffix('/') == Some(cell.path))
+    {
+        return (Choice::AddSlash, true);
+    }
+    let longest = literals().filter(holds).max_by_key(|location| location.path.len());
+    let before = rivals.len();
+    let is_longer = |other: &&Location<'_>| longest.is_none_or(|l| other.path.starts_with(l.path));
+    literals().filter(is_longer).filter(|l| !holds(l)).for_each(|l| add_rivals(l, cell, rivals));
+    let has_rival_prefix = rivals.len() > before;
+
+    let (found, is_final) = match longest.map(|outer| (outer, select(&outer.nested, cell, rivals)))
+    {
+        Some((outer, (Choice::Nothing, _))) => (Choice::Location(outer), false),
+        Some((_, nested)) => nested,
+        None => (Choice::Nothing, false),
+    };
+    let patterns = locations.iter().filter(|location| location.kind == Kind::Pattern);
+    if is_final || longest.is_some_and(|location| location.kind == Kind::FinalPrefix) {
+        // The regular expressions would be tried after a rival.
+        if has_rival_prefix || is_final && rivals.len() > before {
+            patterns.for_each(|location| add_rivals(location, cell, rivals));
+        }
+        return (found, is_final);
+    }
+    for location in patterns {
+        if holds(&location) {
+            return match select(&location.nested, cell, rivals).0 {
+                Choice::Nothing => (Choice::Location(location), true),
+                nested => (nested, true),
+            };
+        }
+        add_rivals(location, cell, rivals);
+    }
+    (found, false)
+}
+
+/// Adds a location and its nested ones, as far as they may match requests of the cell.
+fn add_rivals<'l, 's>(
+    location: &'l Location<'s>,
+    cell: &Cell<'_>,
+    rivals: &mut Vec<&'l Location<'s>>,
+) {
+    if location.test.at(cell) != Truth::No {
+        rivals.push(location);
+        location.nested.iter().for_each(|nested| add_rivals(nested, cell, rivals));
+    }
+}

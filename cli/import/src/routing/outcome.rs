@@ -1,0 +1,95 @@
+//! Defines what happens to a request: its action and the changes of its headers.
+
+use holdfast_schema::config::{RuleSpec, limits, split_header};
+
+use super::is_valid;
+use crate::model::pool_label;
+use crate::statement::Statement;
+
+/// The treatment of the requests of one cell.
+#[derive(Clone, Default)]
+pub struct Outcome<'s> {
+    /// A rule without conditions.
+    pub rule: RuleSpec,
+    /// The statements that may refuse some of these requests, and that no rule can reproduce.
+    pub closed_by: Vec<&'s Statement>,
+}
+
+/// A change of one header.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Edit {
+    pub in_response: bool,
+    pub name: String,
+    /// `None` removes the header.
+    pub value: Option<String>,
+}
+
+impl Edit {
+    /// Returns `None` if a listener cannot make this change.
+    pub fn new(in_response: bool, name: &str, value: Option<&str>) -> Option<Edit> {
+        let edit = Edit { in_response, name: name.to_owned(), value: value.map(str::to_owned) };
+        let mut outcome = Outcome::default();
+        outcome.edit(&edit);
+        (!name.contains(':') && is_valid(&outcome.rule)).then_some(edit)
+    }
+
+    /// The number of items of the import's budget that the change counts as.
+    pub fn size(&self) -> usize {
+        1 + self.value.as_ref().map_or(0, String::len) / 64
+    }
+}
+
+impl Outcome<'_> {
+    /// Applies a change, which replaces earlier changes of the same header.
+    pub fn edit(&mut self, Edit { in_response, name, value }: &Edit) {
+        let rule = &mut self.rule;
+        let (set, removed) = match in_response {
+            true => (&mut rule.set_response_headers, &mut rule.remove_response_headers),
+            false => (&mut rule.set_request_headers, &mut rule.remove_request_headers),
+        };
+        set.retain(|line| {
+            !split_header(line).is_some_and(|(old, _)| old.eq_ignore_ascii_case(name))
+        });
+        removed.retain(|old| !old.eq_ignore_ascii_case(name));
+        match value {
+            // A longer list is already invalid, so the builder removes the listener.
+            _ if set.len().max(removed.len()) > limits::TEXTS => {}
+            Some(value) => set.push(format!("{name}: {value}")),
+            None => removed.push(name.clone()),
+        }
+    }
+
+    pub fn forward(&mut self, pool: usize) {
+        self.rule.group = Some(pool_label(pool));
+    }
+
+    /// Lets the proxy answer with a redirect or a fixed response. The changes of response headers are kept.
+    pub fn answer(&mut self, answer: &RuleSpec) {
+        let RuleSpec { set_response_headers, remove_response_headers, .. } =
+            std::mem::take(&mut self.rule);
+        self.rule = RuleSpec { set_response_headers, remove_response_headers, ..answer.clone() };
+    }
+}
+
+/// A fixed response without a body.
+pub fn status(status: u16) -> RuleSpec {
+    RuleSpec { status: Some(status), ..Default::default() }
+}
+
+/// A fixed response, or `None` if a rule cannot have these values.
+pub fn response(code: u16, body: Option<&str>, content_type: Option<&str>) -> Option<RuleSpec> {
+    let body = body.filter(|body| !body.is_empty()).map(str::to_owned);
+    let content_type = content_type.filter(|_| body.is_some()).map(str::to_owned);
+    Some(RuleSpec { body, content_type, ..status(code) }).filter(is_valid)
+}
+
+/// A redirect of a listener with or without TLS, or `None` if a rule cannot have these values.
+pub fn redirect(code: u16, target: &str, tls: bool) -> Option<RuleSpec> {
+    let target = if target == "https://{host}{path}{query}" && !tls { "https" } else { target };
+    Some(RuleSpec { redirect: Some(target.to_owned()), ..status(code) }).filter(is_valid)
+}
+
+/// Whether the rule answers with an error.
+pub fn refuses(rule: &RuleSpec) -> bool {
+    rule.status.is_some_and(|status| status >= 400)
+}

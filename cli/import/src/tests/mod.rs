@@ -1,0 +1,138 @@
+//! Tests of the importer, with files in memory.
+
+mod closures;
+mod differences;
+mod fuzz;
+mod haproxy_http;
+mod nginx_http;
+mod nginx_restrictions;
+mod nginx_sites;
+mod programs;
+mod saved_files;
+mod vrrp;
+
+use holdfast_schema::config::{ClusterSpec, ListenerSpec, parse_cluster};
+
+use super::{Class, Error, Files, Note, Options, import};
+
+const KEEPALIVED: &str = include_str!("samples/keepalived.conf");
+const IPVS: &str = include_str!("samples/ipvs.txt");
+const HAPROXY: &str = include_str!("samples/haproxy.cfg");
+const NGINX: &str = include_str!("samples/nginx.conf");
+const HAPROXY_HTTP: &str = include_str!("samples/haproxy-http.cfg");
+const NGINX_HTTP: &str = include_str!("samples/nginx-http.conf");
+const SAMPLES: [&str; 6] = [KEEPALIVED, IPVS, HAPROXY, NGINX, HAPROXY_HTTP, NGINX_HTTP];
+
+/// Included files, as pairs of name and contents.
+struct Memory<'a>(&'a [(&'a str, &'a str)]);
+
+impl Files for Memory<'_> {
+    fn find(&self, pattern: &str, _: &str) -> Result<Vec<String>, String> {
+        Ok(vec![pattern.to_owned()])
+    }
+
+    fn read(&self, name: &str) -> Result<Vec<u8>, String> {
+        let file = self.0.iter().find(|file| file.0 == name).ok_or("no such file")?;
+        Ok(file.1.into())
+    }
+}
+
+struct Outcome {
+    text: String,
+    spec: ClusterSpec,
+    notes: Vec<Note>,
+}
+
+impl Outcome {
+    /// Asserts that the file has these lines in a row. They are separated by `; ` in `lines`.
+    #[track_caller]
+    fn has(&self, lines: &str) -> &Outcome {
+        let expected = format!("\n{}\n", lines.replace("; ", "\n"));
+        assert!(self.text.contains(&expected), "{expected}is not in\n{}", self.text);
+        self
+    }
+
+    /// Asserts that a line has a note of this class whose setting or reason contains `text`.
+    #[track_caller]
+    fn notes(&self, line: usize, class: Class, text: &str) -> &Outcome {
+        let mentions = |note: &Note| note.setting.contains(text) || note.reason.contains(text);
+        let found = self
+            .notes
+            .iter()
+            .any(|note| (note.line, note.class) == (line, class) && mentions(note));
+        assert!(
+            found,
+            "no {class:?} note with {text:?} in line {line}:\n{}",
+            super::report(&self.notes)
+        );
+        self
+    }
+
+    /// Describes how the listener on a port treats a request for `HOST/PATH`: by its group, its status and redirect, or
+    /// as `review`.
+    fn route(&self, port: u16, request: &str) -> String {
+        let listener = self.spec.listeners.iter().find(|l| l.port == port).expect(&self.text);
+        let (host, path) = request.split_at(request.find('/').unwrap());
+        let has_host = |pattern: &String| {
+            pattern.strip_prefix('*').map_or(pattern == host, |end| host.ends_with(end))
+        };
+        let rule = listener.options.http.rules.iter().find(|rule| {
+            (rule.hosts.is_empty() || rule.hosts.iter().any(has_host))
+                && rule.path.as_ref().is_none_or(|exact| exact == path)
+                && rule.path_start.as_ref().is_none_or(|start| path.starts_with(start))
+                && rule
+                    .path_prefix
+                    .as_ref()
+                    .is_none_or(|p| format!("{path}/").starts_with(&format!("{p}/")))
+        });
+        match rule {
+            None => listener.group.clone(),
+            Some(rule) if rule.name.is_some() => "review".to_owned(),
+            Some(rule) => {
+                let parts =
+                    [rule.group.clone(), rule.status.map(|s| s.to_string()), rule.redirect.clone()];
+                parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
+            }
+        }
+    }
+
+    /// Asserts the result of [`Outcome::route`] for each request.
+    #[track_caller]
+    fn routes(&self, port: u16, cases: &[(&str, &str)]) -> &Outcome {
+        for (request, expected) in cases {
+            assert_eq!(self.route(port, request), *expected, "{request} in\n{}", self.text);
+        }
+        self
+    }
+
+    /// Whether every listener denies every client for review.
+    fn is_closed(&self) -> bool {
+        let denies_all = |l: &ListenerSpec| {
+            l.options.deny.iter().any(|p| p.length() == 0) && l.options.allow.is_empty()
+        };
+        self.spec.listeners.iter().all(denies_all)
+    }
+
+    fn lines_of(&self, class: Class) -> Vec<usize> {
+        self.notes.iter().filter(|note| note.class == class).map(|note| note.line).collect()
+    }
+}
+
+fn attempt(bytes: &[u8], options: &Options, files: &[(&str, &str)]) -> Result<Outcome, Error> {
+    let (result, notes) = import("main", bytes, options, &Memory(files));
+    let text = result?.text;
+    Ok(Outcome { spec: parse_cluster(&text, "result").unwrap(), text, notes })
+}
+
+#[track_caller]
+fn imported(text: &str) -> Outcome {
+    attempt(text.as_bytes(), &Options::default(), &[]).unwrap()
+}
+
+#[track_caller]
+fn refusal(text: &str, files: &[(&str, &str)]) -> String {
+    attempt(text.as_bytes(), &Options::default(), files)
+        .err()
+        .expect("the file was imported")
+        .message
+}
