@@ -1,5 +1,5 @@
 //! Runs the agent, `holdfast-backend`, on a backend of a lab. The agent attaches the BPF programs that a backend needs
-//! for TOA (a TCP option that carries the client's address) and for direct server return.
+//! for TOA and for direct server return.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -9,6 +9,7 @@
 //! - *Exchange*: a client that keeps sending data to an echo server and verifies the replies.
 //! - *LIP* (local IP): an address that directors use as the source of their packets to backends.
 //! - *Guard*: the process that withdraws a director's routes when its daemon crashes or hangs.
+//! - *TOA*: a TCP option that carries the client's address.
 #![forbid(unsafe_code)]
 
 pub mod agent;

@@ -1,4 +1,4 @@
-//! Names the certificates that the imported file refers to, and writes the commands that store them.
+//! Names the certificates that the imported file refers to, and writes notes with the commands that store them.
 
 use std::collections::HashMap;
 
@@ -10,7 +10,7 @@ use super::statement::Origin;
 /// The CA certificates that Debian trusts.
 pub const SYSTEM_CA: &str = "/etc/ssl/certs/ca-certificates.crt";
 
-/// The file names that are the same for every site, so that the folder's name identifies the certificate.
+/// Generic file names. A certificate in such a file is named after its folder.
 const GENERIC_STEMS: [&str; 4] = ["fullchain", "cert", "tls", "chain"];
 
 #[derive(Default)]

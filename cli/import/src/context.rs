@@ -1,4 +1,4 @@
-//! Holds the state of one import: the files that were read, the notes, and the remaining budget of work.
+//! Holds the state of one import: the files that were read, the notes, and the budget.
 
 use std::collections::{BTreeSet, HashMap};
 use std::iter::successors;
@@ -20,11 +20,11 @@ const MAX_FILES: usize = 2_000;
 /// The limits of one statement. They bound the work for a statement that many services inherit.
 const MAX_WORDS: usize = 1_000;
 const MAX_STATEMENT_BYTES: usize = 64 << 10;
-/// The maximum number of words and of items that references and ranges expand to.
+/// The budget: the maximum number of words, plus the items to which references and ranges expand.
 const MAX_ITEMS: usize = 2_000_000;
-/// The number of items that a statement counts as in addition to its words, because it may cause a note.
+/// The cost of a statement in addition to its words, because it may cause a note.
 const STATEMENT_ITEMS: usize = 4;
-/// The number of notes after which no spellings are suggested, because each suggestion compares many words.
+/// Spelling suggestions stop after this many notes, because each suggestion compares many words.
 const MAX_SUGGESTIONS: usize = 500;
 
 pub const SPLIT_HINT: &str = "split the configuration, and import the parts separately";
@@ -32,7 +32,7 @@ pub const SPLIT_HINT: &str = "split the configuration, and import the parts sepa
 /// The error of [`Files::find`] for a pattern whose folder exists.
 pub const NO_MATCH: &str = "no file matches";
 
-/// Gives access to the files that a configuration includes. An error is the reason, without the file's name.
+/// Gives access to the files that a configuration includes. An error contains the cause, but not the file's name.
 pub trait Files {
     /// The files that a pattern matches, in order. A relative pattern starts in the folder of the file `beside`.
     fn find(&self, pattern: &str, beside: &str) -> Result<Vec<String>, String>;
@@ -47,7 +47,7 @@ pub struct Source {
     pub text: String,
 }
 
-/// Keywords that share a note: the keywords separated by spaces, the class, and the reason.
+/// A note for several keywords: the space-separated keywords, the class, and the reason.
 pub type Explanation = (&'static str, Class, &'static str);
 
 pub struct Context<'a> {
@@ -60,7 +60,7 @@ pub struct Context<'a> {
     /// For each included file, the file that includes it.
     includers: HashMap<usize, usize>,
     ports: HashMap<&'a str, u16>,
-    /// A set, because a shared setting, such as one in haproxy's `defaults`, is reported by each of its users.
+    /// The notes. The set removes duplicates, because every user of a shared setting (as in `defaults`) reports it.
     notes: BTreeSet<(Place, Class, String, String)>,
     bytes: usize,
     items: usize,
@@ -96,7 +96,7 @@ impl<'a> Context<'a> {
         if self.bytes > MAX_BYTES { Err(self.error(place, message, SPLIT_HINT)) } else { Ok(()) }
     }
 
-    /// Counts words, or items that a reference expands to, against their limit.
+    /// Charges `items` to the budget, and fails if the budget is exhausted.
     pub fn spend(&mut self, place: Place, items: usize) -> Result<(), Error> {
         self.items += items;
         if self.items > MAX_ITEMS {
@@ -179,12 +179,12 @@ impl<'a> Context<'a> {
                 "look for a file that includes itself",
             ));
         }
-        // A search costs system calls even if it finds nothing.
+        // Charge the budget first, because a search costs system calls even if it finds nothing.
         self.spend(statement.place, MAX_ITEMS / MAX_FILES / 2)?;
         let mut sources = Vec::new();
         let found = self.files.find(statement.take(index), &self.names[beside]);
         for name in found.unwrap_or_else(|mut reason| {
-            // The other program may find files with such a pattern.
+            // The source program supports more wildcards, so it may find files with such a pattern.
             if reason == NO_MATCH && statement.word(index).contains(['?', '[', '{', '\\']) {
                 reason = "the only supported wildcard is `*`".to_owned();
             }
@@ -246,7 +246,7 @@ impl<'a> Context<'a> {
         ));
     }
 
-    /// Writes the note on a setting for whose loss the caller closes listeners or rules.
+    /// Writes the note for a lost setting that makes the caller close listeners or rules.
     pub fn note_closure(&mut self, origin: &Origin, cause: &str) {
         let reason = format!(
             "{cause}; the listeners and rules that it affects are closed, and their REVIEW comments show how to open them"

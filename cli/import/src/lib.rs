@@ -5,6 +5,19 @@
 //! used it, and every unused word becomes one of the `notes`, so no setting is dropped silently.
 //!
 //! This crate does no I/O.
+//!
+//! # Terms
+//!
+//! - *Source program*: the load balancer whose configuration is imported.
+//! - *Front*: an address on which the source program accepts clients. A *service* consists of fronts and becomes
+//!   listeners. A *pool* consists of servers and becomes a group.
+//! - *Harmless setting*: a setting that cannot decide which clients reach which servers. If any other setting is *lost*
+//!   (not translated), the importer *closes* the listeners and rules that it affects: they refuse every client until an
+//!   operator has reviewed them.
+//! - *Review rule*: a rule that closes the rule after it by answering the same requests with status 403.
+//! - *Cell*: one of the sets into which the hosts and paths of a configuration divide all requests.
+//! - *Budget*: the limit on the work of one import, counted in *items*.
+//! - *LIP* (local IP): an address that directors use as the source of their packets to backends.
 #![forbid(unsafe_code)]
 
 mod build;
@@ -63,7 +76,7 @@ impl Program {
         }
     }
 
-    /// The program for which a line is typical.
+    /// Returns the program whose configuration a line resembles.
     fn of_line(line: &str) -> Option<Program> {
         let code = line.split('#').next().unwrap_or_default().trim();
         let mut words = code.split(|c: char| c.is_whitespace() || c == '{');
@@ -82,7 +95,7 @@ impl Program {
         })
     }
 
-    /// The program for which most lines are typical.
+    /// Detects the program by a majority vote of the lines.
     fn detect(text: &str) -> Option<Program> {
         let mut votes = [0usize; Program::ALL.len()];
         text.lines().filter_map(Program::of_line).for_each(|program| votes[program as usize] += 1);
@@ -91,7 +104,7 @@ impl Program {
     }
 }
 
-/// The traffic that the firewall gives a mark.
+/// A firewall mark, and the VIP and ports of the traffic that receives it.
 #[derive(Clone, Debug)]
 #[allow(missing_docs)]
 pub struct Mark {
@@ -105,11 +118,11 @@ pub struct Mark {
 pub struct Options {
     /// The file's format. `None` means that the format is detected.
     pub from: Option<Program>,
-    /// The pool of local IPs (LIPs), which directors use as the source of their packets to backends.
+    /// The LIP pool.
     pub lip_pool: Vec<Prefix>,
     /// The VIPs of services that listen on every address of their machine.
     pub vips: Vec<IpAddr>,
-    /// The address of the backends that the file reaches on a loopback address.
+    /// The address that replaces the loopback addresses of servers.
     pub loopback: Option<IpAddr>,
     /// The traffic of each firewall mark that the file uses.
     pub marks: Vec<Mark>,

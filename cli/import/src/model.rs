@@ -1,5 +1,5 @@
-//! Defines the description of services that every reader produces. Its values may still be outside Holdfast's limits,
-//! and its addresses may be unusable in a cluster.
+//! Defines the model that every reader produces. Its values may still exceed Holdfast's limits, and its addresses may
+//! be unusable in a cluster.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
@@ -23,7 +23,7 @@ pub struct Model {
     pub pools: Vec<Pool>,
     /// The fronts of the services that have no translation. No other service may receive their clients.
     pub reserved: Vec<Front>,
-    /// Set if the other program moves its addresses between machines on a LAN.
+    /// Set if the source program moves its addresses between machines on a LAN.
     pub lan: Option<Lan>,
 }
 
@@ -83,15 +83,15 @@ pub struct Front {
 }
 
 impl Front {
-    /// A front with one port. Port 0 stands for all ports.
+    /// Creates a front with one port, or with all ports if `port` is 0.
     pub fn new(origin: Origin, host: Host, port: u16, protocol: Protocol) -> Front {
         let all = NumberSet::new([1..=u16::MAX]).filter(|_| port == 0);
         Front { origin, host, ports: all.unwrap_or(NumberSet::single(port)), protocol, tls: false }
     }
 }
 
-/// One of the rules that admit clients. Within a phase, the first matching rule decides, and a client that matches no
-/// rule is admitted. A client must be admitted in every phase.
+/// An access rule. Within a phase, the first matching rule decides, and a client that matches no rule is admitted. A
+/// client must be admitted in every phase.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Rule {
     /// A number below [`Rule::PHASES`].
@@ -111,11 +111,11 @@ impl Rule {
     }
 }
 
-/// Fronts that share their settings and servers. It becomes one listener for each address and protocol.
+/// A set of fronts that share their settings and servers. It becomes one listener for each address and protocol.
 #[derive(Clone, Debug)]
 pub struct Service {
     pub origin: Origin,
-    /// The name in the file, or an empty text.
+    /// The name in the file; empty if there is none.
     pub name: String,
     pub fronts: Vec<Front>,
     /// An index into [`Model::pools`]. A service whose rules decide every request has none.
@@ -133,7 +133,7 @@ pub struct Service {
     pub protocol: Option<ListenerProtocol>,
     /// Whether the program connects to the servers with TLS.
     pub server_tls: bool,
-    /// Whether the listeners must deny every client until an operator has reviewed them.
+    /// Whether the service's listeners are closed.
     pub is_closed: bool,
 }
 
@@ -173,11 +173,11 @@ pub struct Pool {
     pub servers: Vec<Server>,
     pub min_healthy: Option<u32>,
     pub slow_start_ms: u32,
-    /// Whether the program answers the pool's requests by itself if it has no servers.
+    /// Whether the source program answers the pool's requests itself when the pool has no servers.
     pub answers: bool,
-    /// A group of which only the `backend-*` keys are set.
+    /// The `backend-*` keys of the group. Its other keys are not set.
     pub connection: GroupSpec,
-    /// Whether the listeners and rules that use the pool must refuse every client until an operator has reviewed them.
+    /// Whether the listeners and rules that use the pool are closed.
     pub is_closed: bool,
 }
 
@@ -188,8 +188,8 @@ impl Pool {
         context.note_closure(setting, cause);
     }
 
-    /// Translates servers that stand by in this order, of which the program uses only the first that is available. The
-    /// first becomes the backup. The others are drained, because all backups of a group share the load.
+    /// Translates an ordered list of standby servers, of which the source program uses only the first available one.
+    /// The first becomes the backup. The others are drained, because all backups of a group share the load.
     pub fn stand_by(&mut self, context: &mut Context<'_>, order: impl IntoIterator<Item = usize>) {
         let mut has_backup = false;
         for index in order {
@@ -204,7 +204,7 @@ impl Pool {
         }
     }
 
-    /// Lets proxies use TLS with the servers. `ca` is the name of the CA against which they verify the servers.
+    /// Enables TLS between proxies and the servers. `ca` names the CA against which proxies verify the servers.
     pub fn use_tls(
         &mut self,
         context: &mut Context<'_>,
@@ -229,7 +229,7 @@ impl Pool {
     }
 }
 
-/// The text that stands for a pool's group until the builder has named the groups.
+/// The temporary name of a pool's group, until the builder has named the groups.
 pub fn pool_label(index: usize) -> String {
     index.to_string()
 }
@@ -237,10 +237,10 @@ pub fn pool_label(index: usize) -> String {
 #[derive(Clone, Debug)]
 pub struct Server {
     pub origin: Origin,
-    /// The name in the file, or an empty text.
+    /// The name in the file; empty if there is none.
     pub name: String,
     pub host: Host,
-    /// 0 stands for the port that the client used.
+    /// The server's port; 0 means the port that the client used.
     pub port: u16,
     pub weight: u32,
     pub backup: bool,
@@ -273,7 +273,7 @@ impl Server {
     }
 }
 
-/// Converts a number of check results, such as `fall`. The builder reports a number that is too large.
+/// Converts a count of check results, such as `fall`, with saturation. The builder reports a count that is too large.
 pub fn check_count(count: u32) -> u8 {
     u8::try_from(count).unwrap_or(u8::MAX)
 }
@@ -293,7 +293,7 @@ pub const PROCESS_REASON: &str = "concerns the process or its sockets, not the s
 pub const HTTP_REASON: &str = "has no equivalent in an HTTP listener";
 /// The reason for the note on a header that proxies set by themselves.
 pub const FORWARDED_REASON: &str = "proxies always set X-Forwarded-For, -Proto and -Host";
-/// The reason for the note on a request header whose value depends on the request.
+/// The reason for the note on a header that contains a credential.
 pub const CREDENTIAL_REASON: &str = "the cluster file contains this credential, so every user who may read the configuration sees it";
 pub const FORGEABLE_REASON: &str = "a listener sets only fixed values, so it removes this header, which \
     clients could otherwise forge; X-Forwarded-For has the client's address";
@@ -321,6 +321,6 @@ pub const CHECK_CAUSE: &str =
     "the imported check lacks this, and might pass on servers that the original excludes";
 /// The reason for the note on a TLS setting.
 pub const TLS_REASON: &str = "only HTTP listeners terminate or originate TLS";
-/// The reason for the note on a list of clients that has more than addresses.
+/// The reason for the note on a client list with items that are not addresses.
 pub const INCOMPLETE_REASON: &str = "lists a host name or another item that is not an address, so the listener \
     denies every client that the item could affect; write the addresses";

@@ -13,7 +13,7 @@ pub enum Class {
     Approximated,
     /// The setting belongs to the network set-up, which is outside the cluster file.
     Network,
-    /// The setting concerns the other program's process, logging or monitoring, or has no effect in that program.
+    /// The setting concerns the source program's process, logging or monitoring, or has no effect in that program.
     NotNeeded,
 }
 

@@ -19,7 +19,7 @@ pub struct Origin {
     pub text: String,
 }
 
-/// Notes do not quote the words that follow one of these, because notes end up in logs and bug reports.
+/// Notes hide the words that follow one of these keywords, because notes end up in logs and bug reports.
 const SECRETS: [&str; 7] = [
     "auth",
     "auth_pass",
@@ -59,7 +59,7 @@ impl Statement {
         self.words.len()
     }
 
-    /// A word, or an empty text past the last word. The word is not marked as used.
+    /// Returns a word without marking it as used. The result is empty past the last word.
     pub fn word(&self, index: usize) -> &str {
         self.words.get(index).map_or("", |(word, _)| word)
     }
@@ -68,7 +68,7 @@ impl Statement {
         self.word(0)
     }
 
-    /// The words from `first` on, which are not marked as used.
+    /// Returns the words from `first` on, without marking them as used.
     pub fn words_from(&self, first: usize) -> impl Iterator<Item = &str> + Clone {
         self.words.iter().skip(first).map(|(word, _)| word.as_str())
     }
@@ -115,7 +115,7 @@ impl Statement {
         self.children.iter().filter(move |child| is_one_of(child.keyword(), keywords))
     }
 
-    /// The last such statement, which is the one that takes effect.
+    /// The last statement with one of the keywords, which is the statement that takes effect.
     pub fn last<'s>(&'s self, keywords: &'s str) -> Option<&'s Statement> {
         self.all(keywords).next_back()
     }
@@ -171,7 +171,7 @@ impl Statement {
     }
 }
 
-/// Whether a word is in a list that is separated by spaces. An item that ends with `*` matches a prefix.
+/// Whether a word is in a space-separated list. An item that ends with `*` matches a prefix.
 pub fn is_one_of(word: &str, list: &str) -> bool {
     let matches =
         |item: &str| item.strip_suffix('*').map_or(item == word, |start| word.starts_with(start));

@@ -1,6 +1,6 @@
-//! Decodes files as editors save them, and makes their text safe to print.
+//! Decodes files in the common text encodings, and makes their text safe to print.
 
-/// Decodes UTF-8, UTF-16 or Latin-1. In the result, lines end with `\n` and unusual spaces are ordinary ones.
+/// Decodes UTF-8, UTF-16 or Latin-1. Normalizes line endings to `\n`, and Unicode spaces to ASCII spaces.
 pub fn decode(bytes: &[u8]) -> String {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();

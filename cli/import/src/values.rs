@@ -1,4 +1,4 @@
-//! Parses the values that several programs write alike: numbers, durations, addresses, ports and variables.
+//! Parses the values whose syntax several programs share: numbers, durations, addresses, ports and variables.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -92,12 +92,12 @@ fn duration(text: &str, unit: f64) -> Option<u32> {
     }
 }
 
-/// Parses a duration whose default unit is the second into milliseconds.
+/// Parses a duration into milliseconds. A bare number is in seconds.
 pub fn seconds(text: &str) -> Option<u32> {
     duration(text, 1e3)
 }
 
-/// Parses a duration whose default unit is the millisecond.
+/// Parses a duration into milliseconds. A bare number is in milliseconds.
 pub fn millis(text: &str) -> Option<u32> {
     duration(text, 1.0)
 }

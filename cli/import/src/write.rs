@@ -14,7 +14,7 @@ use super::routing::REVIEW_PREFIX;
 
 const REVIEW_COMMENT: &str = "# REVIEW: a setting for these requests was left out. Without this rule, the next one applies.\n";
 
-/// The comment on the `deny` list of a closed listener. `open` has the lists that the listener would otherwise have.
+/// The comment above a closed listener's `deny` list. `open` holds the `allow` and `deny` lists that reopen it.
 fn closure_comment(open: &[Vec<Prefix>; 2]) -> String {
     let lists = ["allow", "deny"].iter().zip(open).filter(|(_, list)| !list.is_empty());
     let lines: String =
@@ -70,7 +70,7 @@ pub fn cluster_file(program: Program, built: &Built) -> String {
         out += &format!("lips-per-director = {}\n", spec.lips_per_director);
     }
     for listener in &spec.listeners {
-        // Some defaults depend on the protocol, but the protocol and the group must be written.
+        // Some defaults depend on the protocol. The protocol and the group themselves must always be written.
         let mut defaults = ListenerSpec::new("", listener.vip, 0, listener.protocol, "");
         defaults.protocol = ListenerSpec::default().protocol;
         let mut text = table(listener, &defaults, &comment(listener.vip));

@@ -1,5 +1,4 @@
-//! Converts access rules, of which the first match decides, to allow and deny lists, in which the longest prefix
-//! decides.
+//! Converts first-match access rules to allow and deny lists, which use longest-prefix matching.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -10,7 +9,7 @@ use crate::model::Rule;
 /// The maximum number of negated rules of a service.
 pub const MAX_NEGATED: usize = 64;
 
-/// The rules that contain a prefix.
+/// The rules whose prefixes contain a given prefix.
 #[derive(Clone, Copy)]
 struct Matches {
     /// For each phase, the index of the first rule that is not negated.
@@ -21,8 +20,8 @@ struct Matches {
 
 /// Returns the allow and deny lists for the clients of a VIP.
 ///
-/// All addresses that share their longest prefix among those in the rules get the same verdict. The function therefore
-/// visits the prefixes from the outside in, and lists each one whose verdict differs from that of the enclosing prefix.
+/// Addresses with the same longest matching prefix get the same verdict. The function therefore visits the prefixes
+/// from the shortest to the longest, and lists each prefix whose verdict differs from that of its enclosing prefix.
 pub fn lists(rules: &[Rule], vip: IpAddr) -> (Vec<Prefix>, Vec<Prefix>) {
     let zero: IpAddr =
         if vip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -67,7 +66,7 @@ pub fn lists(rules: &[Rule], vip: IpAddr) -> (Vec<Prefix>, Vec<Prefix>) {
         }
         enclosing.push((prefix, matches, admitted));
     }
-    // A listener with an allow list denies all other clients, and one without admits them.
+    // Make the default explicit: a listener denies unlisted clients if it has an allow list, and otherwise admits them.
     match (admits_by_default, allow.is_empty()) {
         (true, false) => allow.insert(0, everything),
         (false, true) => deny.insert(0, everything),

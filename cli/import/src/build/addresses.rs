@@ -1,7 +1,6 @@
 //! Supplies the addresses that the imported file does not contain, from the options or as placeholders.
 //!
-//! A placeholder comes from the ranges that are reserved for documentation (RFC 5737, RFC 3849). A local IP (LIP) is an
-//! address that directors use as the source of their packets to backends.
+//! Placeholders come from the ranges that are reserved for documentation (RFC 5737, RFC 3849).
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -20,7 +19,7 @@ use crate::{Class, Error, Options};
 pub const POOL_HINT: &str =
     "pass `--lip-pool` with unused addresses of the backends' address families";
 
-/// The instruction for each placeholder. A placeholder in the LIP pool is represented by its first address.
+/// The instruction to the operator for each placeholder. A prefix in the LIP pool is keyed by its first address.
 pub type Placeholders = BTreeMap<IpAddr, &'static str>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -37,7 +36,7 @@ pub struct Addresses {
     pub placeholders: Placeholders,
 }
 
-/// The VIPs and ports of a front that the file or the options give.
+/// Returns the VIPs and ports of a front, if the file or the options specify them.
 pub fn known_vips(options: &Options, front: &Front) -> Vec<(IpAddr, NumberSet)> {
     let with_ports = |vip: &IpAddr| (*vip, front.ports.clone());
     let every =
@@ -110,7 +109,7 @@ impl Addresses {
         Ok(address)
     }
 
-    /// The VIPs and ports of a front.
+    /// Returns the VIPs and ports of a front. An unknown VIP becomes a placeholder.
     pub fn of_front(
         &mut self,
         context: &mut Context<'_>,
@@ -168,8 +167,8 @@ impl Addresses {
         self.placeholder(context, &server.origin, (Role::Backend, server.host.clone()), instruction)
     }
 
-    /// The pool from the options, or else a placeholder for each address family that needs LIPs. The servers' gateways
-    /// come first, because the first director receives the first addresses.
+    /// Returns the LIP pool from the options, with a placeholder for each other address family that needs LIPs. The
+    /// servers' gateways come first, because the first director receives the first addresses.
     pub fn lip_pool(
         &mut self,
         context: &mut Context<'_>,
@@ -207,7 +206,7 @@ impl Addresses {
         for ipv6 in [false, true] {
             // The replies of DNAT backends are routed through LIPs, so only `dsr-l2` works without them.
             let mut users = spec.listeners.iter().filter(|l| l.mode != ForwardingMode::DsrL2);
-            // Directors reach the proxies from LIPs, and the file does not give the proxies' address family.
+            // Directors reach proxies from LIPs too. The proxies' address family is unknown, so assume IPv4.
             let needs = |l: &&ListenerSpec| match l.protocol.is_proxied() {
                 true => !ipv6 && pool.is_empty(),
                 false => families[&l.group][usize::from(ipv6)],

@@ -1,7 +1,7 @@
-//! Gives each port of a VIP to the front that receives its traffic in the other program.
+//! Assigns each port of a VIP to the front that receives its traffic in the source program.
 //!
-//! Without this, a service on every address or port would receive the clients of a more specific service that has other
-//! restrictions, or that has no listener.
+//! Otherwise a wildcard service would receive the clients of a more specific service, which may have other restrictions
+//! or no listener at all.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -15,10 +15,10 @@ use crate::context::Context;
 use crate::model::{Front, Host, Model};
 use crate::{Class, Error};
 
-/// For each VIP and protocol, the ports of the fronts with each precedence.
+/// For each VIP and protocol, the claimed ports at each level of precedence.
 pub(super) struct Claims(HashMap<(IpAddr, Protocol), Vec<(u8, NumberSet)>>);
 
-/// The order in which the kernel looks for sockets and for IPVS services. The highest value comes first.
+/// A front's precedence in the kernel's lookup of sockets and IPVS services. The highest value wins.
 fn precedence(front: &Front) -> u8 {
     2 * match front.host {
         Host::Ipv4OfDualStack => 0,

@@ -99,8 +99,8 @@ pub(super) fn of_pool(
     Ok((group, is_closed))
 }
 
-/// Writes a note if the group's check differs from that of a server with a host name, which cannot have overrides.
-/// Returns whether the group's check may pass where the server's own check fails.
+/// A server with a host name cannot override the group's check, so this writes a note if their checks differ. Returns
+/// whether the group's check may pass where the server's own check fails.
 fn loses_check(context: &mut Context<'_>, server: &Server, shared: &HealthSpec) -> bool {
     let own = &server.health;
     let differing =
@@ -147,14 +147,14 @@ fn fit_ports(context: &mut Context<'_>, server: &mut Server, listeners: &[&Liste
             return false;
         }
     }
-    // A cluster file must name the port at which a UDP service is checked by TCP.
+    // For a TCP check of a UDP service, the cluster file must state the port explicitly.
     let is_udp = listeners.iter().all(|listener| listener.transport() == Protocol::Udp);
     let is_explicit = is_udp && !matches!(check.kind, CheckType::Udp | CheckType::Program);
     check.port = checked_port.filter(|port| *port != server.port || is_explicit);
     true
 }
 
-/// Brings a server's check within the limits.
+/// Clamps the values of a server's check to Holdfast's limits.
 fn fit_check(context: &mut Context<'_>, server: &mut Server) {
     let Server { origin, health, .. } = server;
     if health.check.kind == CheckType::None {
@@ -177,8 +177,8 @@ fn fit_check(context: &mut Context<'_>, server: &mut Server) {
     health.reset_ineffective(&|_| false);
 }
 
-/// Merges the servers that have the same address. The weights add up if their roles are equal, and otherwise the role
-/// that is used first remains.
+/// Merges the servers that have the same address. Servers with the same role (primary, backup or drained) add their
+/// weights. Otherwise only the server whose role receives clients first is kept.
 fn without_duplicates(context: &mut Context<'_>, servers: Vec<Server>) -> Vec<Server> {
     let (mut unique, mut positions) = (Vec::<Server>::new(), HashMap::new());
     for server in servers {
@@ -222,8 +222,8 @@ fn scale_weights(servers: &mut [Server]) -> bool {
     is_rounded
 }
 
-/// The group's check: that of the first checked server, without the keys that another server leaves unset, because a
-/// backend's overrides cannot unset a key. A host name comes first, because it cannot have overrides.
+/// Chooses the group's check. A server with a host name cannot have overrides, so its check is preferred. Otherwise the
+/// first checked server's check is used. Overrides cannot unset a key, so keys that any server lacks are omitted.
 fn shared_check(servers: &[Server]) -> HealthSpec {
     if let Some(named) = servers.iter().find(|server| matches!(server.host, Host::Name(_))) {
         let is_complete =

@@ -16,7 +16,7 @@ use crate::model::{Front, Service, TLS_REASON, pool_label};
 use crate::statement::Origin;
 use crate::{Class, Error};
 
-/// Decides how a front's TLS is carried. Returns false if no listener can serve the front.
+/// Whether a listener can serve the front's use of TLS. Writes a note if TLS is passed through or unsupported.
 fn carries_application(context: &mut Context<'_>, service: &Service, front: &Front) -> bool {
     if matches!(service.protocol, Some(ListenerProtocol::Http | ListenerProtocol::Https)) {
         return true;
@@ -134,7 +134,7 @@ fn apply_settings(
     ] {
         *value = value.map(|value| clamp(context, origin, key, value, &range));
     }
-    // The other programs count each IPv6 address as a client.
+    // The source programs count each IPv6 address as a separate client.
     let per_client = options.max_connections_per_client.or(options.max_new_connections_per_client);
     options.client_prefix6 = (listener.vip.is_ipv6() && per_client.is_some()).then_some(128);
     options.retries =
@@ -146,7 +146,7 @@ fn apply_settings(
     context.spend(origin.place, service.rules.iter().map(|rule| 1 + rule.prefixes.len()).sum())?;
     let (allow, deny) = access::lists(&service.rules, listener.vip);
     (options.allow, options.deny) = (allow.into(), deny.into());
-    // Invalid keys of level 5 remove the listener later, because it would be more open without them.
+    // Keep invalid keys of level 5, so that validation removes the listener. Without them it would admit more clients.
     listener.reset_ineffective(&|key| key.name == "port" || key.since >= 5);
 
     let requirement = match service.mode {

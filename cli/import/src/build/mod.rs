@@ -1,6 +1,4 @@
 //! Turns the readers' model into a valid cluster configuration, with a note for every adjustment.
-//!
-//! A local IP (LIP) is an address that directors use as the source of their packets to backends.
 
 mod access;
 mod addresses;
@@ -26,7 +24,7 @@ pub use addresses::Placeholders;
 use claims::Claims;
 use review::{Closed, OpenLists};
 
-/// The number of times that invalid items are removed. Removing an item can expose an error in another one.
+/// The maximum number of passes that remove invalid items. Removing one item can expose an error in another.
 const REPAIR_ROUNDS: usize = 8;
 
 pub struct Built {
@@ -104,7 +102,7 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
         }
     }
     spec.lip_pool = addresses.lip_pool(context, &spec, &origins, model.lan.as_ref())?;
-    // Free addresses are scarce on a LAN, and only full NAT gains ports from further LIPs.
+    // Free addresses are scarce on a LAN, and only full NAT needs the ports that additional LIPs provide.
     if model.lan.is_some() && spec.listeners.iter().all(|l| l.mode != ForwardingMode::FullNat) {
         spec.lips_per_director = 1;
     }
@@ -118,7 +116,7 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
     };
     repair(&mut spec, &mut closed)?;
     let open_lists = review::close(&mut spec.listeners, &closed);
-    // Review rules count against the limits too.
+    // Validate again, because review rules count against the limits too.
     repair(&mut spec, &mut closed)?;
     Ok(Built { spec, placeholders: addresses.placeholders, open_lists })
 }
@@ -129,8 +127,7 @@ fn check_count(context: &Context<'_>, items: &str, count: usize, max: usize) -> 
     if count > max { Err(context.error(Place::default(), &message, SPLIT_HINT)) } else { Ok(()) }
 }
 
-/// Removes the items that break a rule of the cluster file, such as the second of two listeners on one port. Returns
-/// whether there were any.
+/// Removes the items that fail validation, such as a second listener on one port. Returns whether any item failed.
 fn remove_invalid(
     context: &mut Context<'_>,
     spec: &mut ClusterSpec,
@@ -232,7 +229,7 @@ fn clamp(
     limited
 }
 
-/// Hands out valid names that differ from each other.
+/// Generates valid, unique names.
 #[derive(Default)]
 pub struct Names {
     /// For each name in use, the last number that was appended to it.
@@ -253,7 +250,7 @@ impl Names {
     }
 }
 
-/// Replaces the characters that a name cannot have, and leaves room for a number.
+/// Replaces the characters that are invalid in a name, and leaves room for a numeric suffix.
 fn valid_name(wanted: &str) -> String {
     let parts = wanted.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '_' | '-'));
     let joined = parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("-");

@@ -1,4 +1,4 @@
-//! Closes the listeners and rules for which a setting was lost that may decide which client reaches which server.
+//! Closes the listeners and rules that have lost a setting which is not harmless.
 
 use std::collections::{HashMap, HashSet};
 use std::mem::{replace, take};
@@ -15,7 +15,7 @@ pub(super) struct Closed {
     pub groups: HashSet<String>,
 }
 
-/// For each listener that denies every client for review, the `allow` and `deny` lists that open it again.
+/// For each closed listener, the `allow` and `deny` lists that reopen it.
 pub type OpenLists = HashMap<String, [Vec<Prefix>; 2]>;
 
 pub(super) fn close(listeners: &mut [ListenerSpec], closed: &Closed) -> OpenLists {

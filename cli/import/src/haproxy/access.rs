@@ -33,7 +33,7 @@ struct Test<'s> {
     end: usize,
 }
 
-/// A condition of the form "any of the tests holds", or the negation of that.
+/// A disjunction of tests, or its negation.
 struct Condition<'s> {
     tests: Vec<Test<'s>>,
     negated: bool,
@@ -41,8 +41,8 @@ struct Condition<'s> {
 
 /// Adds the rules of a proxy's sections to a service. Returns the places of the rules that were added.
 ///
-/// An HTTP listener applies the other rules to each request (`requests.rs`). Any other listener denies every client
-/// that such a rule may refuse.
+/// An HTTP listener applies the remaining rules to each request (`requests.rs`). Any other listener denies every client
+/// that one of the remaining rules may refuse.
 pub fn read(
     context: &mut Context<'_>,
     sections: &[&Statement],
@@ -58,7 +58,7 @@ pub fn read(
     let tracker = all("tcp-request")
         .find(|rule| rule.word(2).starts_with("track-sc") && rule.word(3) == "src");
     let table = stick_table(section, tracker, tables).map(|(_, table)| table);
-    // For each phase, whether an earlier rule admits clients, and whether such a rule is lost.
+    // For each phase: whether an earlier rule admits clients, and whether such a rule could not be translated.
     let (mut has_allow, mut lost_allow) = ([false; PHASES], [false; PHASES]);
     for rule in all("tcp-request http-request") {
         let (phase, action) = match (rule.keyword(), rule.word(1)) {
@@ -96,7 +96,7 @@ pub fn read(
             true => add_addresses(context, rule, condition, facts, number, allow, service)?,
             false => {
                 let general = acls.condition(context, rule)?;
-                // The verdict on the server names that no rule mentions does not hold for the others.
+                // A host test is unknown here, because the default cell covers only server names that no rule mentions.
                 let truth = if general.test.has_host() {
                     Truth::Unknown
                 } else {
@@ -168,7 +168,7 @@ fn add_addresses(
     let Some(Sources { prefixes, is_complete }) = sources(context, &tests, facts)? else {
         return Ok(false);
     };
-    // Without the other items, a list of clients to admit is shorter, which is safe.
+    // An incomplete list is safe if it lists the admitted clients, because it then admits fewer of them.
     if is_complete || allow != negated {
         service.rules.push(Rule { phase, allow, negated, prefixes });
     } else if !allow {
@@ -237,7 +237,7 @@ struct Sources {
     is_complete: bool,
 }
 
-/// The clients that the tests list, if all of them test only the client's address.
+/// Returns the client addresses in the tests, or `None` if any test examines more than the client's address.
 fn sources(
     context: &mut Context<'_>,
     tests: &[Test<'_>],
@@ -306,7 +306,7 @@ fn limit(
     if !is_per_client || test.end != test.start + 3 {
         return None;
     }
-    // A tracked counter already includes the new connection, and the `src_` counters are read before it is tracked.
+    // A tracked counter already includes the new connection, whereas a `src_` counter is read before tracking.
     let first_refused =
         number(word(2))?.checked_add(["ge", "gt"].iter().position(|op| *op == word(1))? as u32)?;
     let allowed =

@@ -10,12 +10,12 @@ use crate::context::Context;
 use crate::model::{Front, Host, PROCESS_REASON, TLS_REASON, UNKNOWN_CAUSE};
 use crate::statement::{Statement, is_one_of};
 
-/// The options that cannot decide which clients reach which servers, with and without a value.
+/// The harmless options that take a value. [`HARMLESS_FLAGS`] lists those without a value.
 const HARMLESS: &str = "name id guid-prefix label thread process shards backlog maxconn nbconn nice mss tcp-ut cc idle-ping \
     mode user uid group gid level expose-fd severity-output quic-cc-algo quic-socket";
 const HARMLESS_FLAGS: &str = "defer-accept tfo transparent quic-force-retry";
 
-/// The TLS options that [`tls::terminate`] translates or that are harmless, with and without a value.
+/// The translated or harmless TLS options that take a value. [`TLS_FLAGS`] lists those without a value.
 const TLS: &str = "crt default-crt ca-file crl-file verify ca-ignore-err crt-ignore-err alpn npn ciphers ciphersuites \
     curves ecdhe sigalgs ssl-min-ver ssl-max-ver tls-ticket-keys ca-sign-file ca-sign-pass";
 const TLS_FLAGS: &str = "no-sslv3 no-tls* force-tls* force-sslv3 tls-tickets no-alpn no-ca-names no-strict-sni \
@@ -29,7 +29,7 @@ pub struct Bind<'s> {
     pub is_closed: bool,
 }
 
-/// The statements of a section that have valid addresses, each with the position of its list of addresses.
+/// Returns a section's statements with valid addresses, each with the index of its address list and its fronts.
 fn addresses<'s>(
     context: &Context<'_>,
     section: &'s Statement,
@@ -49,7 +49,7 @@ fn addresses<'s>(
                 protocol: Protocol::Tcp,
                 tls: has("ssl"),
             };
-            // Linux delivers IPv4 to such a socket by default.
+            // An IPv6 wildcard socket is dual-stack by default on Linux.
             if front.host == Host::parse("::") && !has("v6only") {
                 fronts.push(Front { host: Host::Ipv4OfDualStack, ..front.clone() });
             }

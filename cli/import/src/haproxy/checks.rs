@@ -1,6 +1,6 @@
 //! Translates the check options of a haproxy backend, and its `http-check` and `tcp-check` steps.
 //!
-//! A part of a check that has no translation closes the backend, because the rest might pass on more servers.
+//! If any part of a check has no translation, the backend is closed, because the rest might pass on more servers.
 
 use holdfast_schema::config::{CheckType, HealthCheck, NumberSet, check_name, limits};
 
@@ -16,7 +16,7 @@ use crate::values::{self, literal_pattern, owned, without};
 pub const CHECK_OPTIONS: &str = "httpchk tcp-check mysql-check pgsql-check redis-check \
     smtpchk ssl-hello-chk ldap-check external-check";
 
-/// The request headers that a check may lack, because they do not change what the server tests.
+/// The request headers that a check may omit, because they do not affect what the server tests.
 const HARMLESS_HEADERS: &str =
     "user-agent accept* connection cache-control pragma content-length content-type";
 
@@ -41,7 +41,7 @@ pub fn read(context: &mut Context<'_>, proxy: &Proxy<'_>, pool: &mut Pool) -> Te
             http_steps(context, &steps, check);
         }
         "tcp-check" => dialogue::read(context, &steps, check),
-        // The check types for Redis and PostgreSQL also pass if the server refuses the client, and haproxy's do not.
+        // Use raw exchanges: unlike haproxy's, Holdfast's Redis and PostgreSQL checks pass on a refused login.
         "redis-check" => (check.send, check.expect) = (owned("PING\r\nQUIT\r\n"), owned("+PONG")),
         "pgsql-check" => {
             let user = (option.word(2) == "user").then(|| option.option(2, Some)).flatten();
@@ -99,8 +99,8 @@ pub fn read(context: &mut Context<'_>, proxy: &Proxy<'_>, pool: &mut Pool) -> Te
     template
 }
 
-/// Reads `option httpchk [[METHOD] PATH [VERSION]]`. Older files append headers to the version. Returns false if a
-/// header is lost that is not harmless.
+/// Reads `option httpchk [[METHOD] PATH [VERSION]]`. Older files append headers to the version. Returns false if it
+/// loses a header that is not harmless.
 fn request_line(context: &mut Context<'_>, option: &Statement, check: &mut HealthCheck) -> bool {
     let mut is_complete = true;
     check.kind = CheckType::Http;
@@ -233,7 +233,7 @@ fn http_send(context: &mut Context<'_>, step: &Statement, check: &mut HealthChec
                         HEADER_REASON,
                     );
                 } else {
-                    // No note may quote the value, which may be a credential.
+                    // Mark the value as used so that no note quotes it, because it may be a credential.
                     step.take(index + 2);
                 }
                 index += 1;

@@ -10,7 +10,7 @@ use crate::statement::{Place, Statement, is_one_of};
 use crate::values::{number, split_port};
 use crate::{Class, Error};
 
-/// The samples that measure load. A rule on a high value limits that load, and does not restrict access.
+/// The samples that measure load. A rule that triggers on a high value is a load limit, not an access restriction.
 const COUNTERS: &str = "sc_* sc0_* sc1_* sc2_* src_conn_* src_sess_* src_http_* src_bytes_* src_kbytes_* src_get_gpc* \
     src_gpc* src,table_* fe_conn* fe_sess_rate* fe_req_rate* be_conn* be_sess_rate* dst_conn queue* avg_queue*";
 
@@ -19,7 +19,7 @@ pub const SERVER_NAME: &str = "req_ssl_sni* req.ssl_sni*";
 /// The samples of the type of the first TLS message.
 const HELLO_TYPE: &str = "req_ssl_hello_type req.ssl_hello_type";
 
-/// What is known about all connections of a listener.
+/// The properties that all connections of a listener share.
 #[derive(Clone, Copy, Default)]
 pub struct Facts {
     /// `None` for a TCP listener.
@@ -78,7 +78,7 @@ impl Condition {
 /// The ACLs of a proxy.
 pub struct Acls<'s> {
     pub facts: Facts,
-    /// The place of each section with its ACLs, which other sections cannot use.
+    /// The position and the ACLs of each section. An ACL is visible only in its own section.
     scopes: Vec<(Place, HashMap<&'s str, Vec<&'s Statement>>)>,
     default_backend: Option<&'s str>,
 }
@@ -102,7 +102,7 @@ impl<'s> Acls<'s> {
         scope.and_then(|(_, by_name)| by_name.get(name)).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether the test in these words holds only under overload, or only while the default backend has no server.
+    /// Whether the test in these words is true only under overload, or only while the default backend has no server.
     fn needs_overload(&self, statement: &Statement, start: usize, end: usize) -> bool {
         let sample = statement.word(start);
         let limit = number(statement.word(end - 1)).filter(|_| end == start + 3);
@@ -114,7 +114,7 @@ impl<'s> Acls<'s> {
             return Some(backend) == self.default_backend
                 && matches!((operator, limit), ("eq" | "le", 0) | ("lt", 1));
         }
-        // The other counters may already include the client's first connection or request.
+        // Most counters are normally 1, because they may already include the client's first connection or request.
         let normal = u32::from(
             !["gpc", "gpt", "err", "fail", "queue"].iter().any(|part| sample.contains(part)),
         );
@@ -238,7 +238,7 @@ fn sample(
         ("url_beg", ..) if facts.is_http() => (true, "_beg"),
         _ => return Ok(Test::UNKNOWN),
     };
-    // Another suffix is a different sample or a converter.
+    // Any other suffix denotes a different sample or a converter.
     if !matches!(method, "" | "_beg" | "_end" | "_dom" | "_reg") {
         return Ok(Test::UNKNOWN);
     }
@@ -271,14 +271,14 @@ fn sample(
     if patterns.is_empty() {
         return Ok(Test::UNKNOWN);
     }
-    // Rules ignore the port, so a host that is also listed without one needs no further test.
+    // Rules ignore the port, so drop `HOST:PORT` if `HOST` is listed too.
     let bare: HashSet<String> =
         patterns.iter().filter(|p| !is_path && !p.contains(':')).cloned().collect();
     patterns
         .retain(|pattern| !pattern.rsplit_once(':').is_some_and(|(name, _)| bare.contains(name)));
     let test = |pattern: &String| {
         let has_variable = method != "reg" && pattern.contains('$') || pattern.contains("${");
-        // Rules compare a decoded path, and a host in lower case.
+        // Rules compare the decoded path and the lower-case host, so they cannot match `%` or capital letters.
         let needs_capitals =
             (is_lowered || !is_path && !any_case) && pattern.contains(char::is_uppercase);
         match is_path {
@@ -288,7 +288,7 @@ fn sample(
         }
     };
     let test = Test::Any(patterns.iter().map(test).collect());
-    // Another spelling of the path may be in any cell.
+    // With case-insensitive matching, a path that differs only in case may belong to any cell.
     Ok(if is_path && any_case { Test::Any(vec![test, Test::UNKNOWN]) } else { test })
 }
 
@@ -310,7 +310,7 @@ fn host(method: &str, pattern: &str, listener_port: Option<u16>) -> Test {
         "end" | "dom" => Test::domain(name.trim_start_matches('.')).or_similar(),
         _ => Test::UNKNOWN,
     };
-    // Rules compare hosts without their ports, which is right only for the port that the clients connect to.
+    // Rules ignore the host's port, so a pattern with a port is exact only if that is the listener's port.
     match port.is_empty() || listener_port.is_some_and(|own| port.parse() == Ok(own)) {
         true => test,
         false => Test::All(vec![test, Test::UNKNOWN]),

@@ -25,10 +25,10 @@ fn expected_text(step: &Statement) -> Option<String> {
     }
 }
 
-/// Translates the `send` and `expect` steps. All data up to the decisive `expect` is sent at once. A check compares one
-/// text, so any other `expect` remains unused.
+/// Translates the `send` and `expect` steps. A check compares only one text, so the last literal `expect` is kept and
+/// the others remain unused. All data before that step is sent at once.
 pub fn read(context: &mut Context<'_>, steps: &[&Statement], check: &mut HealthCheck) {
-    // The reply to a closing `QUIT` proves nothing further.
+    // Ignore a final `QUIT` and its reply, which add nothing to the check.
     let is_farewell = |at: &usize| sends(steps[*at], "quit") && *at + 2 >= steps.len() && *at > 0;
     let (steps, farewell) =
         steps.split_at((0..steps.len()).find(is_farewell).unwrap_or(steps.len()));
@@ -71,7 +71,7 @@ pub fn read(context: &mut Context<'_>, steps: &[&Statement], check: &mut HealthC
                     "the check ends with the reply to the earlier steps",
                 );
             }
-            // Every user who may read the configuration would see the password.
+            // Omit a password, because every user who may read the configuration would see it.
             ("send", _) if step.has_secret() => {}
             ("send", data) => {
                 step.take_first(3);

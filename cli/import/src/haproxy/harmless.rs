@@ -1,4 +1,4 @@
-//! Lists the settings that have no translation, but cannot decide which clients reach which servers.
+//! Lists haproxy's harmless settings that have no translation.
 //!
 //! Any setting that is neither translated nor listed here closes the listeners and rules that it affects. The options of
 //! `bind` and `server` have their lists in `binds.rs` and `servers.rs`.
@@ -83,7 +83,7 @@ const PROXY: &[Explanation] = &[
     ("stick-table", Class::NotNeeded, "no imported rule uses this table"),
 ];
 
-/// The keywords of rules. Their readers close what an action affects, unless it is in [`ACTIONS`].
+/// The keywords of rules. Unless a rule's action is translated or in [`ACTIONS`], its reader closes what it affects.
 const RULES: &str =
     "tcp-request http-request http-response http-after-response redirect block req* rsp*";
 
@@ -104,7 +104,7 @@ const KEEP_ALIVE_OPTIONS: &str =
     "http-server-close http-keep-alive http-pretend-keepalive httpclose forceclose";
 const HTTP_TIMEOUTS: &str = "http-request http-keep-alive tarpit";
 
-/// The actions of rules that neither end nor redirect a request, and change nothing that a translated rule tests.
+/// The harmless actions. They neither end nor redirect a request, and change nothing that a translated rule tests.
 pub const ACTIONS: &str = "track-sc* sc-* capture set-var* unset-var* set-log-level do-log set-nice set-mark set-tos \
     set-fc-* set-bc-* set-priority-* set-timeout set-retries set-bandwidth-limit cache-use cache-store early-hint \
     disable-l7-retry wait-for-* pause strict-mode normalize-uri do-resolve";
@@ -112,7 +112,7 @@ pub const ACTIONS: &str = "track-sc* sc-* capture set-var* unset-var* set-log-le
 pub const RESPONSE_ACTIONS: &str = "set-header add-header del-header replace-header replace-value set-status \
     rspadd rspdel rspidel rsprep rspirep";
 
-/// Whether a statement of a proxy is harmless or has a reader.
+/// Whether a statement of a proxy is harmless, or is handled by a reader.
 pub fn is_known(statement: &Statement) -> bool {
     match (statement.keyword(), statement.word(1)) {
         ("mode", mode) => matches!(mode, "tcp" | "http"),
@@ -130,7 +130,7 @@ pub fn is_known(statement: &Statement) -> bool {
     }
 }
 
-/// Whether a statement of a section is harmless even if it is not certain that haproxy applies it.
+/// Whether a statement is harmless whether or not haproxy applies it, as in a conditional block.
 pub fn is_inert(section: &str, statement: &Statement) -> bool {
     let keyword = statement.keyword();
     match section {
@@ -149,7 +149,7 @@ pub fn is_inert(section: &str, statement: &Statement) -> bool {
     }
 }
 
-/// The note for a statement of a proxy that no reader has used.
+/// Returns the class and reason of the note for an unused statement of a proxy.
 pub fn explanation(statement: &Statement, is_http: bool) -> Option<(Class, &'static str)> {
     let at = usize::from(statement.keyword() == "no");
     let (keyword, argument) = (statement.word(at), statement.word(at + 1));
@@ -164,7 +164,7 @@ pub fn explanation(statement: &Statement, is_http: bool) -> Option<(Class, &'sta
         || timeout(HTTP_TIMEOUTS);
     Some(match keyword {
         _ if is_http && keeps_alive => (Class::Approximated, KEEP_ALIVE_REASON),
-        // The distribution's package installs these files, which only repeat the status.
+        // These are the distribution's default error pages, which only repeat the status.
         "errorfile"
             if is_http && statement.word(2) == format!("/etc/haproxy/errors/{argument}.http") =>
         {

@@ -13,7 +13,7 @@ use crate::statement::Statement;
 use crate::values::{millis, seconds};
 
 impl<'s> Proxy<'s> {
-    /// The statement `KEYWORD ARGUMENT ...` that takes effect, unless a later `no` cancels it.
+    /// Returns the effective statement `KEYWORD ARGUMENT ...`, or `None` if there is none or a later `no` cancels it.
     pub fn setting(&self, keyword: &str, argument: &str) -> Option<&'s Statement> {
         let is_named = |statement: &&Statement| {
             let at = usize::from(statement.keyword() == "no");
@@ -29,7 +29,7 @@ impl<'s> Proxy<'s> {
     }
 }
 
-/// Applies the settings of a frontend and its backends. The first backend decides where they differ.
+/// Applies the settings of a frontend and its backends. Where the backends differ, the first backend takes precedence.
 pub fn read(
     context: &mut Context<'_>,
     front: &Proxy<'_>,

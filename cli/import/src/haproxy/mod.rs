@@ -37,7 +37,7 @@ pub const KEYWORDS: &str = "global defaults frontend backend listen bind mode ba
 
 const PROXY_SECTIONS: &str = "defaults frontend backend listen";
 
-/// A proxy with its section, and the index of its `defaults` section.
+/// A proxy and its section. `lineage` holds the indexes of that section and of its `defaults` section.
 struct Entry<'s> {
     section: &'s Statement,
     proxy: Proxy<'s>,
@@ -122,7 +122,7 @@ fn frontend<'s>(
             .choices()
             .filter_map(|c| file.backends.get(c.word(1)))
             .any(|(back, _)| back.proxy.tests_port);
-    // Fronts share a service unless they differ in something that its settings depend on.
+    // Group the fronts into services. Fronts share a service unless they need different settings.
     let mut shares: Vec<(&binds::Bind<'s>, Vec<Front>)> = Vec::new();
     let mut positions = HashMap::new();
     for bind in &binds {
@@ -176,7 +176,7 @@ fn frontend<'s>(
     Ok(())
 }
 
-/// Reads the settings of the proxies that forward traffic. The addresses of the others are added to `reserved`.
+/// Reads the proxies that forward traffic. The addresses of monitoring-only proxies are added to `reserved`.
 fn proxies<'s>(
     context: &mut Context<'_>,
     sections: &'s [Statement],

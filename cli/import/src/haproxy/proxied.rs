@@ -24,7 +24,7 @@ struct Route<'s> {
     target: Option<usize>,
 }
 
-/// The kind of listener that a frontend needs, or `None` for a TCP listener. `Http` also stands for `Https`.
+/// The listener protocol that a frontend needs, or `None` for a TCP listener. `Http` includes HTTPS.
 pub fn kind(front: &Entry<'_>, file: &File<'_, '_>) -> Option<ListenerProtocol> {
     let mut chosen =
         front.choices().filter_map(|choice| file.backends.get(choice.word(1))).peekable();
@@ -39,8 +39,8 @@ pub fn kind(front: &Entry<'_>, file: &File<'_, '_>) -> Option<ListenerProtocol> 
         .then_some(ListenerProtocol::Tls)
 }
 
-/// Gives a service the rules and settings of a frontend and its backends. `closed_by` is a setting that may refuse any
-/// request.
+/// Adds the rules and settings of a frontend and its backends to a service. If `closed_by` is set, that untranslated
+/// setting may refuse any request.
 pub fn translate<'s>(
     context: &mut Context<'_>,
     file: &File<'_, 's>,
@@ -76,7 +76,8 @@ pub fn translate<'s>(
     for (back, _) in &used {
         context.spend(front.section.place, back.proxy.words())?;
         let sections = if std::ptr::eq(*back, front) { &[][..] } else { &back.proxy.sections };
-        // The lists apply to all clients, and a `tls` listener has no other way to refuse a client.
+        // The listener's lists apply to all clients, so use them only for a sole backend or for a `tls` listener, which
+        // has no other way to refuse a client.
         if used.len() == 1 || !facts.is_http() {
             let before = service.rules.len();
             in_lists.extend(access::read(
@@ -128,7 +129,7 @@ pub fn translate<'s>(
         .into_inner()
         .into_values()
         .for_each(|rule| service.close(context, &rule.origin(), cause));
-    // The listener's group would receive the connections of a rule without an action.
+    // A rule without an action would send its connections to the listener's group, so close the listener.
     if service.options.http.rules.iter().any(|rule| !rule.has_action()) {
         service.options.http.rules.retain(|rule| rule.has_action());
         service.close(
@@ -155,7 +156,7 @@ pub fn translate<'s>(
     Ok(())
 }
 
-/// Returns the backend of a cell. `restricted` has, for each backend, whether its rules may refuse a request.
+/// Returns the backend that haproxy chooses for a cell. `restricted` marks the backends that may refuse a request.
 fn choose<'s>(
     routes: &[Route<'s>],
     restricted: &[bool],
@@ -166,8 +167,8 @@ fn choose<'s>(
     let (mut chosen, mut undecided) = (None, Vec::new());
     for (position, route) in routes.iter().enumerate() {
         let truth = truth(&route.test, cell, outcome);
-        // A host that only contains a domain, such as `example.com.test`, may reach another backend than in haproxy,
-        // unless it thereby evades a restriction.
+        // A host that merely contains a domain, such as `example.com.test`, may reach a different backend than in
+        // haproxy. Close the cell only if such a request would evade a restriction.
         let evades = match truth {
             Truth::No | Truth::Unknown => false,
             Truth::MostlyNo => restricts(route),
@@ -186,7 +187,7 @@ fn choose<'s>(
     chosen
 }
 
-/// Applies the settings that haproxy has for each backend, and Holdfast for each listener.
+/// Applies the settings that are per backend in haproxy, but per listener in Holdfast.
 fn shared_settings(
     context: &mut Context<'_>,
     front: &Entry<'_>,

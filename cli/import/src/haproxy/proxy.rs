@@ -1,4 +1,4 @@
-//! Reads the settings of a proxy, which is a `frontend`, `backend` or `listen` section, or their `defaults`.
+//! Reads the settings of a proxy or of a `defaults` section.
 
 use std::collections::HashSet;
 
@@ -24,7 +24,7 @@ pub struct Proxy<'s> {
     pub sections: Vec<&'s Statement>,
     pub http: bool,
     pub is_disabled: bool,
-    /// Whether a setting was lost that may decide which clients reach which servers.
+    /// Whether the proxy has lost a setting that is not harmless.
     pub is_closed: bool,
     /// Whether a condition tests the port to which the client has connected.
     pub tests_port: bool,
@@ -45,12 +45,12 @@ pub struct Proxy<'s> {
     pub check: Option<&'s Statement>,
     /// The `tcp-check`, `http-check` and `external-check` statements.
     pub check_steps: Vec<&'s Statement>,
-    /// The inherited `default-server` options. Those of the section itself depend on a server's position.
+    /// The inherited `default-server` options. Those of the section itself apply only to the servers after them.
     pub server_options: ServerOptions,
 }
 
 impl<'s> Proxy<'s> {
-    /// The amount of text that a proxy with these defaults has to process.
+    /// The budget cost of inheriting this proxy's check settings.
     pub fn inherited_words(&self) -> usize {
         let words = self.check_steps.iter().chain(&self.check).flat_map(|step| step.words_from(0));
         words.map(|word| 1 + word.len() / 16).sum()
@@ -76,7 +76,7 @@ impl<'s> Proxy<'s> {
             has_sample(rule)
                 || rule.words_from(3).any(|word| names.contains(word.trim_start_matches('!')))
         };
-        // An earlier `accept` ends the inspection at once.
+        // An earlier `accept` ends the inspection before haproxy has waited.
         let first = rules()
             .find(|rule| rule.word(1) == "content" && (waits(rule) || rule.word(2) == "accept"));
         rules().any(|rule| rule.word(1) == "inspect-delay") && first.is_some_and(waits)
@@ -140,7 +140,7 @@ impl<'s> Proxy<'s> {
                     enabled && statement.value(2, |n| n.parse::<i32>().ok()) != Some(0)
             }
             "allbackups" => self.all_backups = enabled,
-            // The statement counts as used only if a server is checked.
+            // Leave the statement unused until a server turns out to be checked.
             name if is_one_of(name, CHECK_OPTIONS) && enabled => {
                 self.check = Some(statement);
                 return;
@@ -185,7 +185,7 @@ impl<'s> Proxy<'s> {
     }
 }
 
-/// The time after which haproxy closes an idle connection. A proxied listener closes it too.
+/// Returns the time after which haproxy closes an idle connection. Only a proxied listener does the same.
 pub fn idle_timeout(
     context: &mut Context<'_>,
     front: &Proxy<'_>,

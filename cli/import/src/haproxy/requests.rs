@@ -38,7 +38,7 @@ enum Action {
     Answer(Box<RuleSpec>),
     /// An action that may refuse the request, and that has no equivalent.
     Close,
-    /// A change of the path, without which clients may reach other resources of the servers.
+    /// A path rewrite. Without it, clients may reach other resources on the servers.
     Rewrite,
     Edit(Edit),
 }
@@ -65,7 +65,7 @@ pub struct Steps<'s> {
 }
 
 impl<'s> Steps<'s> {
-    /// Reads the rules of a proxy's sections. `in_lists` has the rules that became the listener's own keys.
+    /// Reads the rules of a proxy's sections. `in_lists` identifies the rules that already became keys of the listener.
     pub fn read(
         context: &mut Context<'_>,
         sections: &[&'s Statement],
@@ -135,7 +135,7 @@ impl<'s> Steps<'s> {
     }
 }
 
-/// The rules of a section with one of the keywords. One `stats` statement represents the statistics page.
+/// Returns a section's rules with one of the keywords. Of several `stats` statements, only one is returned.
 fn rules<'s>(section: &'s Statement, keywords: &'s str) -> Vec<&'s Statement> {
     if keywords != "stats" {
         return section.all(keywords).collect();
@@ -159,7 +159,7 @@ fn uri_test(statement: &Statement) -> Option<Test> {
     })
 }
 
-/// Evaluates a test after the changes in `outcome`, which may have replaced the host.
+/// Evaluates a test for a cell. A host test is unknown if `outcome` has replaced the `Host` header.
 pub fn truth(test: &Test, cell: &Cell<'_>, outcome: &Outcome<'_>) -> Truth {
     let sets_host = |line: &String| {
         split_header(line).is_some_and(|(name, _)| name.eq_ignore_ascii_case("host"))
@@ -190,7 +190,7 @@ fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bo
                 outcome.closed_by.push(step.statement)
             }
             Action::Edit(edit) if truth.holds() => outcome.edit(edit),
-            // Servers may trust a header that the balancer sets or removes, so clients must not be able to send it.
+            // Remove the header, because servers may trust it and clients could otherwise forge it.
             Action::Edit(edit) if truth == Truth::Unknown && !edit.in_response => {
                 match Edit::new(false, &edit.name, None)
                     .filter(|_| !edit.name.eq_ignore_ascii_case("host"))
@@ -348,7 +348,7 @@ fn edit(
         Some(None) => None,
         value => Edit::new(in_response, name, value.flatten()),
     };
-    // The host selects a site on the server, and later rules may test it.
+    // Close the rule, because `Host` selects the virtual host on the server, and later rules may test it.
     if exact.is_none() && !in_response && name.eq_ignore_ascii_case("host") {
         context.explain(rule, Class::LeftOut, HEADER_REASON);
         return Some(Action::Close);

@@ -14,8 +14,8 @@ use crate::statement::{Statement, is_one_of};
 use crate::values::{self, millis, number};
 use crate::{Class, Error};
 
-/// The options that have no translation, but cannot decide which clients reach which servers: their names, whether they
-/// have a value, their class and the reason.
+/// The harmless options that have no translation: their names, whether they take a value, and the note's class and
+/// reason.
 const HARMLESS: &[(&str, bool, Class, &str)] = &[
     ("crt", true, Class::LeftOut, "servers receive no client certificate"),
     (
@@ -132,7 +132,7 @@ impl ServerOptions {
                 };
                 context.note_closure(&statement.quote(|at, _| at == index), cause);
                 self.is_closed = true;
-                // The next word may be the option's value. It is skipped unless it is a known option.
+                // Skip the next word, which may be this option's value, unless it is a known option.
                 let next = statement.word(index + 1);
                 index +=
                     if is_one_of(next, "check backup disabled weight port inter") { 1 } else { 2 };
@@ -219,7 +219,7 @@ fn order_servers(context: &mut Context<'_>, proxy: &Proxy<'_>, pool: &mut Pool) 
         }
         return;
     }
-    // A server without `maxconn` is never full, so the servers after it only stand by.
+    // A server without `maxconn` is never full, so the servers after it are only standbys.
     let unlimited = primaries.iter().position(|at| pool.servers[*at].max_connections.is_none());
     let standing_by =
         primaries.split_off(unlimited.map_or(primaries.len(), |position| position + 1));

@@ -10,7 +10,7 @@ use crate::model::Service;
 use crate::statement::{Statement, is_one_of};
 use crate::values::{millis, prefix_length};
 
-/// The samples that differ from client to client, so that a rule on them lets all servers receive clients.
+/// The samples that differ between clients, so that sticking on them still spreads clients over all servers.
 const CLIENT_SAMPLES: &str = "src src_port cook* req.cook* res.cook* scook* hdr* req.hdr* req.fhdr* res.hdr* shdr* \
     urlp* url_param* payload* req.payload* res.payload* rdp_cookie* req.rdp_cookie* ssl_fc_session_id ssl_c_*";
 /// The samples that are equal for all clients of a listener.
@@ -21,7 +21,7 @@ const SHARED_SAMPLES: &str =
 pub const SHARED_CAUSE: &str =
     "keeps different clients on one server, which this listener cannot do";
 
-/// The length of the prefix whose clients share a server. The inner `None` stands for single addresses.
+/// The length of the client prefix on which a rule sticks. `Some(None)` means single addresses.
 fn prefix(rule: &Statement) -> Option<Option<u8>> {
     match rule.word(2).strip_prefix("src") {
         Some("") => Some(None),
@@ -48,12 +48,12 @@ pub fn shared_rules(backend: &Statement) -> impl Iterator<Item = &Statement> {
     })
 }
 
-/// The word after an option of a statement, which is not marked as used.
+/// Returns the word after an option, without marking it as used.
 fn word_after<'s>(statement: &'s Statement, option: &str) -> Option<&'s str> {
     statement.words_from(0).skip_while(|word| *word != option).nth(1)
 }
 
-/// The name and statement of the table that a rule names, or else of the section's own table.
+/// Returns the name and statement of the table that a rule refers to. The default is the section's own table.
 pub fn stick_table<'s>(
     section: &'s Statement,
     rule: Option<&'s Statement>,
@@ -109,7 +109,7 @@ pub fn persistence(
     service.persistence_prefix = length;
 }
 
-/// Marks the options of a `stick-table` as used that only describe its storage.
+/// Marks the storage options of a `stick-table` as used.
 pub fn take_table(table: &Statement) {
     for index in (1..table.len())
         .filter(|index| is_one_of(table.word(*index), "type size expire store peers"))

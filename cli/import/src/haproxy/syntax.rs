@@ -11,8 +11,8 @@ const SECTIONS: &str = "global defaults frontend backend listen resolvers peers 
 
 /// Returns the sections, each with its statements as its block.
 ///
-/// The conditions of `.if` are not evaluated. If a branch has a statement that is not harmless, the `.if` itself becomes
-/// an unknown statement of the section. If a branch begins a section, it becomes an unknown section.
+/// The conditions of `.if` are not evaluated. If a branch has a statement that is not harmless, the `.if` itself
+/// becomes an unknown statement of the section. If a branch begins a section, the `.if` becomes an unknown section.
 pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement>, Error> {
     let (mut tree, mut variables) = (Tree::default(), Variables::default());
     // The depth of `.if` blocks, and the depth at which a branch other than the first began.
@@ -102,7 +102,7 @@ fn split(
     Ok(words)
 }
 
-/// Appends the character that the text after a backslash stands for.
+/// Appends the character that the escape sequence after a backslash denotes.
 fn unescape(chars: &mut std::str::Chars<'_>, out: &mut String) {
     match chars.next() {
         Some('r') => out.push('\r'),

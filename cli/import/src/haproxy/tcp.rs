@@ -9,7 +9,7 @@ use crate::model::{Rule, Service};
 use crate::routing::{Cell, Truth};
 use crate::{Class, Error};
 
-/// Gives a service the settings of a frontend and of one of its backends. Returns false if no client can reach a server.
+/// Adds the settings of a frontend and one of its backends to a service. Returns false if no server is reachable.
 ///
 /// A TCP listener has one group, so it denies the clients that haproxy may send to another backend.
 pub fn translate<'s>(

@@ -27,7 +27,7 @@ fn global(sections: &[Statement]) -> Option<&Statement> {
     sections.iter().rfind(|section| section.keyword() == "global")
 }
 
-/// The files of the chain and the key that the argument of `crt` names, directly or as `@STORE/NAME`.
+/// Returns the chain and key files for the argument of `crt`, which is a file name or `@STORE/NAME`.
 fn files(sections: &[Statement], name: &str) -> (String, String) {
     let stored = name.strip_prefix('@').and_then(|rest| {
         let (store, name) = rest.split_once('/')?;
@@ -57,7 +57,7 @@ pub fn requires_certificate(bind: &Statement) -> bool {
     (2..bind.len()).any(|at| (bind.word(at), bind.word(at + 1)) == ("verify", "required"))
 }
 
-/// Applies the TLS options of a `bind` in HTTP mode. Returns true if it refuses clients that the listener would admit.
+/// Applies the TLS options of a `bind` in HTTP mode. Returns true if haproxy refuses clients that the listener admits.
 pub fn terminate(
     context: &mut Context<'_>,
     sections: &[Statement],

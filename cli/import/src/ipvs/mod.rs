@@ -123,7 +123,7 @@ pub fn read(context: &mut Context<'_>, commands: &[Statement]) -> Result<Model, 
                 let result = key.clone().map(|key| change(context, &mut table, command, key));
                 let entry =
                     key.and_then(|key| table.services[*table.positions.get(&key)?].as_mut());
-                // A variable without a value may stand for any service or server.
+                // An undefined variable may refer to any service or server.
                 let has_variable = command.words_from(0).any(|word| word.contains(['$', '`']));
                 match (result, entry) {
                     (Some(Ok(())), None) => {}

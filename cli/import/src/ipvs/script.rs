@@ -12,7 +12,7 @@ const NO_EFFECT: &str = "does not change the rules";
 
 const BLOCKS: &str = "if for while until case";
 
-/// The commands that cannot decide which clients reach which servers.
+/// The harmless commands.
 const HARMLESS: &[Explanation] = &[
     ("--start-daemon --stop-daemon", Class::NotNeeded, "directors always share their sessions"),
     ("-L* -l* --list -S* --save -Z --zero", Class::NotNeeded, NO_EFFECT),
@@ -25,7 +25,7 @@ const HARMLESS: &[Explanation] = &[
     ),
 ];
 
-/// The words of a firewall command that neither refuses packets nor selects them by their source.
+/// The words that a harmless firewall command may contain. They neither refuse packets nor select them by source.
 const FIREWALL_WORDS: &str = "-t -A -I -D -F -X -Z -L -n -v -w -P -p -d -m -j -o --dport --dports --set-mark \
     --set-xmark --to-source --table --append --protocol --destination --destination-port --jump mangle nat raw filter \
     PREROUTING INPUT FORWARD OUTPUT POSTROUTING tcp udp multiport ACCEPT MARK MASQUERADE SNAT NOTRACK";
@@ -41,7 +41,7 @@ pub fn explain_harmless(context: &mut Context<'_>, commands: &[Statement]) {
         })
         .collect();
     for command in commands.iter().filter(|command| !command.is_handled()) {
-        // The label of a branch and the head of a function may precede a command on its line.
+        // A `case` label or a function header may precede a command on the same line.
         let is_prefix =
             |word: &&str| word.ends_with(')') || is_one_of(word, "then else do { function");
         let mut words = command.words_from(0).skip_while(is_prefix);
@@ -88,8 +88,8 @@ pub fn is_command(word: &str) -> bool {
     word.rsplit('/').next() == Some("ipvsadm")
 }
 
-/// Returns one statement for each command, without the name `ipvsadm`. The head of a block that decides whether
-/// servers are added remains unused.
+/// Returns one statement for each command, without the word `ipvsadm`. If a conditional or loop controls whether
+/// servers are added, its opening statement remains unused.
 pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement>, Error> {
     let (mut statements, mut variables) = (Vec::new(), Variables::default());
     let mut blocks: Vec<Block> = Vec::new();
@@ -127,7 +127,7 @@ pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement
                 "fi" | "done" | "esac" => {
                     if let Some(Block { head, adds, adding_branches }) = blocks.pop() {
                         let branches = adding_branches + usize::from(adds);
-                        // One such branch of a `case` is the `start` branch of an init script.
+                        // A `case` may have one adding branch, which is the `start` branch of an init script.
                         if branches <= usize::from(statement.keyword() == "esac") {
                             context.explain(&statements[head], Class::NotNeeded, NO_EFFECT);
                         }

@@ -108,7 +108,7 @@ impl VirtualService {
     }
 }
 
-/// Translates the scheduler `fo`, which sends all clients to the heaviest available server.
+/// Translates the scheduler `fo`, which sends all clients to the available server with the highest weight.
 fn fail_over(context: &mut Context<'_>, origin: &Origin, pool: &mut Pool) {
     let servers = &pool.servers;
     let mut order: Vec<usize> = (0..servers.len()).filter(|at| servers[*at].is_usable()).collect();

@@ -1,4 +1,4 @@
-//! Translates the address lists of DPVS, and closes the virtual servers that lose a setting which is not harmless.
+//! Translates the address lists of DPVS, and closes the virtual servers that lose a setting that is not harmless.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use crate::model::{CHECK_CAUSE, Rule, Service, UNKNOWN_CAUSE};
 use crate::statement::{Statement, is_one_of};
 use crate::{Error, values};
 
-/// The keywords within a virtual server that cannot decide which clients reach which servers, whatever their values.
+/// The keywords within a virtual server that are harmless with any value.
 const HARMLESS: &str = "delay_loop delay_before_retry retry nb_get_retry nb_sock_retry connect_timeout misc_timeout \
     lb_kind lvs_method persistence_timeout persistence_engine uthreshold lthreshold inhibit_on_failure alpha omega \
     sorry_server_inhibit sorry_server_lvs_method ip_family net_mask fast_recovery tls_compliant log_all_failures \
@@ -22,7 +22,7 @@ const HARMLESS: &str = "delay_loop delay_before_retry retry nb_get_retry nb_sock
 const OVERRIDDEN: &str =
     "weight protocol lb_algo lvs_sched virtualhost path connect_ip connect_port quorum hysteresis";
 
-/// For each kind of list: the keyword that uses it, the keyword of its block, and whether it names the admitted clients.
+/// For each kind of list: the keyword that refers to it, the keyword that defines it, and whether it is an allow list.
 const LISTS: [(&str, &str, bool); 2] = [
     ("daddr_group_name", "deny_address_group", false),
     ("waddr_group_name", "allow_address_group", true),
@@ -45,7 +45,7 @@ impl<'s> Lists<'s> {
                 context.spend(entry.place, added.as_ref().map_or(0, Vec::len))?;
                 prefixes.extend(added.into_iter().flatten());
             }
-            // The meaning of a repeated name is unknown.
+            // A name that is defined twice has no known meaning.
             let key = (block.keyword(), block.word(1));
             let is_known = is_complete && !lists.contains_key(&key);
             lists.insert(key, (block, is_known.then(|| prefixes.into())));

@@ -32,12 +32,12 @@ const OTHERS: &[Explanation] = &[
     ("misc_dynamic", Class::LeftOut, "a program cannot set weights, and only exit code 0 passes"),
 ];
 
-/// The programs that run another program or a command line. Every user who may change the configuration could run any
-/// command with them.
+/// The programs that run another program or a command line. As check programs, they would let every user who may change
+/// the configuration run any command.
 const INTERPRETERS: &str = "sh bash dash ash zsh ksh csh tcsh busybox env sudo su runuser timeout nice nohup xargs \
     ssh python* perl* php* ruby* lua* node java expect awk";
 
-/// For the name of each check program, the path that it stands for.
+/// Maps the name of each check program to its original path.
 pub type Programs = HashMap<String, String>;
 
 /// The settings that a check inherits from its real server and virtual server.
@@ -66,7 +66,7 @@ impl<'s> Inherited<'s> {
     }
 }
 
-/// Translates the first check of a real server. The statements that the result lacks remain unused.
+/// Translates the first check of a real server. Statements without a translation remain unused.
 pub fn read<'s>(
     context: &mut Context<'_>,
     server: &'s Statement,
@@ -181,7 +181,7 @@ fn dns(context: &mut Context<'_>, block: &Statement) -> HealthCheck {
     }
 }
 
-/// Translates a command line that means the same with and without a shell. Returns `None` for any other.
+/// Translates a `MISC_CHECK` command line. Returns `None` if the command needs a shell or cannot be a check program.
 fn program(
     context: &mut Context<'_>,
     block: &Statement,

@@ -269,7 +269,7 @@ fn virtual_server(
         result.scheduler = (statement.take(1).to_owned(), statement.origin());
     }
     for flag in block.all("sh-port mh-port flag-2 sh-fallback mh-fallback flag-1 alpha") {
-        // Holdfast always skips unavailable backends, and always checks a backend before it uses it.
+        // The other flags need no translation: Holdfast always skips unavailable backends and checks before use.
         result.hashes_port |= matches!(flag.take(0), "sh-port" | "mh-port" | "flag-2");
     }
     for statement in block.all("ops") {
@@ -284,7 +284,7 @@ fn virtual_server(
     Ok(Some(result))
 }
 
-/// Applies the protocols and the persistence that keepalived uses although the block does not name them.
+/// Applies keepalived's implicit protocols and persistence.
 fn apply_defaults(context: &mut Context<'_>, block: &Statement, service: &mut Service) {
     let marks = service.fronts.iter().filter(|front| matches!(front.host, Host::Mark { .. }));
     let other = |protocol| if protocol == Protocol::Tcp { Protocol::Udp } else { Protocol::Tcp };
@@ -363,7 +363,7 @@ fn servers(
     Ok(())
 }
 
-/// Holdfast always keeps the connections of an unhealthy backend, as `inhibit_on_failure` does.
+/// Reads `inhibit_on_failure`. Holdfast's default already keeps the connections of an unhealthy backend.
 fn inhibit_on_failure(context: &mut Context<'_>, block: &Statement, has_persistence: bool) {
     for statement in block.all("inhibit_on_failure") {
         statement.take(0);

@@ -89,7 +89,7 @@ impl Parser {
             let unreadable = context.unreadable_files;
             let sources = context.include(&statement, 1, place.file, depth, "")?;
             if context.unreadable_files > unreadable && self.tree.depth() > 0 {
-                // No reader uses this copy, so it counts as a lost setting of the enclosing block.
+                // Add an unused copy, so that the unreadable include counts as a lost setting of the enclosing block.
                 self.tree.push(Statement::new(
                     place,
                     statement.words_from(0).map(String::from).collect(),

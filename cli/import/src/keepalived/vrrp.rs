@@ -1,5 +1,4 @@
-//! Maps keepalived's VRRP instances to LAN mode, in which directors answer ARP and neighbour solicitations for the VIPs
-//! and the local IPs (LIPs).
+//! Maps keepalived's VRRP instances to LAN mode, in which directors answer ARP and neighbour solicitations.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -56,7 +55,7 @@ fn floating<'s>(instance: &'s Statement, statement: &'s Statement) -> Option<Flo
     Some(Floating { statement, address, subnet, interface })
 }
 
-/// Whether a text is an interface name that a shell and a command line take literally.
+/// Whether an interface name can appear in a shell command without quoting.
 fn is_plain_name(name: &str) -> bool {
     name.len() <= 15
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())

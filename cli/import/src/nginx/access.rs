@@ -32,7 +32,7 @@ pub fn rules(context: &mut Context<'_>, statements: &[Statement]) -> Vec<Rule> {
         }
         statement.take(1);
     }
-    // An `allow` that names a host is meant to exclude the other clients, so it never leaves the listener open.
+    // An `allow` with a host name is meant to exclude all other clients, so deny them.
     let names_host = |s: &Statement| s.keyword() == "allow" && s.is_covered();
     if statements.iter().any(names_host) {
         rules.push(Rule::deny_all(0));
@@ -40,7 +40,7 @@ pub fn rules(context: &mut Context<'_>, statements: &[Statement]) -> Vec<Rule> {
     rules
 }
 
-/// Whether the rules admit every client (`true`) or none (`false`). `None` if that depends on the client's address.
+/// Returns `Some(true)` if the rules admit all clients, `Some(false)` if they admit none, and otherwise `None`.
 pub fn verdict(rules: &[Rule]) -> Option<bool> {
     let decisive = rules.iter().position(|rule| rule.negated);
     let rest = decisive.is_none_or(|index| rules[index].allow);

@@ -155,7 +155,7 @@ pub fn scripts<'s>(
     scripts
 }
 
-/// Runs the statements for a cell. Returns true if one answers the requests.
+/// Evaluates the statements for a cell. Returns true if a statement answers the requests.
 pub fn run<'s>(scripts: &[Script<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bool {
     for script in scripts {
         match (script.test.at(cell), &script.answer) {

@@ -1,5 +1,5 @@
-//! Lists the directives that are translated or *harmless*, which means that their loss lets no client reach a server
-//! that nginx would keep it from. Every other directive is a *restriction*, and closes what it applies to.
+//! Lists nginx's translated and harmless directives. Every other directive is a *restriction*, and closes what it
+//! applies to.
 
 use std::collections::HashSet;
 use std::sync::LazyLock;
@@ -140,7 +140,7 @@ const HTTP: &[Explanation] = &[
         ERROR_PAGE_REASON,
     ),
     (TLS, Class::LeftOut, HTTP_REASON),
-    // These serve files, and speak other protocols than HTTP with servers.
+    // These serve files, or use protocols other than HTTP with servers.
     (
         "root alias index try_files autoindex* etag if_modified_since max_ranges disable_symlinks fastcgi_* uwsgi_* scgi_* \
          memcached_* http3* quic_* dav_* create_full_put_path min_delete_depth mp4_* fancyindex*",
@@ -164,7 +164,7 @@ const HTTP: &[Explanation] = &[
         Class::LeftOut,
         HTTP_REASON,
     ),
-    // These restrict nothing unless a further directive uses them.
+    // These restrict nothing unless another directive uses them.
     (
         "satisfy break auth_basic_user_file auth_request_set auth_delay auth_pam_* auth_ldap_* ldap_server auth_jwt_key_* \
          auth_digest_* modsecurity_rules* valid_referers referer_hash_* secure_link secure_link_md5",
@@ -185,7 +185,7 @@ const UPSTREAM: &[Explanation] = &[
     ),
 ];
 
-/// The restrictions that a pattern of the tables would match. nginx passes requests elsewhere, or distrusts some servers.
+/// The restrictions that a harmless pattern would wrongly match. They pass requests elsewhere or reject some servers.
 const EXCEPTIONS: &str =
     "fastcgi_pass uwsgi_pass scgi_pass memcached_pass proxy_ssl_crl grpc_ssl_crl";
 
@@ -210,9 +210,9 @@ impl Module {
         }
     }
 
-    /// Whether a keyword is translated or in a table. Each address of a server repeats this for all its directives.
+    /// Whether a keyword is translated or in a table. This is indexed, because it runs for each directive and address.
     fn lists(self, keyword: &str) -> bool {
-        /// The whole keywords of a module, and its patterns.
+        /// The exact keywords of a module, and its prefix patterns.
         type Index = (HashSet<&'static str>, HashSet<&'static str>);
         static INDEX: LazyLock<[Index; 3]> = LazyLock::new(|| {
             [Module::Stream, Module::Http, Module::Upstream].map(|module| {

@@ -36,8 +36,8 @@ pub fn added_headers(context: &mut Context<'_>, levels: &Levels<'_>) -> Vec<Edit
     edits
 }
 
-/// The changes of headers for requests that `module`, which is `proxy` or `grpc`, passes to `authority`. A `Host` that
-/// no listener can set is added to `closed_by`, because clients could otherwise choose the servers' virtual host.
+/// Returns the header edits for requests that `module` (`proxy` or `grpc`) passes to `authority`. If a listener cannot
+/// set the `Host`, its statement is added to `closed_by`, because clients could otherwise choose the virtual host.
 pub fn proxy_headers<'s>(
     context: &mut Context<'_>,
     levels: &Levels<'s>,
@@ -97,7 +97,7 @@ pub fn proxy_headers<'s>(
     edits
 }
 
-/// Whether a value is the client's own header of this name, which is in lower case, and proxies leave that unchanged.
+/// Whether a directive merely passes on the client's own header, as proxies do anyway. `name` is in lower case.
 fn repeats_client(name: &str, value: &str) -> bool {
     let variable = name.replace('-', "_");
     !name.starts_with("x-forwarded-")
@@ -126,7 +126,7 @@ pub fn keeps_named_hosts(
     {
         return false;
     }
-    // A server with a full domain name may belong to another site, which needs that name.
+    // A server with a fully qualified name may belong to another site, which needs that name as its `Host`.
     let is_foreign =
         matches!(Host::parse(split_port(authority).0), Host::Name(name) if name.contains('.'));
     let keeps = levels.has_exact_name && !is_foreign;

@@ -215,7 +215,7 @@ fn move_access_rules(context: &mut Context<'_>, servers: &mut [Server<'_>], serv
     }
 }
 
-/// Applies the settings that nginx has for each location, and Holdfast for each listener.
+/// Applies the settings that are per location in nginx, but per listener in Holdfast.
 fn settings(
     context: &mut Context<'_>,
     reader: &Reader<'_, '_>,

@@ -12,8 +12,8 @@ use crate::routing::{Cell, Cells, Edit, Outcome, Test, refuses, status};
 use crate::statement::Statement;
 use crate::{Class, Error};
 
-/// The number of a location's restrictions that are reported as the cause of its review rules. It bounds the work for
-/// each cell. The further restrictions still get the note that they are left out.
+/// The maximum number of a location's restrictions that are reported as causes of its review rules. It bounds the work
+/// for each cell. The remaining restrictions still get a note that they are left out.
 const MAX_CLOSERS: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,8 +34,8 @@ pub struct Location<'s> {
     pub attracts_parent: bool,
     scripts: Vec<Script<'s>>,
     pub rules: Vec<Rule>,
-    /// The statements that restrict access in a way that rules cannot reproduce, and a `proxy_pass` that changes the
-    /// path.
+    /// The statements that close the location: restrictions that rules cannot express, and a path-changing
+    /// `proxy_pass`.
     closed_by: Vec<&'s Statement>,
     /// The pool, or `None` if nginx serves the requests itself.
     pool: Option<usize>,
@@ -50,7 +50,7 @@ pub struct Reader<'r, 's> {
     pub scope: &'r Scope<'s>,
     pub model: &'r mut Model,
     pub cells: Cells,
-    /// The settings and the scheduler of each location that passes requests on.
+    /// The settings, the `*_pass` statement and the scheduler of each location that forwards requests.
     pub forwarding: Vec<(Levels<'s>, &'s Statement, Scheduler)>,
 }
 
@@ -101,7 +101,7 @@ impl<'s> Reader<'_, 's> {
             }
             let mut closed_by = levels.restrictions.clone();
             if access::verdict(&rules).is_none() {
-                // The rules then test an address from a header, whereas a listener's lists test that of the connection.
+                // nginx then tests an address from a header, whereas a listener's lists test the connection's address.
                 closed_by.extend(levels.last("set_real_ip_from"));
             }
             let mut location = Location {
@@ -125,7 +125,7 @@ impl<'s> Reader<'_, 's> {
         Ok(locations)
     }
 
-    /// The location for the requests that match no other, if a server's `try_files` passes them on.
+    /// Returns the location for requests that match no other location, if the server's `try_files` forwards them.
     pub fn implicit_location(
         &mut self,
         context: &mut Context<'_>,
@@ -242,7 +242,7 @@ impl<'s> Reader<'_, 's> {
             return Ok(());
         };
         location.closed_by.extend(block.last("try_files"));
-        // After a variable, a path replaces the request's whole path, and not only the location's prefix.
+        // If `proxy_pass` has a variable, its path replaces the whole request path, not only the location's prefix.
         let is_same = match keeps_target {
             true => path == "/",
             false => resolved.is_none() && path == location.path,
@@ -273,7 +273,7 @@ impl<'s> Reader<'_, 's> {
             Some(self.scope.variant(context, upstream.pool, wanted.connection, self.model)?);
         location.edits =
             headers::proxy_headers(context, levels, module, authority, &mut location.closed_by);
-        // nginx corrects no redirects by default if `proxy_pass` has variables.
+        // nginx does not rewrite redirects by default if `proxy_pass` has variables.
         location.keeps_named_hosts = resolved.is_none()
             && headers::keeps_named_hosts(context, levels, pass, authority, &location.edits);
         self.forwarding.push((levels.clone(), pass, upstream.scheduler));
@@ -281,7 +281,7 @@ impl<'s> Reader<'_, 's> {
     }
 }
 
-/// The `try_files` of a block, and the named location that passes on the requests for which it finds no file.
+/// Returns a block's `try_files`, and the named location that forwards the requests for which no file exists.
 fn fallback<'s>(
     levels: &Levels<'s>,
     block: &'s Statement,
@@ -304,10 +304,10 @@ fn arguments(statement: &Statement) -> (&str, &str) {
     word.split_at(modifier.map_or(0, str::len))
 }
 
-/// The test for the path of a location that is no regular expression.
+/// Builds the test for a location whose path is literal text.
 fn literal(path: &str, test: fn(&str) -> Test) -> Test {
     match path {
-        // nginx compares the decoded path with the text as it stands, whereas rules decode both.
+        // nginx compares the decoded path with the undecoded location, whereas rules decode both.
         _ if path.contains('%') => Test::UNKNOWN,
         _ if path.is_empty() || path.starts_with('/') => test(path).exactly(),
         _ => false.into(),
@@ -315,7 +315,7 @@ fn literal(path: &str, test: fn(&str) -> Test) -> Test {
 }
 
 impl<'s> Location<'s> {
-    /// Whether the location passes requests on or answers them, so that a listener is of use.
+    /// Whether the location forwards or answers requests, so that it needs a listener.
     pub fn is_useful(&self) -> bool {
         self.pool.is_some()
             || self.scripts.iter().any(Script::answers)
@@ -334,7 +334,7 @@ impl<'s> Location<'s> {
             && own.eq(others)
     }
 
-    /// `is_named` is true if the cell's host is an exact name of the location's server.
+    /// Applies the location to a cell. `is_named` is true if the cell's host is an exact name of the location's server.
     pub fn decide(&self, cell: &Cell<'_>, is_named: bool, outcome: &mut Outcome<'s>) {
         if !directives::run(&self.scripts, cell, outcome) {
             match (access::verdict(&self.rules), self.pool) {

@@ -78,7 +78,7 @@ impl Scope<'_> {
         Some(upstream)
     }
 
-    /// The pool with these servers and these `backend-*` keys. nginx has these settings for each location.
+    /// Returns a pool with these servers and `backend-*` keys. nginx sets those per location, so a pool may be copied.
     fn variant(
         &self,
         context: &mut Context<'_>,
@@ -127,7 +127,7 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement]) -> Result<Model
     for block in statements.iter().filter(|block| is_one_of(block.keyword(), "stream http")) {
         scope(context, &block.children, block.take(0) == "http", &mut model)?;
     }
-    // A file that another file includes has its servers at the top level.
+    // An included file that is imported on its own has its servers at the top level.
     let is_http =
         statements.iter().any(|block| block.last("location root return rewrite").is_some());
     scope(context, statements, is_http, &mut model)?;

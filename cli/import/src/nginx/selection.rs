@@ -1,7 +1,7 @@
 //! Selects the server and the location of a cell as nginx does.
 //!
-//! A name or a location that rules cannot match may receive some requests of a cell. Such a *rival* closes the cell,
-//! unless it treats the requests in the same way as the selected location.
+//! A *rival* is a server name or location that rules cannot match, but that may receive some requests of a cell. A
+//! rival closes the cell, unless it treats the requests in the same way as the selected location.
 
 use std::collections::HashSet;
 
@@ -31,7 +31,7 @@ pub struct Names<'s> {
 }
 
 impl<'s> Names<'s> {
-    /// `taken` holds the names of the earlier servers with the same address. nginx ignores a name that conflicts with them.
+    /// Reads a server's names. nginx ignores those in `taken`, the names of earlier servers with the same address.
     pub fn read(
         context: &mut Context<'_>,
         block: &'s Statement,
@@ -78,7 +78,7 @@ impl<'s> Names<'s> {
     }
 }
 
-/// Decides a cell by the server that nginx selects: by exact name, then by the longest wildcard, or else the default.
+/// Decides a cell's outcome. nginx selects the server by exact name, then by longest wildcard, then the default server.
 pub fn decide<'s>(servers: &[Server<'s>], default: usize, cell: &Cell<'_>) -> Outcome<'s> {
     let names =
         servers.iter().flat_map(|server| server.names.tests.iter().map(move |name| (name, server)));
@@ -121,7 +121,7 @@ pub fn decide<'s>(servers: &[Server<'s>], default: usize, cell: &Cell<'_>) -> Ou
             outcome.closed_by.push(rival.block);
         }
     }
-    // A redirect reaches no server and has no content.
+    // A redirect needs no review rule, because it reaches no server and has no content.
     if outcome.rule.redirect.is_some() {
         outcome.closed_by.clear();
     }
@@ -168,7 +168,7 @@ fn select<'l, 's>(
     };
     let patterns = locations.iter().filter(|location| location.kind == Kind::Pattern);
     if is_final || longest.is_some_and(|location| location.kind == Kind::FinalPrefix) {
-        // The regular expressions would be tried after a rival.
+        // If nginx selected a rival, it would try the regular expressions, so those are rivals too.
         if has_rival_prefix || is_final && rivals.len() > before {
             patterns.for_each(|location| add_rivals(location, cell, rivals));
         }
@@ -186,7 +186,7 @@ fn select<'l, 's>(
     (found, false)
 }
 
-/// Adds a location and its nested ones, as far as they may match requests of the cell.
+/// Adds a location and its nested locations to `rivals`, if they may match requests of the cell.
 fn add_rivals<'l, 's>(
     location: &'l Location<'s>,
     cell: &Cell<'_>,

@@ -17,7 +17,7 @@ const HARMLESS_PARAMETERS: &str = "reuseport bind deferred backlog=* rcvbuf=* sn
 pub struct Listen<'s> {
     pub front: Front,
     pub is_default: bool,
-    /// The statement, if one of its parameters may keep clients out.
+    /// The statement itself, if one of its parameters may refuse clients.
     pub closed_by: Option<&'s Statement>,
 }
 

@@ -30,7 +30,7 @@ pub struct Settings<'s> {
 }
 
 impl<'s> Settings<'s> {
-    /// The settings of an `http` block. Its servers read all but the access rules by themselves.
+    /// Reads the access rules of an `http` block. Its servers read the other settings themselves.
     pub fn of_http(context: &mut Context<'_>, statements: &[Statement]) -> Settings<'s> {
         Settings { rules: access::rules(context, statements), ..Default::default() }
     }
@@ -209,7 +209,7 @@ fn by_server_name(
                 reason += ", so the listener closes the connections of all other names; add rules, then set its `group`";
             }
             context.explain(entry, Class::LeftOut, reason);
-            // Only these kinds of name rank below every name that rules match.
+            // Only these kinds of name have lower precedence than every name that rules can match.
             let ranks_last = name.is_empty() || name.starts_with('~') || name.ends_with('*');
             if !ranks_last && (has_wildcards || name == "include") {
                 service.close(context, &entry.origin(), UNKNOWN_CAUSE);

@@ -7,7 +7,7 @@ use crate::context::{Context, Source};
 use crate::statement::{Place, Statement, Tree, is_one_of};
 use crate::{Class, Error};
 
-/// The files of nginx and certbot that hold no restriction, so that an import can do without them.
+/// The standard files of nginx and certbot. They contain no restriction, so an import may skip them.
 const STANDARD_FILES: &str = "mime.types proxy_params fastcgi_params fastcgi.conf uwsgi_params scgi_params koi-utf \
     koi-win win-utf options-ssl-nginx.conf";
 

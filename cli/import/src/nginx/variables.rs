@@ -1,13 +1,13 @@
-//! Replaces the variables to which `set` gives the same value for all requests of a location.
+//! Substitutes the variables that `set` makes constant for all requests of a location.
 
 use super::directives::Levels;
 use crate::statement::{Statement, is_one_of};
 
-/// The limit of the variables in a text, and of the length of a value.
+/// The maximum number of variables in a text, and the maximum length of a value.
 const MAX_VARIABLES: usize = 8;
 const MAX_LENGTH: usize = 256;
 
-/// Replaces these variables in a text of the innermost block. Returns `None` if it has none of them.
+/// Substitutes the constant variables in a text of the innermost block. Returns `None` if the text has none.
 pub fn resolve(levels: &Levels<'_>, text: &str) -> Option<String> {
     let mut parts = text.splitn(MAX_VARIABLES + 1, '$');
     let mut result = parts.next()?.to_owned();

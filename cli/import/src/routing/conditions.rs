@@ -7,8 +7,8 @@ use holdfast_schema::config::RuleSpec;
 use super::is_valid;
 use super::patterns::alternatives;
 
-/// The extent to which the requests of a [`Cell`] meet a condition. The order is such that a conjunction has the
-/// minimum of its parts, and a disjunction has the maximum.
+/// The extent to which the requests of a [`Cell`] meet a condition. The variants are ordered so that AND is the minimum
+/// of its operands, and OR is the maximum.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Truth {
     No,
@@ -31,10 +31,10 @@ impl Truth {
     }
 }
 
-/// The requests that a rule with this host and path matches, without those of the more specific cells.
+/// A cell: the requests that match this host and path, except those that belong to a more specific cell.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Cell<'c> {
-    /// A host name, a suffix such as `.example.com`, or an empty text for every host.
+    /// A host name, a suffix such as `.example.com`, or the empty string for every host.
     pub host: &'c str,
     /// A path, a prefix without its final `/`, or the value of `path-start` followed by `*`.
     pub path: &'c str,
@@ -45,15 +45,15 @@ pub struct Cell<'c> {
 #[derive(Default)]
 pub struct Cells {
     pub(super) hosts: BTreeSet<String>,
-    /// Each path, after whether it is exact.
+    /// The paths, as `(is_exact, path)`.
     pub(super) paths: BTreeSet<(bool, String)>,
-    /// Sets of further paths, each of which is distinguished only for some host names.
+    /// Sets of additional paths, each of which applies only to the host names of one virtual host.
     pub(super) private_paths: Vec<BTreeSet<(bool, String)>>,
     /// For each such host name, an index into `private_paths`.
     pub(super) owners: HashMap<String, usize>,
-    /// The number of comparisons that evaluate one cell.
+    /// The number of comparisons that are needed to evaluate one cell.
     pub(super) cost: usize,
-    /// The highest number of further comparisons for a host name in `owners`.
+    /// The highest number of additional comparisons for any host name in `owners`.
     pub(super) private_cost: usize,
     /// The total size of the header changes that one cell may receive.
     pub edits: usize,
@@ -67,7 +67,7 @@ pub enum Test {
     /// The host ends with this text, which begins with a dot.
     Subdomain(String),
     Path(String),
-    /// The path begins with this text, which need not end at a segment.
+    /// The path begins with this text, which need not end at a segment boundary.
     Prefix(String),
     /// Like `Prefix`, but translated exactly, to `path-start`.
     Start(String),
@@ -158,7 +158,7 @@ impl Test {
         }
     }
 
-    /// Lets a prefix that ends within a segment become `path-start`, which matches the same paths.
+    /// Converts each prefix that ends within a segment to [`Test::Start`], which `path-start` matches exactly.
     pub fn exactly(self) -> Test {
         match self {
             Test::Prefix(prefix) if !prefix.ends_with('/') => Test::Start(prefix),
@@ -167,7 +167,7 @@ impl Test {
         }
     }
 
-    /// The test of which this one is an approximation, because further, unusual requests meet it.
+    /// Marks the test as an approximation: the original condition also matches some unusual requests.
     pub fn or_similar(self) -> Test {
         Test::Any(vec![self, Test::Constant(Truth::MostlyNo)])
     }
@@ -192,7 +192,7 @@ impl Test {
         }
     }
 
-    /// Calls `visit` with each test that has no parts.
+    /// Calls `visit` with each leaf of the test.
     fn visit(&self, visit: &mut dyn FnMut(&Test)) {
         match self {
             Test::Not(test) => test.visit(visit),
@@ -207,12 +207,12 @@ impl Test {
         count
     }
 
-    /// The number of comparisons that evaluate the test.
+    /// The number of comparisons that are needed to evaluate the test.
     pub fn size(&self) -> usize {
         self.count(|_| true).max(1)
     }
 
-    /// Orders tests of the host: an exact name has the highest value, and a longer wildcard a higher one than a shorter.
+    /// Ranks host tests: an exact name ranks highest, and a longer wildcard ranks above a shorter one.
     pub fn specificity(&self) -> usize {
         match self {
             Test::Subdomain(suffix) => suffix.len(),
@@ -243,7 +243,7 @@ impl Test {
 }
 
 impl Cells {
-    /// Adds the cells of a virtual host. `names` are its host names, if it receives no requests for other hosts.
+    /// Adds the cells of a virtual host. `names` lists its host names, or is `None` if other hosts may reach it too.
     pub fn merge(&mut self, other: Cells, names: Option<Vec<String>>) {
         self.hosts.extend(other.hosts);
         self.edits = self.edits.max(other.edits);
@@ -266,7 +266,7 @@ impl Cells {
             Test::Prefix(prefix) => {
                 let (parent, last) = prefix.rsplit_once('/').unwrap_or_default();
                 self.paths.insert((false, parent.to_owned()));
-                // The prefix `/a/` does not match the path `/a`, whereas `path-prefix` does.
+                // Give `/a` a cell of its own, because the prefix `/a/` does not match it whereas `path-prefix` does.
                 match (parent, last) {
                     ("", "") => {}
                     (_, "") => _ = self.paths.insert((true, parent.to_owned())),

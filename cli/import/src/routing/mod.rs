@@ -1,11 +1,11 @@
-//! Converts another program's routing of requests to an ordered list of rules.
+//! Converts the source program's request routing to an ordered list of rules.
 //!
-//! The hosts and paths that a configuration mentions divide all requests into *cells*. A reader decides for each cell
-//! what its program would do, in that program's own order. [`apply`] then lists the cells from the most to the least
-//! specific, and omits each cell that a later rule already treats correctly.
+//! For each cell, a reader computes the outcome in the source program, using that program's order of evaluation.
+//! [`apply`] then lists one rule for each cell, from the most to the least specific. It omits a rule if a later, less
+//! specific rule already gives the same outcome.
 //!
-//! If the program may refuse some requests of a cell by a test that rules cannot express, a *review rule* precedes the
-//! cell's rule and refuses all of them. The result is therefore never more open than the original.
+//! The source program may refuse some requests of a cell by a test that rules cannot express. A review rule then
+//! precedes the cell's rule, so the result never admits more requests than the original.
 
 mod conditions;
 mod outcome;
@@ -21,16 +21,16 @@ use super::{Class, Error};
 pub use conditions::{Cell, Cells, Test, Truth};
 pub use outcome::{Edit, Outcome, redirect, refuses, response, status};
 
-/// The beginning of the names of review rules.
+/// The name prefix of review rules.
 pub const REVIEW_PREFIX: &str = "review-";
 
 const CLOSED_REASON: &str = "without it clients might reach more than before, so the rules named `review-N` \
     answer all requests that it may affect with 403; delete them once the servers no longer rely on it";
 
-/// The number of comparisons that count as one item of the import's budget.
+/// The number of comparisons that cost one item of the budget.
 const COMPARISONS_PER_ITEM: usize = 64;
 
-/// The rule for the requests with one path, without its host.
+/// One rule in a host's table: a path condition and its action.
 #[derive(Clone, PartialEq)]
 struct Entry<'c> {
     path: &'c str,
@@ -52,7 +52,7 @@ impl Entry<'_> {
     }
 }
 
-/// Whether a cluster file accepts the values of all keys that are set.
+/// Whether every key that is set has a value that is valid in a cluster file.
 pub fn is_valid<T: Settings>(settings: &T) -> bool {
     let mut valid = true;
     settings.for_each_newer_key(&mut |name, _| {
@@ -69,7 +69,7 @@ pub fn apply<'s>(
     cells: &Cells,
     decide: impl Fn(&Cell<'_>) -> Outcome<'s>,
 ) -> Result<(), Error> {
-    // The list begins with its least specific item.
+    // Process the hosts from the least to the most specific.
     let mut hosts: Vec<&str> = cells.hosts.iter().map(String::as_str).chain([""]).collect();
     hosts.sort_by_key(
         |host| if host.starts_with('.') { host.len() } else { host.len().min(1) << 16 },
@@ -115,7 +115,7 @@ pub fn apply<'s>(
     Ok(())
 }
 
-/// The paths of a host's cells, each after whether it is exact, from the least to the most specific.
+/// Returns the paths of a host's cells as `(is_exact, path)`, from the least to the most specific.
 fn paths<'c>(cells: &'c Cells, host: &str) -> Vec<(bool, &'c str)> {
     let private = cells.owners.get(host).map(|index| &cells.private_paths[*index]);
     let all = cells.paths.iter().chain(private.into_iter().flatten());
@@ -127,7 +127,7 @@ fn paths<'c>(cells: &'c Cells, host: &str) -> Vec<(bool, &'c str)> {
     paths
 }
 
-/// Lists the rules from the most to the least specific. Host names with equal tables share their rules.
+/// Lists the rules from the most to the least specific. Host names with identical tables share one set of rules.
 fn list(tables: Vec<(&str, Vec<Entry<'_>>)>) -> Vec<RuleSpec> {
     let (names, patterns): (Vec<_>, Vec<_>) =
         tables.into_iter().partition(|(host, _)| !host.is_empty() && !host.starts_with('.'));
@@ -169,8 +169,8 @@ fn list(tables: Vec<(&str, Vec<Entry<'_>>)>) -> Vec<RuleSpec> {
     rules
 }
 
-/// Moves the header changes that all forwarding rules share to the listener, and turns a plain last rule into the
-/// listener's group.
+/// Moves the header edits that all forwarding rules share to the listener. If the last rule only names a group, that
+/// group becomes the listener's group instead.
 fn move_to_listener(service: &mut Service) {
     let http = &mut service.options.http;
     type List = fn(&mut RuleSpec) -> &mut Vec<String>;

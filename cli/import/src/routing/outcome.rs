@@ -11,7 +11,7 @@ use crate::statement::Statement;
 pub struct Outcome<'s> {
     /// A rule without conditions.
     pub rule: RuleSpec,
-    /// The statements that may refuse some of these requests, and that no rule can reproduce.
+    /// The untranslatable statements that may refuse some of these requests. They close the cell.
     pub closed_by: Vec<&'s Statement>,
 }
 
@@ -33,7 +33,7 @@ impl Edit {
         (!name.contains(':') && is_valid(&outcome.rule)).then_some(edit)
     }
 
-    /// The number of items of the import's budget that the change counts as.
+    /// The budget cost of the edit.
     pub fn size(&self) -> usize {
         1 + self.value.as_ref().map_or(0, String::len) / 64
     }
@@ -52,7 +52,7 @@ impl Outcome<'_> {
         });
         removed.retain(|old| !old.eq_ignore_ascii_case(name));
         match value {
-            // A longer list is already invalid, so the builder removes the listener.
+            // Stop growing a list that is already too long. The builder will remove the invalid listener.
             _ if set.len().max(removed.len()) > limits::TEXTS => {}
             Some(value) => set.push(format!("{name}: {value}")),
             None => removed.push(name.clone()),
@@ -63,7 +63,7 @@ impl Outcome<'_> {
         self.rule.group = Some(pool_label(pool));
     }
 
-    /// Lets the proxy answer with a redirect or a fixed response. The changes of response headers are kept.
+    /// Sets the action to a redirect or a fixed response. The edits of response headers are kept.
     pub fn answer(&mut self, answer: &RuleSpec) {
         let RuleSpec { set_response_headers, remove_response_headers, .. } =
             std::mem::take(&mut self.rule);

@@ -3,8 +3,8 @@
 const MAX_ALTERNATIVES: usize = 64;
 const MAX_LENGTH: usize = 1024;
 
-/// Expressions without groups and `|`, which together match the same texts as `pattern`. Returns `None` for a repeated
-/// group, and for syntax that could change the meaning of `(`, `)` or `|`.
+/// Expands `pattern` into expressions without groups and `|` that together match the same texts. Returns `None` for a
+/// repeated group, and for syntax that could change the meaning of `(`, `)` or `|`.
 pub fn alternatives(pattern: &str) -> Option<Vec<String>> {
     let plain = pattern.replace("(?:", "(");
     let is_simple = |c: char| c.is_ascii_alphanumeric() || "/_-~.*+?^$|()\\".contains(c);

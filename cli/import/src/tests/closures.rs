@@ -1,4 +1,4 @@
-//! Tests that a setting which may decide who reaches a server is translated, or closes what it affects.
+//! Tests that a setting that is not harmless is either translated or closes what it affects.
 
 use holdfast_schema::config::{BackendSpec, parse_cluster};
 
@@ -213,7 +213,7 @@ fn disabled_defaults_disable_their_proxies() {
 }
 
 #[test]
-fn single_writer_keeps_all_clients() {
+fn stick_on_dst_keeps_all_clients_on_one_server() {
     let stick = "stick-table type ip size 1\nstick on dst";
     listen(stick).has(r#"persistence-prefix = 0"#).notes(4, Approximated, "all clients");
     assert_closed(
@@ -224,7 +224,7 @@ fn single_writer_keeps_all_clients() {
 }
 
 #[test]
-fn servers_that_take_over_in_order_are_not_used_together() {
+fn ordered_standby_servers_do_not_share_load() {
     let with = |head: &str, options: [&str; 4]| {
         let servers =
             (1..).zip(options).map(|(n, options)| format!("server s{n} 10.9.1.{n}:80 {options}\n"));

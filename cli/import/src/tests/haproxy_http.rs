@@ -136,7 +136,7 @@ fn tls_listener_closes_for_untestable_choice() {
 }
 
 #[test]
-fn lost_exemption_leaves_denial_in_force() {
+fn untranslated_allow_rule_keeps_later_deny_rule() {
     frontend("http-request allow if { path /open }\nhttp-request deny")
         .routes(80, &[("h/open", "a"), ("h/", "403")]);
     frontend("http-request allow if { src 10.1.0.0/16 }\nhttp-request deny if { path /x }")
@@ -188,7 +188,7 @@ fn server_name_rules_become_tls_listener() {
     assert!(result.spec.listeners[0].options.deny.is_empty());
 }
 
-/// A test of haproxy: its sample, its pattern, and whether it is negated.
+/// A haproxy test: its sample, its pattern, and whether it is negated.
 type Term = (&'static str, &'static str, bool);
 
 fn term() -> impl Strategy<Value = Term> {

@@ -144,7 +144,7 @@ fn unmatchable_server_name_closes_default_server() {
 }
 
 #[test]
-fn first_server_keeps_contested_name() {
+fn first_server_keeps_duplicate_server_name() {
     server(&format!(
         "server_name one.test; }} server {{ listen 80 default_server; server_name one.test; location / {{ {TO_B} }}"
     ))
@@ -190,7 +190,7 @@ fn unlisted_parameter_closes_listener() {
 }
 
 #[test]
-fn lost_choice_closes_stream_listener() {
+fn untranslated_upstream_selection_closes_stream_listener() {
     let pass = "server { listen 1; proxy_pass $to; }";
     for contents in [
         format!("map $remote_addr $to {{ 192.0.2.7 127.0.0.1:1; default a; }} {pass}"),
@@ -240,7 +240,7 @@ fn wildcard_does_not_take_over_specific_address() {
 }
 
 #[test]
-fn own_names_keep_their_host_for_redirects() {
+fn server_names_keep_host_header_for_redirects() {
     let sets_host = |result: &Outcome, host: &str| {
         let http = &result.spec.listeners[0].options.http;
         let rule = http.rules.iter().find(|rule| rule.hosts.iter().all(|name| name == host));

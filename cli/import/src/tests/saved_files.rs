@@ -1,4 +1,4 @@
-//! Tests files as people save them, with their mistakes, and files that exceed the limits.
+//! Tests files with common encodings and mistakes, and files that exceed the limits.
 
 use super::Class::{Approximated, LeftOut, NotNeeded};
 use super::{KEEPALIVED, Options, SAMPLES, attempt, imported, refusal};
@@ -102,7 +102,7 @@ fn notes_escape_controls_and_hide_passwords() {
 }
 
 #[test]
-fn input_past_a_limit_is_refused() {
+fn input_over_a_limit_is_refused() {
     let wide = format!("$A={}\nvirtual_server {}", "a".repeat(10_000), "$A ".repeat(1_000));
     let services: String = (1..=1_001).map(|port| format!("-A -t 10.9.0.1:{port}\n")).collect();
     let ranges = format!(
