@@ -149,8 +149,7 @@ pub struct Imported {
     pub text: String,
 }
 
-/// Translates the file `name`, whose contents are `bytes`. The notes are also returned with an error, because they may
-/// explain it.
+/// Translates the file `name` with contents `bytes`. The notes are returned even with an error, which they may explain.
 pub fn import(
     name: &str,
     bytes: &[u8],

@@ -121,8 +121,7 @@ pub struct Service {
     /// An index into [`Model::pools`]. A service whose rules decide every request has none.
     pub pool: Option<usize>,
     pub mode: ForwardingMode,
-    /// The options. The builder removes those that do not apply to a listener's protocol. Rules name their
-    /// groups by [`pool_label`].
+    /// The builder removes the options that do not fit a listener's protocol. Rules name groups by [`pool_label`].
     pub options: ListenerOptions,
     pub tcp_idle_ms: Option<u32>,
     pub udp_idle_ms: Option<u32>,
@@ -278,40 +277,27 @@ pub fn check_count(count: u32) -> u8 {
     u8::try_from(count).unwrap_or(u8::MAX)
 }
 
-/// The reason for the note on a proxy's idle timeout.
+// The reasons in the notes that several readers write.
 pub const IDLE_REASON: &str = "became `idle-timeout`, after which an idle TCP connection is probed, \
     and is kept if both ends respond";
-/// The reason for the note on a proxy's connect timeout.
 pub const CONNECT_REASON: &str =
     "directors forward the client's own SYN, so the client's connect timeout applies";
-/// The reason for the note on logging and statistics.
 pub const MONITORING_REASON: &str = "logging and monitoring; Holdfast has metrics, alerts and \
     `holdfast status` (docs/monitoring.md)";
-/// The reason for the note on process settings.
 pub const PROCESS_REASON: &str = "concerns the process or its sockets, not the service";
-/// The reason for the note on a setting of an HTTP proxy that Holdfast lacks.
 pub const HTTP_REASON: &str = "has no equivalent in an HTTP listener";
-/// The reason for the note on a header that proxies set by themselves.
 pub const FORWARDED_REASON: &str = "proxies always set X-Forwarded-For, -Proto and -Host";
-/// The reason for the note on a header that contains a credential.
 pub const CREDENTIAL_REASON: &str = "the cluster file contains this credential, so every user who may read the configuration sees it";
 pub const FORGEABLE_REASON: &str = "a listener sets only fixed values, so it removes this header, which \
     clients could otherwise forge; X-Forwarded-For has the client's address";
-/// The reason for the note on a header that a listener cannot change.
 pub const HEADER_REASON: &str =
     "a listener sets only fixed values, and no framing or hop-by-hop header";
-/// The reason for the note on a changed path.
 pub const REWRITE_REASON: &str = "proxies do not rewrite paths";
-/// The reason for the note on compression.
 pub const GZIP_REASON: &str = "`gzip` compresses a fixed set of text types, for the whole listener";
-/// The reason for the note on TLS versions and ciphers.
 pub const CIPHERS_REASON: &str = "proxies use TLS 1.2 and 1.3 with a fixed set of ciphers";
-/// The reason for the note on an error page.
 pub const ERROR_PAGE_REASON: &str = "proxies send a short text of their own with an error status";
-/// The reason for the note on a setting that keeps connections open or closes them.
 pub const KEEP_ALIVE_REASON: &str =
     "proxies keep connections open for `idle-timeout`, and reuse those to servers";
-/// The reason for the note on an access rule that a TCP listener cannot apply.
 pub const DENIED_REASON: &str = "a listener tests only the client's address, so it denies every client that this \
     may refuse; correct `allow` and `deny`";
 /// The cause of a closure for a setting that is neither translated nor known to be harmless.
@@ -319,8 +305,6 @@ pub const UNKNOWN_CAUSE: &str = "may decide which clients reach which servers";
 /// The cause of a closure for a part of a health check.
 pub const CHECK_CAUSE: &str =
     "the imported check lacks this, and might pass on servers that the original excludes";
-/// The reason for the note on a TLS setting.
 pub const TLS_REASON: &str = "only HTTP listeners terminate or originate TLS";
-/// The reason for the note on a client list with items that are not addresses.
 pub const INCOMPLETE_REASON: &str = "lists a host name or another item that is not an address, so the listener \
     denies every client that the item could affect; write the addresses";

@@ -65,8 +65,7 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
         }
     };
     if !host.is_member && token.is_none() && !args.new_cluster && args.root.is_none() {
-        // Listening fails only without CAP_NET_RAW. Ignore the error, because the daemon reports the missing
-        // capability.
+        // Ignore errors: listening fails only without CAP_NET_RAW, which the daemon reports.
         host.lan_director = probe::lan_director(&settings.link).unwrap_or_default();
     }
     let plan = plan::plan(&args, token.as_ref(), &settings, &host)?;

@@ -171,8 +171,7 @@ impl Agent {
     }
 
     fn warn_about_order(&mut self, findings: &[Finding]) {
-        // Until this process has attached its programs, the findings describe the program order left by the previous
-        // process.
+        // Until this process has attached its programs, the findings describe the previous process's program order.
         if self.attached.is_empty() {
             return;
         }

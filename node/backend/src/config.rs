@@ -81,8 +81,7 @@ pub struct Directors {
 pub struct Config {
     /// The interfaces on which tunnel packets arrive and replies leave.
     pub interfaces: Interfaces,
-    /// The root of the cgroup v2 hierarchy whose processes see client addresses. If `None`, the mount point of cgroup
-    /// v2 is used.
+    /// The root of the cgroup v2 hierarchy whose processes see client addresses. The default is its mount point.
     pub cgroup: Option<PathBuf>,
     /// The directory in bpffs for pinned maps and links.
     pub pins: PathBuf,

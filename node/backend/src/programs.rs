@@ -157,8 +157,7 @@ impl Programs {
         Ok(())
     }
 
-    /// Attaches the program for a direction with tcx, ahead of all other programs. Any older version of our program is
-    /// replaced.
+    /// Attaches the program for a direction with tcx, ahead of all other programs, and replaces any older version.
     pub fn attach_with_tcx(
         &mut self,
         pins: &Path,

@@ -1,5 +1,4 @@
-//! Keeps VIPs for their remaining sessions after a listener has changed its mode or its backend group. This module
-//! performs no I/O.
+//! Keeps VIPs for their remaining sessions after a listener has changed its mode or backend group. No I/O.
 //!
 //! A VIP's *roles* are the flags `IS_VIP` (this machine replies from the VIP) and `IS_TUNNELLED` (the VIP's packets
 //! arrive through tunnels). A role is *retiring* when the configuration no longer requires it, but existing sessions

@@ -16,8 +16,7 @@ use crate::{sys, tcx};
 const REQUIRED_CAPABILITIES: [Capability; 3] =
     [Capability::CAP_BPF, Capability::CAP_NET_ADMIN, Capability::CAP_PERFMON];
 
-/// Returns the root of the cgroup v2 hierarchy. The root is the configured path or, if no path is configured, the mount
-/// point of cgroup v2.
+/// Returns the root of the cgroup v2 hierarchy: the configured path, or else the mount point of cgroup v2.
 pub fn cgroup(config: &Config) -> Option<PathBuf> {
     // Every directory of a cgroup hierarchy has this file.
     let is_cgroup = |path: &PathBuf| path.join("cgroup.procs").exists();
@@ -155,8 +154,7 @@ fn missing_capabilities() -> Vec<String> {
     REQUIRED_CAPABILITIES.iter().filter(|cap| !has(cap)).map(ToString::to_string).collect()
 }
 
-/// Returns the effective value of a kernel setting, which is the larger of the interface's value and the value under
-/// `conf/all`.
+/// Returns the effective value of a kernel setting: the larger of the interface's value and that under `conf/all`.
 fn effective(interface: &str, name: &str) -> anyhow::Result<u32> {
     Ok(setting("all", name)?.max(setting(interface, name)?))
 }

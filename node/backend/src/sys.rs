@@ -85,8 +85,7 @@ fn c_path(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)
 }
 
-/// Attaches a program to a cgroup, and returns the link. The program stays attached until the last reference to the
-/// link is gone.
+/// Attaches a program to a cgroup. The program stays attached while any reference to the returned link exists.
 pub fn link(
     program: BorrowedFd<'_>,
     cgroup: BorrowedFd<'_>,

@@ -111,8 +111,7 @@ pub fn detach(pins: &Path, index: u32, direction: Direction) -> anyhow::Result<(
     remove(&path)
 }
 
-/// The path at which a new link is pinned before it replaces the old link. A process that was killed may have left a
-/// link there.
+/// The temporary pin of a new link until it replaces the old link. A killed process may have left a link there.
 fn staging_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push("_new");

@@ -298,8 +298,7 @@ fn check_reverse_path(survey: &Survey) -> Vec<Finding> {
         let problem = format!(
             "strict rp_filter on `{name}` drops decapsulated packets, because replies leave through another interface"
         );
-        // The kernel uses the larger of the interface's value and the global value, so it is enough to change the
-        // interface's value.
+        // Changing the interface's value is enough, because the kernel uses the larger of it and the global value.
         let remedy = format!("`sysctl -w net/ipv4/conf/{name}/rp_filter=2`");
         Finding::refusal("reverse path filter", problem, remedy)
     };

@@ -14,8 +14,7 @@ use crate::statement::{Statement, is_one_of};
 use crate::values::{self, millis, number};
 use crate::{Class, Error};
 
-/// The harmless options that have no translation: their names, whether they take a value, and the note's class and
-/// reason.
+/// The harmless options without a translation: names, whether they take a value, and the note's class and reason.
 const HARMLESS: &[(&str, bool, Class, &str)] = &[
     ("crt", true, Class::LeftOut, "servers receive no client certificate"),
     (

@@ -149,8 +149,7 @@ fn fronts(
     }
 }
 
-/// The port after the address at `index`, or 0 if there is none. Returns `None` if the address is missing or the port
-/// is invalid.
+/// The port after the address at `index`, or 0 without a port. `None` if the address is missing or the port is invalid.
 fn port_after(context: &Context<'_>, statement: &Statement, index: usize) -> Option<u16> {
     match (statement.word(index), statement.word(index + 1)) {
         ("", _) => None,

@@ -1,5 +1,4 @@
-//! Lists nginx's translated and harmless directives. Every other directive is a *restriction*, and closes what it
-//! applies to.
+//! Lists nginx's translated and harmless directives. Any other directive is a *restriction* and closes what it affects.
 
 use std::collections::HashSet;
 use std::sync::LazyLock;

@@ -34,8 +34,7 @@ pub struct Location<'s> {
     pub attracts_parent: bool,
     scripts: Vec<Script<'s>>,
     pub rules: Vec<Rule>,
-    /// The statements that close the location: restrictions that rules cannot express, and a path-changing
-    /// `proxy_pass`.
+    /// The restrictions that rules cannot express, and any `proxy_pass` that changes the path.
     closed_by: Vec<&'s Statement>,
     /// The pool, or `None` if nginx serves the requests itself.
     pool: Option<usize>,

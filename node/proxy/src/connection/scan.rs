@@ -1,9 +1,8 @@
 //! Detects where request headers begin and end in the bytes that hyper or h2 reads.
 //!
-//! The libraries do not report three facts that the proxy needs. `header-timeout` needs the time at which a header
-//! began. The check for ambiguous framing needs to know that hyper discarded `Content-Length` in favour of
-//! `Transfer-Encoding`. The access log needs the rejected requests. The scanner only observes, so it cannot affect
-//! framing.
+//! The libraries do not report three facts that the proxy needs: when a header began (for `header-timeout`), whether
+//! hyper discarded `Content-Length` in favour of `Transfer-Encoding` (to reject ambiguous framing), and which requests
+//! they rejected (for the access log). The scanner only observes, so it cannot affect framing.
 
 use tokio::time::Instant;
 

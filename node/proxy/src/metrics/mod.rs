@@ -1,7 +1,7 @@
 //! Defines the proxy's counters, and renders them for Prometheus.
 //!
-//! The request path holds a handle for each listener, rule and backend, so counting needs no lookup and no lock. A series
-//! exists while its handle does. Labels are names from the configuration or fixed words, never text from a client.
+//! The request path holds a handle for each listener, rule and backend, so counting needs no lookup and no lock. A
+//! series exists while its handle does. Labels are configured names or fixed words, never text from a client.
 
 mod counters;
 pub mod names;

@@ -184,8 +184,7 @@ impl Pool {
         self.start_sweeping();
     }
 
-    /// Removes the connection of a failed link from the pool; its other streams continue. `broken` is `None` on a
-    /// timeout.
+    /// Removes a failed link's connection from the pool; its other streams continue. `broken` is `None` on a timeout.
     pub fn discard(&self, link: Link, broken: Option<&Broken>) {
         if broken.is_some_and(|broken| broken.loss == Loss::Silent) {
             self.http1.borrow_mut().remove(&link.key);

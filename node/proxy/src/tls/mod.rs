@@ -106,8 +106,7 @@ impl TlsConfigs {
         self.listeners.get(name).cloned()
     }
 
-    /// Returns the configuration of a group with `backend-tls`. It is the same object while the group's TLS settings
-    /// are unchanged.
+    /// Returns the configuration of a group with `backend-tls`. The object changes only with the group's TLS settings.
     pub fn backend(&self, group: &str) -> Option<Arc<BackendTls>> {
         self.backends.get(group).cloned()
     }
