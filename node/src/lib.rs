@@ -1,48 +1,41 @@
-//! Implements the director daemon `holdfastd` and its guard, the process that withdraws the director's routes when the
-//! daemon crashes or hangs.
+//! Implements the director daemon `holdfastd` and its guard.
 //!
-//! [`daemon`] assembles the components around [`node::Node`]. Decision logic is kept apart from I/O, in modules called
-//! *cores*. The cores include [`guard::watch`], [`announce::machine`], [`announce::steps`], [`announce::desired`],
-//! [`health::aggregate`], [`health::tracker`] and [`netlink::hops`].
+//! The crate has layers. A layer imports only from the layers before it, and so does a module within its layer.
+//! Decisions are made in *cores*, modules that do no I/O.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | LIP | local IP: a source address of packets to backends, owned by one director |
+//! | control group | the Raft group that stores membership and configuration; *the leader* is its leader |
+//! | session group, shard | a Raft group that stores sessions |
+//! | worker | a thread that forwards packets |
+//! | guard | the process that withdraws the routes when the daemon crashes or hangs |
+//! | release | the guard's withdrawal of the routes, by closing the TUN device that carries them |
+//! | stall | a period in which the daemon did not run, for example because it was suspended |
+//! | announcer | the task that decides which routes BIRD, the routing daemon, announces |
+//! | planned change | a director's join, drain or undrain, as recorded in the cluster state |
+//! | flush | the immediate replication of all sessions before a planned change moves traffic |
+//! | sweep | the repeated scan of the session table, which proposes changes to the store |
+//! | witness | another director that keeps a young (not yet replicated) session in memory |
+//! | denial | another director's answer that a session does not exist |
+//! | incarnation | a number that increases with each start of a director's daemon |
+//! | summary | the status that each director broadcasts |
+//! | health version | a numbered, cluster-wide record of which backends are healthy |
+//! | binding | a persistence entry, which assigns a client to a backend |
 #![deny(unsafe_code)]
 
-pub mod admin;
-pub mod announce;
-pub mod bird;
-pub mod certificates;
-pub mod clock;
-pub mod confirmation;
-pub mod control;
-pub mod daemon;
-pub mod discovery;
-pub mod essential;
-pub mod facts;
-pub mod fd_store;
-pub mod format;
-pub mod forward;
-pub mod guard;
-pub mod health;
-pub mod inspect;
-pub mod install;
-pub mod lan;
-pub mod load;
-pub mod metrics;
-pub mod netlink;
-pub mod node;
 pub mod os;
-pub mod outages;
-pub mod peers;
-pub mod persistence;
-pub mod planned;
-pub mod precautions;
-pub mod privileges;
-pub mod proxies;
-pub mod quarantine;
-pub mod readiness;
-pub mod recovery;
-pub mod saved_cluster;
-pub mod sessions;
-pub mod shm;
-pub mod site_certificates;
-pub mod summary;
-pub mod tables;
+
+pub mod cluster;
+
+pub mod traffic;
+
+pub mod backends;
+
+pub mod http;
+
+pub mod routing;
+
+pub mod api;
+
+pub mod daemon;

@@ -107,7 +107,7 @@ fn director_status(status: &Status) -> DirectorStatus {
     let mut sample = DirectorStatus {
         state: own_node.and_then(|own_node| serialized_name(&own_node.state)),
         ready: status.not_ready.is_empty(),
-        announcement: own_node.and_then(|own_node| own_node.announcement.clone()),
+        announcement: own_node.and_then(|own_node| Some(own_node.announcement?.label().to_owned())),
         leader: cluster.and_then(|c| c.leader.clone()),
         revision: status.tables.map(|t| t.revision),
         health_version: status.tables.map(|t| t.health_version),

@@ -86,7 +86,7 @@ pub fn table(nodes: &[NodeStatus], local_name: &str) -> String {
             variant_name(&node.state),
             yes_no(Some(node.up)),
             yes_no(node.ready),
-            node.announcement.clone().unwrap_or_default(),
+            node.announcement.map_or("", |state| state.label()).to_owned(),
             node.sessions.map(|n| n.to_string()).unwrap_or_default(),
             node.votes.to_string(),
             node.lips.join(" "),

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 
 use holdfast_schema::admin::{
-    BackendStatus, ClusterStatus, ListenerStatus, NodeStatus, ProxyCondition, Status,
+    Announcement, BackendStatus, ClusterStatus, ListenerStatus, NodeStatus, ProxyCondition, Status,
 };
 use holdfast_schema::cluster::MemberState;
 
@@ -66,7 +66,7 @@ pub fn service_problems(cluster: &ClusterStatus) -> Option<Vec<String>> {
     };
     let listeners = cluster.listeners.as_ref()?;
     let mut live = cluster.nodes.iter().filter(|node| node.up);
-    let withdrawn = live.all(|node| node.announcement.as_deref() == Some("withdrawn"));
+    let withdrawn = live.all(|node| node.announcement == Some(Announcement::Withdrawn));
     let unannounced = (withdrawn && !listeners.is_empty())
         .then(|| "no reachable director announces the VIPs".to_owned());
     Some(unannounced.into_iter().chain(listeners.iter().filter_map(describe)).collect())

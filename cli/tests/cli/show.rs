@@ -190,7 +190,8 @@ fn service_check_requires_announced_vips_but_not_leader() {
     (cluster.leader, cluster.outages) = (None, Some(Vec::new()));
     let out = with_status(status.clone()).run(&["status", "--check-services"]).ok();
     assert!(out.contains("warning: backend health is not being updated"), "{out}");
-    status.cluster.as_mut().unwrap().nodes[0].announcement = Some("withdrawn".into());
+    status.cluster.as_mut().unwrap().nodes[0].announcement =
+        Some(holdfast_schema::admin::Announcement::Withdrawn);
     let result = with_status(status).run(&["status", "--check-services"]);
     assert_eq!(result.code, 5);
     assert!(result.err.contains("no reachable director announces the VIPs"), "{}", result.err);

@@ -54,6 +54,11 @@ fn add_remote(load: &Load, code: u64, counts: [u32; 2], sign: i32) {
 }
 
 impl LoadExchange {
+    /// Whether no director's last report has any lines.
+    pub fn is_idle(&self) -> bool {
+        !self.reported && self.received.values().all(|received| received.young.is_empty())
+    }
+
     /// Returns this director's next report, unless the other directors need none. Also drops outdated reports.
     pub fn report(
         &mut self,

@@ -1,7 +1,8 @@
 //! Passes address resolution requests from the workers to the daemon. A worker makes a request when it needs the MAC
 //! address of an on-link address.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Waker;
 
 use ahash::RandomState;
 use crossbeam_queue::ArrayQueue;
@@ -18,19 +19,25 @@ pub struct NeighbourRequests {
     /// queue.
     queued: Box<[AtomicU64]>,
     hasher: RandomState,
+    /// Woken by the first request after each [`NeighbourRequests::take`].
+    waker: Waker,
+    woken: AtomicBool,
 }
 
 impl Default for NeighbourRequests {
     fn default() -> NeighbourRequests {
-        NeighbourRequests {
-            queue: ArrayQueue::new(CAPACITY),
-            queued: (0..CAPACITY).map(|_| AtomicU64::new(0)).collect(),
-            hasher: RandomState::new(),
-        }
+        NeighbourRequests::with_waker(Waker::noop().clone())
     }
 }
 
 impl NeighbourRequests {
+    /// Creates an empty queue. The workers call `waker`, so it must neither allocate nor wait.
+    pub fn with_waker(waker: Waker) -> NeighbourRequests {
+        let queued = (0..CAPACITY).map(|_| AtomicU64::new(0)).collect();
+        let (hasher, woken) = (RandomState::new(), false.into());
+        NeighbourRequests { queue: ArrayQueue::new(CAPACITY), queued, hasher, waker, woken }
+    }
+
     /// Returns the cell of `queued` that belongs to an address, and the value that marks the address as queued.
     fn filter(&self, addr: &Addr) -> Option<(&AtomicU64, u64)> {
         let hash = self.hasher.hash_one(addr.0);
@@ -48,11 +55,14 @@ impl NeighbourRequests {
         cell.store(mark, Ordering::Relaxed);
         if self.queue.push(*addr).is_err() {
             cell.store(0, Ordering::Relaxed);
+        } else if !self.woken.swap(true, Ordering::AcqRel) {
+            self.waker.wake_by_ref();
         }
     }
 
     /// Removes and returns the addresses that are queued now.
     pub fn take(&self) -> impl Iterator<Item = Addr> {
+        self.woken.swap(false, Ordering::AcqRel);
         let queued = std::iter::from_fn(|| self.queue.pop()).take(self.queue.len());
         queued.inspect(|addr| {
             if let Some((cell, _)) = self.filter(addr) {
@@ -86,5 +96,22 @@ mod tests {
         assert_eq!(requests.take().count(), CAPACITY);
         requests.add(&addr(49_999));
         assert_eq!(requests.take().collect::<Vec<_>>(), [addr(49_999)]);
+    }
+
+    #[test]
+    fn first_request_after_each_read_wakes_the_reader() {
+        struct Wakes(AtomicU64);
+        impl std::task::Wake for Wakes {
+            fn wake(self: std::sync::Arc<Self>) {
+                self.0.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        let wakes = std::sync::Arc::new(Wakes(0.into()));
+        let requests = NeighbourRequests::with_waker(wakes.clone().into());
+        for reads in 1..=2 {
+            (1..=3).for_each(|n| requests.add(&std::net::IpAddr::from([10, 0, 0, n]).into()));
+            assert_eq!(wakes.0.load(Ordering::Relaxed), reads);
+            assert_eq!(requests.take().count(), 3);
+        }
     }
 }

@@ -7,9 +7,11 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
 use holdfast_manual::Section;
-use holdfast_node::fd_store::FdStorage;
-use holdfast_node::health::program::launcher;
-use holdfast_node::{daemon, install, metrics, os, privileges};
+use holdfast_node::api::metrics;
+use holdfast_node::backends::health::program::launcher;
+use holdfast_node::daemon::{self, install};
+use holdfast_node::os::fd_store::FdStorage;
+use holdfast_node::os::{privileges, sys};
 use holdfast_schema::config::{NodeSpec, TextError, decode, parse_node};
 use holdfast_state_store::StoreError;
 use tracing_subscriber::EnvFilter;
@@ -99,13 +101,13 @@ fn run(args: Arguments) -> anyhow::Result<()> {
     if args.install_rules {
         return runtime.block_on(install::rules(&spec));
     }
-    if let Err(error) = os::disable_core_dumps() {
+    if let Err(error) = sys::disable_core_dumps() {
         tracing::warn!(%error, "cannot disable core dumps; a core dump would delay a takeover for seconds");
     }
-    if let Err(error) = os::raise_autogroup() {
+    if let Err(error) = sys::raise_autogroup() {
         tracing::debug!(%error, "cannot raise the autogroup priority");
     }
-    if let Err(error) = os::raise_file_limit() {
+    if let Err(error) = sys::raise_file_limit() {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
     let token = args.join.or_else(|| std::env::var("HOLDFAST_JOIN_TOKEN").ok());

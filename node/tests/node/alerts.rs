@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use holdfast_node::metrics::names::{self, Kind};
+use holdfast_node::api::metrics::names::{self, Kind};
 use prometheus::core::Collector;
 use prometheus::process_collector::ProcessCollector;
 

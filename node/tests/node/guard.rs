@@ -10,8 +10,8 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use holdfast_node::clock::mono_ns;
-use holdfast_node::guard::child::Guard;
+use holdfast_node::os::clock::mono_ns;
+use holdfast_node::os::guard::child::Guard;
 
 use crate::privileges;
 
@@ -131,7 +131,7 @@ fn helper_daemon() {
     let keep_beating = beating.clone();
     std::thread::spawn(move || {
         // Use the same priority as the daemon's heartbeat, so that a busy machine does not look like a hung daemon.
-        let _ = holdfast_node::os::realtime_priority(2);
+        let _ = holdfast_node::os::sys::realtime_priority(2);
         while keep_beating.load(Ordering::Relaxed) {
             for slot in [0, 1] {
                 page.heartbeat(slot).store(mono_ns(), Ordering::Relaxed);

@@ -3,8 +3,9 @@
 use holdfast_director::core::CoreConfig;
 use holdfast_director::steering::MAX_ADDRESSES;
 use holdfast_director::tables::CLASS_PORTS;
-use holdfast_node::admin::MAX_TOKEN_LIFETIME_S;
-use holdfast_node::admin::server::{DEADLINE, MAX_CONCURRENT_REQUESTS};
+use holdfast_node::api::admin::MAX_TOKEN_LIFETIME_S;
+use holdfast_node::api::admin::server::DEADLINE;
+use holdfast_node::api::features::MAX_CONCURRENT_REQUESTS;
 use holdfast_schema::bucket::BUCKETS;
 use holdfast_schema::cluster::MAX_LAN_DIRECTORS;
 use holdfast_schema::config::{limits, parse_node};

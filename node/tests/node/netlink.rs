@@ -8,11 +8,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use holdfast_director::tables::Route;
-use holdfast_node::guard::tun::Tun;
-use holdfast_node::netlink::resolver::Limits;
-use holdfast_node::netlink::routes::{Announcements, DesiredRoutes};
-use holdfast_node::netlink::rules::{Rules, blackhole_prefixes};
-use holdfast_node::netlink::{Netlink, NetlinkError, watch};
+use holdfast_node::os::guard::tun::Tun;
+use holdfast_node::os::netlink::resolver::Limits;
+use holdfast_node::os::netlink::routes::{Announcements, DesiredRoutes};
+use holdfast_node::os::netlink::rules::{Rules, blackhole_prefixes};
+use holdfast_node::os::netlink::{Netlink, NetlinkError, watch};
 
 use crate::privileges;
 
@@ -241,7 +241,10 @@ async fn flood(router: &str) {
     for neighbour in [backend, client, late_backend] {
         ip(&format!("-n {router} addr add {neighbour}/64 dev eth0 nodad"));
     }
-    let network = watch::start(Netlink::open().unwrap(), vec!["eth0".to_owned()]).await.unwrap();
+    let network =
+        watch::start(Netlink::open().unwrap(), vec!["eth0".to_owned()], Default::default())
+            .await
+            .unwrap();
     let demand = network.borrow().demand.clone();
     let resolved = |to| matches!(network.borrow().hops.route(to), Route::Neighbour(_));
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
@@ -296,7 +299,8 @@ async fn flood(router: &str) {
 async fn follow_gateway(_router: &str) {
     let netlink = Netlink::open().unwrap();
     assert!(matches!(netlink.link("eth9").await, Err(NetlinkError::NoInterface(_))));
-    let mut network = watch::start(netlink.clone(), vec!["eth0".to_owned()]).await.unwrap();
+    let mut network =
+        watch::start(netlink.clone(), vec!["eth0".to_owned()], Default::default()).await.unwrap();
     let limit = Duration::from_secs(10);
     // No packet has been sent, so the gateway is resolved only if the network watcher triggers the resolution itself.
     let vips = [address("203.0.113.10"), address("2001:db8::10")];

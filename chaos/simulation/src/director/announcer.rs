@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use holdfast_director::core::Counters;
-use holdfast_node::announce::desired::DesiredLevels;
-use holdfast_node::announce::machine::{Machine, Outputs, Stage};
-use holdfast_node::announce::others::OtherDirector;
-use holdfast_node::announce::view::{self, InputBuilder, TrafficTotals};
-use holdfast_node::peers::Summary;
+use holdfast_node::cluster::summary::Summary;
+use holdfast_node::routing::announce::desired::DesiredLevels;
+use holdfast_node::routing::announce::machine::{Machine, Outputs, Stage};
+use holdfast_node::routing::announce::others::OtherDirector;
+use holdfast_node::routing::announce::view::{self, InputBuilder, TrafficTotals};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 
 /// The inputs that the daemon provides to the state machine.
@@ -123,7 +123,7 @@ impl Announcer {
             incarnation,
             ready: self.machine.ready(),
             not_ready: self.machine.not_ready().to_vec(),
-            announcement: Some(self.announced.vips.name().to_owned()),
+            announcement: Some(self.announced.vips.announcement()),
             announces: true,
             revision,
             table_hash,

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use holdfast_node::peers::Summary;
+use holdfast_node::cluster::summary::Summary;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::format::Format;
 use holdfast_state_store::codec::Framed;

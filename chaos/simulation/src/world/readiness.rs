@@ -4,8 +4,8 @@
 //! Before a planned change (a join, drain or undrain) moves traffic, all directors *flush*, that is, they replicate all
 //! their sessions at once. A director attracts traffic by announcing the virtual IPs (VIPs) with the best route metric.
 
-use holdfast_node::announce::desired::METRIC_BEST;
-use holdfast_node::announce::machine::Stage;
+use holdfast_node::routing::announce::desired::METRIC_BEST;
+use holdfast_node::routing::announce::machine::Stage;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::{SessionLookup, SessionSink};
 
@@ -116,7 +116,7 @@ impl World {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_node::announce::desired::METRIC_WORSE;
+    use holdfast_node::routing::announce::desired::METRIC_WORSE;
 
     #[test]
     fn director_may_attract_traffic_only_when_announcing_vips_or_serving() {

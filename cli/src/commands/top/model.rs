@@ -189,7 +189,8 @@ fn director(node: &NodeStatus, sample: Option<&Sample<'_>>) -> Row {
     };
     let drops = sample.and_then(|s| s.rate(s.now.dropped, s.before?.dropped));
     let drops = drops.map(|rate| format!("{} drops/s", number_text(Some(rate))));
-    let detail: Vec<String> = node.announcement.clone().into_iter().chain(drops).collect();
+    let detail: Vec<String> =
+        node.announcement.map(|state| state.label().to_owned()).into_iter().chain(drops).collect();
     let numbers = sample.map_or_else(Numbers::default, |s| s.numbers(|t| Some(&t.total)));
     Row { name: node.name.clone(), state, severity, numbers, detail: detail.join(", ") }
 }

@@ -278,7 +278,7 @@ pub fn status() -> Status {
         state,
         up,
         ready: up.then_some(true),
-        announcement: up.then(|| "announced".into()),
+        announcement: up.then_some(holdfast_schema::admin::Announcement::Announced),
         revision: None,
         incarnation: 1,
         lips: vec![format!("198.51.100.{id}")],

@@ -2,7 +2,7 @@
 
 use std::net::TcpStream;
 
-use holdfast_node::health::proxy::{HeaderPolicy, Version};
+use holdfast_node::backends::health::proxy::{HeaderPolicy, Version};
 
 use super::*;
 

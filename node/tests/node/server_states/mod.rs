@@ -13,9 +13,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use holdfast_node::health::check::{Checker, LocalSettings};
-use holdfast_node::health::failure::Failure;
-use holdfast_node::health::target::Target;
+use holdfast_node::backends::health::check::{Checker, LocalSettings};
+use holdfast_node::backends::health::failure::Failure;
+use holdfast_node::backends::health::target::Target;
 use holdfast_schema::config::parse_cluster;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};

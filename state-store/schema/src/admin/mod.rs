@@ -409,6 +409,30 @@ pub struct CertificateStatus {
     pub ends_in_s: i64,
 }
 
+/// The state of a director's routes for the VIPs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Announcement {
+    /// The routes are announced with normal preference.
+    Announced,
+    /// The routes are not announced.
+    Withdrawn,
+    /// The routes are announced with lowered preference. An unknown state of a later release also counts as this one.
+    #[serde(other)]
+    Worse,
+}
+
+impl Announcement {
+    /// The state's name in the API, in metrics and in tables.
+    pub fn label(self) -> &'static str {
+        match self {
+            Announcement::Announced => "announced",
+            Announcement::Withdrawn => "withdrawn",
+            Announcement::Worse => "worse",
+        }
+    }
+}
+
 /// One member as the cluster sees it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct NodeStatus {
@@ -424,9 +448,8 @@ pub struct NodeStatus {
     pub up: bool,
     /// Whether the director reports itself as ready; `None` if unknown.
     pub ready: Option<bool>,
-    /// The state of the director's routes: `announced`, `worse` (announced with lowered preference) or `withdrawn`;
-    /// `None` if unknown.
-    pub announcement: Option<String>,
+    /// The state of the director's routes; `None` if unknown.
+    pub announcement: Option<Announcement>,
     /// The configuration revision that the director forwards by; `None` if unknown. Earlier releases do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,

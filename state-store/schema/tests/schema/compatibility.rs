@@ -46,7 +46,7 @@ fn rows(page: &str) -> BTreeSet<String> {
 
 /// Lists every route of the admin API as `METHOD PATH`.
 fn routes() -> BTreeSet<String> {
-    let code = read("node/src/admin/server.rs");
+    let code = read("node/src/api/admin/server.rs");
     let mut routes = BTreeSet::new();
     for route in code.split(".route(").skip(1) {
         let (path, handlers) = route.split_once(',').expect("a route has a path and handlers");

@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 
-use holdfast_node::announce::flush::{self, FlushQuery};
-use holdfast_node::announce::machine::Stage;
-use holdfast_node::announce::view;
-use holdfast_node::peers::{SUMMARY_LIFETIME_MS, Summary};
+use holdfast_node::cluster::summary::{SUMMARY_LIFETIME_MS, Summary};
+use holdfast_node::routing::announce::flush::{self, FlushQuery};
+use holdfast_node::routing::announce::machine::Stage;
+use holdfast_node::routing::announce::view;
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
 use holdfast_schema::format::Format;
 use holdfast_state_store::liveness::{CommittedMember, Verdict};

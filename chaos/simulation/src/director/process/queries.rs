@@ -1,8 +1,8 @@
 //! Asks other directors for sessions that this director does not know, and answers such queries from other directors.
 
 use holdfast_director::core::{MissAnswer, MissKind, MissQuery};
-use holdfast_node::node::NO_DENIAL_MS;
-use holdfast_node::sessions::misses;
+use holdfast_node::cluster::node::NO_DENIAL_MS;
+use holdfast_node::traffic::sessions::misses;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::format::Format;

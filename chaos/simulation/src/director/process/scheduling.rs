@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 
 use holdfast_director::core::MissQuery;
 use holdfast_director::load::{LoadExchange, LoadReport};
-use holdfast_node::load::REPORT_INTERVAL;
-use holdfast_node::persistence::claims::ClaimRequest;
-use holdfast_node::persistence::exchange::{
+use holdfast_node::traffic::load::REPORT_INTERVAL;
+use holdfast_node::traffic::persistence::claims::ClaimRequest;
+use holdfast_node::traffic::persistence::exchange::{
     Exchange, Page, Update, prolong_interval_ms, prolong_open,
 };
-use holdfast_node::persistence::service::PAGE_TIMEOUT;
-use holdfast_node::sessions::misses;
+use holdfast_node::traffic::persistence::service::PAGE_TIMEOUT;
+use holdfast_node::traffic::sessions::misses;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::persistence::Binding;
 use holdfast_state_store::MissVerdict;

@@ -1,0 +1,155 @@
+//! Handles the admin API requests that list, add, replace and remove certificates and CAs.
+
+use axum::Json;
+use axum::extract::rejection::JsonRejection;
+use axum::extract::{Path, State};
+use holdfast_schema::admin::{
+    CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
+    CertificateSource, ErrorCode,
+};
+use holdfast_schema::cluster::{
+    AcmeCertificate, AcmeSettings, CertificateChange, CertificateContent, ControlCommand,
+    KeyedChain,
+};
+use holdfast_schema::config::check_name;
+use holdfast_state_store::control::objection;
+
+use super::cluster::body;
+use super::error::ApiError;
+use super::quorum;
+use crate::api::features::Api;
+use crate::cluster::Node;
+use crate::http::site_certificates::inspect::{self, Problem};
+use crate::http::site_certificates::report::{self, Circumstances, timestamp};
+use crate::http::site_certificates::{PRIVATE_KEY, acme, applied, commit, coverage, keys, now_s};
+
+type Changed = Result<Json<CertificateChanged>, ApiError>;
+
+impl From<Problem> for ApiError {
+    fn from(problem: Problem) -> ApiError {
+        ApiError::new(ErrorCode::Invalid, problem.message, problem.hint)
+    }
+}
+
+/// `GET /v1/certificates`
+pub async fn list(State(api): State<Api>) -> Result<Json<CertificateList>, ApiError> {
+    let cluster = applied(&api.node)?;
+    let certificates = report::list(&cluster, &Circumstances::of(&api.node, &cluster));
+    Ok(Json(CertificateList { certificates }))
+}
+
+/// `POST /v1/certificates`
+pub async fn add(
+    State(api): State<Api>,
+    request: Result<Json<CertificateAddRequest>, JsonRejection>,
+) -> Changed {
+    let CertificateAddRequest { name, source } = body(request)?;
+    let (content, summary) = prepare(&api.node, &name, source).await?;
+    commit(&api.node, CertificateChange::Add { name: name.clone(), content }).await?;
+    Ok(Json(CertificateChanged {
+        message: format!("certificate {name} was added: {summary}"),
+        name,
+    }))
+}
+
+/// `PUT /v1/certificates/NAME`
+pub async fn replace(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    request: Result<Json<CertificateReplaceRequest>, JsonRejection>,
+) -> Changed {
+    let CertificateReplaceRequest { source, force } = body(request)?;
+    let (content, summary) = prepare(&api.node, &name, source).await?;
+    let losses = coverage::losses(&*applied(&api.node)?, &name, &content, now_s());
+    if let (Some(losses), None) = (&losses, &force) {
+        return Err(ApiError::new(
+            ErrorCode::Precondition,
+            format!("certificate {name} was not replaced: {losses}"),
+            "check the replacement, add it under another name, or repeat with --force REASON",
+        ));
+    }
+    commit(&api.node, CertificateChange::Replace { name: name.clone(), content }).await?;
+    if let Some(losses) = losses {
+        tracing::warn!(certificate = name, reason = ?force, losses, "a replacement was forced");
+    }
+    let message = format!("certificate {name} was replaced: {summary}");
+    Ok(Json(CertificateChanged { name, message }))
+}
+
+/// `DELETE /v1/certificates/NAME`
+pub async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Changed {
+    require_changeable(&api.node, &name).await?;
+    commit(&api.node, CertificateChange::Remove { name: name.clone() }).await?;
+    Ok(Json(CertificateChanged { message: format!("certificate {name} was removed"), name }))
+}
+
+/// Fails if the name is invalid, or if the cluster cannot store certificates now.
+async fn require_changeable(node: &Node, name: &str) -> Result<(), ApiError> {
+    check_name(name).map_err(|fault| {
+        ApiError::new(ErrorCode::BadRequest, format!("the certificate's name {fault}"), "")
+    })?;
+    let cluster = applied(node)?;
+    // Directors of an older release cannot decode the command, and do not accept storage keys.
+    let probe = CertificateChange::Remove { name: String::new() };
+    if let Some(refusal) = objection(&cluster, &ControlCommand::Certificates(Box::new(probe))) {
+        return Err(refusal.into());
+    }
+    quorum::require(node).await
+}
+
+/// Validates a certificate and seals its key. Returns the content to store, and a description of it.
+async fn prepare(
+    node: &Node,
+    name: &str,
+    source: CertificateSource,
+) -> Result<(CertificateContent, String), ApiError> {
+    require_changeable(node, name).await?;
+    match source {
+        CertificateSource::Uploaded { chain, key } => {
+            let key = key.as_ref().map(|key| key.0.as_slice());
+            let (chain, key) = inspect::server(&chain.0, key, now_s())?;
+            let summary =
+                format!("{}, valid until {}", abridged(&chain.names), timestamp(chain.expires_s));
+            let key = keys::for_sealing(node).await?.seal(PRIVATE_KEY, &key.0);
+            Ok((CertificateContent::Uploaded(KeyedChain { chain, key }), summary))
+        }
+        CertificateSource::Ca { certificates } => {
+            let (chain, left_out) = inspect::authority(&certificates.0, "the CA file", now_s())?;
+            let mut summary = format!(
+                "CA {}, valid until {}",
+                abridged(&chain.names),
+                timestamp(chain.expires_s)
+            );
+            if left_out > 0 {
+                summary += &format!("; left out as expired or not valid yet: {left_out}");
+            }
+            Ok((CertificateContent::Authority(chain), summary))
+        }
+        CertificateSource::Acme { hosts, agree_terms, directory, directory_ca, contact } => {
+            let roots = directory_ca
+                .map(|file| inspect::authority(&file.0, "the directory's CA file", now_s()));
+            let directory_ca = roots.transpose()?.map(|(chain, _)| chain.pem);
+            let settings = AcmeSettings { hosts, directory, directory_ca, contact };
+            let settings = acme::request::validate(settings, agree_terms)?;
+            let mut summary = format!(
+                "{} will be ordered from {}",
+                abridged(&settings.hosts),
+                settings.directory
+            );
+            if let Some(obstacle) = acme::obstacle(node, &*applied(node)?) {
+                summary += &format!("; the order waits, because {obstacle}");
+            }
+            Ok((CertificateContent::Acme(Box::new(AcmeCertificate::requested(settings))), summary))
+        }
+    }
+}
+
+/// Lists the first few names.
+fn abridged(names: &[String]) -> String {
+    match names.split_at_checked(4) {
+        Some((first, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", first.join(", "), rest.len())
+        }
+        _ => names.join(", "),
+    }
+}

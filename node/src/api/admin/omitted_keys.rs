@@ -1,0 +1,290 @@
+//! Completes a configuration written by a client that does not support every key.
+//!
+//! A client of an older software release reads the configuration, changes something and writes back only the keys that
+//! it supports. Such omissions are unintentional, so listeners, groups, health checks and backends keep their current
+//! values for the omitted keys. A key level is a version of the set of configuration keys.
+
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::rejection::BytesRejection;
+use holdfast_schema::admin::{ConfigChange, ErrorCode};
+use holdfast_schema::cluster::ClusterState;
+use holdfast_schema::config::keys::{KEY_LEVEL, Key};
+use holdfast_schema::config::{GroupSpec, Settings};
+use serde_json::Value;
+
+use super::cluster::body;
+use super::error::ApiError;
+
+/// A configuration change as the client sent it.
+pub struct SubmittedChange {
+    change: ConfigChange,
+    /// The request's body, which shows the keys that are present. It is `Null` if the client names its key level.
+    json: Value,
+}
+
+/// Copies the keys that a client omitted.
+struct Completer {
+    client_level: Option<u16>,
+    /// Whether the client omitted any key of an existing item.
+    any_omitted: bool,
+}
+
+impl Completer {
+    /// Completes one item. `objects` are the JSON objects that hold the item's keys.
+    fn complete<T: Settings>(&mut self, new: &mut T, current: &T, objects: &[&Value]) {
+        let level = self.client_level;
+        let is_omitted = |key: &&Key| match level {
+            Some(level) => key.since > level,
+            None => key.since > 1 && objects.iter().all(|object| object.get(key.field).is_none()),
+        };
+        for key in T::section().keys().filter(is_omitted) {
+            self.any_omitted = true;
+            new.set(key.name, current.get(key.name).as_ref());
+        }
+    }
+
+    fn complete_group(&mut self, group: &mut GroupSpec, cluster: &ClusterState, json: &Value) {
+        let Some(current) = cluster.groups.get(&group.name) else { return };
+        for (index, source) in group.discovery.iter_mut().enumerate() {
+            if let Some(current) = current.spec.discovery.iter().find(|s| s.name == source.name) {
+                self.complete(source, current, &[&json["discovery"][index]]);
+            }
+        }
+        self.complete(group, &current.spec, &[json]);
+        self.complete(
+            &mut group.health,
+            &current.spec.health,
+            &[&json["health"], &json["health"]["check"]],
+        );
+        for (index, backend) in group.backends.iter_mut().enumerate() {
+            if let Some(current) = current.backends.get(&backend.name) {
+                self.complete(backend, &current.spec, &[&json["backends"][index]]);
+            }
+        }
+    }
+}
+
+impl SubmittedChange {
+    /// Reads the body of a request.
+    pub fn read(request: Result<Bytes, BytesRejection>) -> Result<SubmittedChange, ApiError> {
+        let bad = |message| ApiError::new(ErrorCode::BadRequest, message, "");
+        let bytes = request.map_err(|rejection| bad(rejection.body_text()))?;
+        let change: ConfigChange = body(Json::from_bytes(&bytes))?;
+        let json =
+            if change.key_level.is_some() { Value::Null } else { body(Json::from_bytes(&bytes))? };
+        Ok(SubmittedChange { change, json })
+    }
+
+    /// Returns the change, with omitted keys filled in from `cluster`.
+    pub fn complete(self, cluster: &ClusterState) -> Result<ConfigChange, ApiError> {
+        let SubmittedChange { mut change, json } = self;
+        for options in change.spec.listeners.iter_mut().map(|listener| &mut listener.options) {
+            // No packet has an IPv4-mapped source, so such a prefix is stored as the IPv4 prefix that it stands for.
+            for list in [&mut options.allow, &mut options.deny] {
+                *list = list.iter().map(|prefix| prefix.unmapped()).collect::<Vec<_>>().into();
+            }
+        }
+        if change.key_level >= Some(KEY_LEVEL) {
+            return Ok(change);
+        }
+        let mut completer = Completer { client_level: change.key_level, any_omitted: false };
+        for (index, listener) in change.spec.listeners.iter_mut().enumerate() {
+            // `cluster.listeners` lacks the keys that proxies apply.
+            if let Some(current) = cluster.spec.listeners.iter().find(|l| l.name == listener.name) {
+                completer.complete(listener, current, &[&json["spec"]["listeners"][index]]);
+            }
+        }
+        for (index, group) in change.spec.groups.iter_mut().enumerate() {
+            completer.complete_group(group, cluster, &json["spec"]["groups"][index]);
+        }
+        // Filled-in values must come from the revision that the change was made against.
+        if completer.any_omitted && change.expected_revision != cluster.revision {
+            let message = format!(
+                "the configuration is at revision {} here, the change was made against {}",
+                cluster.revision, change.expected_revision
+            );
+            let hint = "review the new configuration and apply your change again";
+            return Err(ApiError::new(ErrorCode::RevisionConflict, message, hint));
+        }
+        Ok(change)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::fixture::cluster;
+    use holdfast_schema::config::{
+        CheckType, ClientAddress, ListenerOptions, ListenerProtocol, ListenerSpec, Scheduler,
+        parse_rule,
+    };
+    use serde_json::json;
+
+    /// The listener keys that release 0.1.0 (commit `9c75bef`) supports.
+    const FIRST_RELEASE_KEYS: [&str; 10] = [
+        "name",
+        "vip",
+        "port",
+        "protocol",
+        "mode",
+        "group",
+        "replicate_after",
+        "idle_timeout_ms",
+        "unknown_session",
+        "new_udp",
+    ];
+
+    /// A cluster whose listener has non-default options.
+    fn cluster_with_options() -> ClusterState {
+        let mut cluster = cluster();
+        let listener = &mut cluster.listeners.get_mut("web").unwrap().spec;
+        listener.options = ListenerOptions {
+            fast_lane: false,
+            reset_dead_after_ms: Some(5_000),
+            client_address: ClientAddress::Toa,
+            mss: Some(1_400),
+            ..Default::default()
+        };
+        cluster.spec.listeners = vec![listener.clone()];
+        cluster
+    }
+
+    /// The listener that results from a change containing this JSON listener.
+    fn listener_after_change(
+        cluster: &ClusterState,
+        revision: u64,
+        listener: Value,
+    ) -> Result<ListenerSpec, ApiError> {
+        let mut spec = serde_json::to_value(&cluster.spec).unwrap();
+        spec["listeners"] = json!([listener]);
+        let body = json!({ "expected_revision": revision, "spec": spec }).to_string();
+        let change = SubmittedChange::read(Ok(body.into()))?.complete(cluster)?;
+        Ok(change.spec.listeners[0].clone())
+    }
+
+    /// Returns the cluster's listener as a client of release 0.1.0 would write it back.
+    fn first_release_listener(cluster: &ClusterState) -> Value {
+        let mut listener = serde_json::to_value(&cluster.spec.listeners[0]).unwrap();
+        listener
+            .as_object_mut()
+            .unwrap()
+            .retain(|key, _| FIRST_RELEASE_KEYS.contains(&key.as_str()));
+        listener
+    }
+
+    #[test]
+    fn omitted_options_keep_their_values() {
+        let cluster = cluster_with_options();
+        let mut listener = first_release_listener(&cluster);
+        listener["idle_timeout_ms"] = json!(60_000);
+        let expected =
+            ListenerSpec { idle_timeout_ms: 60_000, ..cluster.spec.listeners[0].clone() };
+        assert_eq!(listener_after_change(&cluster, 1, listener.clone()).unwrap(), expected);
+        listener["name"] = json!("other");
+        assert_eq!(
+            listener_after_change(&cluster, 1, listener).unwrap().options,
+            ListenerOptions::default(),
+            "a new listener gets the default options"
+        );
+    }
+
+    #[test]
+    fn explicit_default_overrides_current_value() {
+        let cluster = cluster_with_options();
+        let mut listener = first_release_listener(&cluster);
+        listener["mss"] = Value::Null;
+        listener["fast_lane"] = json!(true);
+        let kept = cluster.spec.listeners[0].options.clone();
+        let options = ListenerOptions { mss: None, fast_lane: true, ..kept };
+        assert_eq!(listener_after_change(&cluster, 1, listener).unwrap().options, options);
+        let mut all = cluster.spec.listeners[0].clone();
+        all.options = ListenerOptions::default();
+        let written = serde_json::to_value(&all).unwrap();
+        assert_eq!(listener_after_change(&cluster, 1, written).unwrap(), all);
+    }
+
+    #[test]
+    fn omitted_options_require_current_revision() {
+        let cluster = cluster_with_options();
+        for revision in [0, 2] {
+            let refused =
+                listener_after_change(&cluster, revision, first_release_listener(&cluster))
+                    .unwrap_err()
+                    .0;
+            assert_eq!(refused.code, ErrorCode::RevisionConflict);
+        }
+    }
+
+    #[test]
+    fn newer_keys_are_kept_unless_client_knows_them() {
+        let mut cluster = cluster_with_options();
+        let mut group = GroupSpec::new("g");
+        group
+            .backends
+            .push(holdfast_schema::config::BackendSpec::new("b", "10.0.0.1:80".parse().unwrap()));
+        group.health.check.kind = CheckType::Http;
+        cluster.spec.groups = vec![group.clone()];
+        let plain = cluster.spec.clone();
+        (group.slow_start_ms, group.backends[0].backup) = (5_000, true);
+        group.health.check.method = Some("HEAD".to_owned());
+        let backend = holdfast_schema::cluster::Backend {
+            id: Default::default(),
+            spec: group.backends[0].clone(),
+        };
+        let backends = [("b".to_owned(), backend)].into();
+        let stored = holdfast_schema::cluster::Group {
+            id: Default::default(),
+            spec: group.clone(),
+            backends,
+        };
+        cluster.groups.insert("g".to_owned(), stored);
+        cluster.spec.listeners[0].options.scheduler = Scheduler::RoundRobin;
+        let submit = |key_level: Option<u16>| {
+            let body = json!({ "expected_revision": 1, "spec": plain, "key_level": key_level })
+                .to_string();
+            SubmittedChange::read(Ok(body.into())).unwrap().complete(&cluster).unwrap().spec
+        };
+        for older_client in [None, Some(3)] {
+            let spec = submit(older_client);
+            assert_eq!(
+                (&spec.groups[0], spec.listeners[0].options.scheduler),
+                (&group, Scheduler::RoundRobin)
+            );
+        }
+        assert_eq!(submit(Some(KEY_LEVEL)), plain);
+    }
+
+    #[test]
+    fn older_client_keeps_http_keys() {
+        let mut cluster = cluster_with_options();
+        let listener = &mut cluster.spec.listeners[0];
+        (listener.protocol, listener.options) = (ListenerProtocol::Https, Default::default());
+        listener.options.http.certificates = vec!["site".to_owned()];
+        listener.options.http.rules = vec![parse_rule("path = '/admin', status = 403").unwrap()];
+        let kept = listener_after_change(&cluster, 1, first_release_listener(&cluster)).unwrap();
+        assert_eq!(kept, cluster.spec.listeners[0]);
+        let mut listener = first_release_listener(&cluster);
+        listener["rules"] = json!([]);
+        assert_eq!(listener_after_change(&cluster, 1, listener).unwrap().options.http.rules, []);
+    }
+
+    #[test]
+    fn mapped_prefix_is_stored_as_ipv4() {
+        let cluster = cluster_with_options();
+        let mut listener = first_release_listener(&cluster);
+        listener["deny"] = json!(["::ffff:192.0.2.0/120"]);
+        let deny = listener_after_change(&cluster, 1, listener).unwrap().options.deny;
+        assert_eq!(deny[0].to_string(), "192.0.2.0/24");
+    }
+
+    #[test]
+    fn parse_error_includes_field_path() {
+        let cluster = cluster_with_options();
+        let mut listener = first_release_listener(&cluster);
+        listener["port"] = json!("http");
+        let refused = listener_after_change(&cluster, 1, listener).unwrap_err().0;
+        assert_eq!(refused.code, ErrorCode::BadRequest);
+        assert!(refused.message.contains("spec.listeners[0]"), "{}", refused.message);
+    }
+}

@@ -1,0 +1,67 @@
+//! Checks whether the control group, the Raft group that stores membership and configuration, can commit changes. Admin
+//! commands use this check to report a missing majority immediately instead of timing out.
+
+use std::time::Duration;
+
+use holdfast_schema::admin::ErrorCode;
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+
+use super::error::ApiError;
+use super::settled::require_majority;
+use crate::cluster::Node;
+
+/// The time for which a majority of the voters may be unreachable before a command is refused. The delay allows for a
+/// voter that is merely restarting.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+/// Fails if no majority of the control group's voters is up.
+pub async fn require(node: &Node) -> Result<(), ApiError> {
+    node.wait_until(GRACE_PERIOD, || check_majority(node).is_ok()).await;
+    check_majority(node).map_err(|reason| refusal(&reason))
+}
+
+fn refusal(reason: &str) -> ApiError {
+    ApiError::new(
+        ErrorCode::Unavailable,
+        format!("nothing was changed: {reason}"),
+        "bring a majority of the voters up again; if they never come back: `holdfast cluster recover`",
+    )
+}
+
+fn check_majority(node: &Node) -> Result<(), String> {
+    // A removed director sees all peers as down, because they no longer communicate with it. Skip the check in that
+    // case, so that the command fails with the more accurate error that this director was removed.
+    let Some(cluster) = node.cluster().filter(|_| node.store.eviction_reason().is_none()) else {
+        return Ok(());
+    };
+    let groups = node.store.groups();
+    // During a change of voters (joint consensus), a commit needs a majority of both the old and the new voters. Only
+    // the leader knows both sets, so skip the check.
+    let Some(control) = groups.first().filter(|control| !control.joint) else { return Ok(()) };
+    let peers = node.store.peers();
+    let up = |id: &DirectorId| peers.iter().find(|p| p.id == *id).is_none_or(|p| p.up);
+    require_majority(control.voters.iter().map(|id| (name(&cluster, id), up(id))))
+}
+
+fn name<'c>(cluster: &'c ClusterState, id: &DirectorId) -> &'c str {
+    cluster.members.get(id).map_or("a director that was removed", |m| m.name.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_reports_voter_counts() {
+        assert!(require_majority([("d1", true), ("d2", true), ("d3", false)].into_iter()).is_ok());
+        assert!(require_majority([("d1", true)].into_iter()).is_ok());
+        let reason =
+            require_majority([("d1", true), ("d2", false), ("d3", false)].into_iter()).unwrap_err();
+        let error = refusal(&reason).0;
+        assert_eq!(error.code.exit_code(), 5);
+        assert_eq!(
+            error.message,
+            "nothing was changed: no majority: 1 of 3 voters up; d2, d3 down"
+        );
+    }
+}

@@ -1,0 +1,46 @@
+//! Handles the admin API requests that recover a cluster which has lost the majority of its directors. Recovery
+//! re-creates the control group, the Raft group that stores membership and configuration.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::extract::rejection::JsonRejection;
+use holdfast_schema::admin::{ChangeResponse, ErrorCode, RecoverRequest, RecoveryPlan};
+
+use super::cluster::body;
+use super::error::ApiError;
+use crate::api::features::Api;
+use crate::cluster::recovery;
+
+/// How long the command waits for the re-created control group to elect a leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// `GET /v1/cluster/recover`
+pub async fn plan(State(api): State<Api>) -> Result<Json<RecoveryPlan>, ApiError> {
+    Ok(Json(recovery::plan(&api.node).await?))
+}
+
+/// `POST /v1/cluster/recover`
+pub async fn recover(
+    State(api): State<Api>,
+    request: Result<Json<RecoverRequest>, JsonRejection>,
+) -> Result<Json<ChangeResponse>, ApiError> {
+    let RecoverRequest { lost, force } = body(request)?;
+    if lost.is_empty() {
+        let hint = "`holdfast cluster recover` without --lost shows which directors respond";
+        return Err(ApiError::new(ErrorCode::BadRequest, "no director is named as lost", hint));
+    }
+    let reason = force.unwrap_or_else(|| "a majority of the directors is lost".to_owned());
+    recovery::recover(&api.node, &lost, &reason).await?;
+    if !api.node.wait_until(ELECTION_TIMEOUT, || api.node.control_term().is_some()).await {
+        let message = "the control group was re-created, but has no leader yet";
+        return Err(ApiError::new(ErrorCode::Unavailable, message, "see `holdfast status`"));
+    }
+    let message = format!(
+        "the control group works again, led by director {}; removed: {}",
+        api.node.spec.id,
+        lost.join(", ")
+    );
+    Ok(Json(ChangeResponse { revision: api.node.cluster().map_or(0, |c| c.revision), message }))
+}

@@ -1,0 +1,353 @@
+//! Builds the status of this director and its view of the cluster.
+//!
+//! A summary is the status message that each director broadcasts to the others. A health version is a numbered,
+//! cluster-wide record of which backends are healthy.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use holdfast_schema::admin::{
+    BackendStatus, ClusterStatus, NodeStatus, Outage, PlannedStatus, RaftGroupStatus, Status,
+    TablesStatus,
+};
+use holdfast_schema::cluster::{ClusterState, DirectorId, PROXY_GROUP};
+use holdfast_state_store::Phase;
+
+use super::config;
+use super::services;
+use super::settled::unsettled_reasons;
+use crate::api::features::Api;
+use crate::cluster::Node;
+use crate::cluster::certificates;
+use crate::cluster::summary::Summary;
+use crate::http::proxies::Unusable;
+use crate::http::site_certificates::{applied, coverage, now_s};
+use crate::routing::announce::state::AnnouncerStatus;
+use crate::traffic::lan;
+
+/// `GET /v1/status`
+pub async fn status(State(api): State<Api>) -> Json<Status> {
+    Json(build_status(&api))
+}
+
+/// Builds the status that this director reports.
+pub fn build_status(api: &Api) -> Status {
+    let announced = api.announcer.status();
+    let phase = match api.node.store.phase() {
+        Phase::Waiting => "waiting",
+        Phase::Member => "member",
+    };
+    let mut warnings = Vec::new();
+    let mode = api.forwarder.get().map(|f| f.mode());
+    if let Some((_, Some(reason))) = &mode {
+        warnings.push(format!("XDP runs in SKB mode, which is slower: {reason}"));
+    }
+    for group in api.node.store.groups() {
+        if let Some(cause) = &group.halted {
+            warnings.push(format!("the replica of {} has stopped: {cause}", group.name));
+        }
+    }
+    warnings.extend(api.node.store.damage());
+    if let Some(bird) = &api.announcer.bird
+        && let Err(error) = &*bird.latest()
+    {
+        warnings.push(error.to_string());
+    }
+    warnings.extend(additional_warnings(&announced));
+    let table = api.forwarder.get().map(|forwarder| forwarder.sessions().stats());
+    warnings.extend(
+        table.and_then(|t| half_open_warning(t.half_open, t.max_half_open, t.half_open_evicted)),
+    );
+    warnings
+        .extend(api.node.cluster().iter().flat_map(|c| config::tunnel_mtu_problems(api, &c.spec)));
+    warnings.extend(
+        api.node.cluster().iter().flat_map(|c| crate::backends::discovery::report::warnings(c)),
+    );
+    warnings.extend(crate::http::site_certificates::report::warnings(&api.node));
+    warnings.extend(api.proxies.problems());
+    let eviction_reason = api.node.store.eviction_reason();
+    let not_ready = match api.node.store.phase() {
+        Phase::Waiting => {
+            vec!["waiting for `holdfast cluster init`, or for a start with a join token".to_owned()]
+        }
+        Phase::Member => eviction_reason
+            .clone()
+            .map_or_else(|| announced.not_ready.clone(), |reason| vec![reason]),
+    };
+    let cluster = api.node.cluster().map(|cluster| {
+        let found = api.outages.merged(&cluster);
+        warnings.extend(found.outages.iter().map(Outage::to_string).chain(found.warnings));
+        let status = cluster_status(api, &cluster, found.outages);
+        match eviction_reason {
+            None => status,
+            Some(reason) => last_known_status(status, &cluster, reason),
+        }
+    });
+    warnings.extend(
+        cluster.iter().flat_map(|c| &c.pending).filter_map(crate::cluster::confirmation::warning),
+    );
+    warnings.extend(cluster.iter().flat_map(|c| certificates::warnings(&c.certificates)));
+    Status {
+        director: api.node.spec.id.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        phase: phase.to_owned(),
+        cluster,
+        not_ready,
+        tables: api.forwarder.get().map(|forwarder| {
+            let tables = forwarder.tables();
+            let (revision, health_version) = (tables.revision, tables.health_version);
+            // Truncate the hash to 48 bits so that it equals the value in the metrics, which is stored as a double.
+            TablesStatus { revision, health_version, hash: tables.hash & 0xffff_ffff_ffff }
+        }),
+        xdp_mode: mode.map_or_else(|| "none".to_owned(), |(mode, _)| mode.to_owned()),
+        fast_lane: api.forwarder.get().map(|forwarder| forwarder.fast_lane()),
+        leading_drop: api.outages.leading_drop(),
+        lan: api.lan.as_deref().map(lan::report::status),
+        warnings,
+    }
+}
+
+/// Returns a warning if many sessions are half-open, which indicates a SYN flood or unresponsive backends.
+fn half_open_warning(half_open: u32, capacity: u32, evicted: u64) -> Option<String> {
+    // With few backends, the source ports towards the backends run out long before a large session table is full.
+    // Evictions therefore cause a warning even if the table has room.
+    let crowded = evicted > 0 && half_open >= 10_000;
+    (crowded || half_open >= capacity.div_ceil(2)).then(|| {
+        format!(
+            "{half_open} of at most {capacity} half-open sessions: the cause is a SYN flood or unresponsive backends; \
+             when table space or ports run out, new sessions replace the oldest sessions that no client has confirmed"
+        )
+    })
+}
+
+/// Returns the warnings that are not already among the reasons why the director is not ready. These warnings are the
+/// faults that do not make the director withdraw its routes, and the progress notes of a running drain.
+fn additional_warnings(announced: &AnnouncerStatus) -> Vec<String> {
+    let local =
+        announced.local_problems.iter().filter(|l| !announced.not_ready.contains(l)).cloned();
+    let drain = announced.drain.iter().flat_map(|(_, notes)| notes);
+    local.chain(drain.map(|note| format!("drain: {note}"))).collect()
+}
+
+/// Adjusts the cluster status if this director was removed from the cluster. Its peers no longer communicate with it,
+/// so the status shows their last recorded state instead of reporting them as down.
+fn last_known_status(
+    status: ClusterStatus,
+    cluster: &ClusterState,
+    reason: String,
+) -> ClusterStatus {
+    let down = |id| cluster.members.get(&DirectorId(id)).is_some_and(|m| m.down);
+    let nodes = status.nodes.into_iter().map(|n| NodeStatus { up: !down(n.id), ..n }).collect();
+    ClusterStatus { nodes, settled: false, unsettled: vec![reason], ..status }
+}
+
+fn cluster_status(api: &Api, cluster: &ClusterState, outages: Vec<Outage>) -> ClusterStatus {
+    let name = |id: &DirectorId| {
+        cluster.members.get(id).map_or_else(|| format!("director {id}"), |m| m.name.clone())
+    };
+    let raft = api.node.store.groups();
+    let leader = raft.first().and_then(|control| control.leader.as_ref()).map(name);
+    let groups: Vec<RaftGroupStatus> = raft
+        .iter()
+        .map(|g| RaftGroupStatus {
+            name: g.name.clone(),
+            leader: g.leader.as_ref().map(name),
+            term: g.term,
+            committed: g.committed,
+            applied: g.applied,
+            voters: g.voters.iter().map(name).collect(),
+            learners: g.learners.iter().map(name).collect(),
+            sessions: g.sessions,
+        })
+        .collect();
+    let summaries = summaries(api, cluster);
+    let peers = api.node.store.peers();
+    let nodes: Vec<NodeStatus> = cluster
+        .members
+        .values()
+        .map(|member| {
+            let reachable = peers.iter().find(|p| p.id == member.id).is_none_or(|p| p.up);
+            let up = !member.down && reachable;
+            // The last summary of a director that is down is out of date.
+            let summary = summaries.get(&member.id).filter(|_| up);
+            NodeStatus {
+                id: member.id.0,
+                name: member.name.clone(),
+                address: member.address,
+                state: member.state,
+                up,
+                ready: summary.map(|s| s.ready),
+                announcement: summary.and_then(|s| s.announcement),
+                revision: summary.map(|s| s.revision),
+                incarnation: member.incarnation,
+                lips: cluster.lips_of(member.id).map(|lip| lip.to_string()).collect(),
+                sessions: summary.map(|s| s.owned),
+                votes: raft.iter().filter(|g| g.voters.contains(&member.id)).count() as u32,
+            }
+        })
+        .collect();
+    let planned: Vec<PlannedStatus> = cluster
+        .planned
+        .iter()
+        .map(|p| PlannedStatus { id: p.id, kind: p.kind, director: name(&p.director) })
+        .collect();
+    let proxies = crate::http::proxies::status::all(&api.proxies, cluster);
+    let unusable = Unusable::reported(&api.proxies.reports, &proxies);
+    let mut backends = backends(api, cluster, leader.is_none(), &unusable);
+    let health = api.health.current();
+    let mut listeners = services::listeners(cluster, &backends, &health.transitions);
+    let (shortfalls, stored) = (unusable.shortfalls(cluster, &health), applied(&api.node).ok());
+    for (status, listener) in listeners.iter_mut().zip(cluster.listeners.values()) {
+        let listener = cluster.as_written(listener);
+        if let Some(shortfall) = shortfalls.of(listener) {
+            status.backends = status.backends.min(shortfall.usable);
+            status.problem = status.problem.take().or_else(|| shortfall.problem.clone());
+        }
+        if let (None, Some(stored)) = (&status.problem, &stored) {
+            status.problem = coverage::listener_problem(stored, listener, now_s());
+        }
+    }
+    backends.retain(|backend| backend.group != PROXY_GROUP);
+    let summary_of = |n: &NodeStatus| summaries.get(&DirectorId(n.id)).cloned();
+    let mut reasons = unsettled_reasons(&nodes, summary_of, &groups, &planned, &backends);
+    for n in &nodes {
+        if let Some(summary) = summary_of(n).filter(|s| n.up && s.revision != cluster.revision) {
+            reasons.push(format!(
+                "{} still uses configuration revision {}, not {}",
+                n.name, summary.revision, cluster.revision
+            ));
+        }
+    }
+    reasons.extend(crate::http::proxies::status::unsettled(&proxies, cluster.revision));
+    reasons.extend(api.lan.as_deref().map(lan::report::unsettled).unwrap_or_default());
+    reasons.extend(differing_tables(&api.node, &nodes, &summaries));
+    if raft.iter().any(|g| g.joint) {
+        reasons.push("a change of voters is in progress".to_owned());
+    }
+    ClusterStatus {
+        id: cluster.cluster_id.clone(),
+        format: Some(crate::cluster::format::status(&api.node, &api.format_hold, cluster)),
+        certificates: certificates::status(cluster, &summaries),
+        revision: cluster.revision,
+        pending: crate::cluster::confirmation::status(&api.confirmation, cluster),
+        membership_epoch: cluster.membership_epoch,
+        leader,
+        nodes,
+        groups,
+        planned,
+        backends,
+        proxies,
+        listeners: Some(listeners),
+        outages: Some(outages),
+        settled: reasons.is_empty(),
+        unsettled: reasons,
+    }
+}
+
+/// Describes the directors whose forwarding tables differ from this director's tables, although both were built from
+/// the same configuration revision, health version and discovered backends. Such a difference indicates a bug or a
+/// memory error.
+fn differing_tables(
+    node: &Node,
+    nodes: &[NodeStatus],
+    summaries: &BTreeMap<DirectorId, Arc<Summary>>,
+) -> Vec<String> {
+    let Some(own_summary) = node.me().and_then(|me| summaries.get(&me)) else { return Vec::new() };
+    let differs = |n: &&NodeStatus| {
+        summaries.get(&DirectorId(n.id)).is_some_and(|s| {
+            (s.revision, s.health_version) == (own_summary.revision, own_summary.health_version)
+                && s.discovery_version == own_summary.discovery_version
+                && s.table_hash != own_summary.table_hash
+        })
+    };
+    let describe = |n: &NodeStatus| {
+        format!(
+            "{} and this director have different forwarding tables at revision {}",
+            n.name, own_summary.revision
+        )
+    };
+    nodes.iter().filter(|n| n.up).filter(differs).map(describe).collect()
+}
+
+/// The latest summary of each member, including this director.
+fn summaries(api: &Api, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Summary>> {
+    let mut summaries = BTreeMap::new();
+    for id in cluster.members.keys() {
+        let summary = match api.node.me() == Some(*id) {
+            true => Some(Arc::new(api.summary.build())),
+            false => api.node.summaries.get(*id),
+        };
+        summaries.extend(summary.map(|s| (*id, s)));
+    }
+    summaries
+}
+
+/// Builds the status of every backend. Without a Raft leader, no new health version is produced. A backend is then
+/// reported as healthy only if the forwarding tables still use it and this director's own health check has not failed.
+fn backends(
+    api: &Api,
+    cluster: &ClusterState,
+    leaderless: bool,
+    unusable: &Unusable,
+) -> Vec<BackendStatus> {
+    let cluster_health = &api.health.view_for(leaderless).healthy;
+    let local = api.health.runner.local();
+    let mut rows = Vec::new();
+    for (group, g) in &cluster.groups {
+        for (name, backend) in &g.backends {
+            let local = local.get(&backend.id);
+            let fails_locally = leaderless && local.is_some_and(|l| l.healthy == Some(false));
+            let healthy = cluster_health.get(&backend.id).map(|healthy| *healthy && !fails_locally);
+            let reason = local.and_then(|local| local.explanation(healthy));
+            let mut row = BackendStatus {
+                group: group.clone(),
+                name: name.clone(),
+                address: backend.spec.address,
+                backup: backend.spec.backup,
+                weight: backend.spec.weight,
+                draining: backend.spec.draining,
+                healthy,
+                reason,
+                unusable_by: Vec::new(),
+            };
+            unusable.annotate(backend.id, &mut row);
+            rows.push(row);
+        }
+    }
+    rows
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fault_on_serving_director_is_a_warning() {
+        let mut announced = AnnouncerStatus {
+            local_problems: vec!["the rule is missing".to_owned()],
+            drain: Some(("vips-worse", vec!["no other director can serve".to_owned()])),
+            ..AnnouncerStatus::default()
+        };
+        assert_eq!(
+            additional_warnings(&announced),
+            ["the rule is missing", "drain: no other director can serve"]
+        );
+        announced.not_ready = announced.local_problems.clone();
+        announced.drain = None;
+        assert!(additional_warnings(&announced).is_empty(), "a fault is reported only once");
+    }
+
+    #[test]
+    fn many_half_open_sessions_are_a_warning() {
+        assert_eq!(half_open_warning(49, 100, 7), None);
+        assert_eq!(half_open_warning(90_000, 250_000, 0), None);
+        assert!(half_open_warning(90_000, 250_000, 7).is_some());
+        assert!(
+            half_open_warning(50, 100, 0)
+                .unwrap()
+                .starts_with("50 of at most 100 half-open sessions")
+        );
+    }
+}

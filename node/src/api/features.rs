@@ -1,0 +1,51 @@
+//! Collects the handles of the features that operators observe and control.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use crate::backends::health::service::Health;
+use crate::cluster::Node;
+use crate::cluster::confirmation::Confirmation;
+use crate::cluster::format::FormatHold;
+use crate::http::proxies::Proxies;
+use crate::routing::announce::state::Announcer;
+use crate::routing::outages::watch::Outages;
+use crate::routing::summary::SummaryBuilder;
+use crate::traffic::forward::ForwarderCell;
+use crate::traffic::inspect::Inspector;
+use crate::traffic::lan::Lan;
+use crate::traffic::persistence::service::Persistence;
+use crate::traffic::sessions::Sessions;
+
+/// Maximum number of concurrent admin requests. Further requests are refused with 503.
+pub const MAX_CONCURRENT_REQUESTS: usize = 32;
+
+/// The state passed to handlers.
+pub type Api = Arc<Features>;
+
+/// The features, from the lowest layer to the highest.
+pub struct Features {
+    pub(crate) node: Arc<Node>,
+    pub(crate) format_hold: Arc<FormatHold>,
+    pub(crate) confirmation: Arc<Confirmation>,
+    pub(crate) forwarder: ForwarderCell,
+    pub(crate) persistence: Arc<Persistence>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) inspector: Arc<Inspector>,
+    pub(crate) lan: Option<Arc<Lan>>,
+    pub(crate) health: Arc<Health>,
+    pub(crate) proxies: Arc<Proxies>,
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) summary: Arc<SummaryBuilder>,
+    pub(crate) outages: Arc<Outages>,
+    pub(crate) requests: RequestCounters,
+}
+
+/// The numbers of admin requests.
+#[derive(Default)]
+pub(crate) struct RequestCounters {
+    pub received: AtomicU64,
+    /// Requests that were refused because too many were in progress.
+    pub busy: AtomicU64,
+    pub in_progress: AtomicU64,
+}

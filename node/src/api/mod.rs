@@ -1,0 +1,5 @@
+//! Presents the daemon to operators: the admin API and the metrics.
+
+pub mod admin;
+pub mod features;
+pub mod metrics;

@@ -1,0 +1,38 @@
+//! Discovers backends from *sources*: DNS names, SRV records, etcd prefixes and files.
+//!
+//! The leader of the control group (the Raft group that stores membership and configuration) queries the sources and
+//! commits the results, so all directors use the same backends. A backend that its source no longer lists has
+//! *vanished*. It drains, and is removed when it has no sessions.
+//!
+//! `dns`, `etcd` and `file` query one source each, and `poll` repeats the queries. The core `recent` completes partial
+//! DNS answers. The cores `rules` and `plan` turn the answers into changes of the cluster's state, which `service`
+//! proposes. `sessions` finds the vanished backends that can be removed, and [`report`] presents the state to operators.
+
+mod answer;
+mod dns;
+mod etcd;
+mod file;
+mod plan;
+mod poll;
+mod recent;
+pub mod report;
+mod rules;
+mod service;
+pub mod sessions;
+
+use std::sync::Arc;
+
+pub use service::run;
+
+use super::health::service::Health;
+use super::proxy_reports::Registry;
+use crate::cluster::Node;
+use crate::traffic::forward::ForwarderCell;
+
+/// The handles that discovery uses.
+pub struct Discovery {
+    pub(crate) node: Arc<Node>,
+    pub(crate) forwarder: ForwarderCell,
+    pub(crate) health: Arc<Health>,
+    pub(crate) proxies: Arc<Registry>,
+}

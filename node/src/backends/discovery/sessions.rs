@@ -1,0 +1,130 @@
+//! Finds the vanished backends that have no sessions on any director. A backend has *vanished* if its discovery source
+//! no longer lists it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use holdfast_schema::cluster::{BackendId, ClusterState, discovered_name};
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
+use serde::{Deserialize, Serialize};
+
+use super::Discovery;
+use crate::cluster::Call;
+use crate::os::clock::mono_ms;
+
+/// The maximum time to wait for another director's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A request to one director. Only clusters with discovery sources use it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Request {
+    /// Queries which of these backends have no open sessions.
+    IdleBackends {
+        /// The discovery version in which the backends drain.
+        version: u64,
+        /// The backends.
+        backends: BTreeSet<BackendId>,
+    },
+}
+
+/// The response to a [`Request`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Response {
+    /// The backends that have no open sessions.
+    IdleBackends(BTreeSet<BackendId>),
+}
+
+impl Call for Request {
+    type Response = Response;
+}
+
+/// The IDs of all vanished backends.
+pub(super) fn vanished(cluster: &ClusterState) -> BTreeSet<BackendId> {
+    let mut ids = BTreeSet::new();
+    for (name, sources) in &cluster.discovery.groups {
+        let Some(group) = cluster.groups.get(name) else { continue };
+        for (source, state) in sources {
+            for (address, _) in state.backends.iter().filter(|(_, backend)| backend.vanished) {
+                ids.extend(
+                    group
+                        .backends
+                        .get(&discovered_name(source, *address))
+                        .map(|backend| backend.id),
+                );
+            }
+        }
+    }
+    ids
+}
+
+/// Whether a session may still carry data. With direct server return, a session counts as closed after the client's
+/// FIN, although the backend may still be sending.
+fn needs_backend(mode: ForwardingMode, flags: SessionFlags) -> bool {
+    !flags.closing() || (mode.is_direct() && !flags.has(SessionFlags::RESET))
+}
+
+/// Responds with those of `backends` that have no open session on this director and no request at a proxy. Tables that
+/// are older than the discovery version `version` may still schedule sessions to these backends, so no backend is idle
+/// then.
+pub fn respond(discovery: &Discovery, request: Request) -> Response {
+    let Request::IdleBackends { version, mut backends } = request;
+    let Some(forwarder) = discovery.forwarder.get() else {
+        return Response::IdleBackends(backends);
+    };
+    if forwarder.discovery_version.load(Ordering::Acquire) < version {
+        return Response::IdleBackends(BTreeSet::new());
+    }
+    backends = &backends - &discovery.proxies.busy_backends();
+    forwarder.sessions().for_each(mono_ms(), |record, _| {
+        if backends.contains(&record.backend) && needs_backend(record.mode, record.flags) {
+            backends.remove(&record.backend);
+        }
+    });
+    Response::IdleBackends(backends)
+}
+
+/// Returns those of `backends` that every live director reports as idle. A director that does not respond may have
+/// unreplicated sessions, so no backend is idle then.
+pub(super) async fn idle(
+    discovery: &Arc<Discovery>,
+    version: u64,
+    mut backends: BTreeSet<BackendId>,
+) -> BTreeSet<BackendId> {
+    let request = Request::IdleBackends { version, backends: backends.clone() };
+    let (node, own, own_request) = (&discovery.node, discovery.clone(), request.clone());
+    let local = tokio::task::spawn_blocking(move || respond(&own, own_request));
+    let requests: Vec<_> = node
+        .live_others()
+        .into_iter()
+        .map(|id| node.request(id, &request, RESPONSE_TIMEOUT))
+        .collect();
+    let remote = futures_util::future::join_all(requests).await;
+    let local = local.await.ok();
+    for response in remote.into_iter().map(Result::ok).chain([local]) {
+        match response {
+            Some(Response::IdleBackends(idle)) => backends.retain(|id| idle.contains(id)),
+            _ => backends.clear(),
+        }
+    }
+    backends
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn half_closed_session_keeps_its_backend() {
+        let closed = SessionFlags::CLIENT_FIN.with(SessionFlags::BACKEND_FIN);
+        let needs = |mode| {
+            [SessionFlags::CLIENT_FIN, closed, SessionFlags::RESET]
+                .map(|flags| needs_backend(mode, flags))
+        };
+        assert_eq!(needs(ForwardingMode::FullNat), [true, false, false]);
+        assert_eq!(needs(ForwardingMode::DsrL2), [true, true, false]);
+    }
+}

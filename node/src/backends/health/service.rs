@@ -1,0 +1,271 @@
+//! Exchanges health reports and health versions with the other directors.
+//!
+//! A report contains one director's check results. The leader of the control group (the Raft group that stores
+//! membership and configuration) aggregates the reports into a health version, a numbered record of which backends are
+//! healthy.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::aggregate::{Aggregator, HealthReport, HealthVersion};
+use super::repeats::LastReceived;
+use super::runner::Runner;
+use super::timers::Timers;
+use crate::backends::proxy_reports::Registry;
+use crate::cluster::{Node, broadcast};
+use crate::os::clock::{TICK, mono_ms, until_next_tick};
+use crate::os::sys;
+use crate::traffic::forward::ForwarderCell;
+use crate::traffic::lan::Lan;
+
+/// The interval between the leader's steps while a version is due or a timer runs.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long health changes are collected before they are reported. A failing rack can cause thousands of changes.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// The broadcasts about health.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Message {
+    /// The results of the sender's health checks.
+    HealthReport(HealthReport),
+    /// The health of the backends, as decided by the leader.
+    HealthVersion(HealthVersion),
+}
+
+/// This director's view of the backends' health.
+pub struct Health {
+    node: Arc<Node>,
+    lan: Option<Arc<Lan>>,
+    /// This director's own checks.
+    pub runner: Arc<Runner>,
+    aggregator: Mutex<Aggregator>,
+    version: ArcSwap<HealthVersion>,
+    last_reports: Mutex<LastReceived<HealthReport>>,
+    last_versions: Mutex<LastReceived<HealthVersion>>,
+    served: Mutex<Option<ServedVips>>,
+}
+
+/// The VIPs that have a healthy backend, and the inputs from which they were computed.
+struct ServedVips {
+    cluster: Arc<ClusterState>,
+    generation: u64,
+    vips: Arc<BTreeSet<IpAddr>>,
+}
+
+impl Health {
+    /// Creates the state without any results.
+    pub fn new(node: Arc<Node>, lan: Option<Arc<Lan>>) -> Health {
+        Health {
+            node,
+            lan,
+            // Checks may use half of the file descriptors. The other half is left for connections, files and requests.
+            runner: Runner::new(sys::file_limit() / 2),
+            aggregator: Mutex::default(),
+            version: ArcSwap::default(),
+            last_reports: Mutex::default(),
+            last_versions: Mutex::default(),
+            served: Mutex::default(),
+        }
+    }
+
+    /// Handles a director's message without parsing it, if it repeats that director's last report or version. Returns
+    /// whether it does.
+    pub fn receive_repeat(&self, from: DirectorId, message: &[u8]) -> bool {
+        let report = self.last_reports.lock().repeated(from, message);
+        // A repeated version has already been applied.
+        report.map(|report| self.record_report(from, report)).is_some()
+            || self.last_versions.lock().repeated(from, message).is_some()
+    }
+
+    /// Handles another director's message, which was parsed from `bytes`.
+    pub fn receive(&self, from: DirectorId, bytes: Vec<u8>, message: Message) {
+        match message {
+            Message::HealthReport(report) => {
+                let report = self.last_reports.lock().record(from, bytes, report);
+                self.record_report(from, report);
+            }
+            Message::HealthVersion(version) => {
+                let version = self.last_versions.lock().record(from, bytes, version);
+                self.apply(version);
+            }
+        }
+    }
+
+    fn record_report(&self, from: DirectorId, report: Arc<HealthReport>) {
+        if self.aggregator.lock().report(from, report, mono_ms()) {
+            self.node.notify();
+        }
+    }
+
+    /// Applies a version if it is newer than the current version.
+    fn apply(&self, version: Arc<HealthVersion>) {
+        let is_newer = |current: &HealthVersion| version.version > current.version;
+        if is_newer(
+            &self.version.rcu(|current| if is_newer(current) { &version } else { current }.clone()),
+        ) {
+            self.node.notify();
+        }
+    }
+
+    /// The latest version.
+    pub fn current(&self) -> Arc<HealthVersion> {
+        self.version.load_full()
+    }
+
+    /// Returns the current version, for building the forwarding tables. While there is
+    /// no leader, or no version has arrived since the start, this director's own results are used for backends that the
+    /// current version does not list.
+    pub fn view(&self, leaderless: bool) -> Arc<HealthVersion> {
+        let mut version = self.current();
+        if leaderless || version.version == 0 {
+            let healthy = &mut Arc::make_mut(&mut version).healthy;
+            for (id, local) in self.runner.local() {
+                if let Some(is_healthy) = local.healthy {
+                    healthy.entry(id).or_insert(is_healthy);
+                }
+            }
+        }
+        version
+    }
+
+    /// Like [`Health::view`]. In LAN mode without a leader, this director's own results also replace those of the
+    /// version, because a cluster of two has no leader for as long as its voter is down.
+    pub fn view_for(&self, leaderless: bool) -> Arc<HealthVersion> {
+        let mut version = self.view(leaderless);
+        if leaderless && self.lan.as_ref().is_some_and(|lan| !lan.was_detached()) {
+            Arc::make_mut(&mut version).healthy.extend(&self.runner.report().healthy);
+        }
+        version
+    }
+
+    /// The VIPs that have a healthy backend according to this director's own checks.
+    pub fn healthy_vips(&self, cluster: &Arc<ClusterState>) -> Arc<BTreeSet<IpAddr>> {
+        let generation = self.runner.generation();
+        let mut served = self.served.lock();
+        if let Some(known) = &*served
+            && known.generation == generation
+            && Arc::ptr_eq(&known.cluster, cluster)
+        {
+            return known.vips.clone();
+        }
+        let local = self.runner.report();
+        let up = |group: &str| {
+            let group = cluster.groups.get(group);
+            group.is_some_and(|g| {
+                g.backends.values().any(|b| local.healthy.get(&b.id) == Some(&true))
+            })
+        };
+        let listeners = cluster.listeners.values();
+        let vips: BTreeSet<IpAddr> =
+            listeners.filter(|l| up(&l.spec.group)).map(|l| l.spec.vip).collect();
+        let vips = Arc::new(vips);
+        *served = Some(ServedVips { cluster: cluster.clone(), generation, vips: vips.clone() });
+        vips
+    }
+
+    /// Runs the checks and broadcasts their results. The leader also produces and broadcasts health versions.
+    pub async fn run(self: Arc<Self>, forwarder: ForwarderCell, proxies: Arc<Registry>) {
+        let node = &self.node;
+        self.runner.attach(node.clone(), forwarder);
+        let report_results = async {
+            loop {
+                self.runner.changed.notified().await;
+                tokio::time::sleep(BATCH_DELAY).await;
+                node.notify();
+            }
+        };
+        let report = |_| {
+            let report = self.runner.report();
+            self.record_report(node.me()?, report.clone());
+            Some(report)
+        };
+        let version = |_| {
+            let current = self.current();
+            (node.control_term()? <= current.version >> 32).then_some(current)
+        };
+        tokio::join!(
+            report_results,
+            self.follow_cluster(&proxies),
+            broadcast::publish(node, report, |report| Message::HealthReport(report.clone())),
+            broadcast::publish(node, version, |version| Message::HealthVersion(version.clone())),
+        );
+    }
+
+    /// Configures the checks after each change of the cluster state, and runs the leader's steps.
+    async fn follow_cluster(&self, proxies: &Registry) {
+        let (mut changes, mut timers) = (self.node.changes(), Timers::default());
+        let mut configured: Option<Arc<ClusterState>> = None;
+        loop {
+            let mut pause = None;
+            if let Some(state) = self.node.cluster() {
+                if configured.replace(state.clone()).is_none_or(|old| !Arc::ptr_eq(&old, &state)) {
+                    self.runner.configure(&state);
+                    self.aggregator.lock().invalidate();
+                    self.last_reports.lock().retain(|id| state.members.contains_key(&id));
+                    self.last_versions.lock().retain(|id| state.members.contains_key(&id));
+                    self.node.notify();
+                }
+                if let Some(term) = self.node.control_term() {
+                    let stopping = proxies.stopping(&state, mono_ms());
+                    let is_busy =
+                        !stopping.is_empty() | self.lead(term, &state, &mut timers, stopping);
+                    // An idle leader still has to notice that a report has expired.
+                    pause = Some(until_next_tick(if is_busy { BUSY_INTERVAL } else { TICK }));
+                }
+            }
+            changes.wait(pause).await;
+        }
+    }
+
+    /// Produces a new version if one is due. Returns whether there was anything to do.
+    fn lead(
+        &self,
+        term: u64,
+        state: &ClusterState,
+        timers: &mut Timers,
+        stopping: BTreeSet<BackendId>,
+    ) -> bool {
+        let current = self.current();
+        let new_leader = current.version >> 32 < term;
+        if new_leader {
+            *timers = Timers::default();
+        }
+        // With thousands of backends, aggregation takes milliseconds, so skip it unless needed. A leader that has lost
+        // the LAN keeps the current version, which the other directors receive when the LAN returns.
+        let detached = self.lan.as_ref().is_some_and(|lan| lan.was_detached());
+        let aggregates = new_leader || (!detached && self.aggregator.lock().due(mono_ms()));
+        if !aggregates && !timers.is_running() && stopping == current.transitions.stopping {
+            return detached;
+        }
+        let aggregate = || {
+            let backends: BTreeSet<BackendId> =
+                state.groups.values().flat_map(|g| g.backends.values().map(|b| b.id)).collect();
+            let live = state.members.values().filter(|m| !m.down).map(|m| m.id).collect();
+            self.aggregator.lock().next(term, &current, &backends, &live, mono_ms())
+        };
+        let mut next = aggregates.then(aggregate).flatten();
+        let healthy = &next.as_ref().unwrap_or(&current).healthy;
+        let mut transitions = timers.advance(state, &current, healthy, mono_ms());
+        transitions.stopping = stopping;
+        if transitions != current.transitions && !new_leader {
+            next.get_or_insert_with(|| HealthVersion {
+                version: current.version + 1,
+                ..(*current).clone()
+            });
+        }
+        if let Some(next) = next {
+            tracing::info!(version = next.version, "new health version");
+            self.apply(Arc::new(HealthVersion { transitions, ..next }));
+        }
+        true
+    }
+}

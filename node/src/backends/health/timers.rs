@@ -1,0 +1,181 @@
+//! Keeps the timers of failback delays and slow starts. Only the leader of the cluster runs them. It publishes the
+//! result in the health version, a numbered record of which backends are healthy, so that all directors change at once.
+//! A new leader continues from the last version. This module does no I/O.
+//!
+//! A backend is *available* if it is healthy, not draining and has a weight above 0.
+
+use std::collections::BTreeMap;
+
+use holdfast_schema::availability::{RAMP_STEPS, Transitions};
+use holdfast_schema::cluster::{BackendId, ClusterState, Group, GroupId};
+
+use super::aggregate::HealthVersion;
+
+/// The timers that are running. Times are in milliseconds.
+#[derive(Default)]
+pub struct Timers {
+    /// The time since which each group on its backup backends has had enough primary backends again.
+    recovered: BTreeMap<GroupId, u64>,
+    /// For each backend in slow start, a time and the step that the backend had at that time.
+    ramping: BTreeMap<BackendId, (u64, u8)>,
+}
+
+impl Timers {
+    /// Whether the passage of time alone can change the result of [`Timers::advance`].
+    pub fn is_running(&self) -> bool {
+        !self.recovered.is_empty() || !self.ramping.is_empty()
+    }
+
+    /// Returns the transitions for the version that follows `current` and has the health states `healthy`.
+    pub fn advance(
+        &mut self,
+        cluster: &ClusterState,
+        current: &HealthVersion,
+        healthy: &BTreeMap<BackendId, bool>,
+        now_ms: u64,
+    ) -> Transitions {
+        let (before, mut next) = (std::mem::take(self), Transitions::default());
+        for group in cluster.groups.values() {
+            if self.stays_on_backup(&before, group, current, healthy, now_ms) {
+                next.on_backup.insert(group.id);
+            }
+            let duration_ms = u64::from(group.spec.slow_start_ms);
+            for backend in group.backends.values().filter(|_| duration_ms > 0) {
+                // An unavailable backend waits at the first step. An undrain reaches the directors before the next
+                // version does, and must not give the backend its full weight in the meantime.
+                if !backend.is_available(&|id| healthy.get(&id) == Some(&true)) {
+                    next.ramp.insert(backend.id, 1);
+                    continue;
+                }
+                let is_new = current.healthy.get(&backend.id) != Some(&true);
+                let step =
+                    current.transitions.ramp.get(&backend.id).copied().or(is_new.then_some(1));
+                let Some(step) = step else { continue };
+                let (since_ms, first) =
+                    before.ramping.get(&backend.id).copied().unwrap_or((now_ms, step));
+                let step = u64::from(first)
+                    + (now_ms - since_ms) * u64::from(RAMP_STEPS - 1) / duration_ms;
+                if step < u64::from(RAMP_STEPS) {
+                    self.ramping.insert(backend.id, (since_ms, first));
+                    next.ramp.insert(backend.id, step as u8);
+                }
+            }
+        }
+        next
+    }
+
+    fn stays_on_backup(
+        &mut self,
+        before: &Timers,
+        group: &Group,
+        current: &HealthVersion,
+        healthy: &BTreeMap<BackendId, bool>,
+        now_ms: u64,
+    ) -> bool {
+        let is_healthy = |id| healthy.get(&id) == Some(&true);
+        if group.spec.failback_delay_ms == 0
+            || !group.uses_backups(&is_healthy, &current.transitions)
+        {
+            return false;
+        }
+        let was_on_backup = current.transitions.on_backup.contains(&group.id);
+        if group.lacks_primaries(&is_healthy) {
+            // A primary backend that has not been checked yet has not failed, so no delay applies to it.
+            return was_on_backup
+                || group
+                    .backends
+                    .values()
+                    .any(|b| !b.spec.backup && healthy.get(&b.id) == Some(&false))
+                || group.backends.values().all(|b| b.spec.backup || healthy.contains_key(&b.id));
+        }
+        let since_ms = before.recovered.get(&group.id).copied().unwrap_or(now_ms);
+        let stays = now_ms < since_ms + u64::from(group.spec.failback_delay_ms);
+        if stays {
+            self.recovered.insert(group.id, since_ms);
+        }
+        stays
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::cluster::Backend;
+    use holdfast_schema::config::{BackendSpec, GroupSpec};
+
+    use super::*;
+
+    /// A leader whose only group has the primary backends 1 and 2 and the backup backend 3.
+    struct Leader {
+        cluster: ClusterState,
+        timers: Timers,
+        version: HealthVersion,
+    }
+
+    impl Leader {
+        fn new(spec: GroupSpec) -> Leader {
+            let backend = |id: u32| {
+                let spec = BackendSpec {
+                    backup: id == 3,
+                    ..BackendSpec::new("b", ([10, 0, 0, 1], 80).into())
+                };
+                (id.to_string(), Backend { id: BackendId(id), spec })
+            };
+            let mut cluster = crate::cluster::fixture::cluster();
+            cluster.groups = [(
+                "g".to_owned(),
+                Group { id: GroupId(1), spec, backends: (1..=3).map(backend).collect() },
+            )]
+            .into();
+            Leader { cluster, timers: Timers::default(), version: HealthVersion::default() }
+        }
+
+        /// Advances to a time at which the backends have these states: `+` healthy, `-` unhealthy, `?` unchecked.
+        /// Returns whether the backup backend serves, and the step of backend 1.
+        fn at(&mut self, now_ms: u64, states: &str) -> (bool, Option<u8>) {
+            let checked =
+                (1..).map(BackendId).zip(states.chars()).filter(|(_, state)| *state != '?');
+            let healthy: BTreeMap<_, _> = checked.map(|(id, state)| (id, state == '+')).collect();
+            let transitions = self.timers.advance(&self.cluster, &self.version, &healthy, now_ms);
+            let backups = self.cluster.groups["g"]
+                .uses_backups(&|id| healthy.get(&id) == Some(&true), &transitions);
+            self.version = HealthVersion { version: 1, healthy, transitions };
+            (backups, self.version.transitions.ramp.get(&BackendId(1)).copied())
+        }
+    }
+
+    #[test]
+    fn failback_waits_for_uninterrupted_delay() {
+        let mut leader = Leader::new(GroupSpec {
+            failback_delay_ms: 1_000,
+            min_healthy: Some(2),
+            ..Default::default()
+        });
+        let steps = [
+            (0, "??+", true),
+            (1, "+++", false),
+            (2, "+-+", true),
+            (10, "+++", true),
+            (900, "-++", true),
+            (1_000, "+++", true),
+            (1_999, "+++", true),
+            (2_000, "+++", false),
+            (3_000, "--+", true),
+            (3_001, "+--", false),
+        ];
+        for (now_ms, states, on_backup) in steps {
+            assert_eq!(leader.at(now_ms, states).0, on_backup, "at {now_ms} ms");
+        }
+    }
+
+    #[test]
+    fn slow_start_rises_linearly_across_leader_change() {
+        let mut leader = Leader::new(GroupSpec { slow_start_ms: 900, ..Default::default() });
+        let steps = [(0, "-++"), (500, "+++"), (900, "+++")]
+            .map(|(now_ms, states)| leader.at(now_ms, states).1);
+        assert_eq!(steps, [Some(1), Some(1), Some(5)]);
+        leader.timers = Timers::default();
+        let steps = [7_000, 7_400, 7_500, 9_000].map(|now_ms| leader.at(now_ms, "+++").1);
+        assert_eq!(steps, [Some(5), Some(9), None, None]);
+        assert!(!leader.timers.is_running());
+    }
+}

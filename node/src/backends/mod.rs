@@ -1,0 +1,6 @@
+//! Determines which backends exist and which of them are healthy.
+
+pub mod discovery;
+pub mod facts;
+pub mod health;
+pub mod proxy_reports;

@@ -1,0 +1,16 @@
+//! Connects this director to the cluster: the replicated state, messages between directors, and the leader's duties.
+
+pub mod broadcast;
+pub mod certificates;
+pub mod confirmation;
+#[cfg(test)]
+pub(crate) mod fixture;
+pub mod format;
+pub mod node;
+pub mod planned;
+pub mod recovery;
+pub mod saved;
+pub mod summary;
+pub mod text;
+
+pub use node::{Call, Node, Shutdown};

@@ -1,0 +1,212 @@
+//! Defines what every feature of the daemon uses: this director's view of the cluster, its events and its shutdown.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::time::Duration;
+
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::config::NodeSpec;
+use holdfast_state_store::{Store, StoreError};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::summary::Summaries;
+use crate::os::clock::mono_ms;
+use crate::os::netlink::watch::Network;
+
+/// After a change of membership or announcements, a denial is not trusted for this many milliseconds.
+pub const NO_DENIAL_MS: u64 = 10_000;
+
+/// The steps of the daemon's shutdown, in order.
+#[derive(Clone, Copy)]
+pub enum Shutdown {
+    /// All sessions are replicated immediately.
+    Leaving = 1,
+    /// The routes are withdrawn.
+    Withdrawing,
+    /// No more traffic arrives and the final replication is over. The threads that replicate sessions exit.
+    Stopping,
+}
+
+/// A feature's requests to another director. The JSON names of all features' requests must differ.
+pub trait Call: Serialize + DeserializeOwned {
+    /// The responses to these requests.
+    type Response: Serialize + DeserializeOwned;
+}
+
+/// The response to a request of any feature that has failed.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Failure {
+    /// The cause.
+    Error(String),
+}
+
+/// A subscription to [`Node::changes`].
+pub struct Changes {
+    cluster: watch::Receiver<Option<Arc<ClusterState>>>,
+    store: watch::Receiver<()>,
+    network: watch::Receiver<Arc<Network>>,
+    features: watch::Receiver<()>,
+}
+
+impl Changes {
+    /// Waits until something has changed since the previous call, or until `limit` has passed.
+    pub async fn wait(&mut self, limit: Option<Duration>) {
+        tokio::select! {
+            Ok(()) = self.cluster.changed() => {}
+            Ok(()) = self.store.changed() => {}
+            Ok(()) = self.network.changed() => {}
+            Ok(()) = self.features.changed() => {}
+            () = async { tokio::time::sleep(limit.unwrap_or_default()).await }, if limit.is_some() => {}
+            else => std::future::pending().await,
+        }
+        self.cluster.mark_unchanged();
+        self.store.mark_unchanged();
+        self.network.mark_unchanged();
+        self.features.mark_unchanged();
+    }
+}
+
+/// This director as a member of the cluster.
+pub struct Node {
+    /// The contents of the node file, this director's local configuration.
+    pub spec: NodeSpec,
+    /// This director's handle to the replicated store.
+    pub store: Store,
+    /// Next hops and gateways.
+    pub network: watch::Receiver<Arc<Network>>,
+    /// The latest summaries.
+    pub summaries: Summaries,
+    /// The cluster state that the previous run saved. It is used while the store has no state yet.
+    saved_cluster: Option<Arc<ClusterState>>,
+    notifications: watch::Sender<()>,
+    /// The time of the last change to the membership, the planned changes or this director's announcements.
+    changed_ms: AtomicU64,
+    shutdown: AtomicU8,
+}
+
+impl Node {
+    /// Creates the node of a starting daemon.
+    pub fn new(
+        spec: NodeSpec,
+        store: Store,
+        network: watch::Receiver<Arc<Network>>,
+        saved_cluster: Option<Arc<ClusterState>>,
+    ) -> Node {
+        let (summaries, notifications, shutdown) = Default::default();
+        let changed_ms = mono_ms().into();
+        Node { spec, store, network, summaries, saved_cluster, notifications, changed_ms, shutdown }
+    }
+
+    /// Subscribes to the changes of the cluster state, the Raft groups, the network, and of whatever calls
+    /// [`Node::notify`]. An idle cluster has no such changes, and neither has plain traffic, so tasks share this one
+    /// event and compare their inputs themselves. Subscribe before reading the inputs.
+    pub fn changes(&self) -> Changes {
+        Changes {
+            cluster: self.store.cluster(),
+            store: self.store.changes(),
+            network: self.network.clone(),
+            features: self.notifications.subscribe(),
+        }
+    }
+
+    /// Wakes the tasks that wait for [changes](Node::changes). Call this only after something has really changed,
+    /// because the caller's own task is woken too.
+    pub fn notify(&self) {
+        self.notifications.send_replace(());
+    }
+
+    /// Waits until `condition` holds. Returns false if it still does not hold after `limit`.
+    pub async fn wait_until(&self, limit: Duration, condition: impl Fn() -> bool) -> bool {
+        let mut changes = self.changes();
+        let holds = async {
+            while !condition() {
+                changes.wait(None).await;
+            }
+        };
+        tokio::time::timeout(limit, holds).await.is_ok() || condition()
+    }
+
+    /// Begins a step of the shutdown.
+    pub fn begin(&self, step: Shutdown) {
+        self.shutdown.fetch_max(step as u8, Ordering::Release);
+        self.notify();
+    }
+
+    /// Whether a step of the shutdown has begun.
+    pub fn has_begun(&self, step: Shutdown) -> bool {
+        self.shutdown.load(Ordering::Acquire) >= step as u8
+    }
+
+    /// Returns the cluster state as last applied locally. If there is none yet, returns the state that the previous run
+    /// saved.
+    pub fn cluster(&self) -> Option<Arc<ClusterState>> {
+        self.store.cluster().borrow().clone().or_else(|| self.saved_cluster.clone())
+    }
+
+    /// This director's ID.
+    pub fn me(&self) -> Option<DirectorId> {
+        self.store.me()
+    }
+
+    /// Returns the current term if this director leads the control group, otherwise `None`.
+    pub fn control_term(&self) -> Option<u64> {
+        let control = self.store.groups().into_iter().next()?;
+        (control.leader.is_some() && control.leader == self.me()).then_some(control.term)
+    }
+
+    /// Records a change that can move flows or session ownership between directors.
+    pub fn record_change(&self) {
+        self.changed_ms.store(mono_ms(), Ordering::Relaxed);
+        self.notify();
+    }
+
+    /// Returns the milliseconds since the last change that could move flows or session ownership. Returns 0 during a
+    /// planned change.
+    pub fn stable_for_ms(&self) -> u64 {
+        let planned = self.cluster().is_some_and(|c| c.change_planned());
+        let since = self.changed_ms.load(Ordering::Relaxed);
+        if planned { 0 } else { mono_ms().saturating_sub(since) }
+    }
+
+    /// Whether a session can be assumed not to exist when all queried directors deny it. The result is false for ten
+    /// seconds after any change that can move flows or session ownership.
+    pub fn denial_is_authoritative(&self) -> bool {
+        self.stable_for_ms() >= NO_DENIAL_MS
+    }
+
+    /// The number of Raft groups in which a director votes.
+    pub fn votes(&self, director: Option<DirectorId>) -> u32 {
+        let groups = self.store.groups();
+        groups.iter().filter(|g| director.is_some_and(|d| g.voters.contains(&d))).count() as u32
+    }
+
+    /// Sends a request to another director's daemon and waits for the response.
+    pub async fn request<R: Call>(
+        &self,
+        to: DirectorId,
+        request: &R,
+        deadline: Duration,
+    ) -> Result<R::Response, StoreError> {
+        let peer_error = |cause: String| StoreError::Peer { peer: to.0, cause };
+        let request = serde_json::to_vec(request).map_err(|e| peer_error(e.to_string()))?;
+        parse_response(&self.store.call(to, request, deadline).await?).map_err(peer_error)
+    }
+
+    /// The other members that are not down.
+    pub fn live_others(&self) -> Vec<DirectorId> {
+        let (cluster, me) = (self.cluster(), self.me());
+        let members = cluster.iter().flat_map(|c| c.members.values());
+        members.filter(|m| !m.down && Some(m.id) != me).map(|m| m.id).collect()
+    }
+}
+
+/// Parses another director's response. The error is the cause.
+pub fn parse_response<T: DeserializeOwned>(response: &[u8]) -> Result<T, String> {
+    serde_json::from_slice(response).map_err(|error| match serde_json::from_slice(response) {
+        Ok(Failure::Error(cause)) => cause,
+        Err(_) => format!("cannot parse its response: {error}"),
+    })
+}

@@ -1,0 +1,84 @@
+//! Saves a copy of the latest cluster state in the data directory. `holdfastd --install-rules` reads the copy. The
+//! daemon also reads it during a cold start, while the replicated store has no cluster state yet. The copy holds no
+//! secrets: the private key of the cluster's certificate authority is never written to it.
+
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_schema::cluster::ClusterState;
+
+use crate::cluster::Node;
+
+/// The delay between a change and the write. One write then covers several changes in quick succession, and does not
+/// compete with building the forwarding tables.
+const WRITE_DELAY: Duration = Duration::from_millis(300);
+
+fn file(data_dir: &Path) -> PathBuf {
+    data_dir.join("last-cluster.json")
+}
+
+/// Reads the saved state. Returns `None` if the file is missing or this software release cannot parse it.
+pub fn read(data_dir: &Path) -> Option<ClusterState> {
+    let path = file(data_dir);
+    let text = std::fs::read(&path).ok()?;
+    match serde_json::from_slice(&text) {
+        Ok(cluster) => Some(cluster),
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "cannot parse the saved cluster state");
+            None
+        }
+    }
+}
+
+/// Replaces the saved state atomically.
+pub fn write(data_dir: &Path, cluster: &ClusterState) -> std::io::Result<()> {
+    let (path, temporary) = (file(data_dir), data_dir.join("last-cluster.json.new"));
+    let mut options = std::fs::OpenOptions::new();
+    let mut output =
+        options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    output.write_all(&serde_json::to_vec(cluster)?)?;
+    output.sync_all()?;
+    std::fs::rename(temporary, path)
+}
+
+/// Rewrites the file whenever the cluster state changes.
+pub async fn run(node: Arc<Node>) {
+    let mut changed = node.store.cluster();
+    loop {
+        let current = changed.borrow_and_update().clone();
+        if let Some(cluster) = current {
+            let dir = node.spec.data_dir.clone();
+            let written = tokio::task::spawn_blocking(move || write(&dir, &cluster)).await;
+            if let Ok(Err(error)) = written {
+                tracing::warn!(%error, "cannot save the cluster state in the data directory");
+            }
+        }
+        if changed.changed().await.is_err() {
+            return;
+        }
+        tokio::time::sleep(WRITE_DELAY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::fixture::cluster;
+
+    #[test]
+    fn state_round_trips_and_corrupt_file_is_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(read(dir.path()).is_none());
+        let mut state = cluster();
+        state.ca_key = "secret".to_owned();
+        write(dir.path(), &state).unwrap();
+        assert!(!std::fs::read_to_string(file(dir.path())).unwrap().contains("secret"));
+        state.ca_key.clear();
+        assert_eq!(read(dir.path()), Some(state));
+        std::fs::write(file(dir.path()), "{").unwrap();
+        assert!(read(dir.path()).is_none());
+    }
+}

@@ -1,0 +1,135 @@
+//! Opens the daemon's resources and creates its features, each with the handles that it uses.
+
+use std::sync::Arc;
+
+use anyhow::Context;
+use holdfast_schema::config::NodeSpec;
+use holdfast_state_store::{Phase, Store, StoreConfig};
+use tokio::sync::Notify;
+
+use super::inbox::{Inbox, Receivers};
+use crate::api::features::Features;
+use crate::backends::discovery::Discovery;
+use crate::backends::health::service::Health;
+use crate::cluster::format::FormatHold;
+use crate::cluster::{Node, saved};
+use crate::http::proxies::Proxies;
+use crate::os::fd_store::{FdStorage, StoredFd};
+use crate::os::guard::child::{Guard, default_program};
+use crate::os::netlink::{self, Netlink};
+use crate::routing::announce::state::Announcer;
+use crate::routing::outages::watch::Outages;
+use crate::routing::readiness::Readiness;
+use crate::routing::summary::SummaryBuilder;
+use crate::traffic::forward::{ForwarderCell, use_worker_priority};
+use crate::traffic::inspect::Inspector;
+use crate::traffic::lan::Lan;
+use crate::traffic::load::Load;
+use crate::traffic::persistence::service::Persistence;
+use crate::traffic::sessions::Sessions;
+
+/// Everything that lives as long as the daemon.
+pub struct Daemon {
+    pub features: Arc<Receivers>,
+    pub readiness: Arc<Readiness>,
+    pub netlink: Netlink,
+    /// Notified after the kernel's routes or rules have changed.
+    pub routing: Arc<Notify>,
+}
+
+/// Opens the resources before any service starts, because opening them can fail.
+pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Daemon> {
+    let (netlink, routing) = (Netlink::open()?, Arc::new(Notify::new()));
+    let interfaces = spec.interfaces().map(str::to_owned).collect();
+    let network = netlink::watch::start(netlink.clone(), interfaces, routing.clone()).await?;
+    let tun =
+        spec.announce.as_ref().and_then(|a| nix::net::if_::if_nametoindex(a.device.as_str()).ok());
+    let except: Vec<u32> = tun.into_iter().collect();
+    let mut connected = netlink.connected(&except).await?;
+    connected.extend(spec.is_lan().then(holdfast_schema::cluster::lan_marker));
+    tracing::debug!(links = ?network.borrow().links, ?connected, "network");
+    let guard = match &spec.announce {
+        Some(announce) => {
+            let guard =
+                Guard::new(&default_program(), &announce.device, u64::from(spec.guard_timeout_ms))
+                    .context("cannot create the memory shared with the guard")?;
+            let guard = if spec.is_lan() { guard.on_lan(&spec.interface) } else { guard };
+            if let Some(device) = fd_store.take(StoredFd::Routes).filter(|_| !spec.is_lan()) {
+                guard.inherit(device);
+            }
+            Some(Arc::new(guard))
+        }
+        None => {
+            drop(fd_store.take(StoredFd::Routes));
+            None
+        }
+    };
+    let inbox = Arc::new(Inbox::default());
+    let mut config =
+        StoreConfig::new(spec.data_dir.clone(), spec.id.clone(), spec.peer_address, inbox.clone());
+    config.connected = connected;
+    config.on_peer_thread = use_worker_priority;
+    config.limits.young_sessions = spec.max_young_sessions as usize;
+    let store = Store::open(config)
+        .await
+        .with_context(|| format!("opening the store in {}", spec.data_dir.display()))?;
+    if store.phase() == Phase::Waiting
+        && let Some(guard) = &guard
+    {
+        guard.close_inherited_device();
+    }
+    let saved_cluster = match store.phase() {
+        Phase::Member => saved::read(&spec.data_dir).map(Arc::new),
+        Phase::Waiting => None,
+    };
+    let format_hold = Arc::new(FormatHold::read(&spec.data_dir));
+    let node = Arc::new(Node::new(spec, store, network, saved_cluster));
+    let forwarder = ForwarderCell::default();
+    let lan = node.spec.is_lan().then(|| Lan::new(node.clone())).transpose()?.map(Arc::new);
+    let persistence = Arc::new(Persistence::new(node.clone(), forwarder.clone()));
+    let health = Arc::new(Health::new(node.clone(), lan.clone()));
+    let proxies = Arc::new(Proxies::new(node.clone(), forwarder.clone(), health.clone()));
+    let discovery = Arc::new(Discovery {
+        node: node.clone(),
+        forwarder: forwarder.clone(),
+        health: health.clone(),
+        proxies: proxies.reports.clone(),
+    });
+    let readiness = Arc::new(Readiness {
+        node: node.clone(),
+        forwarder: forwarder.clone(),
+        persistence: persistence.clone(),
+        lan: lan.clone(),
+        health: health.clone(),
+        rule_problems: Default::default(),
+    });
+    let announcer = Announcer::new(node.clone(), forwarder.clone(), lan.clone(), fd_store, guard);
+    let (bird, announcer) = (announcer.bird.clone(), Arc::new(announcer));
+    let summary = Arc::new(SummaryBuilder {
+        node: node.clone(),
+        format_hold: format_hold.clone(),
+        forwarder: forwarder.clone(),
+        health: health.clone(),
+        announcer: announcer.clone(),
+    });
+    let outages = Outages::new(node.clone(), forwarder.clone(), lan.clone(), health.clone(), bird);
+    let load = Arc::new(Load::new(forwarder.clone()));
+    let api = Arc::new(Features {
+        confirmation: Default::default(),
+        sessions: Arc::new(Sessions::new(node.clone(), forwarder.clone())),
+        inspector: Arc::new(Inspector::new(node.clone(), forwarder.clone())),
+        outages: Arc::new(outages),
+        requests: Default::default(),
+        node,
+        format_hold,
+        forwarder,
+        persistence,
+        lan,
+        health,
+        proxies,
+        announcer,
+        summary,
+    });
+    let features = inbox.0.get_or_init(|| Arc::new(Receivers { api, load, discovery })).clone();
+    Ok(Daemon { features, readiness, netlink, routing })
+}

@@ -1,0 +1,86 @@
+//! Starts the packet forwarder.
+
+use std::sync::Arc;
+
+use anyhow::{Context, bail};
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+
+use crate::api::features::Api;
+use crate::cluster::Shutdown;
+use crate::os::clock::mono_ms;
+use crate::os::fd_store::StoredFd;
+use crate::routing::tables;
+use crate::traffic::forward::{self, Forwarder};
+
+/// Waits until this director is a cluster member, then starts the packet forwarder.
+pub async fn start(api: &Api) -> anyhow::Result<()> {
+    let node = &api.node;
+    let mut changes = node.changes();
+    let (cluster, me, incarnation) = loop {
+        let incarnation = node.store.incarnation();
+        if let (Some(cluster), Some(me), 1..) = (node.cluster(), node.me(), incarnation) {
+            break (cluster, me, incarnation);
+        }
+        if node.has_begun(Shutdown::Withdrawing) {
+            bail!("stopped before joining a cluster");
+        }
+        changes.wait(None).await;
+    };
+    let work = api.clone();
+    tokio::task::spawn_blocking(move || open(&work, &cluster, me, incarnation)).await??;
+    tracing::info!(
+        %me,
+        incarnation,
+        interface = node.spec.interface,
+        second = node.spec.second_interface,
+        "the packet forwarder is running"
+    );
+    node.notify();
+    Ok(())
+}
+
+fn open(api: &Api, cluster: &ClusterState, me: DirectorId, incarnation: u64) -> anyhow::Result<()> {
+    let node = &api.node;
+    let spec = &node.spec;
+    let sessions = forward::session_table(spec, me, incarnation);
+    sessions.tick(mono_ms());
+    sessions.set_cluster(&cluster.bucket_key, &cluster.shards);
+    let hops = node.network.borrow().hops.clone();
+    let first = tables::build(cluster, (me, spec), &api.health.view(true), &hops, None);
+    // The cluster state may still contain the incarnation (start counter) of this director's previous run.
+    first.ports().set_incarnation(incarnation);
+    sessions.configure(first.configured());
+    api.announcer.fd_store.hand_over_sessions(&sessions, incarnation > 1);
+    let heartbeats = match &api.announcer.guard {
+        Some(guard) => (1..=usize::from(spec.workers)).map(|n| guard.page().heartbeat(n)).collect(),
+        None => Vec::new(),
+    };
+    let (identity, previous_link) =
+        ((me, incarnation), api.announcer.fd_store.take(StoredFd::Program));
+    let forwarder = Forwarder::start(
+        spec,
+        identity,
+        sessions.clone(),
+        Arc::new(first),
+        heartbeats,
+        previous_link,
+    )
+    // Nothing has used the inherited sessions yet, so they did not cause this failure. The next process may
+    // therefore inherit them too.
+    .inspect_err(|_| sessions.mark_clean_shutdown())
+    .with_context(|| {
+        let interfaces: Vec<&str> = spec.interfaces().collect();
+        format!("starting the packet forwarder on {}", interfaces.join(" and "))
+    })?;
+    if let (_, Some(reason)) = forwarder.mode() {
+        tracing::warn!(reason, "XDP runs in SKB mode, which is slower");
+    }
+    if let Some((guard, link)) = api.announcer.guard.as_ref().zip(forwarder.link()) {
+        guard.set_xdp_link(link);
+    }
+    if api.forwarder.set(forwarder).is_err() {
+        bail!("the packet forwarder was started twice");
+    }
+    node.store.attach_sink(sessions);
+    Ok(())
+}

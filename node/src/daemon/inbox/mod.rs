@@ -1,0 +1,113 @@
+//! Passes the messages and requests of other directors to the features that define them. The JSON names of the
+//! features' messages differ, so at most one feature's type can parse a message.
+
+use std::sync::{Arc, OnceLock};
+
+use futures_util::future::BoxFuture;
+use holdfast_schema::cluster::DirectorId;
+use holdfast_state_store::PeerCalls;
+use serde::Serialize;
+use serde_json::from_slice;
+
+use crate::api::admin::{directors, machines, peers, status};
+use crate::api::features::Api;
+use crate::backends::discovery::{self, Discovery};
+use crate::cluster::node::Failure;
+use crate::cluster::{recovery, summary};
+use crate::http::site_certificates::keys;
+use crate::routing::outages::watch as outages;
+use crate::traffic::inspect;
+use crate::traffic::load::Load;
+use crate::traffic::persistence::messages as persistence;
+
+/// The features that receive messages and requests.
+pub(super) struct Receivers {
+    pub api: Api,
+    pub load: Arc<Load>,
+    pub discovery: Arc<Discovery>,
+}
+
+/// Receives from other directors. It is created empty, because the features need the store, and the store cannot be
+/// opened without an inbox.
+#[derive(Default)]
+pub(super) struct Inbox(pub OnceLock<Arc<Receivers>>);
+
+impl PeerCalls for Inbox {
+    fn call(&self, _from: DirectorId, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
+        let receivers = self.0.get().cloned();
+        Box::pin(async move {
+            let response = async {
+                let to = receivers.ok_or("this director is still starting")?;
+                // A packet waits for the answer to a claim, which takes less time than starting a blocking task.
+                if let Ok(claim @ persistence::Request::Claim(_)) = from_slice(&request) {
+                    return encode(to.api.persistence.respond(claim));
+                }
+                if let Ok(request) = from_slice(&request) {
+                    return encode(recovery::respond(&to.api.node, request).await?);
+                }
+                // Scanning the session table takes milliseconds, so it must not run on a network task.
+                let task = tokio::task::spawn_blocking(move || to.respond(&request));
+                task.await.map_err(|error| error.to_string())?
+            };
+            response.await.or_else(|cause| encode(Failure::Error(cause))).unwrap_or_default()
+        })
+    }
+
+    fn message(&self, from: DirectorId, bytes: Vec<u8>) {
+        let Some(Receivers { api, load, .. }) = self.0.get().map(Arc::as_ref) else { return };
+        if api.health.receive_repeat(from, &bytes) {
+            return;
+        }
+        if let Ok(message) = from_slice(&bytes) {
+            load.receive(from, message);
+        } else if let Ok(message) = from_slice(&bytes) {
+            api.persistence.receive(from, message);
+        } else if let Ok(summary::Message::Summary(summary)) = from_slice(&bytes) {
+            if api.node.summaries.put(from, summary) {
+                api.node.notify();
+            }
+        } else if let Ok(outages::Message::Outages(report)) = from_slice(&bytes) {
+            api.outages.put(from, report);
+        } else if let Ok(message) = from_slice(&bytes) {
+            api.health.receive(from, bytes, message);
+        } else {
+            // The message probably comes from a newer software release, so it is ignored.
+            tracing::debug!(%from, "cannot parse a peer message");
+        }
+    }
+}
+
+impl Receivers {
+    /// Answers a request. This function blocks.
+    fn respond(&self, request: &[u8]) -> Result<Vec<u8>, String> {
+        let api = &self.api;
+        if let Ok(request) = from_slice(request) {
+            return encode(api.sessions.respond(request));
+        }
+        if let Ok(request) = from_slice(request) {
+            return encode(api.persistence.respond(request));
+        }
+        if let Ok(inspect::Request::Inspect(request)) = from_slice(request) {
+            return encode(inspect::respond(&api.inspector, request)?);
+        }
+        if let Ok(request) = from_slice(request) {
+            return encode(discovery::sessions::respond(&self.discovery, request));
+        }
+        if let Ok(request) = from_slice(request) {
+            return encode(keys::respond(&api.node, request)?);
+        }
+        encode(match from_slice(request).map_err(|_| "cannot parse the request")? {
+            peers::Request::Status => peers::Response::Status(status::build_status(api).into()),
+            peers::Request::Traffic => peers::Response::Traffic(directors::own_traffic(api).into()),
+            peers::Request::Machine => peers::Response::Machine(machines::describe(&api.node)),
+            peers::Request::Drain => peers::Response::Drain(api.announcer.drain_status()),
+        })
+    }
+}
+
+fn encode(response: impl Serialize) -> Result<Vec<u8>, String> {
+    serde_json::to_vec(&response).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod releases;

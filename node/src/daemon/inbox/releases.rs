@@ -1,0 +1,194 @@
+//! Tests that the peer messages of different software releases are compatible.
+//!
+//! `tests/messages/9c75bef.txt` holds the messages as commit `9c75bef` (release 0.1.0) serialized them, one per line.
+//! The code of that commit generated the file from the values that this module defines.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::path::Path;
+
+use holdfast_schema::admin::{Announcement, DrainStatus, SessionQuery};
+use holdfast_schema::cluster::{BackendId, ListenerId, MemberState};
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::flow::Protocol::Tcp;
+use holdfast_schema::format::Format;
+use holdfast_schema::session::{
+    DirectionState, ForwardingMode, Incarnation, SessionFlags, SessionRecord,
+};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::*;
+use crate::backends::health::aggregate::{HealthReport, HealthVersion};
+use crate::backends::health::service::Message;
+use crate::cluster::summary::Summary;
+use crate::traffic::sessions::messages::{HeldCount, HeldSessions, Request, ResourceSet, Response};
+
+fn record() -> SessionRecord {
+    let (client, vip) = ("192.0.2.1:40000".parse().unwrap(), "203.0.113.10:80".parse().unwrap());
+    let half = |n| DirectionState { age_ms: n, seq: n + 1, ack: n + 2 };
+    SessionRecord {
+        key: FlowKey::new(Tcp, client, vip),
+        reply: FlowKey::new(Tcp, vip, client),
+        incarnation: Incarnation { stamp: 1, creator: DirectorId(2), counter: 3, isn: 4 },
+        generation: 5,
+        listener: ListenerId(6),
+        backend: BackendId(7),
+        mode: ForwardingMode::FullNat,
+        owner: DirectorId(8),
+        flags: SessionFlags(9),
+        created_age_ms: 10,
+        idle_timeout_ms: 11,
+        isn_delta: 12,
+        timestamp_delta: 13,
+        client: half(14),
+        backend_seen: half(17),
+    }
+}
+
+fn messages() -> (Vec<Message>, summary::Message) {
+    let healthy: BTreeMap<_, _> = [(BackendId(1), true), (BackendId(2), false)].into();
+    let summary = Summary {
+        incarnation: 1,
+        ready: true,
+        not_ready: vec!["no quorum".to_owned()],
+        announcement: Some(Announcement::Announced),
+        announces: true,
+        owned: 2,
+        healthy_vips: ["203.0.113.10".parse().unwrap()].into(),
+        revision: 3,
+        health_version: 4,
+        discovery_version: 0,
+        table_hash: 5,
+        caught_up: true,
+        reads: Format::FIRST,
+        key_level: None,
+        holds_format: false,
+        certificate_ends_s: None,
+        lacks_storage_key: false,
+        lan: false,
+    };
+    let health = vec![
+        Message::HealthReport(HealthReport { healthy: healthy.clone() }),
+        Message::HealthVersion(HealthVersion { version: 1, healthy, ..Default::default() }),
+    ];
+    (health, summary::Message::Summary(summary))
+}
+
+fn requests() -> Vec<Request> {
+    let query = SessionQuery {
+        client: Some("192.0.2.1".parse().unwrap()),
+        vip: Some("203.0.113.10:80".parse().unwrap()),
+        backend: Some("web/b1".to_owned()),
+        state: Some("established".to_owned()),
+        limit: Some(9),
+    };
+    let uses = ResourceSet {
+        listeners: [ListenerId(1)].into(),
+        backends: [BackendId(2)].into(),
+        lips: ["10.99.0.1".parse().unwrap()].into(),
+    };
+    vec![
+        Request::Flush { planned: 1 },
+        Request::Sessions(query.clone()),
+        Request::Count(query),
+        Request::Live(uses),
+    ]
+}
+
+fn responses() -> (Vec<Response>, peers::Response) {
+    let drain = DrainStatus {
+        name: "d1".to_owned(),
+        state: MemberState::Draining,
+        step: "flushing".to_owned(),
+        unreplicated: 1,
+        owned: 2,
+        votes: 3,
+        quiet_ms: 4,
+        notes: vec!["note".to_owned()],
+    };
+    let by_owner = [(DirectorId(1), [("established".to_owned(), 2)].into())].into();
+    let sessions = vec![
+        Response::Flush { flushed: true, unreplicated: 1 },
+        Response::Sessions(HeldSessions {
+            sessions: vec![(record(), true)],
+            ..HeldSessions::default()
+        }),
+        Response::Count(HeldCount { by_owner }),
+    ];
+    (sessions, peers::Response::Drain(drain))
+}
+
+/// Whether `new` contains every field of `old` with the same value.
+fn contains_all_fields(old: &Value, new: &Value) -> bool {
+    match (old, new) {
+        (Value::Object(old), Value::Object(new)) => old
+            .iter()
+            .all(|(key, value)| new.get(key).is_some_and(|new| contains_all_fields(value, new))),
+        (Value::Array(old), Value::Array(new)) => {
+            old.len() == new.len()
+                && old.iter().zip(new).all(|(old, new)| contains_all_fields(old, new))
+        }
+        _ => old == new,
+    }
+}
+
+/// Adds an unknown field, as a later release might, to every object that can be extended.
+fn add_unknown_fields(value: &mut Value, within: &str) {
+    match value {
+        Value::Object(fields) => {
+            fields.iter_mut().for_each(|(key, value)| add_unknown_fields(value, key));
+            // Some objects cannot be extended. In maps, the keys are names or IDs rather than fields. In query filters,
+            // an unknown key must not be ignored.
+            let fixed = ["", "healthy", "ramp", "by_owner", "1", "sessions", "count"];
+            if !fixed.contains(&within) {
+                fields.insert("from-a-later-release".to_owned(), Value::Bool(true));
+            }
+        }
+        Value::Array(values) => {
+            values.iter_mut().for_each(|value| add_unknown_fields(value, "element"))
+        }
+        _ => {}
+    }
+}
+
+#[track_caller]
+fn assert_compatible<T: Serialize + DeserializeOwned + Debug>(old_json: &str, value: &T) {
+    let read = |text: &str| format!("{:?}", serde_json::from_str::<T>(text).expect(text));
+    assert_eq!(
+        read(old_json),
+        format!("{value:?}"),
+        "a message from an older release must be parsed correctly"
+    );
+    let (old, new) =
+        (serde_json::from_str(old_json).unwrap(), serde_json::to_value(value).unwrap());
+    assert!(
+        contains_all_fields(&old, &new),
+        "a field that an older release needs is missing:\n{old}\n{new}"
+    );
+    let mut later = new;
+    add_unknown_fields(&mut later, "");
+    assert_eq!(
+        read(&later.to_string()),
+        format!("{value:?}"),
+        "unknown fields from a later release must be ignored"
+    );
+}
+
+#[test]
+fn messages_are_compatible_with_older_and_newer_releases() {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/messages/9c75bef.txt");
+    let stored = std::fs::read_to_string(file).unwrap();
+    let mut lines = stored.lines();
+    let ((health, summary), (responses, drain)) = (messages(), responses());
+    health.iter().for_each(|value| assert_compatible(lines.next().unwrap(), value));
+    assert_compatible(lines.next().unwrap(), &summary);
+    requests().iter().for_each(|value| assert_compatible(lines.next().unwrap(), value));
+    assert_compatible(lines.next().unwrap(), &peers::Request::Drain);
+    responses.iter().for_each(|value| assert_compatible(lines.next().unwrap(), value));
+    assert_compatible(lines.next().unwrap(), &drain);
+    assert_compatible(lines.next().unwrap(), &Failure::Error("why".to_owned()));
+    assert_eq!(lines.next(), None);
+    // A message type from a later release only causes a parse error, which is harmless.
+    assert!(serde_json::from_str::<Message>(r#"{"from-a-later-release":{}}"#).is_err());
+}

@@ -1,0 +1,39 @@
+//! Implements `holdfastd --install-rules`, which installs the routing state that must exist before the daemon starts
+//! and remain after it exits.
+
+use anyhow::Context;
+use holdfast_schema::config::NodeSpec;
+
+use crate::cluster::saved;
+use crate::os::netlink::Netlink;
+use crate::os::netlink::rules::{Rules, blackhole_prefixes};
+
+/// Installs the routing rule. Also installs blackhole routes for the VIPs and local IPs (LIPs, the source addresses of
+/// packets to backends) of the last known configuration. This function is idempotent.
+pub async fn rules(spec: &NodeSpec) -> anyhow::Result<()> {
+    let Some(announce) = &spec.announce else {
+        println!("the node file has no [announce]: no rules are needed");
+        return Ok(());
+    };
+    let netlink = Netlink::open()?;
+    let rules = Rules::from_spec(spec, announce);
+    rules.install(&netlink).await?;
+    let known = saved::read(&spec.data_dir);
+    let blackholes = match &known {
+        Some(cluster) => blackhole_prefixes(&cluster.vips(), cluster.lips.keys().copied()),
+        None => Default::default(),
+    };
+    if known.is_some() {
+        rules
+            .sync_blackholes(&netlink, &blackholes)
+            .await
+            .context("cannot update the blackhole routes")?;
+    }
+    println!(
+        "rule: iif {} lookup {}; {} blackholes",
+        rules.interfaces.join(" and "),
+        rules.table,
+        blackholes.len()
+    );
+    Ok(())
+}

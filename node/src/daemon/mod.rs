@@ -1,0 +1,213 @@
+//! Runs the daemon: assembles the features, starts their tasks and threads, and shuts them down.
+
+mod assemble;
+mod essential;
+mod forwarder;
+mod inbox;
+pub mod install;
+mod shutdown;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use anyhow::Context;
+use holdfast_schema::config::NodeSpec;
+use holdfast_state_store::Phase;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+use self::assemble::{Daemon, assemble};
+use self::essential::Essential;
+use self::shutdown::Running;
+use crate::api::{admin, metrics};
+use crate::backends::{discovery, facts};
+use crate::cluster::{Shutdown, confirmation, format, planned, saved};
+use crate::http::proxies;
+use crate::http::site_certificates::{acme, keys};
+use crate::os::clock::{TICK, mono_ns, next_tick};
+use crate::os::fd_store::FdStorage;
+use crate::os::heartbeat;
+use crate::routing::{announce, outages, tables};
+use crate::traffic::sessions::misses::MissHandler;
+use crate::traffic::sessions::{sweep, young};
+use crate::traffic::{forward, lan, precautions, quarantine};
+
+/// Runs the daemon until it receives a stop signal or fails.
+pub async fn run(spec: NodeSpec, token: Option<String>, fd_store: FdStorage) -> anyhow::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    ignore_sighup()?;
+    let (fail, mut failures) = mpsc::channel::<anyhow::Error>(4);
+    let tasks = Arc::new(Tasks { daemon: assemble(spec, fd_store).await?, fail });
+    let (api, mut running) = (&tasks.daemon.features.api, Running::default());
+    // From here on every exit goes through the orderly shutdown, even during startup or a join. Without that shutdown,
+    // the next start would be treated as a start after a crash.
+    let result = tokio::select! {
+        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(()),
+        Some(error) = failures.recv() => Err(error),
+        // A Raft replica or a worker cannot be restarted individually, and the other directors would wait for it as
+        // long as this daemon appears alive. A restart of the whole daemon is therefore better.
+        cause = api.node.store.failed() => Err(anyhow::Error::msg(cause)),
+        Err(error) = tasks.serve(token, &mut running) => Err(error),
+    };
+    shutdown::stop(api, running, result.is_ok()).await;
+    result
+}
+
+/// Ignores SIGHUP. Operators and log rotation send this signal because many daemons respond by reloading their files.
+/// This daemon has nothing to reload, and the default action would terminate the process like a crash.
+fn ignore_sighup() -> anyhow::Result<()> {
+    let mut hangups = signal(SignalKind::hangup())?;
+    tokio::spawn(async move {
+        while hangups.recv().await.is_some() {
+            tracing::warn!("SIGHUP is ignored: the node file is read only when the daemon starts");
+        }
+    });
+    Ok(())
+}
+
+/// Starts the tasks and threads.
+struct Tasks {
+    daemon: Daemon,
+    /// Stops the daemon with an error.
+    fail: mpsc::Sender<anyhow::Error>,
+}
+
+impl Tasks {
+    /// Creates a marker for a task or thread that must not end before the daemon has begun to stop.
+    fn essential(&self, name: &'static str) -> Essential {
+        let node = self.daemon.features.api.node.clone();
+        Essential::new(name, move || node.has_begun(Shutdown::Withdrawing), self.fail.clone())
+    }
+
+    /// Starts all services and joins the cluster if a token is given. Returns only on an error.
+    async fn serve(
+        self: &Arc<Self>,
+        token: Option<String>,
+        running: &mut Running,
+    ) -> anyhow::Result<()> {
+        let node = &self.daemon.features.api.node;
+        self.start_servers(running).await?;
+        self.start_features()?;
+        if let Some(token) = token {
+            match node.store.phase() {
+                Phase::Waiting => {
+                    node.store.join(&token).await.context("cannot join with the token")?;
+                    tracing::info!("joined the cluster");
+                }
+                Phase::Member => {
+                    tracing::info!("already a member of a cluster; ignoring the join token")
+                }
+            }
+        }
+        // Without a service manager there is nothing to notify.
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+        tracing::info!(director = node.spec.id, phase = ?node.store.phase(), "holdfastd is running");
+        let (tasks, marker) = (self.clone(), self.essential("the announcer"));
+        running.announcer = Some(tokio::spawn(async move {
+            let _essential = marker;
+            if let Err(error) = tasks.forward_and_announce().await {
+                // The receiver lives as long as the daemon.
+                let _ = tasks.fail.send(error).await;
+            }
+        }));
+        std::future::pending().await
+    }
+
+    /// Starts the heartbeat, and the servers for operators and backends.
+    async fn start_servers(&self, running: &mut Running) -> anyhow::Result<()> {
+        let api = &self.daemon.features.api;
+        let (spec, announcer) = (&api.node.spec, api.announcer.clone());
+        let runtime_heartbeat = Arc::new(AtomicU64::new(mono_ns()));
+        let page = announcer.guard.as_ref().map(|g| g.page());
+        let stalled = move |gap_ms| announcer.handle_stall(gap_ms);
+        running.heartbeat = Some(heartbeat::start(page, runtime_heartbeat.clone(), stalled)?);
+        tokio::spawn(async move {
+            loop {
+                runtime_heartbeat.store(mono_ns(), Ordering::Relaxed);
+                next_tick(TICK).await;
+            }
+        });
+        let socket = &spec.admin_socket;
+        let listener = admin::server::bind(socket)
+            .with_context(|| format!("admin socket {}", socket.display()))?;
+        running.admin = true;
+        tokio::spawn(admin::server::run(listener, api.clone()));
+        if let Some(address) = spec.metrics_address {
+            let listener = metrics::server::bind(address)
+                .await
+                .with_context(|| format!("metrics address {address}"))?;
+            tokio::spawn(metrics::server::run(listener, api.clone()));
+        }
+        if let Some(address) = spec.backends_address {
+            let listener = facts::bind(address)
+                .await
+                .with_context(|| format!("backends' address {address}"))?;
+            tokio::spawn(facts::run(listener, api.node.clone()));
+        }
+        Ok(())
+    }
+
+    /// Starts the features that run whether or not this director belongs to a cluster.
+    fn start_features(&self) -> anyhow::Result<()> {
+        let Daemon { features, readiness, netlink, routing } = &self.daemon;
+        let (api, node) = (&features.api, || features.api.node.clone());
+        let health = api.health.clone().run(api.forwarder.clone(), api.proxies.reports.clone());
+        self.essential("the health checker").spawn(health);
+        self.essential("the summary broadcaster").spawn(api.summary.clone().run());
+        self.essential("the planned-change monitor").spawn(planned::run(node()));
+        self.essential("the LIP quarantine task")
+            .spawn(quarantine::run(node(), api.sessions.clone()));
+        self.essential("the discovery task").spawn(discovery::run(features.discovery.clone()));
+        self.essential("the endpoint for proxies").spawn(proxies::run(api.proxies.clone()));
+        self.essential("the confirmation timer")
+            .spawn(confirmation::run(node(), api.confirmation.clone()));
+        self.essential("the format monitor").spawn(format::run(node(), api.format_hold.clone()));
+        self.essential("the exchange of storage keys").spawn(keys::run(node()));
+        self.essential("the ACME client").spawn(acme::run(node(), api.proxies.clone()));
+        if let Some((lan, guard)) = api.lan.clone().zip(api.announcer.guard.as_ref()) {
+            let sockets =
+                lan::responder::Sockets::open().context("opening packet sockets for LAN mode")?;
+            self.essential("the LAN task").spawn(lan::service::run(lan.clone(), netlink.clone()));
+            let (page, forwarder) = (guard.page(), api.forwarder.clone());
+            let respond = move || lan::responder::run(&lan, page, &forwarder, &sockets);
+            self.essential("the LAN thread").spawn_thread("hf-lan", respond)?;
+        }
+        tokio::spawn(saved::run(node()));
+        tokio::spawn(readiness.clone().watch_rules(netlink.clone(), routing.clone()));
+        let outages = api.outages.clone();
+        let thread = std::thread::Builder::new().name("hf-outages".to_owned());
+        thread.spawn(move || outages::watch::run(&outages))?;
+        Ok(())
+    }
+
+    /// Starts the packet forwarder and the features that need it, then runs the announcer.
+    async fn forward_and_announce(&self) -> anyhow::Result<()> {
+        let Daemon { features, readiness, .. } = &self.daemon;
+        let (api, node) = (&features.api, || features.api.node.clone());
+        forwarder::start(api).await?;
+        let tables =
+            tables::run(node(), api.forwarder.clone(), api.health.clone(), api.lan.clone());
+        self.essential("the forwarding table builder").spawn(tables);
+        self.essential("the exchange of session counts").spawn(features.load.clone().run(node()));
+        self.essential("the persistence task").spawn(api.persistence.clone().run());
+        self.essential("the precautions task")
+            .spawn(precautions::run(node(), api.forwarder.clone()));
+        let sessions = api.sessions.clone();
+        self.essential("the session sweep")
+            .spawn_thread("hf-sweep", move || sweep::run(&sessions))?;
+        let sessions = api.sessions.clone();
+        let misses = MissHandler::new(sessions.clone(), api.persistence.clone());
+        self.essential("the session registration thread").spawn_thread("hf-young", move || {
+            forward::use_worker_priority();
+            young::run(&sessions, &misses);
+        })?;
+        let (forwarder, fail) = (api.forwarder.clone(), self.fail.clone());
+        tokio::spawn(async move {
+            let cause = forwarder.get()?.failed().await;
+            fail.send(anyhow::anyhow!("a worker terminated: {cause}")).await.ok()
+        });
+        announce::shell::run(api.announcer.clone(), readiness.clone(), api.sessions.clone()).await
+    }
+}

@@ -1,0 +1,97 @@
+//! Serves the proxies: enrols them, sends them their configuration, and keeps their reports.
+//!
+//! `holdfast_schema::proxy` defines the protocol. Every proxy reports to every director, so each director answers
+//! questions about proxies from its own [`Registry`].
+
+mod config;
+mod connection;
+mod enrol;
+mod gate;
+pub mod secrets;
+mod server;
+mod snapshot;
+pub mod status;
+mod unusable;
+
+#[cfg(test)]
+pub(crate) use config::{derive, tests as fixture};
+pub use config::{group_names, unsupported_key, used_groups};
+pub use server::run;
+pub use status::behind;
+pub use unusable::{Shortfalls, Unusable};
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::backends::health::service::Health;
+use crate::backends::proxy_reports::Registry;
+use crate::cluster::Node;
+use crate::traffic::forward::ForwarderCell;
+
+/// The events that the endpoint counts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Event {
+    /// A proxy has enrolled.
+    Enrolled,
+    /// An enrolment was refused.
+    Refused,
+    /// A client's key was not that of a proxy.
+    UnknownKey,
+    /// A connection failed in the handshake, timed out, exceeded a limit or sent a malformed message.
+    Failed,
+    /// A configuration was sent.
+    ConfigSent,
+}
+
+impl Event {
+    /// Every event with its label.
+    pub const ALL: [(Event, &str); 5] = [
+        (Event::Enrolled, "enrolled"),
+        (Event::Refused, "refused"),
+        (Event::UnknownKey, "unknown_key"),
+        (Event::Failed, "failed"),
+        (Event::ConfigSent, "config_sent"),
+    ];
+}
+
+/// The endpoint for proxies.
+pub struct Proxies {
+    node: Arc<Node>,
+    forwarder: ForwarderCell,
+    health: Arc<Health>,
+    /// The proxies' reports.
+    pub reports: Arc<Registry>,
+    counts: [AtomicU64; Event::ALL.len()],
+    /// The reason why this director does not listen for proxies, although it should.
+    listen_problem: Mutex<Option<String>>,
+    /// The reason why this director cannot send the configuration.
+    config_problem: Mutex<Option<String>>,
+}
+
+impl Proxies {
+    /// Creates the state of an endpoint that no proxy has connected to.
+    pub fn new(node: Arc<Node>, forwarder: ForwarderCell, health: Arc<Health>) -> Proxies {
+        let (reports, counts, listen_problem, config_problem) = Default::default();
+        Proxies { node, forwarder, health, reports, counts, listen_problem, config_problem }
+    }
+
+    /// Counts an event.
+    pub fn count(&self, event: Event) {
+        self.counts[event as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The number of times that an event has occurred.
+    pub fn counted(&self, event: Event) -> u64 {
+        self.counts[event as usize].load(Ordering::Relaxed)
+    }
+
+    /// The reasons why this director cannot serve proxies.
+    pub fn problems(&self) -> Vec<String> {
+        [&self.listen_problem, &self.config_problem]
+            .iter()
+            .filter_map(|p| p.lock().clone())
+            .collect()
+    }
+}

@@ -1,0 +1,197 @@
+//! Evaluates the proxies' reports of backends that they cannot use. Such a backend may pass the directors' health
+//! checks, which verify no certificate and take another path.
+
+use std::collections::BTreeMap;
+
+use holdfast_schema::admin::{BackendStatus, ProxyStatus};
+use holdfast_schema::cluster::{BackendId, ClusterState, name_list};
+use holdfast_schema::config::ListenerSpec;
+use holdfast_schema::proxy::MAX_UNUSABLE_BACKENDS;
+
+use super::{Registry, config};
+use crate::backends::health::aggregate::HealthVersion;
+
+/// The backends that each proxy cannot use, with the causes.
+#[derive(Default)]
+pub struct Unusable(BTreeMap<String, BTreeMap<BackendId, String>>);
+
+/// The state of a group at the proxy that can use the fewest of its backends.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Shortfall {
+    /// The number of backends that receive requests and are usable.
+    pub usable: u32,
+    /// The reason why the proxy cannot serve the group's clients.
+    pub problem: Option<String>,
+}
+
+/// The groups with backends that receive requests, but are unusable.
+#[derive(Default)]
+pub struct Shortfalls<'c>(BTreeMap<&'c str, Shortfall>);
+
+impl Unusable {
+    /// Collects the reports of the proxies that are connected and receive new connections.
+    pub fn reported(registry: &Registry, proxies: &[ProxyStatus]) -> Unusable {
+        let serving = proxies.iter().filter(|proxy| proxy.state.receives_connections());
+        let reports = serving.filter_map(|proxy| {
+            let known = registry.get(&proxy.name);
+            let report = known.latest().filter(|_| !known.reports.is_empty())?;
+            (!report.unusable.is_empty()).then(|| (proxy.name.clone(), report.unusable.clone()))
+        });
+        Unusable(reports.collect())
+    }
+
+    /// The proxies that cannot use a backend, each with its cause.
+    pub fn causes(&self, id: BackendId) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().filter_map(move |(proxy, all)| Some((proxy.as_str(), all.get(&id)?.as_str())))
+    }
+
+    /// Adds the reports about a healthy backend to its status.
+    pub fn annotate(&self, id: BackendId, status: &mut BackendStatus) {
+        let Some((first, cause)) = self.causes(id).next() else { return };
+        if status.healthy != Some(true) {
+            return;
+        }
+        status.unusable_by = self.causes(id).map(|(proxy, _)| proxy.to_owned()).collect();
+        let subject = match status.unusable_by.len() {
+            1 => format!("proxy {first}"),
+            _ => format!("proxies {}", name_list(self.causes(id).map(|(proxy, _)| proxy))),
+        };
+        let of_check = status.reason.take().map(|reason| format!("; {reason}")).unwrap_or_default();
+        status.reason = Some(format!("{subject} cannot use it: {cause}{of_check}"));
+    }
+
+    /// Evaluates the groups. One proxy without a usable backend fails its share of the clients, so it decides.
+    pub fn shortfalls<'c>(
+        &self,
+        cluster: &'c ClusterState,
+        health: &HealthVersion,
+    ) -> Shortfalls<'c> {
+        if self.0.is_empty() {
+            return Shortfalls::default();
+        }
+        let groups = config::group_names(&cluster.spec).into_iter().filter_map(|name| {
+            let mut backends = config::group(cluster.groups.get(name)?, health, 1).backends;
+            backends.retain(|backend| backend.weight > 0);
+            let at_proxies = self.0.iter().filter_map(|(proxy, all)| {
+                let mut failed = backends.iter().filter_map(|b| Some((&b.name, all.get(&b.id)?)));
+                let (example, cause) = failed.next()?;
+                let usable = (backends.len() - 1 - failed.count()) as u32;
+                let extent = match usable {
+                    0 => Some(format!("any backend of group {name}")),
+                    // The report is full, so the other backends may be unusable too.
+                    _ if all.len() >= MAX_UNUSABLE_BACKENDS => {
+                        Some(format!("{MAX_UNUSABLE_BACKENDS} or more backends"))
+                    }
+                    _ => None,
+                };
+                let problem = extent.map(|extent| {
+                    format!("proxy {proxy} cannot use {extent}; backend {name}/{example}: {cause}")
+                });
+                Some(Shortfall { usable, problem })
+            });
+            Some((name, at_proxies.min_by_key(|s| (s.problem.is_none(), s.usable))?))
+        });
+        Shortfalls(groups.collect())
+    }
+}
+
+impl Shortfalls<'_> {
+    /// The worst shortfall among a listener's groups. It is `None` unless proxies serve the listener.
+    pub fn of(&self, listener: &ListenerSpec) -> Option<&Shortfall> {
+        if !listener.protocol.is_proxied() {
+            return None;
+        }
+        let groups = config::used_groups(listener).into_iter();
+        groups.filter_map(|group| self.0.get(group)).min_by_key(|s| (s.problem.is_none(), s.usable))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::admin::ProxyCondition;
+    use holdfast_schema::proxy::{ProxyReport, ProxyState};
+
+    use super::*;
+    use crate::http::proxies::fixture::{all_healthy, cluster, id};
+
+    fn report(registry: &Registry, proxy: &str, ids: impl IntoIterator<Item = BackendId>) {
+        let unusable = ids.into_iter().map(|id| (id, "it is broken".to_owned())).collect();
+        let report = ProxyReport { state: ProxyState::Serving, unusable, ..Default::default() };
+        registry.record(proxy, 1, report);
+    }
+
+    fn reported(registry: &Registry, state: ProxyCondition) -> Unusable {
+        let proxy = |name: &str| ProxyStatus { name: name.into(), state, ..Default::default() };
+        Unusable::reported(registry, &[proxy("p1"), proxy("p2")])
+    }
+
+    /// The shortfall of the listener `site`.
+    fn site(registry: &Registry, state: ProxyCondition) -> Option<(u32, Option<String>)> {
+        let cluster = cluster();
+        let shortfalls = reported(registry, state).shortfalls(&cluster, &all_healthy(&cluster));
+        shortfalls.of(&cluster.spec.listeners[0]).map(|s| (s.usable, s.problem.clone()))
+    }
+
+    #[test]
+    fn listener_fails_if_one_proxy_has_no_usable_backend() {
+        let (registry, cluster, serving) =
+            (Registry::default(), cluster(), ProxyCondition::Serving);
+        let [a, b] = ["a", "b"].map(|name| id(&cluster, "api", name));
+        report(&registry, "p1", [a]);
+        report(&registry, "p2", [b]);
+        assert_eq!(site(&registry, serving), Some((1, None)), "each proxy has another backend");
+        report(&registry, "p2", [a, b]);
+        let problem = "proxy p2 cannot use any backend of group api; backend api/a: it is broken";
+        assert_eq!(site(&registry, serving), Some((0, Some(problem.to_owned()))));
+        assert_eq!(site(&registry, ProxyCondition::Drained), None);
+        report(&registry, "p1", []);
+        registry.close("p2", 1, 0);
+        assert_eq!(site(&registry, serving), None, "the last report of p2 is out of date");
+    }
+
+    #[test]
+    fn idle_backends_and_tcp_listeners_do_not_count() {
+        let (registry, mut cluster) = (Registry::default(), cluster());
+        report(&registry, "p1", ["b", "c", "d"].map(|name| id(&cluster, "web", name)));
+        assert_eq!(site(&registry, ProxyCondition::Serving), None);
+        report(&registry, "p1", [id(&cluster, "web", "a")]);
+        assert_eq!(site(&registry, ProxyCondition::Serving).unwrap().0, 0, "the backup is idle");
+        cluster.spec.listeners[1].group = "web".into();
+        let unusable = reported(&registry, ProxyCondition::Serving);
+        let shortfalls = unusable.shortfalls(&cluster, &all_healthy(&cluster));
+        assert_eq!(shortfalls.of(&cluster.spec.listeners[1]), None);
+    }
+
+    #[test]
+    fn full_report_is_a_problem() {
+        let registry = Registry::default();
+        let others = (1..MAX_UNUSABLE_BACKENDS as u32).map(|n| BackendId(1_000 + n));
+        report(&registry, "p1", others.chain([id(&cluster(), "api", "a")]));
+        let problem = site(&registry, ProxyCondition::Serving).unwrap().1.unwrap();
+        assert!(problem.starts_with("proxy p1 cannot use 500 or more backends"), "{problem}");
+    }
+
+    #[test]
+    fn backend_status_names_proxies_and_cause() {
+        let registry = Registry::default();
+        ["p1", "p2"].into_iter().for_each(|proxy| report(&registry, proxy, [BackendId(7)]));
+        let annotated = |id, healthy| {
+            let mut status = BackendStatus {
+                group: "web".into(),
+                name: "a".into(),
+                address: ([10, 0, 0, 1], 80).into(),
+                backup: false,
+                weight: 1,
+                draining: false,
+                healthy: Some(healthy),
+                reason: None,
+                unusable_by: Vec::new(),
+            };
+            reported(&registry, ProxyCondition::Serving).annotate(BackendId(id), &mut status);
+            (status.unusable_by.len(), status.reason)
+        };
+        let reason = "proxies p1, p2 cannot use it: it is broken";
+        assert_eq!(annotated(7, true), (2, Some(reason.to_owned())));
+        assert_eq!([annotated(7, false), annotated(8, true)], [(0, None), (0, None)]);
+    }
+}

@@ -1,0 +1,96 @@
+//! Validates an operator's request for a certificate from an ACME CA.
+
+use std::net::IpAddr;
+
+use holdfast_schema::cluster::AcmeSettings;
+use http::Uri;
+
+use crate::cluster::text::printable;
+use crate::http::site_certificates::inspect::Problem;
+
+/// The maximum number of names in one certificate. Public CAs have the same limit.
+const MAX_HOSTS: usize = 100;
+
+/// The maximum length of a URL, in bytes.
+pub const MAX_URL_LEN: usize = 1_024;
+
+/// Checks the settings, and converts the host names to their canonical form.
+pub fn validate(mut settings: AcmeSettings, agree_terms: bool) -> Result<AcmeSettings, Problem> {
+    if !(1..=MAX_HOSTS).contains(&settings.hosts.len()) {
+        let message =
+            format!("a certificate has 1 to {MAX_HOSTS} host names, not {}", settings.hosts.len());
+        return Err(Problem::new(message, "use several certificates for more names"));
+    }
+    let mut hosts = Vec::new();
+    for given in &settings.hosts {
+        let host = host(given)?;
+        if !hosts.contains(&host) {
+            hosts.push(host);
+        }
+    }
+    settings.hosts = hosts;
+    let directory = &settings.directory;
+    let is_https = |uri: Uri| uri.scheme_str() == Some("https") && uri.host().is_some();
+    if directory.len() > MAX_URL_LEN || !directory.parse().is_ok_and(is_https) {
+        let message =
+            format!("the directory \"{}\" is not an https URL", printable(directory, 100));
+        return Err(Problem::new(
+            message,
+            "the CA's documentation gives the URL of its ACME directory",
+        ));
+    }
+    settings.contact = settings.contact.as_deref().map(contact).transpose()?;
+    if !agree_terms {
+        let message = format!("the CA at {directory} requires agreement to its terms of service");
+        return Err(Problem::new(message, "read the terms, and then add --agree-terms"));
+    }
+    Ok(settings)
+}
+
+fn is_dns_name(name: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+            && !label.starts_with('-')
+            && !label.ends_with('-')
+    };
+    name.len() <= 253 && name.split('.').all(is_label)
+}
+
+fn host(given: &str) -> Result<String, Problem> {
+    let host = given.trim();
+    let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
+    let (fault, hint) = if host.starts_with("*.") {
+        (
+            "a wildcard, which HTTP-01 cannot validate",
+            "list each name, or upload a wildcard certificate",
+        )
+    } else if host.parse::<IpAddr>().is_ok() {
+        ("an IP address", "use a DNS name that resolves to it")
+    } else if !host.is_ascii() {
+        ("not ASCII", "write an international name in its form with `xn--`")
+    } else if !is_dns_name(&host) {
+        ("not a host name", "write it without a scheme, port or path, for example www.example.com")
+    } else {
+        return Ok(host);
+    };
+    Err(Problem::new(format!("\"{}\" is {fault}", printable(given, 100)), hint))
+}
+
+fn contact(given: &str) -> Result<String, Problem> {
+    let address = given.strip_prefix("mailto:").unwrap_or(given);
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._+-='".contains(&byte);
+    match address.split_once('@') {
+        Some((user, domain))
+            if (1..=64).contains(&user.len())
+                && user.bytes().all(is_plain)
+                && is_dns_name(domain) =>
+        {
+            Ok(address.to_owned())
+        }
+        _ => Err(Problem::new(
+            format!("the contact \"{}\" is not an email address", printable(given, 100)),
+            "give one address, for example ops@example.com",
+        )),
+    }
+}

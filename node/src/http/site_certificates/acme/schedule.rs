@@ -1,0 +1,63 @@
+//! Decides which certificate is ordered next, and when a certificate is renewed or a failed order is repeated.
+
+use std::ops::Range;
+
+use holdfast_schema::cluster::{Certificates, Chain, StorageKeyId};
+
+use crate::http::site_certificates::report::expiring_after_s;
+
+/// The delay after the first failure, in seconds. It triples with each further failure, so that an hour has at most five
+/// attempts. Public CAs block an account that fails more often.
+const FIRST_RETRY_S: i64 = 60;
+
+/// The longest delay after a failure, in seconds.
+const MAX_RETRY_S: i64 = 4 * 3_600;
+
+/// The shortest time between the issuance of a certificate and its renewal, in seconds.
+const MIN_RENEWAL_S: i64 = 10;
+
+/// The delay between two queries for renewal information if the CA names none, in seconds.
+const QUERY_S: i64 = 6 * 3_600;
+
+/// The delay after a failed query for renewal information, in seconds.
+pub const FAILED_QUERY_S: i64 = 3_600;
+
+/// The time of the next attempt after this number of consecutive failures.
+pub fn retry_at(now_s: i64, failures: u32) -> i64 {
+    let factor = 3_i64.saturating_pow(failures.saturating_sub(1));
+    now_s + FIRST_RETRY_S.saturating_mul(factor).min(MAX_RETRY_S)
+}
+
+/// The time at which a certificate that has just been issued is renewed: after two thirds of its remaining lifetime.
+pub fn renew_at(now_s: i64, expires_s: i64) -> i64 {
+    now_s + ((expires_s - now_s) / 3 * 2).max(MIN_RENEWAL_S)
+}
+
+/// The time of a renewal that was planned for `planned_s`, given the CA's window. A time outside the window moves to a
+/// point in it that the random number `draw` selects. The renewal never waits until the certificate is *expiring*.
+pub fn advised(planned_s: i64, window: &Range<i64>, chain: &Chain, draw: u32) -> i64 {
+    if window.contains(&planned_s) {
+        return planned_s;
+    }
+    let point_s = window.start + i64::from(draw) % (window.end - window.start).max(1);
+    point_s.min(expiring_after_s(chain).max(planned_s))
+}
+
+/// The delay until the next query for renewal information, in seconds. A window that `has_begun` causes an order, so a
+/// longer delay then keeps a faulty CA from causing a loop of orders.
+pub fn query_delay(retry_after_s: Option<i64>, has_begun: bool) -> i64 {
+    retry_after_s.unwrap_or(QUERY_S).clamp(if has_begun { QUERY_S } else { 60 }, 86_400)
+}
+
+/// The name of the certificate to work on now. Of those that are due, one with an order comes first, and then
+/// the one that has been due longest. A certificate whose storage key is `lost` is due at once, unless its last
+/// attempt has failed.
+pub fn due<'c>(stored: &'c Certificates, lost: &[StorageKeyId], now_s: i64) -> Option<&'c str> {
+    let due = stored.items.iter().filter_map(|(name, item)| {
+        let acme = item.content.acme()?;
+        let unreadable = acme.issued.as_ref().is_some_and(|keyed| lost.contains(&keyed.key.key));
+        let is_due = acme.next_attempt_s <= now_s || (unreadable && acme.failures == 0);
+        is_due.then_some((acme.order.is_none(), acme.next_attempt_s, name))
+    });
+    due.min().map(|(_, _, name)| name.as_str())
+}

@@ -1,0 +1,72 @@
+//! Implements the guard, a small process that withdraws the director's routes when the daemon crashes or hangs.
+//!
+//! The announced routes are attached to a TUN device. When the guard closes the device or dies, the kernel removes the
+//! device and its routes. Closing the device is called a *release*. The daemon does not hold the device itself, for two
+//! reasons. A dying process closes its descriptors only after freeing its memory, which takes seconds, and a frozen
+//! process never closes them. The guard locks its memory and allocates nothing after startup. The guard watches a pidfd
+//! of the daemon, and the heartbeats that the daemon's threads write to shared memory.
+//!
+//! In LAN mode there is no device. The guard releases by broadcasting a frame that the daemon has prepared.
+//!
+//! [`watch`] decides when to release the routes, [`run`] is the guard process, [`tun`] creates the device, and
+//! [`child`] manages the guard from within the daemon.
+
+pub mod child;
+pub mod run;
+pub mod tun;
+pub mod watch;
+
+/// The reason why the guard released the routes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[repr(u64)]
+pub enum ReleaseReason {
+    /// The daemon requested the release because it is stopping.
+    Command = 1,
+    /// The daemon is dead.
+    DaemonDied = 2,
+    /// The daemon's heartbeat thread (the control loop) wrote no heartbeat for longer than the guard timeout.
+    ControlSilent = 3,
+    /// A worker's heartbeat stopped for longer than the guard timeout.
+    WorkerSilent = 4,
+    /// The guard itself failed or was killed.
+    GuardFailed = 5,
+    /// The daemon requested the release after a stall, a period in which it did not run.
+    Stalled = 6,
+}
+
+impl ReleaseReason {
+    /// All reasons.
+    pub const ALL: [ReleaseReason; 6] = [
+        ReleaseReason::Command,
+        ReleaseReason::DaemonDied,
+        ReleaseReason::ControlSilent,
+        ReleaseReason::WorkerSilent,
+        ReleaseReason::GuardFailed,
+        ReleaseReason::Stalled,
+    ];
+
+    /// The reason's name in logs and metrics.
+    pub fn label(self) -> &'static str {
+        match self {
+            ReleaseReason::Command => "command",
+            ReleaseReason::DaemonDied => "daemon-died",
+            ReleaseReason::ControlSilent => "control-silent",
+            ReleaseReason::WorkerSilent => "worker-silent",
+            ReleaseReason::GuardFailed => "guard-failed",
+            ReleaseReason::Stalled => "stalled",
+        }
+    }
+
+    /// Decodes a reason. An unknown value counts as a failure of the guard.
+    pub fn from_word(word: u64) -> ReleaseReason {
+        ReleaseReason::ALL
+            .into_iter()
+            .find(|r| *r as u64 == word)
+            .unwrap_or(ReleaseReason::GuardFailed)
+    }
+
+    /// Whether the release is part of an orderly stop. Any other release should be investigated.
+    pub fn is_orderly(self) -> bool {
+        self == ReleaseReason::Command
+    }
+}

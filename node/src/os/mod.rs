@@ -1,0 +1,12 @@
+//! Wraps the operating system and the other processes on this machine.
+
+pub mod bird;
+pub mod clock;
+pub mod fd_store;
+pub mod guard;
+pub mod heartbeat;
+pub mod interface;
+pub mod netlink;
+pub mod privileges;
+pub mod shm;
+pub mod sys;

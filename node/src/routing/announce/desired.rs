@@ -1,0 +1,126 @@
+//! Computes which routes a director should announce, and with which metrics.
+//!
+//! A director announces every VIP and every local IP (LIP). A LIP is a source address for packets to backends. Each LIP
+//! is owned by one director.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use holdfast_schema::admin::Announcement;
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+
+use crate::os::netlink::routes::DesiredRoutes;
+pub use crate::os::netlink::routes::{METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE};
+
+/// The preference with which VIPs or LIPs are announced.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum Level {
+    /// The routes are not announced.
+    #[default]
+    Nothing,
+    /// The routes are announced as a last resort, with the BGP community GRACEFUL_SHUTDOWN.
+    Draining,
+    /// The routes are announced, but routers use them only if no director announces a better route.
+    Worse,
+    /// The routes are announced with normal preference.
+    Normal,
+}
+
+impl Level {
+    /// The level as other directors and operators see it.
+    pub fn announcement(self) -> Announcement {
+        match self {
+            Level::Nothing => Announcement::Withdrawn,
+            Level::Draining | Level::Worse => Announcement::Worse,
+            Level::Normal => Announcement::Announced,
+        }
+    }
+}
+
+/// The desired announcement levels.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DesiredLevels {
+    /// The level of the VIPs.
+    pub vips: Level,
+    /// The level of all LIPs, whichever director owns them.
+    pub lips: Level,
+}
+
+impl DesiredLevels {
+    /// Whether these levels announce any route.
+    pub fn any(&self) -> bool {
+        self.vips != Level::Nothing || self.lips != Level::Nothing
+    }
+
+    /// The routes for these levels. VIPs in `withheld` are left out.
+    pub fn routes(
+        &self,
+        cluster: &ClusterState,
+        me: DirectorId,
+        withheld: &BTreeSet<IpAddr>,
+    ) -> DesiredRoutes {
+        let mut desired = BTreeMap::new();
+        for (lip, assignment) in &cluster.lips {
+            let own = assignment.owner == Some(me);
+            let metric = match self.lips {
+                Level::Nothing => continue,
+                Level::Draining => METRIC_DRAINING,
+                Level::Normal if own => METRIC_BEST,
+                Level::Normal | Level::Worse => METRIC_OTHERS,
+            };
+            desired.insert(*lip, metric);
+        }
+        for vip in cluster.vips() {
+            let metric = match self.vips {
+                Level::Nothing => continue,
+                Level::Draining => METRIC_DRAINING,
+                Level::Worse => METRIC_WORSE,
+                Level::Normal => METRIC_BEST,
+            };
+            if !withheld.contains(&vip) {
+                desired.insert(vip, metric);
+            }
+        }
+        desired
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::fixture::cluster;
+
+    fn routes(vips: Level, lips: Level) -> Vec<(String, u32)> {
+        let desired =
+            DesiredLevels { vips, lips }.routes(&cluster(), DirectorId(1), &BTreeSet::new());
+        desired.into_iter().map(|(a, m)| (a.to_string(), m)).collect()
+    }
+
+    fn list(rows: &[(&str, u32)]) -> Vec<(String, u32)> {
+        rows.iter().map(|(a, m)| ((*a).to_owned(), *m)).collect()
+    }
+
+    #[test]
+    fn own_lip_gets_better_metric_than_other_lips() {
+        assert_eq!(
+            routes(Level::Normal, Level::Normal),
+            list(&[("198.51.100.1", 100), ("198.51.100.2", 200), ("203.0.113.10", 100)])
+        );
+        assert_eq!(
+            routes(Level::Draining, Level::Normal),
+            list(&[("198.51.100.1", 100), ("198.51.100.2", 200), ("203.0.113.10", 900)])
+        );
+        assert_eq!(routes(Level::Nothing, Level::Nothing), list(&[]));
+        assert_eq!(
+            routes(Level::Worse, Level::Worse),
+            list(&[("198.51.100.1", 200), ("198.51.100.2", 200), ("203.0.113.10", 300)])
+        );
+    }
+
+    #[test]
+    fn a_withheld_vip_is_not_announced() {
+        let levels = DesiredLevels { vips: Level::Normal, lips: Level::Nothing };
+        let withheld = ["203.0.113.10".parse().unwrap()].into();
+        assert!(levels.routes(&cluster(), DirectorId(1), &withheld).is_empty());
+    }
+}

@@ -1,0 +1,23 @@
+//! Decides when this director announces routes to attract traffic, and with which preference.
+//!
+//! [`machine`] is the state machine for joining, serving, draining ([`steps`]) and losing contact with the cluster.
+//! [`view`] builds the machine's inputs, and [`desired`] translates its outputs into routes. These modules do no I/O.
+//!
+//! [`shell`] does the I/O and publishes its [`state`]. It sets the routes, proposes commands to the cluster, and manages the guard, the process
+//! that withdraws the routes when the daemon crashes or hangs.
+//!
+//! [`flush`] waits until all directors have replicated their sessions, and [`flush_job`] asks the directors for their
+//! progress. [`others`] checks whether other directors serve traffic. `sole_director` keeps the routes across a
+//! restart of the daemon if the cluster has only one member.
+
+pub mod desired;
+pub mod flush;
+pub mod flush_job;
+pub mod machine;
+pub mod others;
+pub mod shell;
+mod sole_director;
+pub mod state;
+pub mod steps;
+mod unserved;
+pub mod view;

@@ -1,0 +1,428 @@
+//! Applies the outputs of the [`machine`](super::machine): starts the guard, sets routes and proposes commands.
+//!
+//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. The guard does so by
+//! closing the TUN device that carries the routes, which is called a *release*. A local IP (LIP) is a source address
+//! that directors use for packets to backends. A *level* is the preference with which a set of routes is announced.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use holdfast_schema::cluster::{ClusterState, ControlOutcome, DirectorId};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::Instant;
+
+use super::desired::{
+    DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE,
+};
+use super::flush_job::FlushJob;
+use super::machine::{ClusterRequest, Inputs, Machine, Stage};
+use super::others;
+use super::sole_director::SoleDirector;
+use super::state::{Announcer, AnnouncerStatus};
+use super::unserved::Unserved;
+use super::view::{InputBuilder, Observations, command};
+use crate::cluster::{Node, Shutdown};
+use crate::os::bird::{BirdWatch, Exported};
+use crate::os::clock::{TICK, mono_ms, until_next_tick};
+use crate::os::guard::child::GuardError;
+use crate::os::netlink::Netlink;
+use crate::os::netlink::routes::{Announcements, DesiredRoutes};
+use crate::routing::readiness::Readiness;
+use crate::traffic::lan::{self, Lan};
+use crate::traffic::sessions::Sessions;
+
+/// The interval between two steps during a transition.
+const BUSY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The interval between two steps while another timer runs.
+const TIMER_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The time limit for a command that is proposed to the cluster.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A guard whose heartbeat is older than this counts as frozen.
+const GUARD_FROZEN_AFTER: Duration = Duration::from_secs(2);
+
+/// The delay in milliseconds between a failed attempt to start the guard and the next attempt.
+const GUARD_RETRY_MS: u64 = 1_000;
+
+/// Runs the announcement state machine of one director and carries out its decisions.
+struct Shell {
+    node: Arc<Node>,
+    shared: Arc<Announcer>,
+    readiness: Arc<Readiness>,
+    sessions: Arc<Sessions>,
+    unserved: Unserved,
+    machine: Machine,
+    flush: FlushJob,
+    input_builder: InputBuilder,
+    sole_director: SoleDirector,
+    announcements: Option<Announcements>,
+    applied: Option<(u32, DesiredRoutes)>,
+    next_reconcile: Instant,
+    last_desired: DesiredLevels,
+    guard_error: Option<String>,
+    guard_retry_ms: u64,
+}
+
+/// Converts BIRD's exported routes into announcement levels. Addresses that should not be announced are ignored.
+fn exported_levels(
+    exported: &Exported,
+    cluster: &ClusterState,
+    me: DirectorId,
+    desired: DesiredLevels,
+    withheld: &BTreeSet<IpAddr>,
+) -> DesiredLevels {
+    let vips: Vec<IpAddr> = cluster.vips().into_iter().filter(|v| !withheld.contains(v)).collect();
+    let (own_lips, others): (Vec<_>, Vec<_>) =
+        cluster.lips.iter().partition(|(_, a)| a.owner == Some(me));
+    let ips = |list: &[(&IpAddr, _)]| list.iter().map(|(ip, _)| **ip).collect::<Vec<_>>();
+    let (own_lips, others) = (ips(&own_lips), ips(&others));
+    let all: Vec<IpAddr> = own_lips.iter().chain(&others).copied().collect();
+    let level = |set: &[IpAddr], normal: bool, desired_level: Level| {
+        if set.is_empty() {
+            return desired_level;
+        }
+        let announced = set.iter().any(|a| exported.routes.contains_key(a));
+        match () {
+            () if !announced => Level::Nothing,
+            () if exported.none_better(set.iter().copied(), METRIC_DRAINING) => Level::Draining,
+            () if normal => Level::Normal,
+            () => Level::Worse,
+        }
+    };
+    let vips_normal = exported.has_all(vips.iter().copied(), METRIC_WORSE - 1);
+    let lips_normal =
+        exported.has_all(own_lips, METRIC_BEST) && exported.has_all(others, METRIC_OTHERS);
+    DesiredLevels {
+        vips: level(&vips, vips_normal, desired.vips),
+        lips: level(&all, lips_normal, desired.lips),
+    }
+}
+
+/// Runs until the daemon stops, then withdraws the routes.
+pub async fn run(
+    shared: Arc<Announcer>,
+    readiness: Arc<Readiness>,
+    sessions: Arc<Sessions>,
+) -> anyhow::Result<()> {
+    let (node, mut bird, guard) = (shared.node.clone(), shared.bird.clone(), shared.guard.clone());
+    // Use a separate netlink socket, so that a route change does not wait for another task's netlink dump request.
+    let with_bgp = node.spec.announce.as_ref().filter(|_| shared.lan.is_none());
+    let announcements = with_bgp.map(|a| Netlink::open().map(|n| Announcements::new(n, a.table)));
+    let mut shell = Shell {
+        node: node.clone(),
+        sole_director: SoleDirector::new(&shared),
+        shared,
+        readiness,
+        sessions,
+        unserved: Unserved::default(),
+        machine: Machine::new(mono_ms()),
+        flush: FlushJob::default(),
+        input_builder: InputBuilder::default(),
+        announcements: announcements.transpose()?,
+        applied: None,
+        next_reconcile: Instant::now(),
+        last_desired: DesiredLevels::default(),
+        guard_error: None,
+        guard_retry_ms: 0,
+    };
+    let mut changes = node.changes();
+    let mut exits = signal(SignalKind::child())?;
+    while !node.has_begun(Shutdown::Withdrawing) {
+        let interval = shell.step().await;
+        tokio::select! {
+            () = changes.wait(Some(until_next_tick(interval))) => {}
+            Some(()) = OptionFuture::from(bird.as_mut().map(BirdWatch::polled)) => {}
+            _ = exits.recv(), if guard.is_some() => {}
+        }
+    }
+    if !shell.sole_director.routes_kept() {
+        shell.apply_routes(DesiredLevels::default(), &BTreeSet::new()).await;
+    }
+    Ok(())
+}
+
+impl Shell {
+    /// Returns the VIPs that this director should not announce. A VIP is withheld if this director has reached none of
+    /// the VIP's backends for a while, but another ready director can reach at least one of them.
+    fn withheld(&mut self, cluster: &Arc<ClusterState>, now_ms: u64) -> BTreeSet<IpAddr> {
+        let (vips, served) = (cluster.vips(), self.readiness.health.healthy_vips(cluster));
+        let mut withheld =
+            self.unserved.observe(vips.into_iter().filter(|vip| !served.contains(vip)), now_ms);
+        withheld.retain(|vip| self.node.summaries.any_serves(*vip));
+        withheld
+    }
+
+    /// Runs one step. Returns the interval until the next step, unless an input changes earlier.
+    async fn step(&mut self) -> Duration {
+        let now_ms = mono_ms();
+        self.detect_route_loss(now_ms);
+        let cluster = self.node.cluster();
+        let withheld = cluster.as_ref().map(|c| self.withheld(c, now_ms)).unwrap_or_default();
+        self.sole_director.update(&self.shared, cluster.as_deref());
+        let inputs = self.inputs(now_ms, cluster.as_deref(), &withheld);
+        let out = self.machine.step(&inputs);
+        // The state machine does not request a guard in two cases where a guard is still needed. The first is after a
+        // failed attempt to start the guard. The second is when this director is the cluster's only member and has kept
+        // its routes although the guard has exited.
+        if out.guard || self.guard_error.is_some() || self.sole_director.routes_kept() {
+            self.ensure_guard(now_ms).await;
+        }
+        self.flush.step(&self.node, &self.sessions, out.flush);
+        if out.desired != self.last_desired {
+            tracing::info!(vips = ?out.desired.vips, lips = ?out.desired.lips, "announcing");
+            self.node.record_change();
+        }
+        self.last_desired = out.desired;
+        self.apply_routes(out.desired, &withheld).await;
+        for request in &out.requests {
+            self.propose(*request);
+        }
+        if let Some(bird) = &self.shared.bird {
+            bird.expect_change(out.awaiting_bird);
+        }
+        self.publish(&inputs);
+        let is_settled = withheld.is_empty()
+            && !self.unserved.is_pending(now_ms)
+            && (!out.guard
+                || inputs.guard && self.applied.is_some() == self.announcements.is_some());
+        match self.machine.stage() {
+            _ if self.machine.is_idle(&inputs) && is_settled => TICK,
+            Stage::Serving | Stage::Drained => TIMER_INTERVAL,
+            _ => BUSY_INTERVAL,
+        }
+    }
+
+    /// Notifies the state machine if the guard released the routes, or if the heartbeat thread detected a stall (a
+    /// period in which the daemon did not run).
+    fn detect_route_loss(&mut self, now_ms: u64) {
+        if let Some(guard) = &self.shared.guard
+            && guard.kill_if_frozen(GUARD_FROZEN_AFTER)
+        {
+            tracing::warn!("killed the frozen guard; starting a new one");
+        }
+        if let Some(guard) = &self.shared.guard
+            && let Some(reason) = guard.poll()
+        {
+            self.applied = None;
+            if guard.has_device() {
+                tracing::warn!(reason = reason.label(), "the guard exited; starting a new one");
+                return;
+            }
+            if reason.is_orderly() {
+                tracing::info!("the guard released the routes as requested");
+            } else {
+                tracing::warn!(reason = reason.label(), "the guard released the routes");
+            }
+            self.machine.on_routes_lost(now_ms, "the guard released the routes");
+        }
+        if self.shared.stalled.swap(false, Ordering::AcqRel) {
+            self.machine.on_routes_lost(now_ms, "this director was stalled and is rejoining");
+        }
+    }
+
+    fn inputs(
+        &mut self,
+        now_ms: u64,
+        cluster: Option<&ClusterState>,
+        withheld: &BTreeSet<IpAddr>,
+    ) -> Inputs {
+        let node = &self.node;
+        // If another machine was started later under this director's ID, that machine is now the cluster member, and
+        // this process no longer is.
+        let is_current_member = |id: &DirectorId| {
+            let member = cluster.and_then(|c| c.members.get(id));
+            member.is_some_and(|m| m.incarnation <= node.store.incarnation())
+                && node.store.eviction_reason().is_none()
+        };
+        let me = node.me().filter(is_current_member);
+        let mut local_problems = self.readiness.local_problems();
+        local_problems.extend(self.guard_error.clone());
+        let levels = match (&self.shared.bird, cluster, node.me()) {
+            (Some(bird), Some(cluster), Some(me)) => match &*bird.latest() {
+                Ok(exported) => {
+                    Some(exported_levels(exported, cluster, me, self.last_desired, withheld))
+                }
+                Err(_) => None,
+            },
+            // Without BIRD, the desired levels count as reached immediately.
+            (None, ..) => Some(self.last_desired),
+            _ => None,
+        };
+        let others = || match (cluster, me) {
+            (Some(cluster), Some(me)) => others::all_except(node, cluster, me),
+            _ => Vec::new(),
+        };
+        self.input_builder.inputs(Observations {
+            now_ms,
+            me,
+            cluster,
+            quorum: node.store.has_quorum(),
+            caught_up: node.store.caught_up(),
+            local_problems,
+            guard: self.shared.guard.as_ref().is_none_or(|g| g.is_holding()),
+            flushed: self.flush.done(),
+            exported: levels,
+            votes: node.votes(node.me()),
+            traffic_totals: self.shared.forwarder.get().map(|f| f.traffic_totals()),
+            unreplicated: self.shared.forwarder.get().map_or(0, |f| f.sessions().unreplicated()),
+            announces: node.spec.announce.is_some(),
+            others: &others,
+        })
+    }
+
+    async fn ensure_guard(&mut self, now_ms: u64) {
+        let Some(guard) = self.shared.guard.clone() else { return };
+        if guard.is_holding() || now_ms < self.guard_retry_ms {
+            return;
+        }
+        self.applied = None;
+        let started = tokio::task::spawn_blocking(move || guard.start()).await;
+        match started {
+            Ok(Ok(ifindex)) => {
+                tracing::info!(ifindex, "the guard is running");
+                self.guard_error = None;
+            }
+            // The guard released the routes after this iteration polled it. The next iteration handles the release and
+            // then starts a new guard.
+            Ok(Err(GuardError::ReleasePending)) => {}
+            Ok(Err(error)) => {
+                tracing::error!(%error, "cannot start the guard; no routes are announced");
+                self.guard_error = Some(error.to_string());
+                self.guard_retry_ms = now_ms + GUARD_RETRY_MS;
+            }
+            Err(error) => self.guard_error = Some(error.to_string()),
+        }
+    }
+
+    async fn apply_routes(&mut self, desired: DesiredLevels, withheld: &BTreeSet<IpAddr>) {
+        if let Some(lan) = &self.shared.lan {
+            let mut routes = DesiredRoutes::new();
+            if let (Some(cluster), Some(me)) = (self.node.cluster(), self.node.me()) {
+                routes = desired.routes(&cluster, me, withheld);
+                lan.demote_without_lips(&mut routes, &cluster, me);
+            }
+            return lan.offer(routes);
+        }
+        let (Some(announcements), Some(guard)) = (&self.announcements, &self.shared.guard) else {
+            return;
+        };
+        if !guard.is_holding() || self.sole_director.keeps_inherited_routes(&self.shared, desired) {
+            return;
+        }
+        let ifindex = guard.page().ifindex.load(Ordering::Relaxed) as u32;
+        let routes = match (self.node.cluster(), self.node.me()) {
+            (Some(cluster), Some(me)) => desired.routes(&cluster, me, withheld),
+            _ => DesiredRoutes::new(),
+        };
+        let due = Instant::now() >= self.next_reconcile;
+        let target = (ifindex, routes);
+        if self.applied.as_ref() == Some(&target) && !due {
+            return;
+        }
+        // The kernel's routes are compared with the desired routes once a second, even if those have not changed.
+        self.next_reconcile = Instant::now() + until_next_tick(TICK);
+        match announcements.apply(ifindex, &target.1).await {
+            Ok(changed) => {
+                if changed > 0 {
+                    tracing::info!(changed, routes = target.1.len(), "routes changed");
+                    self.shared.route_changes.fetch_add(changed as u64, Ordering::Relaxed);
+                    self.node.record_change();
+                }
+                self.applied = Some(target);
+            }
+            Err(error) => {
+                self.applied = None;
+                // The device may just have disappeared together with its guard. The next iteration detects that case.
+                if guard.is_holding() {
+                    tracing::error!(%error, "cannot change the routes");
+                }
+            }
+        }
+    }
+
+    fn propose(&self, request: ClusterRequest) {
+        let Some(me) = self.node.me() else { return };
+        let command = command(me, request);
+        let store = self.node.store.clone();
+        tokio::spawn(async move {
+            match store.control(command, COMMAND_TIMEOUT).await {
+                Ok(ControlOutcome::Done { .. }) => tracing::debug!(?request, "committed"),
+                Ok(ControlOutcome::Refused(refusal)) => {
+                    tracing::warn!(
+                        ?request,
+                        message = refusal.message,
+                        "the cluster refused a command"
+                    );
+                }
+                Err(error) => {
+                    tracing::warn!(?request, %error, "cannot reach the cluster; retrying")
+                }
+            }
+        });
+    }
+
+    /// Returns a message that names an address for which a route is installed but which BIRD does not announce. If all
+    /// addresses of one family are missing, BIRD's configuration has no channel for that family.
+    fn describe_missing_route(&self) -> Option<String> {
+        let seen = self.shared.bird.as_ref()?.latest();
+        let (_, routes) = self.applied.as_ref()?;
+        let exported = seen.as_ref().as_ref().ok()?;
+        let missing = exported.first_missing(routes.keys())?;
+        let cause = match exported.down.first().filter(|_| exported.established.is_empty()) {
+            Some(down) => format!(" (BGP session {}: {:?})", down.name, down.info),
+            None => String::new(),
+        };
+        Some(format!("BIRD does not announce {missing}{cause}"))
+    }
+
+    /// Adjusts the status to LAN mode, in which a director that has lost the LAN announces nothing.
+    fn describe_lan(&self, lan: &Lan, status: &mut AnnouncerStatus) {
+        let mut level = self.last_desired.vips;
+        if let Some(cause) = lan::report::detachment(lan) {
+            (status.ready, level) = (false, Level::Nothing);
+            if !status.not_ready.contains(&cause) {
+                status.not_ready.push(cause);
+            }
+        }
+        status.announcement = Some(level.announcement());
+        let notes = status.drain.iter_mut().flat_map(|(_, notes)| notes);
+        for note in notes.filter(|note| *note == super::steps::PREFERENCE_IGNORED) {
+            *note =
+                "some hosts ignore the announcements and still send to this director".to_owned();
+        }
+    }
+
+    fn publish(&self, inputs: &Inputs) {
+        let stage = self.machine.stage();
+        let drain = match stage {
+            Stage::Draining(drain) => Some((drain.current_step().name(), drain.notes())),
+            _ => None,
+        };
+        let announcement =
+            self.shared.bird.as_ref().and(inputs.exported).map(|s| s.vips.announcement());
+        let mut not_ready = self.machine.not_ready().to_vec();
+        if matches!(stage, Stage::Lips(_) | Stage::Vips(_)) {
+            not_ready.extend(self.describe_missing_route());
+        }
+        let mut announced = AnnouncerStatus {
+            ready: self.machine.ready(),
+            not_ready,
+            local_problems: inputs.local_problems.clone(),
+            stage: stage.name(),
+            announcement,
+            drain,
+            quiet_ms: inputs.quiet_clients_ms,
+            routes: self.applied.as_ref().map_or(0, |(_, routes)| routes.len()),
+        };
+        if let Some(lan) = &self.shared.lan {
+            self.describe_lan(lan, &mut announced);
+        }
+        self.shared.publish(announced);
+    }
+}

@@ -1,0 +1,149 @@
+//! Defines the announcer's handles, and the state that it shares with the rest of the daemon.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use arc_swap::ArcSwap;
+use holdfast_schema::admin::{Announcement, DrainStatus};
+use holdfast_schema::cluster::MemberState;
+
+use crate::cluster::Node;
+use crate::os::bird::BirdWatch;
+use crate::os::fd_store::FdStorage;
+use crate::os::guard::child::Guard;
+use crate::traffic::forward::ForwarderCell;
+use crate::traffic::lan::Lan;
+
+/// The status that the announcer last published.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct AnnouncerStatus {
+    /// Whether this director is ready to attract traffic.
+    pub ready: bool,
+    /// The reasons why this director is not ready.
+    pub not_ready: Vec<String>,
+    /// Current problems on this machine. They do not cause a withdrawal of the routes once the director is serving.
+    pub local_problems: Vec<String>,
+    /// The name of the announcer's current stage.
+    pub stage: &'static str,
+    /// How BIRD announces the VIPs. `None` if unknown.
+    pub announcement: Option<Announcement>,
+    /// The name of the current drain step, and notes for the operator. `None` if no drain is in progress.
+    pub drain: Option<(&'static str, Vec<String>)>,
+    /// The number of milliseconds since the last packet from a client.
+    pub quiet_ms: u64,
+    /// The number of routes that are installed for BIRD to announce.
+    pub routes: usize,
+}
+
+/// The announcer's handles and state.
+pub struct Announcer {
+    pub(super) node: Arc<Node>,
+    pub(super) forwarder: ForwarderCell,
+    pub(super) lan: Option<Arc<Lan>>,
+    /// Descriptors inherited from the previous process.
+    pub fd_store: FdStorage,
+    /// The guard. `None` if this director is not configured to announce routes.
+    pub guard: Option<Arc<Guard>>,
+    /// BIRD's latest state. `None` unless this director announces routes with BGP.
+    pub bird: Option<BirdWatch>,
+    /// The number of stalls that the heartbeat thread has detected.
+    pub stalls: AtomicU64,
+    /// The number of changes of announced routes.
+    pub route_changes: AtomicU64,
+    /// Set after a stall. The announcer must then repeat the steps of a join.
+    pub(super) stalled: AtomicBool,
+    status: ArcSwap<AnnouncerStatus>,
+}
+
+impl Announcer {
+    /// Creates the state of a starting director, and starts to poll BIRD.
+    pub fn new(
+        node: Arc<Node>,
+        forwarder: ForwarderCell,
+        lan: Option<Arc<Lan>>,
+        fd_store: FdStorage,
+        guard: Option<Arc<Guard>>,
+    ) -> Announcer {
+        let with_bgp = node.spec.announce.as_ref().filter(|_| lan.is_none());
+        let bird = with_bgp.map(|announce| BirdWatch::start(announce.bird_socket.clone()));
+        let not_ready = vec!["just started".to_owned()];
+        let status = AnnouncerStatus { not_ready, stage: "down", ..AnnouncerStatus::default() };
+        let (status, (stalls, route_changes, stalled)) =
+            (ArcSwap::from_pointee(status), Default::default());
+        Announcer {
+            node,
+            forwarder,
+            lan,
+            fd_store,
+            guard,
+            bird,
+            stalls,
+            route_changes,
+            stalled,
+            status,
+        }
+    }
+
+    /// The status that was last published.
+    pub fn status(&self) -> Arc<AnnouncerStatus> {
+        self.status.load_full()
+    }
+
+    pub(super) fn publish(&self, status: AnnouncerStatus) {
+        let previous = self.status.swap(Arc::new(status.clone()));
+        if *previous != (AnnouncerStatus { quiet_ms: previous.quiet_ms, ..status }) {
+            self.node.notify();
+        }
+    }
+
+    /// The progress of this director's drain.
+    pub fn drain_status(&self) -> DrainStatus {
+        let cluster = self.node.cluster();
+        let me = self.node.me();
+        let state = cluster
+            .as_ref()
+            .and_then(|c| c.members.get(&me?).map(|m| m.state))
+            .unwrap_or(MemberState::Joining);
+        let announced = self.status();
+        let stats = self.forwarder.get().map(|f| f.sessions().stats()).unwrap_or_default();
+        let (step, notes) = match &announced.drain {
+            Some((step, notes)) => ((*step).to_owned(), notes.clone()),
+            None if state == MemberState::Drained => ("drained".to_owned(), Vec::new()),
+            None if state == MemberState::Draining => ("waiting".to_owned(), Vec::new()),
+            None => (announced.stage.to_owned(), Vec::new()),
+        };
+        DrainStatus {
+            name: self.node.spec.id.clone(),
+            state,
+            step,
+            unreplicated: stats.unreplicated,
+            owned: stats.pass.owned_open,
+            votes: self.node.votes(me),
+            quiet_ms: announced.quiet_ms,
+            notes,
+        }
+    }
+
+    /// Handles a stall. Unless this is the only director, the packets queued in the receive rings are discarded, because
+    /// other directors have taken over the connections to which those packets belong.
+    pub fn handle_stall(&self, gap_ms: u64) {
+        if self.guard.as_ref().is_some_and(|guard| guard.is_alone()) {
+            self.stalls.fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(
+                gap_ms,
+                "this director was stalled; it keeps its routes because it is the only director"
+            );
+            return;
+        }
+        if let Some(forwarder) = self.forwarder.get() {
+            forwarder.discard_rings();
+        }
+        if let Some(guard) = &self.guard {
+            guard.release_stalled();
+        }
+        self.stalls.fetch_add(1, Ordering::Relaxed);
+        self.stalled.store(true, Ordering::Release);
+        self.node.notify();
+        tracing::warn!(gap_ms, "this director was stalled; withdrawing its routes and rejoining");
+    }
+}

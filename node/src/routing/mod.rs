@@ -1,0 +1,7 @@
+//! Decides where this director forwards packets and which routes it announces, and verifies that traffic arrives.
+
+pub mod announce;
+pub mod outages;
+pub mod readiness;
+pub mod summary;
+pub mod tables;

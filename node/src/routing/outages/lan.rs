@@ -1,0 +1,138 @@
+//! Finds the outages of LAN mode.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use holdfast_schema::admin::OutageKind;
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+
+use super::report::Finding;
+use crate::cluster::text::list;
+use crate::os::netlink::watch::Network;
+use crate::traffic::lan::frames::mac_text;
+use crate::traffic::lan::report::{detachment, off_link};
+use crate::traffic::lan::view::View;
+use crate::traffic::lan::{Lan, Settings};
+
+/// The number of rounds of the outage checks after which missing heartbeats are reported.
+const UNHEARD_ROUNDS: u32 = 4;
+
+/// The maximum number of foreign hosts that are reported as outages. The status lists all conflicts.
+const MAX_FOREIGN_HOSTS: usize = 8;
+
+/// The state that lasts from one round to the next.
+#[derive(Default)]
+pub struct Outages {
+    /// The directors that the store reaches but the heartbeats do not, with the number of rounds.
+    unheard: BTreeMap<DirectorId, u32>,
+}
+
+impl Outages {
+    /// Runs one round.
+    pub fn findings(
+        &mut self,
+        lan: Option<&Lan>,
+        network: &Network,
+        cluster: &ClusterState,
+    ) -> Vec<Finding> {
+        let mut findings = Vec::from_iter(mixed_modes(cluster));
+        let Some((lan, settings)) = lan.and_then(|l| Some((l, l.settings()?))) else {
+            return findings;
+        };
+        let view = lan.view();
+        let mut add = |message: String, remedy: &str| {
+            findings.push(Finding::new(OutageKind::Lan, message, remedy));
+        };
+        let unheard = settings.config.linked.difference(&view.alive);
+        self.unheard = unheard.map(|id| (*id, self.unheard.get(id).map_or(1, |n| n + 1))).collect();
+        let unheard = self.unheard.iter().filter(|(_, rounds)| **rounds >= UNHEARD_ROUNDS);
+        let unheard = unheard.filter_map(|(id, _)| cluster.members.get(id).filter(|m| m.is_lan()));
+        let unheard: Vec<&str> = unheard.map(|member| member.name.as_str()).collect();
+        if let Some(cause) = detachment(lan) {
+            add(
+                format!("holds no address: {cause}"),
+                "check the cable, the switch port and its VLAN",
+            );
+        } else if !unheard.is_empty() {
+            add(
+                format!(
+                    "exchanges no heartbeats on the LAN with {}, which is running",
+                    list(&unheard)
+                ),
+                "connect the data interfaces of all directors to one LAN, and allow broadcasts of EtherType 0x88b5",
+            );
+        }
+        let outside =
+            off_link(&settings, cluster.vips().into_iter().chain(cluster.lips.keys().copied()));
+        if !outside.is_empty() {
+            add(
+                format!(
+                    "cannot hold {}, which no data interface has in its subnet",
+                    list(&outside)
+                ),
+                "choose VIPs and `lip-pool` from the subnet of `interface`, or correct the interface's address",
+            );
+        }
+        let backends = cluster.groups.values().flat_map(|group| group.backends.values());
+        let local = unreachable_local(&settings, network, backends.map(|b| b.spec.address.ip()));
+        if !local.is_empty() {
+            add(
+                format!("cannot reach the backend or proxy at {} on its own machine", list(&local)),
+                "add a default route through a gateway that sends packets back to the LAN, or move the program to \
+                 another machine",
+            );
+        }
+        findings.extend(conflicts(&view));
+        findings
+    }
+}
+
+fn mixed_modes(cluster: &ClusterState) -> Option<Finding> {
+    let names = |lan: bool| -> Vec<&str> {
+        cluster.members.values().filter(|m| m.is_lan() == lan).map(|m| m.name.as_str()).collect()
+    };
+    let (lan, others) = (names(true), names(false));
+    (!lan.is_empty() && !others.is_empty()).then(|| {
+        Finding::new(
+            OutageKind::Lan,
+            format!("LAN mode is set on {}, but not on {}", list(&lan), list(&others)),
+            "give all directors the same `mode` in `[announce]`, and restart those that change",
+        )
+    })
+}
+
+/// One finding for each foreign host and each consequence.
+fn conflicts(view: &View) -> Vec<Finding> {
+    let mut hosts: BTreeMap<_, Vec<IpAddr>> = BTreeMap::new();
+    for (address, view) in &view.addresses {
+        if let Some(mac) = view.foreign {
+            hosts.entry((mac, view.holder.is_some())).or_default().push(*address);
+        }
+    }
+    let finding = |((mac, held), addresses): (_, Vec<IpAddr>)| {
+        let (mac, addresses) = (mac_text(mac), list(&addresses));
+        let message = match held {
+            true => format!("host {mac} also answers for {addresses}, which a director holds"),
+            false => format!("host {mac} answers for {addresses}, so no director takes over"),
+        };
+        let remedy = "remove the address from that host, or choose a free address; a backend with direct server \
+                      return needs `holdfast-backend`, which stops it from answering";
+        Finding::new(OutageKind::AddressConflict, message, remedy)
+    };
+    hosts.into_iter().take(MAX_FOREIGN_HOSTS).map(finding).collect()
+}
+
+/// The backends on this machine that the workers cannot reach, because no gateway sends their packets back.
+fn unreachable_local(
+    settings: &Settings,
+    network: &Network,
+    backends: impl Iterator<Item = IpAddr>,
+) -> Vec<IpAddr> {
+    let has_gateway =
+        |ip: IpAddr| network.hops.gateways.keys().any(|(_, g)| g.is_ipv4() == ip.is_ipv4());
+    let is_own = |ip: IpAddr| {
+        settings.interfaces.iter().any(|i| i.addresses.iter().any(|(own, _)| *own == ip))
+    };
+    let found: BTreeSet<IpAddr> = backends.filter(|ip| is_own(*ip) && !has_gateway(*ip)).collect();
+    found.into_iter().collect()
+}

@@ -1,0 +1,103 @@
+//! Checks the local conditions that must hold before this director announces its routes and so attracts traffic.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::backends::health::service::Health;
+use crate::cluster::{Node, format};
+use crate::os::clock::{TICK, next_tick};
+use crate::os::netlink::Netlink;
+use crate::os::netlink::rules::{Rules, blackhole_prefixes};
+use crate::traffic::forward::ForwarderCell;
+use crate::traffic::lan::{self, Lan};
+use crate::traffic::persistence::service::Persistence;
+
+/// The features whose state determines whether this director is ready.
+pub struct Readiness {
+    pub(crate) node: Arc<Node>,
+    pub(crate) forwarder: ForwarderCell,
+    pub(crate) persistence: Arc<Persistence>,
+    pub(crate) lan: Option<Arc<Lan>>,
+    pub(crate) health: Arc<Health>,
+    /// Descriptions of the routing rules and blackhole routes that are missing. `None` until they have been read.
+    pub(crate) rule_problems: Mutex<Option<Vec<String>>>,
+}
+
+impl Readiness {
+    /// Returns the local problems that prevent this director from announcing its routes.
+    pub fn local_problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        let Some(cluster) = self.node.cluster() else {
+            return vec!["no configuration yet".to_owned()];
+        };
+        match self.forwarder.get() {
+            None => problems.push("the packet forwarder has not started".to_owned()),
+            Some(forwarder) => {
+                problems.extend(forwarder.problems());
+                let (tables, revision) = (forwarder.tables(), cluster.revision);
+                if tables.revision != revision {
+                    problems.push(format!("configuration revision {revision} is being applied"));
+                }
+                // A director that ignored a key would handle connections differently from the other directors. The
+                // check is slow with many backends, so it is skipped unless the tables show that there is such a key.
+                if tables.has_unknown_keys {
+                    problems.extend(format::unsupported_key(&cluster.spec));
+                }
+            }
+        }
+        match &self.lan {
+            // A LAN needs no router.
+            Some(lan) => {
+                problems.extend(self.node.network.borrow().link_problems());
+                problems.extend(lan::report::detachment(lan));
+            }
+            None => problems.extend(self.node.network.borrow().problems(&cluster.vips())),
+        }
+        if self.persistence.is_copying() {
+            problems.push("the persistence entries of the other directors are being copied".into());
+        }
+        match self.health.runner.unchecked() {
+            0 => {}
+            n => problems.push(format!("{n} backends have not been checked yet")),
+        }
+        match &*self.rule_problems.lock() {
+            Some(missing) => problems.extend_from_slice(missing),
+            None if self.node.spec.announce.is_none() => {}
+            None => problems.push("the kernel's rules have not been read yet".to_owned()),
+        }
+        problems
+    }
+
+    /// Updates the blackhole routes to match the configuration, and checks that the routing rule exists. `routing` is
+    /// notified after the kernel's routes or rules have changed.
+    pub async fn watch_rules(self: Arc<Self>, netlink: Netlink, routing: Arc<Notify>) {
+        let node = &self.node;
+        let Some(announce) = &node.spec.announce else { return };
+        let (rules, mut changed) = (Rules::from_spec(&node.spec, announce), node.store.cluster());
+        loop {
+            let mut failed = false;
+            if let Some(cluster) = node.cluster() {
+                let blackholes = blackhole_prefixes(&cluster.vips(), cluster.lips.keys().copied());
+                if let Err(error) = rules.sync_blackholes(&netlink, &blackholes).await {
+                    tracing::warn!(%error, "cannot update the blackhole routes");
+                }
+                let problems = match rules.missing(&netlink, &blackholes).await {
+                    Ok(missing) => missing,
+                    Err(error) => vec![format!("the kernel's rules cannot be read: {error}")],
+                };
+                failed = !problems.is_empty();
+                if self.rule_problems.lock().replace(problems.clone()) != Some(problems) {
+                    node.notify();
+                }
+            }
+            tokio::select! {
+                Ok(()) = changed.changed() => {}
+                // The pause limits the rate of reads while BIRD installs many routes.
+                () = async { routing.notified().await; next_tick(TICK).await } => {}
+                () = next_tick(TICK), if failed => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Builds and broadcasts this director's summary.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use holdfast_schema::config::keys::KEY_LEVEL;
+use holdfast_schema::format::Format;
+
+use super::announce::state::Announcer;
+use crate::backends::health::service::Health;
+use crate::cluster::format::FormatHold;
+use crate::cluster::summary::{Message, Summary};
+use crate::cluster::{Node, broadcast};
+use crate::http::site_certificates::keys;
+use crate::traffic::forward::ForwarderCell;
+
+/// The features that a summary describes.
+pub struct SummaryBuilder {
+    pub(crate) node: Arc<Node>,
+    pub(crate) format_hold: Arc<FormatHold>,
+    pub(crate) forwarder: ForwarderCell,
+    pub(crate) health: Arc<Health>,
+    pub(crate) announcer: Arc<Announcer>,
+}
+
+impl SummaryBuilder {
+    /// Builds this director's summary.
+    pub fn build(&self) -> Summary {
+        let (node, forwarder, announced) =
+            (&self.node, self.forwarder.get(), self.announcer.status());
+        let (cluster, tables) = (node.cluster(), forwarder.map(|f| f.tables()));
+        Summary {
+            incarnation: node.store.incarnation(),
+            ready: announced.ready,
+            not_ready: announced.not_ready.clone(),
+            announcement: announced.announcement,
+            announces: node.spec.announce.is_some(),
+            lan: node.spec.is_lan(),
+            owned: forwarder.map_or(0, |f| f.sessions().stats().pass.owned_open),
+            healthy_vips: cluster
+                .map_or_else(BTreeSet::new, |c| (*self.health.healthy_vips(&c)).clone()),
+            revision: tables.as_ref().map_or(0, |t| t.revision),
+            health_version: tables.as_ref().map_or(0, |t| t.health_version),
+            discovery_version: forwarder.map_or(0, |f| f.discovery_version.load(Ordering::Acquire)),
+            table_hash: tables.as_ref().map_or(0, |t| t.hash),
+            caught_up: node.store.caught_up().is_ok(),
+            reads: Format::NEWEST,
+            key_level: Some(KEY_LEVEL),
+            holds_format: self.format_hold.is_held(),
+            certificate_ends_s: node.store.certificate_expiry_s(),
+            lacks_storage_key: !keys::missing(node).is_empty(),
+        }
+    }
+
+    /// Broadcasts the summary.
+    pub async fn run(self: Arc<Self>) {
+        let own = &self.node.summaries.own;
+        let current = |repeat| {
+            let summary = self.build();
+            if repeat || summary.differs_from(&own.load()) {
+                own.store(Arc::new(summary));
+            }
+            Some(own.load_full())
+        };
+        broadcast::publish(&self.node, current, |summary| Message::Summary(summary.clone())).await;
+    }
+}

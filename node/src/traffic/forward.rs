@@ -1,0 +1,305 @@
+//! Wraps the packet forwarder for the rest of the daemon, and creates the session table that the forwarder shares with
+//! the store (the Raft groups that replicate sessions).
+//!
+//! The forwarder consists of the XDP program and the worker threads. The fast lane is the XDP program's forwarding of
+//! established sessions without a worker thread. A witness is another director that keeps a copy of a young (not yet
+//! replicated) session in memory.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use holdfast_director::capture::{Capture, CaptureError};
+use holdfast_director::core::{Count, Counters, MissAnswer, MissQuery, QueryLimits};
+use holdfast_director::director::{
+    CounterSnapshot, Director, DirectorConfig, DirectorError, WorkerId,
+};
+use holdfast_director::inspect::{Filter, Journal};
+use holdfast_director::reach::ReachCheck;
+use holdfast_director::session::{Probe, SessionTable, Slot};
+use holdfast_director::steering::AttachedMode;
+use holdfast_director::tables::ForwardingTables;
+use holdfast_schema::admin::FastLaneStatus;
+use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::cluster::ListenerId;
+use holdfast_schema::config::NodeSpec;
+
+/// The nice value of the workers, which lets them run before ordinary processes.
+const WORKER_NICE: i32 = -10;
+
+/// Gives the calling thread the workers' priority. The threads that register sessions with their witnesses need this
+/// priority. Without it, a busy machine would register sessions long after the workers opened them, and those sessions
+/// would be lost if the director died in the meantime.
+pub fn use_worker_priority() {
+    // Ignore a failure: without `CAP_SYS_NICE`, the workers do not get the higher priority either.
+    let _ = crate::os::sys::nice_thread(WORKER_NICE);
+}
+
+/// The total traffic that this director has forwarded so far.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct TrafficTotals {
+    /// The number of packets from clients.
+    pub clients: u64,
+    /// The number of packets in both directions.
+    pub all: u64,
+    /// The number of sessions opened.
+    pub new: u64,
+}
+
+impl TrafficTotals {
+    /// Extracts the totals from the packet forwarder's counters.
+    pub fn from_counters(counters: &Counters) -> TrafficTotals {
+        let opened = [Count::SessionsOpenedTcp, Count::SessionsOpenedUdp];
+        TrafficTotals {
+            clients: counters.count(Count::ToBackendPackets),
+            all: counters.forwarded_packets(),
+            new: opened.into_iter().map(|counter| counters.count(counter)).sum(),
+        }
+    }
+}
+
+/// Returns the number of packets that the XDP program and the kernel have dropped, for each reason.
+pub fn dropped_outside_the_core(counted: &CounterSnapshot) -> Vec<(&'static str, u64)> {
+    let (steer, kernel) = (&counted.steer, || counted.queues.iter().map(|queue| &queue.kernel));
+    vec![
+        ("xdp_no_socket", steer.dropped_no_socket),
+        ("xdp_malformed", steer.dropped_malformed),
+        ("xdp_vlan", steer.dropped_vlan),
+        ("xdp_client_denied", steer.dropped_denied),
+        ("xdp_unsent", steer.unsent),
+        ("xsk_rx_ring_full", kernel().map(|kernel| kernel.rx_ring_full).sum()),
+        ("xsk_fill_ring_empty", kernel().map(|kernel| kernel.fill_ring_empty).sum()),
+        ("xsk_rx_dropped", kernel().map(|kernel| kernel.rx_dropped).sum()),
+    ]
+}
+
+/// Holds the forwarder, which starts once this director is a cluster member.
+pub type ForwarderCell = Arc<OnceLock<Forwarder>>;
+
+/// A running packet forwarder.
+pub struct Forwarder {
+    director: Director,
+    /// The version of the discovered backends in the installed tables.
+    pub discovery_version: AtomicU64,
+    /// The number of forwarding tables that were installed.
+    pub tables_installed: AtomicU64,
+    opens_sessions: AtomicBool,
+}
+
+/// Creates the session table of a starting director. The store applies its changes to this table.
+pub fn session_table(spec: &NodeSpec, me: DirectorId, incarnation: u64) -> Arc<SessionTable> {
+    let half_open = (spec.max_sessions / 4).max(1);
+    Arc::new(SessionTable::new(spec.max_sessions, half_open, me, incarnation))
+}
+
+/// Returns the rate limits for queries. A query asks other directors about a session that this director does not know.
+pub fn query_limits(spec: &NodeSpec) -> QueryLimits {
+    QueryLimits {
+        per_second: spec.asks_per_second,
+        prefix_per_second: spec.asks_per_second_and_prefix,
+    }
+}
+
+impl Forwarder {
+    /// Attaches the XDP program and starts the workers. This call blocks briefly.
+    pub fn start(
+        spec: &NodeSpec,
+        (me, incarnation): (DirectorId, u64),
+        sessions: Arc<SessionTable>,
+        tables: Arc<ForwardingTables>,
+        heartbeats: Vec<&'static AtomicU64>,
+        previous_link: Option<OwnedFd>,
+    ) -> Result<Forwarder, DirectorError> {
+        let mut config = DirectorConfig::new(&spec.interface, me, incarnation)
+            .with_max_sessions(spec.max_sessions);
+        config.second_interface = spec.second_interface.clone();
+        config.workers = spec.workers;
+        config.mode = spec.xdp_mode;
+        config.fast_lane = spec.fast_lane;
+        config.worker_nice = Some(WORKER_NICE);
+        config.heartbeats = heartbeats;
+        config.previous_link = previous_link;
+        config.sessions = Some(sessions);
+        config.query_limits = query_limits(spec);
+        let (discovery_version, tables_installed, opens_sessions) = Default::default();
+        let director = Director::start(config, tables)?;
+        Ok(Forwarder { director, discovery_version, tables_installed, opens_sessions })
+    }
+
+    /// Switches to new forwarding tables.
+    pub fn install(&self, tables: Arc<ForwardingTables>) -> Result<(), DirectorError> {
+        self.director.install(tables)
+    }
+
+    /// The current forwarding tables.
+    pub fn tables(&self) -> Arc<ForwardingTables> {
+        self.director.tables()
+    }
+
+    /// The number of dropped packets for each listener with an `allow` or `deny` list.
+    pub fn denied_packets(&self) -> Result<BTreeMap<ListenerId, u64>, DirectorError> {
+        self.director.denied_packets()
+    }
+
+    /// Starts a packet capture. This call blocks briefly.
+    pub fn capture(&self, filter: &Filter, snap_length: usize) -> Result<Capture, CaptureError> {
+        self.director.capture(filter, snap_length)
+    }
+
+    /// Each worker's record of recent drops and new sessions.
+    pub fn journals(&self) -> impl Iterator<Item = &Journal> {
+        self.director.journals()
+    }
+
+    /// The session table.
+    pub fn sessions(&self) -> &Arc<SessionTable> {
+        self.director.sessions()
+    }
+
+    /// Blocks until a worker queues a query about an unknown session, for at most `timeout`. Must always be called from
+    /// the same thread.
+    pub fn wait_for_queries(&self, timeout: Duration) {
+        self.director.wait_for_queries(timeout);
+    }
+
+    /// Sets whether a new session also ends [`Forwarder::wait_for_queries`].
+    pub fn set_dormant(&self, dormant: bool) {
+        self.director.set_dormant(dormant);
+    }
+
+    /// Whether the workers have opened a session in the last seconds. A change is one of the node's changes.
+    pub fn opens_sessions(&self) -> bool {
+        self.opens_sessions.load(Ordering::Acquire)
+    }
+
+    /// Sets the result of [`Forwarder::opens_sessions`], and returns whether it has changed.
+    pub fn set_opens_sessions(&self, opens: bool) -> bool {
+        self.opens_sessions.swap(opens, Ordering::AcqRel) != opens
+    }
+
+    /// Takes up to `limit` of the workers' queries. Returns whether more may be queued.
+    pub fn take_queries(&self, limit: usize, take: impl FnMut(WorkerId, MissQuery)) -> bool {
+        self.director.take_queries(limit, take)
+    }
+
+    /// Takes up to `limit` sessions that have to be registered with their witnesses. Returns whether more may be
+    /// queued.
+    pub fn take_young(&self, limit: usize, take: impl FnMut(Slot)) -> bool {
+        self.director.take_young(limit, take)
+    }
+
+    /// Reads one of the workers' packet counters.
+    pub fn count(&self, count: Count) -> u64 {
+        self.director.count(count)
+    }
+
+    /// Passes the answer to a query back to the worker that queued the query.
+    pub fn answer(&self, worker: WorkerId, answer: MissAnswer) {
+        self.director.answer(worker, answer);
+    }
+
+    /// Requests a probe, which checks whether the client and the backend of an expired session still have the
+    /// connection.
+    pub fn probe(&self, probe: Probe) {
+        self.director.probe(probe);
+    }
+
+    /// Requests a health check of a direct-server-return backend along the path that clients' packets take; see
+    /// [`SessionTable::reach`].
+    pub fn check_reach(&self, check: ReachCheck) {
+        self.director.check_reach(check);
+    }
+
+    /// Discards the packets that are queued in the workers' receive rings.
+    pub fn discard_rings(&self) {
+        self.director.discard_rings();
+    }
+
+    /// Sets whether other directors are queried about an unknown UDP flow before a backend is chosen for it.
+    pub fn set_udp_ask(&self, ask: bool) {
+        self.director.set_query_udp(ask);
+    }
+
+    /// Sets whether new sessions use only half of the local ports (the source ports for connections to backends). After
+    /// a crash, sessions of the previous daemon process may still use the other half.
+    pub fn set_confined_ports(&self, confined: bool) {
+        self.director.set_confined_ports(confined);
+    }
+
+    /// A snapshot of all counters.
+    pub fn counters(&self) -> Result<CounterSnapshot, DirectorError> {
+        self.director.counters()
+    }
+
+    /// The traffic forwarded since the start.
+    pub fn traffic_totals(&self) -> TrafficTotals {
+        TrafficTotals::from_counters(&self.director.packets())
+    }
+
+    /// Returns a duplicate of the BPF link descriptor that keeps the XDP program attached.
+    pub fn link(&self) -> Option<OwnedFd> {
+        self.director.link()
+    }
+
+    /// Like `link`, but only if the program runs in native (driver) mode.
+    pub fn native_link(&self) -> Option<OwnedFd> {
+        self.link().filter(|_| self.director.mode() == &AttachedMode::Native)
+    }
+
+    /// Sets how long the XDP program keeps forwarding after this process has exited. With `None`, the program forwards
+    /// only for as long as the routers need to detect the failure.
+    pub fn set_grace_period(&self, grace_period: Option<Duration>) {
+        self.director.set_fast_lane_lease(grace_period);
+    }
+
+    /// Returns the XDP mode, `native` or `skb`. For `skb`, the second value is the reason why native mode is not used.
+    pub fn mode(&self) -> (&'static str, Option<String>) {
+        match self.director.mode() {
+            AttachedMode::Native => ("native", None),
+            AttachedMode::Skb { reason } => ("skb", Some(reason.clone())),
+        }
+    }
+
+    /// Returns how much traffic the fast lane forwards. If the fast lane is not in use, the status gives the reason.
+    pub fn fast_lane(&self) -> FastLaneStatus {
+        let (counters, closed) = self.director.fast_lane();
+        let packets = counters.to_backend_packets + counters.to_client_packets;
+        FastLaneStatus {
+            packets,
+            of_packets: packets + self.director.packets().count(Count::EstablishedByWorker),
+            closed: closed.map(str::to_owned),
+        }
+    }
+
+    /// The reason why a worker terminated unexpectedly, if any did.
+    pub async fn failed(&self) -> String {
+        loop {
+            if let Some(reason) = self.director.failure() {
+                return reason;
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
+
+    /// The problems that prevent the forwarder from handling all traffic, if any.
+    pub fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::from_iter(self.director.failure());
+        match self.director.unserved_queues() {
+            0 => {}
+            n => problems.push(format!(
+                "{n} receive queues have no worker: raise `workers` in the node file, or lower the \
+                 queues with `ethtool -L`"
+            )),
+        }
+        match self.director.workers_without_tx_queue() {
+            0 => {}
+            n => problems.push(format!(
+                "{n} receive queues have no transmit queue: stop holdfastd, enable all queues of the network card \
+                 (`ethtool -L`), and set `workers` in the node file to that number"
+            )),
+        }
+        problems
+    }
+}

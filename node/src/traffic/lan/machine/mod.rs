@@ -1,0 +1,410 @@
+//! Decides which addresses this director holds on the LAN. This module does no I/O, and all times are monotonic
+//! milliseconds.
+//!
+//! The announcer's desired routes are this director's *offers*. Directors exchange their offers and the addresses that
+//! they hold in heartbeats, and each of them computes the same [assignment](super::assign). In a move between two live
+//! directors, the old holder answers until the new holder has taken the address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use holdfast_schema::admin::AddressKind;
+use holdfast_schema::cluster::DirectorId;
+
+use super::address::{Address, Claim};
+use super::assign::{Table, assign};
+use super::frames::{Mac, Message};
+use super::heartbeat::{Entry, Heartbeat, MAX_PAGES, PAGE_ENTRIES, Stamp};
+use super::peers::{DEAD_MS, Peers};
+use super::view::{AddressView, Attachment, View};
+use crate::os::netlink::routes::DesiredRoutes;
+
+/// The interval between heartbeats.
+const HEARTBEAT_MS: u64 = 100;
+
+/// The interval between heartbeats and between link checks while a reply is overdue.
+const URGENT_MS: u64 = 50;
+
+/// The minimum time between two transmissions of an unchanged table.
+const RESEND_MS: u64 = 20;
+
+/// The time for which a director receives heartbeats before it takes any address.
+const LISTEN_MS: u64 = DEAD_MS + URGENT_MS;
+
+/// After this silence of the whole LAN, the director sends a request to another host.
+const LINK_CHECK_MS: u64 = 400;
+
+/// After this silence of the whole LAN, the director releases all addresses.
+const DETACHED_MS: u64 = 1_000;
+
+/// A longer pause between two steps is a stall, in which the other directors may have taken over.
+const STALL_MS: u64 = 300;
+
+/// The longest time for which a move waits until the two directors can exchange sessions.
+const UNLINKED_MS: u64 = 8_000;
+
+/// The interval between the probes of a free address. It grows if there are more than a hundred addresses.
+const WATCH_MS: u64 = 5_000;
+
+/// The maximum number of probes and announcements in one step.
+const BURST: usize = 128;
+
+/// The inputs that change rarely.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Config {
+    /// This director.
+    pub me: DirectorId,
+    /// This director's boot count.
+    pub incarnation: u64,
+    /// The MAC addresses of this director's data interfaces.
+    pub macs: [Mac; 2],
+    /// The time that is added to every timeout, for machines that pause.
+    pub slack_ms: u64,
+    /// The other members.
+    pub others: BTreeSet<DirectorId>,
+    /// The members with which this director has been able to exchange sessions for a while.
+    pub linked: BTreeSet<DirectorId>,
+    /// Whether this director reaches a majority of the voters.
+    pub has_quorum: bool,
+    /// The VIPs and LIPs that are on the LAN.
+    pub addresses: BTreeMap<IpAddr, AddressKind>,
+    /// Whether all data interfaces have a carrier.
+    pub carrier: bool,
+    /// Whether the LAN has a gateway or a backend. Only then does silence show that this director has lost the LAN.
+    pub has_neighbours: bool,
+}
+
+/// A frame to send.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Output {
+    /// Broadcast a heartbeat.
+    Heartbeat(Heartbeat),
+    /// Announce that this director holds the address.
+    Announce(IpAddr),
+    /// Probe whether another host uses the address.
+    Probe(IpAddr),
+    /// Send a request to one known host, or to several if `urgent` is set.
+    CheckLink {
+        /// Whether a takeover or a release depends on the reply.
+        urgent: bool,
+    },
+}
+
+/// The state machine of one director.
+#[derive(Debug, Default)]
+pub struct Machine {
+    config: Config,
+    term: u64,
+    offers: DesiredRoutes,
+    peers: Peers,
+    addresses: BTreeMap<IpAddr, Address>,
+    attachment: Attachment,
+    attached_ms: u64,
+    /// The last time at which anything was received from the LAN.
+    lan_ms: Option<u64>,
+    stepped_ms: u64,
+    /// The live directors to and from which addresses may move.
+    movable: BTreeSet<DirectorId>,
+    /// Whether the holders must be computed again.
+    dirty: bool,
+    view: Option<View>,
+    table: Vec<(IpAddr, Entry)>,
+    version: u32,
+    sequence: u64,
+    sent_version: u32,
+    table_requested: bool,
+    heartbeat_ms: u64,
+    link_check_ms: u64,
+    addresses_due_ms: u64,
+}
+
+impl Machine {
+    /// Sets the configuration.
+    pub fn configure(&mut self, config: Config) {
+        if config == self.config {
+            return;
+        }
+        self.addresses.retain(|address, _| config.addresses.contains_key(address));
+        for address in config.addresses.keys() {
+            self.addresses.entry(*address).or_default();
+        }
+        self.peers.slack_ms = config.slack_ms;
+        self.peers.retain(|id| config.others.contains(id));
+        (self.config, self.dirty) = (config, true);
+    }
+
+    /// Sets the offers. `term` is the number of the guard's releases.
+    pub fn offer(&mut self, term: u64, offers: &DesiredRoutes) {
+        // The other directors have discarded the table of the previous term.
+        self.table_requested |= term != self.term;
+        (self.term, self.offers, self.dirty) = (term, offers.clone(), true);
+    }
+
+    /// The frame that the guard sends if it releases in the current term.
+    pub fn farewell(&self) -> Heartbeat {
+        Heartbeat::farewell(self.config.me, self.config.incarnation, self.term, self.config.macs)
+    }
+
+    /// Handles an authentic heartbeat. Returns false if it is a replay or not from another member.
+    pub fn on_heartbeat(&mut self, heartbeat: Heartbeat, now_ms: u64) -> bool {
+        if !self.config.others.contains(&heartbeat.from) {
+            return false;
+        }
+        let me = (self.config.me, self.config.incarnation);
+        let Some(effect) = self.peers.receive(heartbeat, me, now_ms) else { return false };
+        self.lan_ms = Some(now_ms);
+        self.dirty |= effect.changed;
+        self.table_requested |= effect.needs_table;
+        true
+    }
+
+    /// Handles an ARP or neighbour discovery message. `first_interface` is set if it arrived where heartbeats do.
+    pub fn on_message(&mut self, message: &Message, first_interface: bool, now_ms: u64) {
+        if self.config.macs.contains(&message.mac) {
+            return;
+        }
+        if first_interface {
+            self.lan_ms = Some(now_ms);
+        }
+        if let Some(address) = message.sender.and_then(|sender| self.addresses.get_mut(&sender))
+            && !self.peers.has_mac(message.mac)
+        {
+            let before = address.foreign();
+            address.on_foreign(message.mac, now_ms);
+            self.dirty |= address.foreign() != before;
+            self.addresses_due_ms = self.addresses_due_ms.min(address.due_ms());
+        }
+    }
+
+    /// Whether this director answers for an address.
+    pub fn holds(&self, address: IpAddr) -> bool {
+        self.addresses.get(&address).is_some_and(Address::is_held)
+    }
+
+    /// Returns the holders of all addresses, if they have been computed again since the last call.
+    pub fn take_view(&mut self) -> Option<View> {
+        self.view.take()
+    }
+
+    /// Advances the machine. Call this before answering any request.
+    pub fn step(&mut self, now_ms: u64) -> Vec<Output> {
+        self.track_attachment(now_ms);
+        self.dirty |= self.peers.expire(now_ms, self.lan_ms.unwrap_or(0));
+        let movable = self.peers.alive().filter(|(id, peer)| {
+            self.config.linked.contains(id)
+                || peer.alive_since_ms.is_some_and(|since| now_ms >= since + UNLINKED_MS)
+        });
+        let movable: BTreeSet<DirectorId> = movable.map(|(id, _)| id).collect();
+        self.dirty |= movable != self.movable;
+        self.movable = movable;
+        if std::mem::take(&mut self.dirty) {
+            self.decide();
+        }
+        // Announcements go first, so that the hosts have switched before the old holder releases an address.
+        let mut out = Vec::new();
+        if self.attachment == Attachment::Attached && now_ms >= self.addresses_due_ms {
+            self.poll_addresses(now_ms, &mut out);
+        }
+        if self.config.carrier {
+            // A sole director sends heartbeats too, so that `holdfast setup` does not create a second cluster beside it.
+            self.send_heartbeats(now_ms, &mut out);
+        }
+        if self.config.carrier && !self.config.others.is_empty() {
+            self.check_link(now_ms, &mut out);
+        }
+        out
+    }
+
+    /// The time until the next step is due.
+    pub fn pause_ms(&self, now_ms: u64) -> u64 {
+        let mut due_ms = now_ms + URGENT_MS;
+        if self.dirty {
+            due_ms = now_ms;
+        } else if self.table_requested || self.peers.any_overdue(now_ms) {
+            due_ms = now_ms + 10;
+        }
+        if self.attachment == Attachment::Attached {
+            due_ms = due_ms.min(self.addresses_due_ms);
+        }
+        if self.config.carrier {
+            due_ms = due_ms.min(self.heartbeat_ms + HEARTBEAT_MS);
+        }
+        due_ms.saturating_sub(now_ms).max(1)
+    }
+
+    fn track_attachment(&mut self, now_ms: u64) {
+        let (alone, slack_ms) = (self.config.others.is_empty(), self.config.slack_ms);
+        if alone || !self.config.has_neighbours {
+            self.lan_ms = Some(now_ms);
+        }
+        let paused_ms = now_ms - std::mem::replace(&mut self.stepped_ms, now_ms);
+        let stalled = paused_ms > STALL_MS + slack_ms && !alone;
+        let attachment = match self.attachment {
+            _ if !self.config.carrier => Attachment::NoCarrier,
+            _ if self.lan_ms.is_none_or(|at| now_ms >= at + DETACHED_MS + slack_ms) => {
+                Attachment::Silent
+            }
+            Attachment::Listening | Attachment::Attached if !stalled => {
+                let listened = alone || now_ms >= self.attached_ms + LISTEN_MS;
+                if listened { Attachment::Attached } else { self.attachment }
+            }
+            _ => {
+                self.attached_ms = now_ms;
+                Attachment::Listening
+            }
+        };
+        if attachment == self.attachment {
+            return;
+        }
+        if attachment != Attachment::Attached {
+            // Other hosts may take the addresses while this director is away, so all are probed again.
+            self.addresses.values_mut().for_each(Address::reset);
+        }
+        if matches!(attachment, Attachment::NoCarrier | Attachment::Silent) {
+            self.peers.expire_all();
+        }
+        (self.attachment, self.dirty) = (attachment, true);
+    }
+
+    fn own_table(&self) -> Table {
+        let attached = self.attachment == Attachment::Attached;
+        let entry = |((ip, kind), address): ((&IpAddr, &AddressKind), &Address)| {
+            let offer = self.offers.get(ip).filter(|_| attached && address.is_usable());
+            let offer = offer.map(|metric| u16::try_from(*metric).unwrap_or(u16::MAX));
+            let (held, foreign) = (address.is_held(), address.foreign());
+            (*ip, Entry { kind: *kind, offer, held, takes: address.takes(), foreign })
+        };
+        self.config.addresses.iter().zip(self.addresses.values()).map(entry).collect()
+    }
+
+    /// Takes and releases addresses.
+    fn decide(&mut self) {
+        let (me, peers) = (self.config.me, &self.peers);
+        let others: Vec<(DirectorId, &Table)> =
+            peers.alive().filter_map(|(id, peer)| Some((id, peer.table.as_ref()?))).collect();
+        let informed = others.len() == peers.alive().count();
+        let rivals = |ip: &IpAddr| -> Vec<DirectorId> {
+            let holding = others.iter().filter(|(_, table)| table.get(ip).is_some_and(|e| e.held));
+            holding.map(|(id, _)| *id).collect()
+        };
+        for (ip, address) in &mut self.addresses {
+            if address.foreign().is_some_and(|mac| peers.has_mac(mac)) {
+                address.forget_foreign();
+            }
+            let claims = others.iter().filter_map(|(director, table)| {
+                let Entry { held, takes, .. } = *table.get(ip)?;
+                Some(Claim { director: *director, held, takes })
+            });
+            address.set_claims(claims.collect());
+        }
+        let own = self.own_table();
+        let wanted = assign(&others.iter().copied().chain([(me, &own)]).collect::<Vec<_>>());
+        let mut addresses = BTreeMap::new();
+        for ((ip, address), entry) in self.addresses.iter_mut().zip(own.values()) {
+            let (rivals, wanted) = (rivals(ip), wanted.get(ip).copied());
+            if entry.offer.is_none() {
+                address.release();
+            } else if wanted == Some(me) {
+                // A holder's newest sessions are lost if its VIP moves to a director that cannot query it. That is
+                // justified only if the new holder is still part of the cluster.
+                let may_move_from = |id| {
+                    let Config { linked, has_quorum, .. } = &self.config;
+                    self.movable.contains(id)
+                        && (linked.contains(id) || *has_quorum || entry.kind == AddressKind::Lip)
+                };
+                if !entry.held && informed && rivals.iter().all(may_move_from) {
+                    address.take();
+                }
+            } else if wanted.is_some_and(|id| rivals.contains(&id) && self.movable.contains(&id)) {
+                address.release();
+            }
+            self.dirty |= address.is_held() != entry.held;
+            let holders: Vec<_> =
+                address.is_held().then_some(me).into_iter().chain(rivals).collect();
+            let reported = || others.iter().find_map(|(_, table)| table.get(ip)?.foreign);
+            let view = AddressView {
+                kind: entry.kind,
+                holder: holders.first().copied(),
+                foreign: address.foreign().or_else(reported),
+                probing: self.attachment != Attachment::Silent
+                    && self.config.carrier
+                    && !address.is_usable(),
+                moving: holders != wanted.as_slice(),
+            };
+            addresses.insert(*ip, view);
+        }
+        let alive = peers.alive().map(|(id, _)| id).collect();
+        self.view = Some(View { attachment: self.attachment, alive, addresses });
+        let table: Vec<_> = self.own_table().into_iter().take(MAX_PAGES * PAGE_ENTRIES).collect();
+        if table != self.table {
+            (self.table, self.version) = (table, self.version.wrapping_add(1));
+        }
+        self.addresses_due_ms = 0;
+    }
+
+    fn poll_addresses(&mut self, now_ms: u64, out: &mut Vec<Output>) {
+        let watch_ms = WATCH_MS.max(self.addresses.len() as u64 * WATCH_MS / 100);
+        for (ip, address) in &mut self.addresses {
+            if out.len() < BURST && address.poll_announcement(now_ms, 6 * watch_ms) {
+                out.push(Output::Announce(*ip));
+            }
+        }
+        for (ip, address) in &mut self.addresses {
+            let before = (address.is_usable(), address.foreign());
+            if out.len() < BURST && address.poll_probe(now_ms, watch_ms) {
+                out.push(Output::Probe(*ip));
+                self.dirty |= before != (address.is_usable(), address.foreign());
+            }
+        }
+        let due = self.addresses.values().map(Address::due_ms);
+        self.addresses_due_ms = due.min().unwrap_or(u64::MAX);
+    }
+
+    /// Sends the whole table if it is new or was requested, and otherwise one page in each interval.
+    fn send_heartbeats(&mut self, now_ms: u64, out: &mut Vec<Output>) {
+        let since_ms = now_ms.saturating_sub(self.heartbeat_ms);
+        let wants_reply = self.peers.any_overdue(now_ms) || self.peers.any_incomplete();
+        let pages = self.table.len().div_ceil(PAGE_ENTRIES).max(1);
+        let is_new = self.version != self.sent_version;
+        let count = if is_new || (self.table_requested && since_ms >= RESEND_MS) {
+            (self.sent_version, self.table_requested) = (self.version, false);
+            pages
+        } else if since_ms >= if wants_reply { URGENT_MS } else { HEARTBEAT_MS } {
+            1
+        } else {
+            return;
+        };
+        self.heartbeat_ms = now_ms;
+        let Config { me, incarnation, macs, .. } = self.config;
+        for _ in 0..count {
+            self.sequence += 1;
+            let page = (self.sequence % pages as u64) as usize;
+            out.push(Output::Heartbeat(Heartbeat {
+                from: me,
+                stamp: Stamp { incarnation, term: self.term, sequence: self.sequence },
+                macs,
+                wants_reply,
+                receives: self.peers.received(now_ms),
+                version: self.version,
+                page: page as u16,
+                pages: pages as u16,
+                entries: self.table.chunks(PAGE_ENTRIES).nth(page).unwrap_or_default().to_vec(),
+            }));
+        }
+    }
+
+    /// Provokes a reply from the LAN, to distinguish the failure of another director from the loss of the LAN.
+    fn check_link(&mut self, now_ms: u64, out: &mut Vec<Output>) {
+        let silent_ms = self.lan_ms.map_or(u64::MAX, |at| now_ms.saturating_sub(at));
+        let overdue = self.peers.any_overdue(now_ms) && silent_ms >= URGENT_MS;
+        let interval_ms = if silent_ms >= DETACHED_MS { LINK_CHECK_MS } else { URGENT_MS };
+        if (overdue || silent_ms >= LINK_CHECK_MS) && now_ms >= self.link_check_ms + interval_ms {
+            self.link_check_ms = now_ms;
+            let urgent = overdue || silent_ms >= LINK_CHECK_MS + HEARTBEAT_MS;
+            out.push(Output::CheckLink { urgent });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

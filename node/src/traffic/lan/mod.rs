@@ -1,0 +1,185 @@
+//! Implements LAN mode, in which directors answer ARP and neighbour solicitations for the VIPs and local IPs (LIPs)
+//! instead of announcing routes. The director that answers for an address is the address's *holder*.
+//!
+//! [`machine`] decides which addresses this director holds, with the help of [`peers`], [`assign`] and [`address`].
+//! [`heartbeat`] and [`frames`] encode the frames. These modules do no I/O.
+//!
+//! [`responder`] is the thread that sends and receives the frames. [`service`] supplies it with [`Settings`], and
+//! [`kernel`] maintains the kernel's state. [`report`] describes the resulting [`view`] to the operator.
+
+pub mod address;
+pub mod assign;
+pub mod frames;
+pub mod heartbeat;
+pub mod kernel;
+pub mod machine;
+pub mod peers;
+pub mod report;
+pub mod responder;
+pub mod service;
+pub mod view;
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use nix::sys::eventfd::{EfdFlags, EventFd};
+
+use crate::cluster::Node;
+use crate::os::clock::mono_ms;
+use crate::os::interface::Interface;
+use crate::os::netlink::routes::DesiredRoutes;
+use crate::os::netlink::routes::METRIC_WORSE;
+use heartbeat::Key;
+use view::View;
+
+/// The time after the return of the LAN in which this director's health checks may still show the outage.
+const RECOVERY_MS: u64 = 5_000;
+
+/// The inputs of the LAN thread, other than the offers.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Settings {
+    /// The configuration of the state machine.
+    pub config: machine::Config,
+    /// The key of the heartbeats.
+    pub key: Key,
+    /// The data interfaces. Heartbeats use the first.
+    pub interfaces: Vec<Interface>,
+    /// The hosts on the first interface whose replies show that the LAN works.
+    pub neighbours: Vec<IpAddr>,
+}
+
+impl Settings {
+    /// The interface in whose subnet an address lies.
+    pub fn interface_of(&self, address: IpAddr) -> Option<&Interface> {
+        self.interfaces.iter().find(|interface| interface.source_for(address).is_some())
+    }
+}
+
+/// The events that the LAN thread counts.
+#[derive(Clone, Copy, Debug)]
+pub enum Event {
+    /// A heartbeat was sent.
+    HeartbeatSent,
+    /// A heartbeat was accepted.
+    HeartbeatReceived,
+    /// A heartbeat belonged to another cluster.
+    HeartbeatOtherCluster,
+    /// A heartbeat was damaged, forged or replayed.
+    HeartbeatRejected,
+    /// A request for an address was answered.
+    Answered,
+    /// An address was announced.
+    Announced,
+    /// An address was probed.
+    Probed,
+    /// The kernel refused a frame.
+    SendFailed,
+}
+
+impl Event {
+    /// All events with their labels in the metrics.
+    pub const ALL: [(Event, &str); 8] = [
+        (Event::HeartbeatSent, "heartbeat_sent"),
+        (Event::HeartbeatReceived, "heartbeat_received"),
+        (Event::HeartbeatOtherCluster, "heartbeat_other_cluster"),
+        (Event::HeartbeatRejected, "heartbeat_rejected"),
+        (Event::Answered, "answered"),
+        (Event::Announced, "announced"),
+        (Event::Probed, "probed"),
+        (Event::SendFailed, "send_failed"),
+    ];
+}
+
+/// The state that the LAN thread shares with the rest of the daemon. No access waits for a lock.
+pub struct Lan {
+    node: Arc<Node>,
+    /// The number of addresses that this director has taken or released.
+    pub address_changes: AtomicU64,
+    settings: ArcSwapOption<Settings>,
+    offers: ArcSwap<DesiredRoutes>,
+    view: ArcSwap<View>,
+    /// Wakes the thread after a change of the settings or the offers.
+    wake: EventFd,
+    events: [AtomicU64; Event::ALL.len()],
+    /// The last time at which this director was without the LAN, or 0.
+    detached_ms: AtomicU64,
+}
+
+impl Lan {
+    /// Creates the state of a director that holds nothing.
+    pub fn new(node: Arc<Node>) -> io::Result<Lan> {
+        Ok(Lan {
+            node,
+            address_changes: AtomicU64::new(0),
+            settings: ArcSwapOption::empty(),
+            offers: ArcSwap::default(),
+            view: ArcSwap::default(),
+            wake: EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC)?,
+            events: Default::default(),
+            detached_ms: AtomicU64::new(0),
+        })
+    }
+
+    /// Offers to hold the addresses of these routes.
+    pub fn offer(&self, routes: DesiredRoutes) {
+        if **self.offers.load() != routes {
+            self.offers.store(Arc::new(routes));
+            self.wake();
+        }
+    }
+
+    /// Lowers the preference of the VIPs if all LIPs of one address family of this director are in conflict, because
+    /// the director then cannot open full-NAT sessions.
+    pub fn demote_without_lips(
+        &self,
+        routes: &mut DesiredRoutes,
+        cluster: &ClusterState,
+        me: DirectorId,
+    ) {
+        let conflicts = self.view().conflicting_lips();
+        let lacks_family = |lip: &IpAddr| {
+            let mut own = cluster.lips_of(me).filter(|own| own.is_ipv4() == lip.is_ipv4());
+            cluster.lips_of(me).any(|own| own == *lip) && own.all(|own| conflicts.contains(&own))
+        };
+        if conflicts.iter().any(lacks_family) {
+            for (_, metric) in routes.iter_mut().filter(|(ip, _)| !cluster.lips.contains_key(ip)) {
+                *metric = METRIC_WORSE.max(*metric);
+            }
+        }
+    }
+
+    /// The latest holders.
+    pub fn view(&self) -> Arc<View> {
+        self.view.load_full()
+    }
+
+    /// The latest settings. `None` until this director is a member.
+    pub fn settings(&self) -> Option<Arc<Settings>> {
+        self.settings.load_full()
+    }
+
+    /// Whether this director is without the LAN, or was until a moment ago. Its health checks then fail for all
+    /// backends, and must not decide for the cluster.
+    pub fn was_detached(&self) -> bool {
+        let at_ms = self.detached_ms.load(Ordering::Relaxed);
+        at_ms != 0 && mono_ms() < at_ms + RECOVERY_MS
+    }
+
+    /// The number of events of one kind.
+    pub fn counted(&self, event: Event) -> u64 {
+        self.events[event as usize].load(Ordering::Relaxed)
+    }
+
+    fn count(&self, event: Event) {
+        self.events[event as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn wake(&self) {
+        // The write fails only if the counter is full, in which case the thread wakes anyway.
+        let _ = self.wake.write(1);
+    }
+}

@@ -1,0 +1,116 @@
+//! Describes the state of LAN mode to the operator: status, readiness and the checks of a configuration.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use holdfast_schema::admin::{AddressKind, AddressState, LanAddress, LanStatus};
+use holdfast_schema::cluster::ClusterState;
+use holdfast_schema::config::ClusterSpec;
+
+use super::frames::mac_text;
+use super::view::Attachment;
+use super::{Lan, Settings};
+use crate::cluster::text::list;
+
+/// The holders of all addresses.
+pub fn status(lan: &Lan) -> LanStatus {
+    let view = lan.view();
+    let Some(cluster) = lan.node.cluster() else { return LanStatus::default() };
+    let vips = cluster.vips().into_iter().map(|vip| (vip, AddressKind::Vip));
+    let lips = cluster.lips.keys().map(|lip| (*lip, AddressKind::Lip));
+    let settings = lan.settings();
+    let describe = |(address, kind): (IpAddr, AddressKind)| {
+        let known = view.addresses.get(&address);
+        // The thread may not have received a new configuration yet.
+        let is_new = settings.as_ref().is_some_and(|s| s.interface_of(address).is_some());
+        let unknown = if is_new { AddressState::Probing } else { AddressState::Unheld };
+        LanAddress {
+            address,
+            kind,
+            state: known.map_or(unknown, |known| known.state()),
+            holder: known.and_then(|known| Some(cluster.members.get(&known.holder?)?.name.clone())),
+            foreign_mac: known.and_then(|known| known.foreign).map(mac_text),
+        }
+    };
+    LanStatus { addresses: vips.chain(lips).map(describe).collect() }
+}
+
+/// The reasons why the addresses have not settled. A conflict is an outage instead, because waiting does not end it.
+pub fn unsettled(lan: &Lan) -> Vec<String> {
+    let status = status(lan);
+    let in_state = |state| -> Vec<IpAddr> {
+        status.addresses.iter().filter(|a| a.state == state).map(|a| a.address).collect()
+    };
+    let view = lan.view();
+    let moving = view.addresses.iter().filter(|(_, view)| view.moving && view.holder.is_some());
+    let reasons = [
+        ("checking that no other host uses", in_state(AddressState::Probing)),
+        ("no director holds", in_state(AddressState::Unheld)),
+        ("another director is taking over", moving.map(|(address, _)| *address).collect()),
+    ];
+    let reasons = reasons.into_iter().filter(|(_, addresses)| !addresses.is_empty());
+    reasons.map(|(reason, addresses)| format!("{reason} {}", list(&addresses))).collect()
+}
+
+/// The reason why this director cannot hold any address, if it has lost the LAN.
+pub fn detachment(lan: &Lan) -> Option<String> {
+    let node = &lan.node;
+    let interfaces = || node.spec.interfaces().collect::<Vec<_>>().join(" or ");
+    match lan.view().attachment {
+        Attachment::Listening | Attachment::Attached => None,
+        Attachment::NoCarrier => Some(format!("interface {} has no carrier", interfaces())),
+        Attachment::Silent => Some(format!(
+            "nothing arrives on {} from another director, a gateway or a backend",
+            node.spec.interface
+        )),
+    }
+}
+
+/// Those of the addresses that no data interface has in its subnet.
+pub fn off_link(settings: &Settings, addresses: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
+    addresses.filter(|address| settings.interface_of(*address).is_none()).collect()
+}
+
+/// The faults of a configuration that only a director's own routes and interfaces show.
+pub fn config_problems(lan: &Lan, cluster: &ClusterState, spec: &ClusterSpec) -> Vec<String> {
+    let (node, Some(settings)) = (&lan.node, lan.settings()) else { return Vec::new() };
+    let (network, mut problems) = (node.network.borrow().clone(), Vec::new());
+    for (_, gateway) in network.hops.gateways.keys() {
+        if spec.listeners.iter().any(|listener| listener.vip == *gateway) {
+            problems.push(format!("VIP {gateway} is the gateway: choose a free address"));
+        }
+        for pool in spec.lip_pool.iter().filter(|pool| pool.contains(*gateway)) {
+            problems.push(format!(
+                "LIP pool {pool} contains the gateway {gateway}: choose a prefix of free addresses"
+            ));
+        }
+    }
+    // The cluster refuses an address outside all subnets. Only the director knows which are on data interfaces.
+    let me = cluster.members.get(&settings.config.me);
+    let is_connected =
+        |ip: &IpAddr| me.is_some_and(|m| m.connected.iter().any(|p| p.contains(*ip)));
+    let pools = spec.lip_pool.iter().map(|pool| pool.address());
+    let addresses: BTreeSet<IpAddr> = spec.listeners.iter().map(|l| l.vip).chain(pools).collect();
+    for address in off_link(&settings, addresses.into_iter().filter(is_connected)) {
+        problems.push(format!(
+            "{address} is not in a subnet of a data interface: choose a free address in the subnet of {}",
+            node.spec.interface
+        ));
+    }
+    let backends = spec.groups.iter().flat_map(|group| &group.backends);
+    let backends = backends.map(|backend| backend.address.ip());
+    // Packets from the other directors' machines need a gateway as well.
+    let local = |ip: &IpAddr| {
+        let host = holdfast_schema::prefix::Prefix::host(*ip);
+        cluster.members.values().any(|member| member.connected.contains(&host))
+    };
+    for ip in backends.filter(local).collect::<BTreeSet<_>>() {
+        if !network.hops.gateways.keys().any(|(_, gateway)| gateway.is_ipv4() == ip.is_ipv4()) {
+            problems.push(format!(
+                "backend {ip} is on a director's machine, which needs a gateway that sends packets back to the LAN: \
+                 add a default route on the directors, or move the backend"
+            ));
+        }
+    }
+    problems
+}

@@ -1,0 +1,174 @@
+//! Builds the settings of the LAN thread from the cluster state and the network, and logs the thread's decisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use holdfast_schema::admin::AddressKind;
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::prefix::Prefix;
+
+use super::frames::mac_text;
+use super::heartbeat::Key;
+use super::kernel::Kernel;
+use super::machine::Config;
+use super::view::View;
+use super::{Lan, Settings};
+use crate::cluster::Shutdown;
+use crate::os::clock::{mono_ms, next_tick};
+use crate::os::interface::Interface;
+use crate::os::netlink::Netlink;
+use crate::os::netlink::watch::Network;
+
+/// Polling interval.
+const TICK: Duration = Duration::from_millis(100);
+
+/// The interval at which the interfaces are read even if the network watcher reports no change.
+const REFRESH_MS: u64 = 2_000;
+
+/// The time for which the store must have reached a director before addresses move to or from that director. After a
+/// partition, the two directors use this time to register and replicate the sessions that only one of them has.
+const LINKED_MS: u64 = 2_000;
+
+/// A longer `guard-timeout` shows that the machines pause, and extends the timeouts of the heartbeats by the difference.
+const USUAL_GUARD_TIMEOUT_MS: u32 = 150;
+
+/// The maximum number of backends that link checks use.
+const MAX_NEIGHBOURS: usize = 64;
+
+/// Builds the settings for the given members and interfaces.
+fn settings(
+    cluster: &ClusterState,
+    (me, incarnation): (DirectorId, u64),
+    guard_timeout_ms: u32,
+    network: &Network,
+    interfaces: Vec<Interface>,
+    (linked, has_quorum): (BTreeSet<DirectorId>, bool),
+) -> Option<Settings> {
+    let (first, last) = (interfaces.first()?, interfaces.last()?);
+    let vips = cluster.vips().into_iter().map(|vip| (vip, AddressKind::Vip));
+    let mut addresses: BTreeMap<IpAddr, AddressKind> =
+        cluster.lips.keys().map(|lip| (*lip, AddressKind::Lip)).chain(vips).collect();
+    addresses.retain(|address, _| interfaces.iter().any(|i| i.source_for(*address).is_some()));
+    let is_director =
+        |ip: &IpAddr| cluster.members.values().any(|m| m.connected.contains(&Prefix::host(*ip)));
+    let gateways = network.hops.gateways.keys().filter(|(index, _)| *index == first.index());
+    let backends = cluster.groups.values().flat_map(|group| group.backends.values());
+    let backends = backends.map(|backend| backend.spec.address.ip());
+    let neighbours: Vec<IpAddr> = (gateways.map(|(_, gateway)| *gateway).chain(backends))
+        .filter(|ip| first.source_for(*ip).is_some() && !is_director(ip))
+        .take(MAX_NEIGHBOURS)
+        .collect();
+    let config = Config {
+        me,
+        incarnation,
+        macs: [first.mac(), last.mac()],
+        others: cluster.members.keys().copied().filter(|id| *id != me).collect(),
+        slack_ms: guard_timeout_ms.saturating_sub(USUAL_GUARD_TIMEOUT_MS).into(),
+        linked,
+        has_quorum,
+        addresses,
+        carrier: network.links.iter().all(|(_, link)| link.up && link.carrier),
+        has_neighbours: !neighbours.is_empty(),
+    };
+    let key = Key::derive(&cluster.cluster_id, &cluster.bucket_key);
+    Some(Settings { config, key, interfaces, neighbours })
+}
+
+/// Runs until the daemon withdraws its addresses to shut down.
+pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
+    let node = &lan.node;
+    let (mut cluster_changed, mut network_changed) = (node.store.cluster(), node.network.clone());
+    let (mut kernel, mut logged) = (Kernel::default(), lan.view());
+    let mut up_since_ms: BTreeMap<DirectorId, u64> = BTreeMap::new();
+    let (mut refresh_ms, mut last_contact) = (0, (BTreeSet::new(), false));
+    while !node.has_begun(Shutdown::Withdrawing) {
+        let now_ms = mono_ms();
+        let up = node.store.peers().into_iter().filter(|peer| peer.up);
+        up_since_ms = up
+            .map(|peer| (peer.id, up_since_ms.get(&peer.id).copied().unwrap_or(now_ms)))
+            .collect();
+        let linked = up_since_ms.iter().filter(|(_, since)| now_ms >= **since + LINKED_MS);
+        let linked: BTreeSet<DirectorId> = linked.map(|(id, _)| *id).collect();
+        let contact = (linked, node.store.has_quorum());
+        let network = network_changed.borrow_and_update().clone();
+        if (now_ms >= refresh_ms || contact != last_contact)
+            && let (Some(cluster), Some(me), incarnation @ 1..) =
+                (node.cluster(), node.me(), node.store.incarnation())
+        {
+            (refresh_ms, last_contact) = (now_ms + REFRESH_MS, contact.clone());
+            // An interface that has disappeared keeps its last state. The network watcher reports it as down.
+            let old = lan.settings();
+            let interfaces = node.spec.interfaces().map(Interface::read).collect::<Result<_, _>>();
+            let interfaces = interfaces.ok().or_else(|| Some(old.as_ref()?.interfaces.clone()));
+            let interfaces = interfaces.unwrap_or_default();
+            let new = settings(
+                &cluster,
+                (me, incarnation),
+                node.spec.guard_timeout_ms,
+                &network,
+                interfaces,
+                contact,
+            );
+            if let Some(new) = new.filter(|new| old.as_deref() != Some(new)) {
+                kernel.join_groups(&new);
+                lan.settings.store(Some(Arc::new(new)));
+                lan.wake();
+            }
+        }
+        if let Some(settings) = lan.settings() {
+            let (view, me) = (lan.view(), settings.config.me);
+            let held = view.held_by(me).collect();
+            kernel.set_detours(&netlink, &settings, &network, held).await;
+            if !Arc::ptr_eq(&view, &logged) {
+                log_changes(&lan, &logged, &view, me);
+                logged = view;
+            }
+        }
+        tokio::select! {
+            Ok(()) = cluster_changed.changed() => refresh_ms = 0,
+            Ok(()) = network_changed.changed() => {
+                let new = network_changed.borrow().clone();
+                if new.links != network.links || !new.hops.gateways.keys().eq(network.hops.gateways.keys()) {
+                    refresh_ms = 0;
+                }
+            }
+            () = next_tick(TICK) => {}
+        }
+    }
+    if let Some(settings) = lan.settings() {
+        let network = node.network.borrow().clone();
+        kernel.set_detours(&netlink, &settings, &network, Vec::new()).await;
+    }
+}
+
+fn log_changes(lan: &Lan, old: &View, new: &View, me: DirectorId) {
+    if old.attachment != new.attachment {
+        tracing::info!(from = ?old.attachment, to = ?new.attachment, "connection to the LAN");
+    }
+    for director in old.alive.symmetric_difference(&new.alive) {
+        match new.alive.contains(director) {
+            true => tracing::info!(%director, "exchanging heartbeats on the LAN"),
+            false => tracing::warn!(%director, "no heartbeats on the LAN any more"),
+        }
+    }
+    let [before, held] = [old, new].map(|view| view.held_by(me).collect::<BTreeSet<_>>());
+    for address in before.symmetric_difference(&held) {
+        lan.address_changes.fetch_add(1, Ordering::Relaxed);
+        match held.contains(address) {
+            true => tracing::info!(%address, "took the address"),
+            false => tracing::info!(%address, "released the address"),
+        }
+    }
+    for (address, view) in &new.addresses {
+        match (old.addresses.get(address).and_then(|view| view.foreign), view.foreign) {
+            (None, Some(mac)) => {
+                tracing::warn!(%address, mac = mac_text(mac), "another host answers for the address");
+            }
+            (Some(_), None) => tracing::info!(%address, "the address conflict has ended"),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! Runs the packet forwarder, and shares its sessions, bindings and counts with the other directors.
+
+pub mod forward;
+pub mod inspect;
+pub mod lan;
+pub mod load;
+pub mod persistence;
+pub mod precautions;
+pub mod quarantine;
+pub mod sessions;

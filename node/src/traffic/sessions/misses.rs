@@ -1,0 +1,211 @@
+//! Handles *misses*, which are packets whose session on this director is either unknown or possibly stale. The worker
+//! (a forwarding thread) holds such a packet while this module sends a *query* to ask the other directors for the
+//! session. A *denial* is their answer that the session does not exist.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use holdfast_director::core::{MissAnswer, MissKind, MissQuery};
+use holdfast_director::director::WorkerId;
+use holdfast_schema::cluster::{ClusterState, Member, MemberState};
+use holdfast_state_store::MissVerdict;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use super::Sessions;
+use crate::traffic::persistence::service::Persistence;
+
+/// Maximum number of concurrent queries.
+pub const MAX_CONCURRENT_QUERIES: usize = 1_024;
+
+/// The maximum time to wait for the other directors' answers. A worker holds a packet for only 20 ms, and a later
+/// answer is useless, so this deadline is slightly shorter than 20 ms.
+const DEADLINE: Duration = Duration::from_millis(18);
+
+/// The deadline for a persistence claim, for which a worker holds a packet for 100 ms.
+pub const CLAIM_DEADLINE: Duration = Duration::from_millis(98);
+
+/// Sends queries to the other directors and passes their answers to the workers.
+pub struct MissHandler {
+    sessions: Arc<Sessions>,
+    persistence: Arc<Persistence>,
+    runtime: Handle,
+    permits: Arc<Semaphore>,
+    /// The queries in progress, which are tracked so that duplicates can be dropped. A worker repeats its query after
+    /// 5 ms. The repetition is unnecessary, because the store already retries the query at the same interval.
+    in_progress: Arc<Mutex<HashSet<(WorkerId, u64)>>>,
+}
+
+impl MissHandler {
+    /// Creates a handler that runs its queries on the current runtime.
+    pub fn new(sessions: Arc<Sessions>, persistence: Arc<Persistence>) -> MissHandler {
+        MissHandler {
+            sessions,
+            persistence,
+            runtime: Handle::current(),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)),
+            in_progress: Arc::default(),
+        }
+    }
+
+    /// Queries the other directors and passes the result to the worker. Does nothing if the same query is already in
+    /// progress.
+    pub fn handle(&self, worker: WorkerId, query: MissQuery) {
+        // IP fragments are easy to forge, so queries about fragments are refused once half of the capacity is in use,
+        // and so are those for new connections. The other half remains for queries about existing sessions.
+        let crowded = self.permits.available_permits() < MAX_CONCURRENT_QUERIES / 2;
+        if crowded && (query.kind == MissKind::Fragment || query.kind.is_placement()) {
+            return reply(&self.sessions, worker, MissAnswer::Unknown { id: query.id });
+        }
+        let query_id = (worker, query.id);
+        if !self.in_progress.lock().insert(query_id) {
+            return;
+        }
+        let Ok(permit) = self.permits.clone().try_acquire_owned() else {
+            self.in_progress.lock().remove(&query_id);
+            self.sessions.counters.misses_overflow.fetch_add(1, Ordering::Relaxed);
+            reply(&self.sessions, worker, MissAnswer::Unknown { id: query.id });
+            return;
+        };
+        self.sessions.counters.misses_pending.fetch_add(1, Ordering::Relaxed);
+        let (sessions, in_progress) = (self.sessions.clone(), self.in_progress.clone());
+        let persistence = self.persistence.clone();
+        self.runtime.spawn(async move {
+            let node = &sessions.node;
+            let verdict = match query.ack {
+                // The worker finds the result of a claim among its persistence entries.
+                _ if matches!(query.kind, MissKind::Claim(_)) => {
+                    match persistence.claim(&query, CLAIM_DEADLINE).await {
+                        true => MissVerdict::Denied,
+                        false => MissVerdict::Unknown,
+                    }
+                }
+                Some(ack) => node.store.query_by_ack(query.key, ack, DEADLINE).await,
+                None => node.store.query(query.key, query.known, DEADLINE).await,
+            };
+            if !matches!(verdict, MissVerdict::Found(_)) {
+                tracing::debug!(key = %query.key, kind = ?query.kind, ?verdict, "not found");
+            }
+            let verdict = match node.cluster() {
+                Some(cluster) => verdict_for_syn(&query, verdict, &cluster),
+                None => verdict,
+            };
+            let answer = answer(&query, verdict, node.denial_is_authoritative());
+            in_progress.lock().remove(&query_id);
+            reply(&sessions, worker, answer);
+            sessions.counters.misses_pending.fetch_sub(1, Ordering::Relaxed);
+            drop(permit);
+        });
+    }
+}
+
+/// Withholds the denial of a SYN while a serving director is down, so that a hash chooses the backend. That director
+/// may only be cut off. If the SYN's retransmission reaches it, it cannot find the session, and uses the hash too.
+pub fn verdict_for_syn(
+    query: &MissQuery,
+    verdict: MissVerdict,
+    cluster: &ClusterState,
+) -> MissVerdict {
+    let is_missing = |member: &Member| {
+        member.down && matches!(member.state, MemberState::Active | MemberState::Draining)
+    };
+    match (query.kind, &verdict) {
+        (MissKind::Syn(_), MissVerdict::Denied | MissVerdict::NotFound)
+            if cluster.members.values().any(is_missing) =>
+        {
+            MissVerdict::Unknown
+        }
+        _ => verdict,
+    }
+}
+
+/// Converts the result of the store's query into the answer for a worker.
+pub fn answer(
+    query: &MissQuery,
+    verdict: MissVerdict,
+    denial_is_authoritative: bool,
+) -> MissAnswer {
+    let id = query.id;
+    match verdict {
+        MissVerdict::Found(record) => MissAnswer::Found { id, record: *record },
+        MissVerdict::Denied if denial_is_authoritative => MissAnswer::Denied { id },
+        // For UDP and for a SYN, a denial only makes this director create a new session. That is harmless, whereas
+        // waiting for an authoritative answer would block new flows for seconds.
+        MissVerdict::Denied | MissVerdict::NotFound
+            if query.kind == MissKind::Udp || query.kind.is_placement() =>
+        {
+            MissAnswer::Denied { id }
+        }
+        MissVerdict::Denied | MissVerdict::NotFound | MissVerdict::Unknown => {
+            MissAnswer::Unknown { id }
+        }
+    }
+}
+
+fn reply(sessions: &Sessions, worker: WorkerId, answer: MissAnswer) {
+    if let Some(forwarder) = sessions.forwarder.get() {
+        forwarder.answer(worker, answer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::flow::{FlowKey, Protocol};
+
+    use super::*;
+
+    #[test]
+    fn syn_is_not_denied_while_a_serving_director_is_down() {
+        let mut cluster = crate::cluster::fixture::cluster();
+        let address = "192.0.2.1:7411".parse().unwrap();
+        let id = holdfast_schema::cluster::DirectorId(9);
+        let member = holdfast_state_store::control::founder(
+            id,
+            "d9".to_owned(),
+            address,
+            [0; 32],
+            Vec::new(),
+        );
+        let key = FlowKey::new(Protocol::Tcp, address, address);
+        for (kind, state, down, expected) in [
+            (MissKind::Syn(1), MemberState::Active, true, MissVerdict::Unknown),
+            (MissKind::Syn(1), MemberState::Active, false, MissVerdict::NotFound),
+            (MissKind::Syn(1), MemberState::Drained, true, MissVerdict::NotFound),
+            (MissKind::Udp, MemberState::Active, true, MissVerdict::NotFound),
+        ] {
+            cluster.members = [(id, Member { state, down, ..member.clone() })].into();
+            let query = MissQuery { id: 7, key, kind, known: None, ack: None };
+            assert_eq!(verdict_for_syn(&query, MissVerdict::NotFound, &cluster), expected);
+        }
+    }
+
+    #[test]
+    fn non_authoritative_denial_is_accepted_only_for_udp() {
+        let query = |kind| {
+            let key = ([192, 0, 2, 1], 1).into();
+            MissQuery {
+                id: 7,
+                key: FlowKey::new(Protocol::Tcp, key, key),
+                kind,
+                known: None,
+                ack: None,
+            }
+        };
+        let (denied, unsure) = (MissAnswer::Denied { id: 7 }, MissAnswer::Unknown { id: 7 });
+        for (kind, verdict, stable, expected) in [
+            (MissKind::Tcp, MissVerdict::Denied, true, &denied),
+            (MissKind::Tcp, MissVerdict::Denied, false, &unsure),
+            (MissKind::Tcp, MissVerdict::NotFound, true, &unsure),
+            (MissKind::LipReply, MissVerdict::NotFound, true, &unsure),
+            (MissKind::Udp, MissVerdict::Denied, false, &denied),
+            (MissKind::Udp, MissVerdict::NotFound, false, &denied),
+            (MissKind::Udp, MissVerdict::Unknown, true, &unsure),
+        ] {
+            let got = answer(&query(kind), verdict.clone(), stable);
+            assert_eq!(&got, expected, "{kind:?} {verdict:?} {stable}");
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Runs the thread that empties the queues of the workers (the forwarding threads). This thread handles the workers'
+//! queries about unknown sessions, and registers new sessions with their witnesses. A query wakes the thread, because a
+//! packet is waiting for the answer. The thread finds new sessions by polling. After some seconds without any, it
+//! becomes *dormant*: it polls rarely, and the next new session wakes it.
+//!
+//! A witness is another director that keeps a copy of a young (not yet replicated) session in memory. If a witness may
+//! have missed registrations, a *full resync* scans the session table and sends all young sessions again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_director::core::Count;
+use holdfast_director::session::{SessionTable, YoungScan};
+use holdfast_schema::session::SessionRecord;
+use holdfast_state_store::RegistrarHandle;
+use holdfast_state_store::witness::HEARTBEAT_MS;
+
+use super::Sessions;
+use super::misses::MissHandler;
+use crate::cluster::Shutdown;
+use crate::os::clock::mono_ms;
+use crate::traffic::forward::Forwarder;
+
+/// The polling interval while work accumulates. Otherwise the interval doubles up to `IDLE_INTERVAL`, which equals the
+/// interval between two batches of registrations.
+const BUSY_INTERVAL: Duration = Duration::from_micros(500);
+const IDLE_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The time without work after which the thread becomes dormant, in milliseconds. It outlasts the first retransmissions
+/// of a SYN, because a session that is registered again after a split SYN does not wake the thread.
+const DORMANT_AFTER_MS: u64 = 4_000;
+
+/// The polling interval of the dormant thread. Every second poll sends a heartbeat to the witnesses.
+const DORMANT_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS / 2 + 1);
+
+/// The time after a new session for which [`Forwarder::opens_sessions`] holds, in milliseconds.
+const OPENING_MS: u64 = 4_000;
+
+/// The maximum numbers of queries and of new sessions that one poll takes from the queues. The limits prevent either
+/// kind of work from starving the other.
+const MAX_QUERIES: usize = 256;
+const MAX_NEW_SESSIONS: usize = 512;
+
+/// A poll that finds this many new sessions shortens the polling interval, so that the next poll can take all new
+/// sessions. With fewer sessions, an earlier poll would only cost a wake-up, because no batch is due yet.
+const BUSY_SESSIONS: usize = MAX_NEW_SESSIONS / 16;
+
+/// The number of session table slots visited per poll during a full resync.
+const RESYNC_SLOTS: usize = 2_048;
+
+/// Runs until the daemon stops.
+pub fn run(sessions: &Sessions, misses: &MissHandler) {
+    let (node, Some(forwarder)) = (&sessions.node, sessions.forwarder.get()) else { return };
+    let table = forwarder.sessions().clone();
+    let mut registration = Registration::default();
+    let (mut more, mut pause) = (false, BUSY_INTERVAL);
+    let (mut dormant, mut worked_ms) = (false, mono_ms());
+    while !node.has_begun(Shutdown::Stopping) {
+        if !more {
+            forwarder.wait_for_queries(pause);
+        }
+        let handle_query = |worker, query| misses.handle(worker, query);
+        more = forwarder.take_queries(MAX_QUERIES, handle_query);
+        let is_busy = node
+            .store
+            .registrar()
+            .is_some_and(|registrar| registration.poll(forwarder, &table, &registrar));
+        let now_ms = mono_ms();
+        if more || registration.has_new_sessions {
+            worked_ms = now_ms;
+        }
+        let was_dormant = std::mem::replace(&mut dormant, now_ms >= worked_ms + DORMANT_AFTER_MS);
+        if dormant != was_dormant {
+            forwarder.set_dormant(dormant);
+        }
+        if forwarder.set_opens_sessions(now_ms < worked_ms + OPENING_MS) {
+            node.notify();
+        }
+        pause = if is_busy || more {
+            BUSY_INTERVAL
+        } else if dormant && was_dormant && pause >= IDLE_INTERVAL {
+            DORMANT_INTERVAL
+        } else {
+            IDLE_INTERVAL.min(pause * 2)
+        };
+    }
+}
+
+/// The progress of registering new sessions with their witnesses.
+#[derive(Default)]
+struct Registration {
+    walk: Option<YoungScan>,
+    records: Vec<SessionRecord>,
+    lost: u64,
+    /// Whether the last poll found sessions to register.
+    has_new_sessions: bool,
+}
+
+impl Registration {
+    /// Registers the queued sessions and advances a full resync. Returns whether the next poll should follow soon.
+    fn poll(
+        &mut self,
+        forwarder: &Forwarder,
+        table: &Arc<SessionTable>,
+        registrar: &RegistrarHandle,
+    ) -> bool {
+        let now_ms = mono_ms();
+        self.records.clear();
+        let take = |slot| self.records.extend(table.young_record(slot, now_ms));
+        let mut behind = forwarder.take_young(MAX_NEW_SESSIONS, take);
+        loop {
+            if self.records.len() >= 2 * MAX_NEW_SESSIONS {
+                behind = true;
+                break;
+            }
+            let Some(slot) = table.next_reregistration() else { break };
+            self.records.extend(table.young_record(slot, now_ms));
+        }
+        let any = !self.records.is_empty();
+        let many = self.records.len() >= BUSY_SESSIONS;
+        self.has_new_sessions = any;
+        if any {
+            registrar.on_opened(&self.records);
+        }
+        // Check whether the workers have dropped any registrations before sending anything to the witnesses. A witness
+        // that missed a registration must not tell other directors that a session does not exist.
+        let lost = forwarder.count(Count::RegistrationsDropped);
+        if lost != self.lost {
+            self.lost = lost;
+            registrar.on_sessions_dropped();
+        }
+        if registrar.begin_walk_if_due() {
+            self.walk = Some(YoungScan::default());
+        }
+        self.continue_resync(table, registrar, now_ms);
+        registrar.send(behind) || many || behind || self.walk.is_some()
+    }
+
+    fn continue_resync(&mut self, table: &SessionTable, registrar: &RegistrarHandle, now_ms: u64) {
+        let Some(walk) = &mut self.walk else { return };
+        let Some(room) = registrar.walk_capacity() else {
+            self.walk = None;
+            return;
+        };
+        self.records.clear();
+        let limit = room.min(MAX_NEW_SESSIONS);
+        let complete =
+            walk.step(table, now_ms, RESYNC_SLOTS, limit, |record| self.records.push(record));
+        registrar.on_walked(&self.records, complete);
+        if complete {
+            self.walk = None;
+        }
+    }
+}
