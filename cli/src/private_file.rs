@@ -1,34 +1,18 @@
 //! Atomically writes a file that only its owner can read.
 
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 /// Writes the file and syncs it to disk. An existing file is replaced only when the new file is complete.
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let name = path.file_name().ok_or_else(|| io::Error::other("the path has no file name"))?;
-    let dir = match path.parent() {
-        Some(dir) if dir != Path::new("") => dir,
-        _ => Path::new("."),
-    };
-    let temp_path = dir.join(format!(".{}.{}.new", name.to_string_lossy(), std::process::id()));
-    let write_and_rename = || {
-        let mut file =
-            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temp_path, path)?;
-        File::open(dir)?.sync_all()
-    };
-    write_and_rename().inspect_err(|_| {
-        // Remove the temporary file. Ignore errors, because the file may never have been created.
-        let _ = fs::remove_file(&temp_path);
-    })
+    let temporary = path.with_file_name(format!(".{}.{}.new", name.display(), std::process::id()));
+    holdfast_common::file::replace_through(&temporary, path, 0o600, |file| file.write_all(bytes))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;

@@ -1,8 +1,8 @@
 //! Executes a plan, and waits until the director is ready.
 
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -274,19 +274,12 @@ fn replace_file(path: &Path, bytes: &[u8], mode: Option<u32>) -> io::Result<()> 
     }
     let old = path.metadata().ok();
     let temporary = directory.join(format!(".holdfast-setup.{}", std::process::id()));
-    let write_and_rename = || {
-        let mut file =
-            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    holdfast_common::file::replace_through(&temporary, &path, 0o600, |file| {
         file.write_all(bytes)?;
         if let Some(old) = old.as_ref().filter(|_| mode.is_none()) {
-            fchown(&file, Some(old.uid()), Some(old.gid()))?;
+            fchown(&*file, Some(old.uid()), Some(old.gid()))?;
         }
         let mode = mode.or(old.as_ref().map(|old| old.mode() & 0o777)).unwrap_or(0o644);
-        file.set_permissions(Permissions::from_mode(mode))?;
-        file.sync_all()?;
-        fs::rename(&temporary, &path)?;
-        File::open(directory)?.sync_all()
-    };
-    // The temporary file may never have been created, so a failure to remove it is ignored.
-    write_and_rename().inspect_err(|_| drop(fs::remove_file(&temporary)))
+        file.set_permissions(Permissions::from_mode(mode))
+    })
 }

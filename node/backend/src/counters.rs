@@ -1,5 +1,7 @@
 //! Lists the BPF programs' counters, with their descriptions and Prometheus names.
 
+use holdfast_common::metrics::{Exposition, Metric};
+
 /// Mirrors `enum counter` in `bpf/maps.h`, in the same order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
@@ -29,10 +31,11 @@ use Counter::{
 pub struct Family {
     /// The metric's name.
     pub name: &'static str,
+    /// The name of the metric's label, unless it has only one counter.
+    pub labels: &'static [&'static str],
     /// The metric's help text.
     pub help: &'static str,
-    /// The metric's counters, each with its label and the description that the `status` command prints. The label is
-    /// empty if the metric has only one counter.
+    /// The metric's counters, each with its label value and the description that the `status` command prints.
     pub counters: &'static [(Counter, &'static str, &'static str)],
 }
 
@@ -40,73 +43,61 @@ pub struct Family {
 pub const FAMILIES: [Family; 5] = [
     Family {
         name: "holdfast_backend_connections_total",
+        labels: &["client"],
         help: "TCP connections that came from a LIP or carried a client address option.",
         counters: &[
-            (ClientsLearned, "client=\"known\"", "connections whose client is known"),
-            (
-                ClientsAbsent,
-                "client=\"unknown\"",
-                "connections from a LIP without a client address",
-            ),
+            (ClientsLearned, "known", "connections whose client is known"),
+            (ClientsAbsent, "unknown", "connections from a LIP without a client address"),
             (
                 ClientsForeign,
-                "client=\"refused\"",
+                "refused",
                 "client addresses ignored: source is not a LIP, or destination is a VIP",
             ),
         ],
     },
     Family {
         name: "holdfast_backend_tunnel_packets_total",
+        labels: &["kind"],
         help: "Decapsulated tunnel packets. Packets that the kernel has merged (GRO) count once.",
         counters: &[
-            (TunnelIpip, "kind=\"ipip\"", "packets decapsulated from IPIP"),
-            (TunnelGre, "kind=\"gre\"", "packets decapsulated from GRE"),
-            (TunnelGue, "kind=\"gue\"", "packets decapsulated from GUE"),
+            (TunnelIpip, "ipip", "packets decapsulated from IPIP"),
+            (TunnelGre, "gre", "packets decapsulated from GRE"),
+            (TunnelGue, "gue", "packets decapsulated from GUE"),
         ],
     },
     Family {
         name: "holdfast_backend_tunnel_refused_total",
+        labels: &["reason"],
         help: "Tunnel packets that were dropped (not_vip, malformed) or left to the kernel (the others).",
         counters: &[
-            (TunnelNotVip, "reason=\"not_vip\"", "not addressed to a tunnel VIP, dropped"),
-            (TunnelMalformed, "reason=\"malformed\"", "malformed, dropped"),
-            (
-                TunnelNotDirector,
-                "reason=\"not_director\"",
-                "not from a director, left to the kernel",
-            ),
-            (
-                TunnelNotAccepted,
-                "reason=\"switched_off\"",
-                "tunnel type is disabled, left to the kernel",
-            ),
-            (
-                TunnelFragment,
-                "reason=\"fragment\"",
-                "outer packet is fragmented, left to the kernel",
-            ),
+            (TunnelNotVip, "not_vip", "not addressed to a tunnel VIP, dropped"),
+            (TunnelMalformed, "malformed", "malformed, dropped"),
+            (TunnelNotDirector, "not_director", "not from a director, left to the kernel"),
+            (TunnelNotAccepted, "switched_off", "tunnel type is disabled, left to the kernel"),
+            (TunnelFragment, "fragment", "outer packet is fragmented, left to the kernel"),
         ],
     },
     Family {
         name: "holdfast_backend_mss_clamped_total",
+        labels: &[],
         help: "SYN-ACKs whose MSS was lowered to fit the tunnel or the listener's mss.",
         counters: &[(MssClamped, "", "SYN-ACKs with a lowered MSS")],
     },
     Family {
         name: "holdfast_backend_udp_answers_total",
+        labels: &[],
         help: "Datagrams that were sent from the VIP instead of the machine's own address.",
         counters: &[(UdpAnswers, "", "datagrams sent from their VIP")],
     },
 ];
 
 /// Formats the counters in the Prometheus text format.
-pub fn exposition(count: impl Fn(Counter) -> anyhow::Result<u64>) -> anyhow::Result<String> {
-    let mut text = String::new();
-    for family in &FAMILIES {
-        text += &format!("# HELP {0} {1}\n# TYPE {0} counter\n", family.name, family.help);
-        for (counter, label, _) in family.counters {
-            let braces = if label.is_empty() { String::new() } else { format!("{{{label}}}") };
-            text += &format!("{}{braces} {}\n", family.name, count(*counter)?);
+pub fn exposition(count: impl Fn(Counter) -> anyhow::Result<u64>) -> anyhow::Result<Exposition> {
+    let mut text = Exposition::default();
+    for Family { name, labels, help, counters } in FAMILIES {
+        let metric = Metric { name, kind: "counter", labels, help };
+        for (counter, label, _) in counters {
+            text.put(metric, &[*label][..labels.len()], count(*counter)?);
         }
     }
     Ok(text)
@@ -136,7 +127,7 @@ mod tests {
 
     #[test]
     fn exposition_uses_prometheus_text_format() {
-        let text = exposition(|counter| Ok(counter as u64)).unwrap();
+        let text = exposition(|counter| Ok(counter as u64)).unwrap().text();
         assert!(
             text.contains("\nholdfast_backend_tunnel_packets_total{kind=\"gre\"} 4\n"),
             "{text}"

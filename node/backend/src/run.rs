@@ -3,16 +3,13 @@
 //!
 //! The daemon periodically fetches the cluster's facts.
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use axum::Router;
-use axum::http::StatusCode;
-use axum::routing::get;
+use holdfast_common::metrics::Metric;
+use holdfast_common::server::serve_metrics;
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -59,7 +56,10 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         record_success(&health, started, facts.revision);
     }
     if let Some(listener) = listener {
-        serve(listener, pins, started, health.clone())?;
+        tracing::info!("metrics at http://{}/metrics", listener.local_addr()?);
+        let health = health.clone();
+        let scrape = move || metrics(&pins, started, &health).map_err(|e| format!("{e:#}"));
+        tokio::spawn(serve_metrics(listener, scrape));
     }
     // Ignore errors, because the daemon may be running without systemd.
     let _ = sd_notify::notify(&[NotifyState::Ready]);
@@ -104,23 +104,6 @@ fn record_success(health: &Health, started: Instant, revision: u64) {
     health.applied_at.store(started.elapsed().as_secs().max(1), Ordering::Relaxed);
 }
 
-fn serve(
-    listener: TcpListener,
-    pins: PathBuf,
-    started: Instant,
-    health: Arc<Health>,
-) -> anyhow::Result<SocketAddr> {
-    let address = listener.local_addr()?;
-    let handler = move || {
-        let text = metrics(&pins, started, &health);
-        async move { text.map_err(|e| (StatusCode::INTERNAL_SERVER_ERROR, format!("{e:#}\n"))) }
-    };
-    let router = Router::new().route("/metrics", get(handler));
-    tokio::spawn(async move { axum::serve(listener, router).await });
-    tracing::info!("metrics at http://{address}/metrics");
-    Ok(address)
-}
-
 fn metrics(pins: &std::path::Path, started: Instant, health: &Health) -> anyhow::Result<String> {
     let maps = Maps::open(pins)?;
     let mut text = exposition(|counter| maps.count(counter))?;
@@ -151,7 +134,7 @@ fn metrics(pins: &std::path::Path, started: Instant, health: &Health) -> anyhow:
         ),
     ] {
         let name = format!("holdfast_backend_{name}");
-        text += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n");
+        text.put(Metric { name: &name, kind, labels: &[], help }, &[], value);
     }
-    Ok(text)
+    Ok(text.text())
 }

@@ -90,10 +90,10 @@ async fn collect_status(config: &Config) -> anyhow::Result<Status> {
     }
     for family in &FAMILIES {
         for (counter, label, _) in family.counters {
-            let label = label.split('"').nth(1).map(|l| format!(".{l}")).unwrap_or_default();
+            let dot = if label.is_empty() { "" } else { "." };
             let name =
                 family.name.trim_start_matches("holdfast_backend_").trim_end_matches("_total");
-            status.counters.insert(format!("{name}{label}"), maps.count(*counter)?);
+            status.counters.insert(format!("{name}{dot}{label}"), maps.count(*counter)?);
         }
     }
     Ok(status)

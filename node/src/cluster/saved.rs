@@ -2,8 +2,6 @@
 //! daemon also reads it during a cold start, while the replicated store has no cluster state yet. The copy holds no
 //! secrets: the private key of the cluster's certificate authority is never written to it.
 
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,13 +33,7 @@ pub fn read(data_dir: &Path) -> Option<ClusterState> {
 
 /// Replaces the saved state atomically.
 pub fn write(data_dir: &Path, cluster: &ClusterState) -> std::io::Result<()> {
-    let (path, temporary) = (file(data_dir), data_dir.join("last-cluster.json.new"));
-    let mut options = std::fs::OpenOptions::new();
-    let mut output =
-        options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-    output.write_all(&serde_json::to_vec(cluster)?)?;
-    output.sync_all()?;
-    std::fs::rename(temporary, path)
+    holdfast_common::file::replace(&file(data_dir), 0o600, &serde_json::to_vec(cluster)?)
 }
 
 /// Rewrites the file whenever the cluster state changes.

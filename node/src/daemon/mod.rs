@@ -135,10 +135,12 @@ impl Tasks {
         running.admin = true;
         tokio::spawn(admin::server::run(listener, api.clone()));
         if let Some(address) = spec.metrics_address {
-            let listener = metrics::server::bind(address)
+            let listener = tokio::net::TcpListener::bind(address)
                 .await
                 .with_context(|| format!("metrics address {address}"))?;
-            tokio::spawn(metrics::server::run(listener, api.clone()));
+            let api = api.clone();
+            let scrape = move || Ok(metrics::collect::scrape(&api).text());
+            tokio::spawn(holdfast_common::server::serve_metrics(listener, scrape));
         }
         if let Some(address) = spec.backends_address {
             let listener = facts::bind(address)

@@ -8,8 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use holdfast_node::api::metrics::names::{self, Kind};
-use prometheus::core::Collector;
-use prometheus::process_collector::ProcessCollector;
 
 fn repository_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
@@ -48,8 +46,11 @@ fn exported() -> BTreeMap<String, BTreeSet<String>> {
             exported.insert(metric.name, labels);
         }
     }
-    for family in ProcessCollector::new(std::process::id() as i32, "holdfast").collect() {
-        exported.insert(family.name().to_owned(), BTreeSet::new());
+    let process = holdfast_common::metrics::process("holdfast");
+    for (name, _) in
+        process.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '))
+    {
+        exported.insert(name.to_owned(), BTreeSet::new());
     }
     exported
 }

@@ -3,9 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use prometheus::core::Collector;
-use prometheus::process_collector::ProcessCollector;
-
 pub const REFERENCE: &str = include_str!("../../../docs/proxy-metrics.md");
 
 /// Returns the name of every time series that a proxy exports, each with the names of its labels.
@@ -26,8 +23,11 @@ pub fn exported() -> BTreeMap<String, BTreeSet<String>> {
             exported.insert(name.to_owned(), labels);
         }
     }
-    for family in ProcessCollector::new(std::process::id() as i32, "holdfast_proxy").collect() {
-        exported.insert(family.name().to_owned(), BTreeSet::new());
+    let process = holdfast_common::metrics::process("holdfast_proxy");
+    for (name, _) in
+        process.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '))
+    {
+        exported.insert(name.to_owned(), BTreeSet::new());
     }
     exported
 }

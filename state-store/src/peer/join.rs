@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::error::{JoinError, close, describe};
 use super::metrics::{HandshakeFailure, add};
 use super::network::Shared;
-use super::verify::{ClusterVerifier, PinnedKeyVerifier};
+use super::verify::{any_director, pinned_key};
 use super::{PeerInfo, tls};
 use crate::pki::{JoinToken, director_name};
 
@@ -106,7 +106,7 @@ pub async fn is_running(member: &PeerInfo) -> bool {
     let dial = async {
         let endpoint = socket(member.address).ok()?;
         let config =
-            tls::anonymous_client(Arc::new(PinnedKeyVerifier::new(member.key_fingerprint))).ok()?;
+            tls::anonymous_client(pinned_key(member.key_fingerprint, Arc::default())).ok()?;
         // The TLS server name is irrelevant, because the verifier identifies the member by its known public key.
         let connection =
             endpoint.connect_with(config, member.address, "director").ok()?.await.ok()?;
@@ -132,8 +132,8 @@ async fn send_request(
     request: &[u8],
 ) -> Result<Bytes, String> {
     let endpoint = socket(address).map_err(|e| format!("cannot create a socket: {e}"))?;
-    let verifier = ClusterVerifier { cluster: token.cluster, authority: token.authority };
-    let config = tls::anonymous_client(Arc::new(verifier)).map_err(|e| e.to_string())?;
+    let verifier = any_director(token.cluster, token.authority);
+    let config = tls::anonymous_client(verifier).map_err(|e| e.to_string())?;
     // The ID of the director at this address is unknown, so the verifier accepts any director of the cluster.
     let name = director_name(Default::default(), token.cluster);
     let connecting = endpoint.connect_with(config, address, &name).map_err(|e| e.to_string())?;

@@ -19,7 +19,7 @@ use super::metrics::{HandshakeFailure, add};
 use super::network::Shared;
 use super::queue::SendQueue;
 use super::registry::Entry;
-use super::verify::PinnedKeyVerifier;
+use super::verify::pinned_key;
 use super::wire::{HELLO_LEN, Hello, Purpose, kind};
 use super::{PeerInfo, TrafficClass, successor};
 use crate::pki::director_name;
@@ -186,13 +186,14 @@ pub(super) async fn dial(
     let attempt = async {
         let other =
             |e: &dyn std::fmt::Display| Failure::new(HandshakeFailure::Other, e.to_string());
-        let pinned = Arc::new(PinnedKeyVerifier::new(info.key_fingerprint));
-        let config = shared.tls.read().client(purpose, pinned.clone()).map_err(|e| other(&e))?;
+        let refused = Arc::new(AtomicBool::new(false));
+        let pinned = pinned_key(info.key_fingerprint, refused.clone());
+        let config = shared.tls.read().client(purpose, pinned).map_err(|e| other(&e))?;
         let name = director_name(info.id, shared.cluster);
         let endpoint = shared.endpoint().ok_or_else(|| other(&"this director is shutting down"))?;
         let connecting =
             endpoint.connect_with(config, info.address, &name).map_err(|e| other(&e))?;
-        let connection = connecting.await.map_err(|e| match pinned.refused() {
+        let connection = connecting.await.map_err(|e| match refused.load(Ordering::Relaxed) {
             true => Failure::new(
                 HandshakeFailure::KeyNotPinned,
                 format!("the key at {} is not the one pinned for {}", info.address, info.name),

@@ -65,7 +65,7 @@ mod request;
 mod snapshot;
 mod successor;
 pub(crate) mod tls;
-pub(crate) mod verify;
+mod verify;
 pub mod wire;
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use rustls::crypto::tls13::OkmBlock;
 use rustls_pki_types::CertificateDer;
 
 use super::error::NetError;
-use super::verify::{AnyClientVerifier, ClusterVerifier, PinnedKeyVerifier};
+use super::verify;
 use super::wire::{ALPN_JOIN, ALPN_PEER, Purpose};
 use crate::pki::Identity;
 
@@ -48,7 +48,7 @@ impl Tls {
     pub(super) fn client(
         &self,
         purpose: Purpose,
-        pinned: Arc<PinnedKeyVerifier>,
+        pinned: Arc<dyn ServerCertVerifier>,
     ) -> Result<ClientConfig, NetError> {
         let mut client = self.client.clone();
         client.dangerous().set_certificate_verifier(pinned);
@@ -62,7 +62,7 @@ impl Tls {
         let mut server = rustls::ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|e| identity_error(&e))?
-            .with_client_cert_verifier(Arc::new(AnyClientVerifier))
+            .with_client_cert_verifier(holdfast_common::tls::any_client())
             .with_single_cert(identity.chain(), identity.key())
             .map_err(|e| identity_error(&e))?;
         server.alpn_protocols = vec![ALPN_PEER.to_vec(), ALPN_JOIN.to_vec()];
@@ -70,7 +70,7 @@ impl Tls {
         server.send_tls13_tickets = 0;
 
         // This verifier is a placeholder that accepts only our own key. `Tls::client` replaces it for each peer.
-        let placeholder = Arc::new(PinnedKeyVerifier::new(identity.fingerprint()));
+        let placeholder = verify::pinned_key(identity.fingerprint(), Arc::default());
         let mut client = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|e| identity_error(&e))?
@@ -82,10 +82,8 @@ impl Tls {
         client.resumption = rustls::client::Resumption::disabled();
 
         let mut any_director = client.clone();
-        any_director.dangerous().set_certificate_verifier(Arc::new(ClusterVerifier {
-            cluster: identity.cluster(),
-            authority: identity.authority_fingerprint(),
-        }));
+        let verifier = verify::any_director(identity.cluster(), identity.authority_fingerprint());
+        any_director.dangerous().set_certificate_verifier(verifier);
         let any_director =
             QuicClientConfig::try_from(any_director).map_err(|e| identity_error(&e))?;
         let mut any_director = ClientConfig::new(Arc::new(any_director));

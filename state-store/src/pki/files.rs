@@ -1,8 +1,8 @@
 //! Reads and writes key and certificate files. Writes are atomic, and private files are accessible only to their owner.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::fs;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use super::PkiError;
@@ -13,24 +13,8 @@ fn file_error(path: &Path) -> impl FnOnce(io::Error) -> PkiError + '_ {
 
 /// Replaces a file atomically: after a crash it has either the old or the new contents.
 pub(crate) fn write(path: &Path, contents: &[u8], private: bool) -> Result<(), PkiError> {
-    let temporary = path.with_extension("new");
     let mode = if private { 0o600 } else { 0o644 };
-    // Remove any temporary file that an earlier crash left behind. That file may have the wrong permissions, and `mode`
-    // applies only to a newly created file.
-    match fs::remove_file(&temporary) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(file_error(&temporary)(e)),
-        _ => {}
-    }
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(&temporary)
-        .map_err(file_error(&temporary))?;
-    file.write_all(contents).and_then(|()| file.sync_all()).map_err(file_error(&temporary))?;
-    fs::rename(&temporary, path).map_err(file_error(path))?;
-    let folder = path.parent().unwrap_or(Path::new("."));
-    File::open(folder).and_then(|f| f.sync_all()).map_err(file_error(folder))
+    holdfast_common::file::replace(path, mode, contents).map_err(file_error(path))
 }
 
 /// The contents of a file; `None` if it does not exist.

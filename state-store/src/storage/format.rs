@@ -1,7 +1,6 @@
 //! Records a data directory's format in a file that can be read before any database is opened. The format is the
 //! version of the data that directors store and exchange.
 
-use std::io::Write;
 use std::path::Path;
 
 use holdfast_schema::format::Format;
@@ -39,7 +38,7 @@ pub fn check(data_dir: &Path) -> Result<(), StoreError> {
 /// Records the cluster's format. The recorded format never decreases: if a director died during a format switch, some
 /// of its records may have the newer format already.
 pub fn record(data_dir: &Path, format: Format) -> Result<(), StoreError> {
-    let (path, temporary) = (data_dir.join(FILE), data_dir.join("format.new"));
+    let path = data_dir.join(FILE);
     let existing = std::fs::read_to_string(&path).unwrap_or_default();
     let recorded = existing.split(' ').next().and_then(|number| number.parse().ok()).map(Format);
     let format = recorded.map_or(format, |recorded| recorded.max(format));
@@ -47,14 +46,8 @@ pub fn record(data_dir: &Path, format: Format) -> Result<(), StoreError> {
     if existing == text {
         return Ok(());
     }
-    let write = || {
-        let mut file = std::fs::File::create(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&temporary, &path)?;
-        std::fs::File::open(data_dir)?.sync_all()
-    };
-    write().map_err(|e| storage_error(path.display(), e))
+    holdfast_common::file::replace(&path, 0o666, text.as_bytes())
+        .map_err(|e| storage_error(path.display(), e))
 }
 
 #[cfg(test)]

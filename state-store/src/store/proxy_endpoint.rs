@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use holdfast_common::tls::any_client;
 use rustls::ServerConfig;
 
 use super::Store;
 use super::error::StoreError;
-use crate::peer::verify::AnyClientVerifier;
 
 impl Store {
     /// TLS settings that present this director's key and accept any client that has the key of its certificate. The
@@ -18,7 +18,7 @@ impl Store {
         let mut config = ServerConfig::builder_with_provider(crate::peer::tls::provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .and_then(|builder| {
-                let builder = builder.with_client_cert_verifier(Arc::new(AnyClientVerifier));
+                let builder = builder.with_client_cert_verifier(any_client());
                 builder.with_single_cert(identity.chain(), identity.key())
             })
             .map_err(|e| self.shared.control_db.corrupt(e))?;

@@ -66,8 +66,8 @@ impl Histogram {
         self.0.get(index)
     }
 
-    pub fn sum_seconds(&self) -> f64 {
-        self.0.get(SUM) as f64 / 1e6
+    pub fn sum_us(&self) -> u64 {
+        self.0.get(SUM)
     }
 }
 

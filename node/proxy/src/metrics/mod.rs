@@ -19,9 +19,6 @@ use std::time::Duration;
 use counters::{Counters, Histogram, Registry};
 pub use reasons::{BackendFailure, Handshake, LogDrop, Refusal};
 
-/// The media type of [`Metrics::render`].
-pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-
 /// The `rule` label of the requests that match no rule. No rule can have this name.
 pub const NO_RULE: &str = "-";
 

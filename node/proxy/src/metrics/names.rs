@@ -1,21 +1,10 @@
 //! Defines the name, type, labels and help text of every metric of the proxy.
 
-/// The definition of one metric.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Definition {
-    /// The metric's name.
-    pub name: &'static str,
-    /// The metric's Prometheus type.
-    pub kind: &'static str,
-    /// The names of the metric's labels.
-    pub labels: &'static [&'static str],
-    /// The metric's help text.
-    pub help: &'static str,
-}
+use holdfast_common::metrics::Metric;
 
 macro_rules! definitions {
     ($($constant:ident = $kind:ident $name:literal [$($label:ident),*] $help:literal;)*) => {
-        $(pub(super) const $constant: Definition = Definition {
+        $(pub(super) const $constant: Metric<'_> = Metric {
             name: $name,
             kind: stringify!($kind),
             labels: &[$(stringify!($label)),*],
@@ -23,7 +12,7 @@ macro_rules! definitions {
         };)*
 
         /// All metrics except those of the process.
-        pub const ALL: &[Definition] = &[$($constant),*];
+        pub const ALL: &[Metric<'_>] = &[$($constant),*];
     };
 }
 

@@ -1,15 +1,11 @@
 //! Writes the metrics in Prometheus's text format.
 
-use std::collections::BTreeMap;
-use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
 
-use prometheus::TextEncoder;
-use prometheus::core::Collector;
-use prometheus::process_collector::ProcessCollector;
+use holdfast_common::metrics::{Exposition, Metric, process};
 
 use super::counters::{BOUNDS_US, Counters, Histogram};
-use super::names::{self, Definition};
+use super::names;
 use super::{
     BackendFailure, BackendMetrics, CLASSES, Handshake, ListenerMetrics, LogDrop, Metrics, Refusal,
     RuleMetrics,
@@ -34,18 +30,11 @@ pub(super) fn text(metrics: &Metrics) -> String {
     for ((group, name), backend) in metrics.backends.live() {
         scrape.backend(&group, &name, &backend);
     }
-    let mut text: String = scrape.families.into_values().collect();
-    let mut process = ProcessCollector::new(std::process::id() as i32, "holdfast_proxy").collect();
-    process.retain(|family| !family.get_metric().is_empty());
-    text.push_str(&TextEncoder::new().encode_to_string(&process).unwrap_or_default());
-    text
+    scrape.0.text() + &process("holdfast_proxy")
 }
 
-/// The text of each metric, by name. The format requires the samples of a metric to be adjacent.
 #[derive(Default)]
-struct Scrape {
-    families: BTreeMap<&'static str, String>,
-}
+struct Scrape(Exposition);
 
 impl Scrape {
     fn listener(&mut self, name: &str, listener: &ListenerMetrics) {
@@ -75,7 +64,7 @@ impl Scrape {
         self.histogram(names::RESPONSE_TIME, &labels, &backend.time);
     }
 
-    fn classes<const N: usize>(&mut self, metric: Definition, labels: [&str; 2], of: &Counters<N>) {
+    fn classes<const N: usize>(&mut self, metric: Metric<'_>, labels: [&str; 2], of: &Counters<N>) {
         for (index, class) in CLASSES.iter().enumerate() {
             let count = of.get(index);
             // Only `tls` listeners have the class `none`.
@@ -88,7 +77,7 @@ impl Scrape {
     /// Adds a sample for each value of the last label.
     fn each<const N: usize>(
         &mut self,
-        metric: Definition,
+        metric: Metric<'_>,
         labels: &[&str],
         values: &[(&str, &str)],
         counters: &Counters<N>,
@@ -98,42 +87,12 @@ impl Scrape {
         }
     }
 
-    fn histogram(&mut self, metric: Definition, labels: &[&str], histogram: &Histogram) {
-        let bounds = BOUNDS_US.iter().map(|micros| (*micros as f64 / 1e6).to_string());
-        let mut count = 0;
-        for (index, bound) in bounds.chain(["+Inf".to_owned()]).enumerate() {
-            count += histogram.bucket(index);
-            self.sample(metric, "_bucket", &[labels, &[bound.as_str()]].concat(), count);
-        }
-        self.sample(metric, "_sum", labels, histogram.sum_seconds());
-        self.sample(metric, "_count", labels, count);
+    fn histogram(&mut self, metric: Metric<'_>, labels: &[&str], histogram: &Histogram) {
+        let bucket = |index| histogram.bucket(index);
+        self.0.histogram(metric, labels, &BOUNDS_US, bucket, histogram.sum_us());
     }
 
-    fn put(&mut self, metric: Definition, labels: &[&str], value: u64) {
-        self.sample(metric, "", labels, value);
-    }
-
-    /// Adds one line. A label value beyond the metric's own labels is the bound of a bucket.
-    fn sample(&mut self, metric: Definition, suffix: &str, labels: &[&str], value: impl Display) {
-        let Definition { name, kind, help, .. } = metric;
-        let header = || format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
-        let text = self.families.entry(name).or_insert_with(header);
-        text.push_str(name);
-        text.push_str(suffix);
-        for (index, (label, value)) in metric.labels.iter().chain(&["le"]).zip(labels).enumerate() {
-            text.push(if index == 0 { '{' } else { ',' });
-            text.push_str(label);
-            text.push_str("=\"");
-            for character in value.chars() {
-                match character {
-                    '\\' | '"' => text.extend(['\\', character]),
-                    '\n' => text.push_str("\\n"),
-                    _ => text.push(character),
-                }
-            }
-            text.push('"');
-        }
-        // Writing to a String cannot fail.
-        let _ = writeln!(text, "{} {value}", if labels.is_empty() { "" } else { "}" });
+    fn put(&mut self, metric: Metric<'_>, labels: &[&str], value: u64) {
+        self.0.put(metric, labels, value);
     }
 }

@@ -1,8 +1,7 @@
 //! Reads and writes the files of the state directory.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
@@ -29,20 +28,12 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
 
 /// Replaces a file atomically and durably. Only the owner can read the new file.
 pub fn replace(path: &Path, content: &[u8]) -> Result<()> {
-    let temporary = path.with_extension("new");
     let write = || {
         // During an upgrade, two processes write to the directory.
         let directory = File::open(path.with_file_name("."))?;
-        let directory = nix::fcntl::Flock::lock(directory, nix::fcntl::FlockArg::LockExclusive)
+        let _lock = nix::fcntl::Flock::lock(directory, nix::fcntl::FlockArg::LockExclusive)
             .map_err(|(_, errno)| errno)?;
-        let mut options = OpenOptions::new();
-        let mut file =
-            options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        let written = file.write_all(content).and_then(|()| file.sync_all());
-        written.and_then(|()| fs::rename(&temporary, path)).inspect_err(|_| {
-            let _ = fs::remove_file(&temporary);
-        })?;
-        directory.sync_all()
+        holdfast_common::file::replace(path, 0o600, content)
     };
     write().map_err(|error| explain("write", path, error))
 }

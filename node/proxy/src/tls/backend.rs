@@ -5,13 +5,13 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use holdfast_common::tls::any_server;
 use holdfast_schema::config::BackendProtocol;
 use holdfast_schema::proxy::ProxyGroup;
 use parking_lot::Mutex;
 use rustls::client::Resumption;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
+use rustls::pki_types::ServerName;
+use rustls::{CertificateError, ClientConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -113,7 +113,7 @@ fn template(
     let builder = match (&settings.ca, authority) {
         (_, Some(authority)) => builder.with_root_certificates(authority.roots.clone()),
         (Some(ca), None) => return Err(format!("its CA {ca} is not available")),
-        (None, None) => builder.dangerous().with_custom_certificate_verifier(Arc::new(Unverified)),
+        (None, None) => builder.dangerous().with_custom_certificate_verifier(any_server()),
     };
     let mut config = builder.with_no_client_auth();
     config.alpn_protocols = vec![match settings.protocol {
@@ -121,44 +121,4 @@ fn template(
         BackendProtocol::Http2 => b"h2".to_vec(),
     }];
     Ok((config, name.transpose()?))
-}
-
-/// Accepts every backend, for groups without `backend-ca`. A signature by an unverified key proves nothing, and checking
-/// it would reject the X.509 version 1 certificates that many self-signed servers have.
-#[derive(Debug)]
-struct Unverified;
-
-impl ServerCertVerifier for Unverified {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        PROVIDER.signature_verification_algorithms.supported_schemes()
-    }
 }

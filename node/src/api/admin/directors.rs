@@ -11,8 +11,6 @@ use holdfast_director::counter_slots::{Failure, Totals};
 use holdfast_schema::admin::{DirectorReports, ErrorCode, Status, Traffic, TrafficCounters};
 use holdfast_schema::cluster::{BackendId, ListenerId, Member};
 use holdfast_schema::format::Format;
-use prometheus::core::Collector;
-use prometheus::process_collector::ProcessCollector;
 
 use super::error::ApiError;
 use super::peers::{Request, Response};
@@ -89,12 +87,7 @@ pub async fn traffic(State(api): State<Api>) -> Result<Json<DirectorReports<Traf
 
 /// `GET /v1/metrics`, which also works on a director without a `metrics-address`.
 pub async fn metrics(State(api): State<Api>) -> Result<String, ApiError> {
-    let scrape = |api: &Api| {
-        let process = ProcessCollector::new(std::process::id() as i32, "holdfast");
-        crate::api::metrics::collect::scrape(api).text(process.collect())
-    };
-    let text = blocking(&api, scrape).await?;
-    text.map_err(|error| ApiError::new(ErrorCode::Internal, error.to_string(), ""))
+    blocking(&api, |api| crate::api::metrics::collect::scrape(api).text()).await
 }
 
 fn counters(totals: &Totals) -> TrafficCounters {

@@ -411,8 +411,7 @@ fn store(node: &Node, out: &mut Scrape) {
         out.flag("holdfast_young_authority", &[], witness.authority);
     }
     let (buckets, sum_us) = metrics.commit_latency.read();
-    let bounds: Vec<f64> = LATENCY_BOUNDS_US.iter().map(|us| *us as f64 / 1e6).collect();
-    out.histogram("holdfast_store_commit_seconds", &bounds, &buckets, sum_us as f64 / 1e6);
+    out.histogram("holdfast_store_commit_seconds", &LATENCY_BOUNDS_US, &buckets, sum_us);
 }
 
 /// Adds the counters of the connections to other directors. Counters that are zero are included, so that Prometheus
@@ -484,7 +483,7 @@ mod tests {
                 &Shortfalls::default(),
                 &mut scrape,
             );
-            let text = scrape.text(Vec::new()).unwrap();
+            let text = scrape.text();
             let start = format!("holdfast_listener_backends{{listener=\"{}\"}} ", listener.name);
             text.lines().find_map(|l| l.strip_prefix(&start)).unwrap().to_owned()
         };
@@ -499,7 +498,7 @@ mod tests {
         let net = NetMetrics::default();
         net.heartbeats_malformed.store(3, Ordering::Relaxed);
         peer_network(&net, &mut scrape);
-        let text = scrape.text(Vec::new()).unwrap();
+        let text = scrape.text();
         for line in [
             "holdfast_peer_dropped_messages_total{lane=\"log\",reason=\"full\"} 0",
             "holdfast_peer_handshakes_failed_total{reason=\"not-a-member\"} 0",

@@ -1,11 +1,10 @@
 //! Implements the Prometheus endpoint `/metrics`.
 //!
-//! [`names`] defines every metric, [`collect`] reads the values from the daemon's components, [`scrape`] encodes them,
-//! and [`server`] serves them. [`mod@reference`] generates docs/metrics.md from the definitions.
+//! [`names`] defines every metric, [`collect`] reads the values from the daemon's components, and [`scrape`] encodes
+//! them. [`mod@reference`] generates docs/metrics.md from the definitions.
 
 mod access_lists;
 pub mod collect;
-mod connections;
 mod discovery;
 mod lan;
 pub mod names;
@@ -14,5 +13,4 @@ mod proxies;
 pub mod reference;
 mod scheduling;
 pub mod scrape;
-pub mod server;
 mod site_certificates;

@@ -20,6 +20,17 @@ pub enum Kind {
     Histogram,
 }
 
+impl Kind {
+    /// The type's name in the text format.
+    pub fn name(self) -> &'static str {
+        match self {
+            Counter => "counter",
+            Gauge => "gauge",
+            Histogram => "histogram",
+        }
+    }
+}
+
 /// The definition of one metric.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Definition {

@@ -127,7 +127,7 @@ mod tests {
         collect_one(&LISTENER, &["web"], None, &mut scrape);
         collect_paths("web", None, &mut scrape);
         collect_one(&BACKEND, &["pages", "b1"], None, &mut scrape);
-        let text = scrape.text(Vec::new()).unwrap();
+        let text = scrape.text();
         let elsewhere = [
             "holdfast_backend_healthy",
             "holdfast_backend_limit_used_ratio",

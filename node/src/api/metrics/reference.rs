@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use holdfast_director::core::{Count, DropReason};
 
-use super::names::{self, Kind};
+use super::names;
 
 /// Returns the complete text of docs/metrics.md.
 pub fn markdown() -> String {
@@ -14,11 +14,7 @@ pub fn markdown() -> String {
          |---|---|---|---|\n",
     );
     for metric in names::all() {
-        let kind = match metric.kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-            Kind::Histogram => "histogram",
-        };
+        let kind = metric.kind.name();
         let labels: Vec<String> = metric.labels.iter().map(|l| format!("`{l}`")).collect();
         // Writing to a String cannot fail.
         let _ = writeln!(

@@ -2,72 +2,28 @@
 
 use std::collections::BTreeMap;
 
-use prometheus::proto::{
-    Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType,
-};
-use prometheus::{Encoder, TextEncoder};
+use holdfast_common::metrics::{Exposition, Metric, process};
 
-use super::names::{Definition, Kind};
+use super::names::Definition;
 
 /// The values collected for one scrape.
 pub struct Scrape {
     definitions: BTreeMap<String, Definition>,
-    families: BTreeMap<String, MetricFamily>,
+    samples: Exposition,
 }
 
 impl Scrape {
     /// Creates an empty scrape for these metrics.
     pub fn new(definitions: Vec<Definition>) -> Scrape {
         let definitions = definitions.into_iter().map(|d| (d.name.clone(), d)).collect();
-        Scrape { definitions, families: BTreeMap::new() }
-    }
-
-    fn add(&mut self, name: &str, labels: &[&str], metric: Metric) {
-        let definition = self.definitions.get(name);
-        debug_assert!(
-            definition.is_some_and(|d| d.labels.len() == labels.len()),
-            "{name} with {} labels is not defined",
-            labels.len()
-        );
-        let Some(definition) = definition else { return };
-        let family = self.families.entry(name.to_owned()).or_insert_with(|| {
-            let mut family = MetricFamily::default();
-            family.set_name(definition.name.clone());
-            family.set_help(definition.help.clone());
-            family.set_field_type(match definition.kind {
-                Kind::Counter => MetricType::COUNTER,
-                Kind::Gauge => MetricType::GAUGE,
-                Kind::Histogram => MetricType::HISTOGRAM,
-            });
-            family
-        });
-        let mut metric = metric;
-        let pair = |(name, value): (&&str, &&str)| {
-            let mut pair = LabelPair::default();
-            pair.set_name((*name).to_owned());
-            pair.set_value((*value).to_owned());
-            pair
-        };
-        metric.set_label(definition.labels.iter().zip(labels).map(pair).collect());
-        family.mut_metric().push(metric);
+        Scrape { definitions, samples: Exposition::default() }
     }
 
     /// Adds a value as a counter or a gauge, according to the metric's definition.
     pub fn put(&mut self, name: &str, labels: &[&str], value: f64) {
-        let mut metric = Metric::default();
-        match self.definitions.get(name).map(|d| d.kind) {
-            Some(Kind::Counter) => {
-                let mut counter = Counter::default();
-                counter.set_value(value);
-                metric.set_counter(counter);
-            }
-            _ => {
-                let mut gauge = Gauge::default();
-                gauge.set_value(value);
-                metric.set_gauge(gauge);
-            }
+        if let Some(metric) = find(&self.definitions, name, labels) {
+            self.samples.put(metric, labels, value);
         }
-        self.add(name, labels, metric);
     }
 
     /// Adds an integer value.
@@ -80,34 +36,27 @@ impl Scrape {
         self.put(name, labels, f64::from(u8::from(value)));
     }
 
-    /// Adds a histogram. `bounds` holds the buckets' upper bounds, and `buckets` holds the number of observations in
-    /// each bucket. The last bucket has no upper bound.
-    pub fn histogram(&mut self, name: &str, bounds: &[f64], buckets: &[u64], sum: f64) {
-        let mut cumulative = 0;
-        let mut rows = Vec::new();
-        for (bound, n) in bounds.iter().zip(buckets) {
-            cumulative += n;
-            let mut bucket = Bucket::default();
-            bucket.set_upper_bound(*bound);
-            bucket.set_cumulative_count(cumulative);
-            rows.push(bucket);
+    /// Adds a histogram of durations. `buckets` has one more element than `bounds_us`, for the longer durations.
+    pub fn histogram(&mut self, name: &str, bounds_us: &[u64], buckets: &[u64], sum_us: u64) {
+        if let Some(metric) = find(&self.definitions, name, &[]) {
+            self.samples.histogram(metric, &[], bounds_us, |index| buckets[index], sum_us);
         }
-        let mut histogram = Histogram::default();
-        histogram.set_bucket(rows);
-        histogram.set_sample_count(buckets.iter().sum());
-        histogram.set_sample_sum(sum);
-        let mut metric = Metric::default();
-        metric.set_histogram(histogram);
-        self.add(name, &[], metric);
     }
 
-    /// Encodes the values in the text format, followed by the additional metrics in `more`.
-    pub fn text(self, more: Vec<MetricFamily>) -> prometheus::Result<String> {
-        let families: Vec<MetricFamily> = self.families.into_values().chain(more).collect();
-        let mut text = Vec::new();
-        TextEncoder::new().encode(&families, &mut text)?;
-        Ok(String::from_utf8_lossy(&text).into_owned())
+    /// Encodes the values in the text format, followed by the process metrics.
+    pub fn text(self) -> String {
+        self.samples.text() + &process("holdfast")
     }
+}
+
+fn find<'a>(
+    all: &'a BTreeMap<String, Definition>,
+    name: &str,
+    labels: &[&str],
+) -> Option<Metric<'a>> {
+    let found = all.get(name).filter(|definition| definition.labels.len() == labels.len());
+    debug_assert!(found.is_some(), "{name} with {} labels is not defined", labels.len());
+    found.map(|d| Metric { name: &d.name, kind: d.kind.name(), labels: d.labels, help: &d.help })
 }
 
 #[cfg(test)]
@@ -120,8 +69,8 @@ mod tests {
         let mut scrape = Scrape::new(names::all());
         scrape.count("holdfast_packets_total", &["to_client"], 7);
         scrape.flag("holdfast_ready", &[], true);
-        scrape.histogram("holdfast_store_commit_seconds", &[0.001, 0.01], &[1, 2, 3], 0.5);
-        let text = scrape.text(Vec::new()).unwrap();
+        scrape.histogram("holdfast_store_commit_seconds", &[1_000, 10_000], &[1, 2, 3], 500_000);
+        let text = scrape.text();
         for line in [
             "# TYPE holdfast_packets_total counter",
             "holdfast_packets_total{direction=\"to_client\"} 7",

@@ -1,8 +1,7 @@
 //! Saves the bindings of a cluster's only director in its data directory. A *binding* assigns a client to a backend. In
 //! a larger cluster, a restarted director copies the bindings from the other directors instead.
 
-use std::io::{BufReader, BufWriter};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,17 +51,11 @@ fn write(
         bindings.push(binding);
         true
     });
-    let temporary = path.with_extension("json.new");
-    let output = std::fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temporary)?;
-    let mut output = BufWriter::new(output);
-    serde_json::to_writer(&mut output, &Saved { cluster_id, at_ms, bindings })?;
-    output.into_inner()?.sync_all()?;
-    std::fs::rename(temporary, path)
+    holdfast_common::file::replace_through(&path.with_extension("json.new"), path, 0o600, |file| {
+        let mut output = BufWriter::new(file);
+        serde_json::to_writer(&mut output, &Saved { cluster_id, at_ms, bindings })?;
+        output.flush()
+    })
 }
 
 fn read(

@@ -100,8 +100,8 @@ async fn join_connection_allows_only_a_join_request() {
     let mut endpoint = quinn::Endpoint::client(LOOPBACK).unwrap();
     let authority = &ca.authority;
     let (cluster, key) = (authority.cluster(), authority.fingerprint());
-    let verifier = verify::ClusterVerifier { cluster, authority: key };
-    let config = tls::anonymous_client(Arc::new(verifier)).unwrap();
+    let verifier = verify::any_director(cluster, key);
+    let config = tls::anonymous_client(verifier).unwrap();
     endpoint.set_default_client_config(config);
     let name = crate::pki::director_name(id(1), authority.cluster());
     let connection = endpoint.connect(node.info.address, &name).unwrap().await.unwrap();

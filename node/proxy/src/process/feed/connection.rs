@@ -8,12 +8,12 @@ use holdfast_schema::proxy::{
     DirectorContact, DirectorMessage, MAX_DIRECTOR_MESSAGE_BYTES, ProxyMessage, Secret,
 };
 use rustls::client::Resumption;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::PrivateKeyDer;
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{ClientConfig, Error};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -38,12 +38,10 @@ impl Credentials {
     }
 
     pub async fn connect(&self, director: &DirectorContact) -> Result<TlsStream<TcpStream>> {
-        let algorithms = self.provider.signature_verification_algorithms;
-        let verifier = PinnedKey { fingerprint: director.key_fingerprint, algorithms };
         let mut config = ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_custom_certificate_verifier(pinned_key(director.key_fingerprint))
             .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(self.key.clone())));
         config.resumption = Resumption::disabled();
         let connect = async {
@@ -59,51 +57,14 @@ impl Credentials {
 }
 
 /// Accepts only the server that has a given key.
-#[derive(Debug)]
-struct PinnedKey {
-    fingerprint: [u8; 32],
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl ServerCertVerifier for PinnedKey {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
+fn pinned_key(fingerprint: [u8; 32]) -> Arc<dyn ServerCertVerifier> {
+    holdfast_common::tls::server_verifier(move |certificate, _, _| {
         let key = ParsedCertificate::try_from(certificate)?.subject_public_key_info();
-        if ring::digest::digest(&ring::digest::SHA256, &key).as_ref() == self.fingerprint {
-            return Ok(ServerCertVerified::assertion());
+        if ring::digest::digest(&ring::digest::SHA256, &key).as_ref() == fingerprint {
+            return Ok(());
         }
-        Err(Error::General(
-            "the server does not have the key of this cluster's director".to_owned(),
-        ))
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        rustls::crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+        Err(Error::General("the server does not have the key of this cluster's director".into()))
+    })
 }
 
 pub async fn send(to: &mut (impl AsyncWrite + Unpin), message: &ProxyMessage) -> Result<()> {

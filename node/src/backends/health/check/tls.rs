@@ -8,11 +8,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::client::Resumption;
-use tokio_rustls::rustls::client::danger::{
-    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
-};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme, crypto};
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{ClientConfig, Error, crypto};
 
 use crate::backends::health::failure::Failure;
 use crate::backends::health::target::Target;
@@ -24,11 +21,10 @@ static HTTP2: Config = LazyLock::new(|| config(vec![b"h2".to_vec()]));
 
 fn config(alpn_protocols: Vec<Vec<u8>>) -> Result<Arc<ClientConfig>, Error> {
     let provider = crypto::ring::default_provider();
-    let schemes = provider.signature_verification_algorithms.supported_schemes();
     let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyCertificate(schemes)))
+        .with_custom_certificate_verifier(holdfast_common::tls::any_server())
         .with_no_client_auth();
     config.alpn_protocols = alpn_protocols;
     // A resumed session would not show whether the server can complete a new client's handshake.
@@ -52,44 +48,4 @@ pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
 /// The server name in the value of a `Host` header, which may end with a port.
 fn server_name(host: &str) -> Option<ServerName<'static>> {
     ServerName::try_from(host.split(':').next()?.to_owned()).ok()
-}
-
-/// Accepts every certificate. Signatures are not verified either, because that would reject X.509 version 1
-/// certificates and would prove nothing about an unverified key.
-#[derive(Debug)]
-struct AnyCertificate(Vec<SignatureScheme>);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.clone()
-    }
 }
