@@ -21,12 +21,10 @@ pub mod lab;
 pub mod load;
 pub mod manager;
 pub mod manual;
-pub mod netns;
 pub mod numbered;
 pub mod proxies;
 pub mod quic;
 pub mod reply_routes;
-pub mod rounds;
 pub mod run;
 pub mod service;
 pub mod site;
@@ -34,6 +32,7 @@ pub mod takeover;
 pub mod traces;
 pub mod web;
 
+pub use holdfast_test_support::{netns, rounds};
 pub use lab::{Director, Lab, temp_dir};
 pub use netns::in_netns;
 pub use run::{

@@ -4,24 +4,11 @@
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use holdfast_test_support::{poll, privileged};
 
 const CHAOS: &str = env!("CARGO_BIN_EXE_holdfast-chaos");
-
-/// Whether tests that need root may run. Without root, this function fails the test unless `HOLDFAST_SKIP_PRIVILEGED`
-/// is set.
-fn privileged() -> bool {
-    if nix::unistd::geteuid().is_root() {
-        return true;
-    }
-    assert!(
-        std::env::var_os("HOLDFAST_SKIP_PRIVILEGED").is_some(),
-        "this test needs root (network namespaces): run it as root or through sudo, \
-         or set HOLDFAST_SKIP_PRIVILEGED=1 to skip all such tests"
-    );
-    eprintln!("skipped: it needs root, and HOLDFAST_SKIP_PRIVILEGED is set");
-    false
-}
 
 fn output(program: &str, args: &[&str]) -> Output {
     Command::new(program).args(args).stdin(Stdio::null()).output().expect(program)
@@ -33,12 +20,8 @@ fn text(program: &str, args: &[&str]) -> String {
     String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
-fn until(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while !condition() {
-        assert!(Instant::now() < deadline, "{description}: not within 20 s");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+fn until(description: &str, condition: impl FnMut() -> bool) {
+    poll::until(Duration::from_secs(20), description, condition);
 }
 
 fn run_id(lab: &Path) -> String {

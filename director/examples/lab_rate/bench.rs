@@ -7,11 +7,11 @@ use anyhow::{Context, Result, ensure};
 use holdfast_director::director::{Director, DirectorConfig};
 use holdfast_director::worker::{Pool, PoolConfig};
 use holdfast_schema::config::XdpMode;
+use holdfast_test_support::link::{Link, wait_for};
 
 use crate::setups::{self, ADDRESS_PAIRS, BACKEND_PORT, Family, Forwarder, Holdfast, PORT};
 use crate::support::cluster::ME;
 use crate::support::cpu;
-use crate::support::link::{Link, wait_for};
 use crate::support::reflector::Reflector;
 use crate::support::traffic::{self, Flow, Traffic};
 

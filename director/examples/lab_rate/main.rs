@@ -13,9 +13,6 @@
 //! causes. The second CPU's time is the figure to compare.
 
 mod bench;
-#[path = "../../../tests/src/rounds.rs"]
-#[allow(dead_code, reason = "other benchmarks use the rest")]
-mod rounds;
 mod setups;
 #[path = "../support/mod.rs"]
 mod support;
@@ -24,9 +21,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bench::{Bench, Rate};
-use rounds::{Rounds, Summary, print_row};
+use holdfast_test_support::privileged;
+use holdfast_test_support::rounds::{Rounds, Summary, print_row};
 use setups::{Forwarder, Setup};
-use support::link::privileged;
 
 struct Arguments {
     flows: Vec<usize>,

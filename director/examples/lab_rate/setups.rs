@@ -7,9 +7,9 @@ use anyhow::{Context, Result};
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
 use holdfast_schema::config::Tunnel;
 use holdfast_schema::session::ForwardingMode;
+use holdfast_test_support::link::{DIRECTOR_MAC, PEER_MAC};
 
 use crate::support::cluster::{ME, cluster};
-use crate::support::link::{DIRECTOR_MAC, PEER_MAC};
 
 pub const PORT: u16 = 53;
 pub const BACKEND_PORT: u16 = 5353;

@@ -11,8 +11,7 @@ use aya::programs::Xdp;
 use aya::programs::xdp::XdpMode;
 use aya::{Ebpf, EbpfLoader};
 use etherparse::PacketBuilder;
-
-use super::link::{DIRECTOR_MAC, Link, PEER_MAC};
+use holdfast_test_support::link::{DIRECTOR_MAC, Link, PEER_MAC};
 
 static PROGRAMS: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/sink.bpf.o"));
 

@@ -11,11 +11,12 @@ use etherparse::{Icmpv4Type, PacketBuilder};
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::prefix::Prefix;
+use holdfast_test_support::privileged;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::Steering;
-use super::tests::{XDP_DROP, XDP_PASS, XDP_REDIRECT, privileged, run};
+use super::tests::{XDP_DROP, XDP_PASS, XDP_REDIRECT, run};
 use crate::tables::access_tests::{
     build, denied_by, is_dnat_reply, random_cluster, random_reply, random_request,
 };

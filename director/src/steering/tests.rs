@@ -11,12 +11,10 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, Icmpv6Type, IpHeaders, PacketBuilder, PacketBuilderStep};
 use holdfast_schema::flow::{Addr, Protocol};
+use holdfast_test_support::{privileged, skipped};
 
 use super::{MAX_ADDRESSES, Steering};
 use crate::xdp::{FrameLayout, MAX_QUEUES};
-
-#[path = "../../tests/common/skipped.rs"]
-mod skipped;
 
 pub(super) const XDP_DROP: u32 = 1;
 pub(super) const XDP_PASS: u32 = 2;
@@ -141,16 +139,6 @@ fn cases(is_v6: bool) -> Vec<(&'static str, Vec<u8>, u32)> {
     ]
 }
 
-pub(super) fn privileged() -> bool {
-    // SAFETY: `geteuid` takes no arguments and cannot fail.
-    let root = unsafe { libc::geteuid() } == 0;
-    assert!(
-        root || std::env::var_os("HOLDFAST_SKIP_PRIVILEGED").is_some(),
-        "this test needs root: run it as root, or set HOLDFAST_SKIP_PRIVILEGED=1 to skip all such tests"
-    );
-    root
-}
-
 /// Loads the program for frames of `frame_bytes` bytes, and calls `check` with that program once for each test case.
 fn for_each_case(frame_bytes: u32, check: impl Fn(&OwnedFd, &str, &[u8], u32)) {
     if !privileged() {
@@ -189,9 +177,7 @@ fn frame_with_headers_beyond_first_buffer_is_steered() {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     let version = release.split(['.', '-']).take(2).map(|part| part.trim().parse::<u32>().unwrap());
     if version.lt([6, 18]) {
-        return skipped::skipped(
-            "the XDP program's test with a short first buffer, which needs Linux 6.18",
-        );
+        return skipped("the XDP program's test with a short first buffer, which needs Linux 6.18");
     }
     for_each_case(9_274, |program, name, frame, verdict| {
         for linear in 14..frame.len() {

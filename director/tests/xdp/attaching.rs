@@ -9,14 +9,10 @@ use holdfast_director::worker::Pool;
 use holdfast_director::xdp::{Interface, XdpError};
 use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
+use holdfast_test_support::link::{ETHTOOL_SGRO, Link, RawSocket, wait_for};
+use holdfast_test_support::{privileged, skipped};
 
-use crate::common::reflector::{
-    GREETING, Reflector, VIP, config, datagram, reflected, start, start_after,
-};
-use crate::common::{ETHTOOL_SGRO, Link, RawSocket, privileged, wait_for};
-
-#[path = "../common/skipped.rs"]
-mod skipped;
+use crate::reflector::{GREETING, Reflector, VIP, config, datagram, reflected, start, start_after};
 
 #[test]
 fn skb_mode_disables_gro_and_restores_it() {
@@ -70,7 +66,7 @@ fn bond_is_accepted_but_its_members_are_not() {
         .director
         .run(|| Command::new("ip").args(["link", "add", "b0", "type", "bond"]).output().unwrap());
     if !output.status.success() {
-        return skipped::skipped("the test of bonds, which this kernel does not support");
+        return skipped("the test of bonds, which this kernel does not support");
     }
     link.director.ip("link set d0 down");
     link.director.ip("link set d0 master b0");

@@ -15,9 +15,10 @@ use holdfast_director::director::{Director, DirectorConfig, WorkerId};
 use holdfast_director::tables::ForwardingTables;
 use holdfast_director::worker::DEFAULT_CHUNKS;
 use holdfast_schema::config::XdpMode;
+use holdfast_test_support::link::{DIRECTOR_MAC, ETHTOOL_SGRO, Link, PEER_MAC, wait_for};
+use holdfast_test_support::privileged;
 
-use crate::common::{DIRECTOR_MAC, ETHTOOL_SGRO, Link, PEER_MAC, privileged, wait_for};
-use crate::testcluster::{ME, cluster, tables};
+use crate::cluster::{ME, cluster, tables};
 
 const VIP: &str = "203.0.113.10:80";
 const LIP: &str = "198.51.100.1";

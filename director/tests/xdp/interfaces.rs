@@ -11,12 +11,13 @@ use holdfast_director::worker::{PacketCore, Pool, PoolConfig, SendPacket};
 use holdfast_director::xdp::XdpError;
 use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
-
-use crate::common;
-use crate::common::{
-    DIRECTOR_MAC, ETHTOOL_SGRO, ETHTOOL_STXCSUM, Link, Namespace, PEER_MAC, RawSocket,
+use holdfast_test_support::link::{
+    DIRECTOR_MAC, ETHTOOL_SGRO, ETHTOOL_STXCSUM, Link, PEER_MAC, RawSocket, wait_for,
 };
-use crate::testcluster::{ME, cluster};
+use holdfast_test_support::netns::Namespace;
+use holdfast_test_support::privileged;
+
+use crate::cluster::{ME, cluster};
 
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 const LIP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
@@ -55,7 +56,7 @@ impl PacketCore for Relay {
 
 /// Creates the backend-side veth pair: `d1` at the director and `p1` in the returned namespace.
 fn backend_side(link: &Link, address: &str) -> Namespace {
-    let peer = Namespace::new();
+    let peer = Namespace::unnamed();
     link.director.ip(&format!(
         "link add d1 address {address} type veth peer name p1 address 02:00:00:00:00:71 netns {}",
         peer.path()
@@ -86,7 +87,7 @@ fn datagram(to: Ipv4Addr, [from_mac, to_mac]: [[u8; 6]; 2], bytes: usize) -> Vec
 
 #[test]
 fn packets_are_forwarded_between_interfaces() {
-    if !common::privileged() {
+    if !privileged() {
         return;
     }
     let link = Link::new(1);
@@ -123,7 +124,7 @@ fn reports_xdp_features() -> bool {
 /// A veth device drops redirected frames unless its peer has GRO, so the worker must forward them until then.
 #[test]
 fn fast_lane_redirects_only_to_interfaces_that_send() {
-    if !common::privileged() {
+    if !privileged() {
         return;
     }
     for mode in [XdpMode::Native, XdpMode::Skb] {
@@ -168,17 +169,17 @@ fn fast_lane_redirects_only_to_interfaces_that_send() {
                 continue;
             }
             peer.ethtool("p1", ETHTOOL_SGRO, 1);
-            common::wait_for("redirected requests", || exchange() == [true, false]);
+            wait_for("redirected requests", || exchange() == [true, false]);
             link.peer.ethtool("p0", ETHTOOL_SGRO, 1);
         }
-        common::wait_for("redirected packets in both directions", || exchange() == [true; 2]);
+        wait_for("redirected packets in both directions", || exchange() == [true; 2]);
         assert_eq!(director.fast_lane().1, None);
     }
 }
 
 #[test]
 fn interfaces_with_the_same_mac_are_refused() {
-    if !common::privileged() {
+    if !privileged() {
         return;
     }
     let link = Link::new(1);
@@ -191,7 +192,7 @@ fn interfaces_with_the_same_mac_are_refused() {
 /// the removed interface merely go idle.
 #[test]
 fn removing_one_of_two_interfaces_is_reported_as_failure() {
-    if !common::privileged() {
+    if !privileged() {
         return;
     }
     let link = Link::new(1);
@@ -200,5 +201,5 @@ fn removing_one_of_two_interfaces_is_reported_as_failure() {
     assert_eq!(pool.failure(), None);
     link.director.ip("link del d1");
     let is_gone = |reason: String| reason == "the interface d1 no longer exists";
-    common::wait_for("a failure that names the interface", || pool.failure().is_some_and(is_gone));
+    wait_for("a failure that names the interface", || pool.failure().is_some_and(is_gone));
 }

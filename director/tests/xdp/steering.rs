@@ -13,9 +13,10 @@ use holdfast_director::steering::AttachedMode;
 use holdfast_director::worker::{Pool, Waker};
 use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::{Addr, Protocol};
+use holdfast_test_support::link::{DIRECTOR_MAC, Link, PEER_MAC, wait_for};
+use holdfast_test_support::privileged;
 
-use crate::common::reflector::{GREETING, LIP, Reflector, VIP, config, datagram, reflected, start};
-use crate::common::{DIRECTOR_MAC, Link, PEER_MAC, privileged, wait_for};
+use crate::reflector::{GREETING, LIP, Reflector, VIP, config, datagram, reflected, start};
 
 fn assert_steers(mode: XdpMode) {
     let link = Link::new(1);

@@ -14,8 +14,8 @@ use holdfast_director::steering::AttachedMode;
 use holdfast_director::worker::{PacketCore, Pool, PoolConfig, SendPacket};
 use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
-
-use crate::common::{DIRECTOR_MAC, ETHTOOL_STXCSUM, Link, PEER_MAC, privileged, wait_for};
+use holdfast_test_support::link::{DIRECTOR_MAC, ETHTOOL_STXCSUM, Link, PEER_MAC, wait_for};
+use holdfast_test_support::privileged;
 
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 

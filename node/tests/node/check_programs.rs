@@ -5,7 +5,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use holdfast_node::backends::health::check::{Checker, LocalSettings};
 use holdfast_node::backends::health::failure::Failure;
@@ -16,9 +16,9 @@ use holdfast_node::backends::health::target::Target;
 use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::{Backend, BackendId, ClusterState, Group, GroupId};
 use holdfast_schema::config::{BackendSpec, CheckType, GroupSpec, HealthCheck, HealthSpec};
+use holdfast_test_support::poll::until_async;
+use holdfast_test_support::privileged;
 use tempfile::TempDir;
-
-use crate::privileges;
 
 const TIMEOUT_MS: u32 = 30_000;
 
@@ -31,7 +31,7 @@ struct Folder {
 impl Folder {
     /// Returns `None` if the test is skipped.
     fn with(text: &str) -> Option<Folder> {
-        privileges::root().then_some(())?;
+        privileged().then_some(())?;
         let dir = tempfile::Builder::new().prefix("hf-test-").tempdir_in("/tmp").unwrap();
         let path = dir.path();
         fs::create_dir(path.join("out")).unwrap();
@@ -82,11 +82,7 @@ fn set_mode(path: &Path, mode: u32) {
 }
 
 async fn eventually(description: &str, condition: impl Fn() -> bool) {
-    let end = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(Instant::now() < end, "not within 60 s: {description}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until_async(Duration::from_secs(60), description, condition).await;
 }
 
 fn has_ended(pid: &str) -> bool {

@@ -8,53 +8,36 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use holdfast_test_support::netns::Namespace;
+use holdfast_test_support::poll::retry;
+use holdfast_test_support::privileged;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use crate::privileges::root;
-
-fn ip(args: &str) {
-    let out = Command::new("ip").args(args.split_whitespace()).output().expect("`ip` is installed");
-    assert!(out.status.success(), "ip {args}: {}", String::from_utf8_lossy(&out.stderr));
+/// Opens a listening socket in a namespace. The kernel completes handshakes without a call to `accept`.
+fn listen(namespace: &Namespace, address: &str) -> TcpListener {
+    namespace.run(|| TcpListener::bind(address).unwrap())
 }
 
 /// The namespaces of a director and its router.
 struct Machine {
-    name: String,
+    director: Namespace,
+    router: Namespace,
     dir: tempfile::TempDir,
 }
 
 impl Machine {
     fn new(test: &str) -> Machine {
-        let name = format!("hf-nd-{test}-{}", std::process::id());
-        let machine = Machine { dir: tempfile::tempdir().unwrap(), name };
-        let (d, r) = (&machine.name, machine.router());
-        ip(&format!("netns add {d}"));
-        ip(&format!("netns add {r}"));
-        ip(&format!("link add eth0 netns {d} type veth peer name eth0 netns {r}"));
-        for (ns, address) in [(d, "10.78.0.2/24"), (&r, "10.78.0.1/24")] {
-            ip(&format!("-n {ns} link set lo up"));
-            ip(&format!("-n {ns} addr add {address} dev eth0"));
-            ip(&format!("-n {ns} link set eth0 up"));
+        let (director, router) = (Namespace::named(&format!("nd-{test}")), Namespace::unnamed());
+        director.ip(&format!("link add eth0 type veth peer name eth0 netns {}", router.path()));
+        for (ns, address) in [(&director, "10.78.0.2/24"), (&router, "10.78.0.1/24")] {
+            ns.ip("link set lo up");
+            ns.ip(&format!("addr add {address} dev eth0"));
+            ns.ip("link set eth0 up");
         }
-        ip(&format!("-n {d} route add default via 10.78.0.1"));
-        machine
-    }
-
-    fn router(&self) -> String {
-        format!("{}r", self.name)
-    }
-
-    /// Opens a listening socket in a namespace. The kernel completes handshakes without a call to `accept`.
-    fn listen(&self, namespace: &str, address: &str) -> TcpListener {
-        let ns = std::fs::File::open(format!("/run/netns/{namespace}")).unwrap();
-        let address = address.to_owned();
-        let thread = std::thread::spawn(move || {
-            nix::sched::setns(ns, nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-            TcpListener::bind(address).unwrap()
-        });
-        thread.join().unwrap()
+        director.ip("route add default via 10.78.0.1");
+        Machine { director, router, dir: tempfile::tempdir().unwrap() }
     }
 
     fn path(&self, file: &str) -> PathBuf {
@@ -74,9 +57,8 @@ impl Machine {
     }
 
     fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.name, env!("CARGO_BIN_EXE_holdfastd"), "--config"]);
-        command.arg(self.node_file()).args(args);
+        let mut command = self.director.exec(env!("CARGO_BIN_EXE_holdfastd"));
+        command.arg("--config").arg(self.node_file()).args(args);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
@@ -91,14 +73,6 @@ impl Machine {
         let daemon = Daemon { machine: self, child };
         daemon.wait_until("the admin socket", |d| d.try_get("/v1/status").is_some());
         daemon
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        for ns in [&self.name, &self.router()] {
-            let _ = Command::new("ip").args(["netns", "del", ns]).status();
-        }
     }
 }
 
@@ -132,12 +106,9 @@ impl Daemon<'_> {
     }
 
     fn wait_until(&self, description: &str, condition: impl Fn(&Self) -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(40);
-        while !condition(self) {
-            let log = || std::fs::read_to_string(self.machine.path("log")).unwrap_or_default();
-            assert!(Instant::now() < deadline, "waited too long for {description}\n{}", log());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let log = || std::fs::read_to_string(self.machine.path("log")).unwrap_or_default();
+        let missing = || format!("{description}\n{}", log());
+        retry(Duration::from_secs(40), || condition(self).then_some(()).ok_or_else(missing));
     }
 
     fn wait_until_settled(&self) {
@@ -178,7 +149,7 @@ fn spec(backend: &str) -> Value {
 
 #[test]
 fn single_director_can_be_initialised_configured_and_restarted() {
-    if !root() {
+    if !privileged() {
         return;
     }
     let machine = Machine::new("one");
@@ -197,7 +168,7 @@ fn single_director_can_be_initialised_configured_and_restarted() {
     check_bad_requests(&daemon);
 
     // Start a server at the backend's address, which is in the router's namespace, so that the backend becomes healthy.
-    let server = machine.listen(&machine.router(), "0.0.0.0:80");
+    let server = listen(&machine.router, "0.0.0.0:80");
     let revision = daemon.try_get("/v1/config").unwrap()["revision"].clone();
     let change = json!({"expected_revision": revision, "spec": spec("10.78.0.1:80")});
     let (code, checked) = daemon.request("POST", "/v1/config/check", &change);
@@ -299,11 +270,11 @@ fn check_bad_requests(daemon: &Daemon<'_>) {
 /// would be treated as a restart after a crash.
 #[test]
 fn failed_startup_shuts_down_cleanly() {
-    if !root() {
+    if !privileged() {
         return;
     }
     let machine = Machine::new("half");
-    let taken = machine.listen(&machine.name, "10.78.0.2:9600");
+    let taken = listen(&machine.director, "10.78.0.2:9600");
     let out = machine.run(&[]);
     let stderr = String::from_utf8_lossy(&out.stderr);
     assert_eq!(out.status.code(), Some(1), "{stderr}");
@@ -316,7 +287,7 @@ fn failed_startup_shuts_down_cleanly() {
 
 #[test]
 fn sighup_is_ignored() {
-    if !root() {
+    if !privileged() {
         return;
     }
     let machine = Machine::new("hup");
@@ -334,7 +305,7 @@ fn sighup_is_ignored() {
 
 #[test]
 fn joining_daemon_stops_on_sigterm() {
-    if !root() {
+    if !privileged() {
         return;
     }
     let machine = Machine::new("join");
@@ -354,8 +325,10 @@ fn joining_daemon_stops_on_sigterm() {
     let text = text.replace("\"d1\"", "\"d2\"").replace("/data\"", "/data2\"");
     std::fs::write(&other, text.replace("10.78.0.2:7400", "10.78.0.2:7401")).unwrap();
     let log = std::fs::File::create(machine.path("log")).unwrap();
-    let child = Command::new("ip")
-        .args(["netns", "exec", &machine.name, env!("CARGO_BIN_EXE_holdfastd"), "--config"])
+    let child = machine
+        .director
+        .exec(env!("CARGO_BIN_EXE_holdfastd"))
+        .arg("--config")
         .arg(&other)
         .args(["--join", token])
         .stdin(Stdio::null())
@@ -374,7 +347,7 @@ fn joining_daemon_stops_on_sigterm() {
 
 #[test]
 fn startup_errors_exit_with_a_message() {
-    if !root() {
+    if !privileged() {
         return;
     }
     let machine = Machine::new("bad");
@@ -386,7 +359,7 @@ fn startup_errors_exit_with_a_message() {
     };
     refused(&["--join", "nonsense"], 1, "token");
     refused(&["--colour"], 2, "--colour");
-    ip(&format!("-n {} link set eth0 name eth7", machine.name));
+    machine.director.ip("link set eth0 name eth7");
     refused(&[], 1, "there is no interface `eth0`");
     let check = machine.run(&["--check"]);
     assert!(check.status.success());

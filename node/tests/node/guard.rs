@@ -6,14 +6,14 @@
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdout, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use holdfast_node::os::clock::mono_ns;
 use holdfast_node::os::guard::child::Guard;
-
-use crate::privileges;
+use holdfast_test_support::netns::Namespace;
+use holdfast_test_support::privileged;
 
 const TIMEOUT_MS: u64 = 60;
 
@@ -21,43 +21,21 @@ const TIMEOUT_MS: u64 = 60;
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(600);
 
 fn root() -> bool {
-    let root = privileges::root();
+    let root = privileged();
     assert!(!root || Path::new("/dev/net/tun").exists(), "this test needs /dev/net/tun");
     root
 }
 
-struct Namespace(String);
-
-impl Namespace {
-    fn new(name: &str) -> Namespace {
-        let name = format!("hf-node-{name}-{}", std::process::id());
-        run(Command::new("ip").args(["netns", "add", &name]));
-        Namespace(name)
-    }
-
-    fn device_exists(&self) -> bool {
-        let out = Command::new("ip").args(["-n", &self.0, "-o", "link"]).output().unwrap();
-        String::from_utf8_lossy(&out.stdout).contains("hf0")
-    }
-
-    fn wait_for_device_removal(&self, limit: Duration) -> Duration {
-        let from = Instant::now();
-        while self.device_exists() {
-            assert!(from.elapsed() < limit, "the device is still there after {limit:?}");
-        }
-        from.elapsed()
-    }
+fn device_exists(ns: &Namespace) -> bool {
+    ns.ip("-o link").contains("hf0")
 }
 
-impl Drop for Namespace {
-    fn drop(&mut self) {
-        let _ = Command::new("ip").args(["netns", "del", &self.0]).status();
+fn wait_for_device_removal(ns: &Namespace, limit: Duration) -> Duration {
+    let from = Instant::now();
+    while device_exists(ns) {
+        assert!(from.elapsed() < limit, "the device is still there after {limit:?}");
     }
-}
-
-fn run(command: &mut Command) {
-    let status = command.status().expect("the command exists");
-    assert!(status.success(), "{command:?}: {status}");
+    from.elapsed()
 }
 
 /// A stand-in for the daemon that starts a guard and writes heartbeats. The stand-in is another instance of this test
@@ -74,9 +52,8 @@ impl Daemon {
     }
 
     fn start_as(ns: &Namespace, member: &str) -> Daemon {
-        let mut child = Command::new("ip")
-            .args(["netns", "exec", &ns.0])
-            .arg(std::env::current_exe().unwrap())
+        let mut child = ns
+            .exec(std::env::current_exe().unwrap())
             .args(["--exact", "guard::helper_daemon", "--ignored", "--nocapture"])
             .env("HF_GUARD_HELPER", env!("CARGO_BIN_EXE_holdfast-guard"))
             .env("HF_GUARD_MEMBER", member)
@@ -86,7 +63,7 @@ impl Daemon {
             .unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap()).lines();
         let guard_pid = read_value(&mut output, "guard=").parse().unwrap();
-        assert!(ns.device_exists());
+        assert!(device_exists(ns));
         Daemon { child, output, guard_pid }
     }
 
@@ -179,10 +156,10 @@ fn guard_withdraws_routes_when_daemon_is_killed() {
     if !root() {
         return;
     }
-    let ns = Namespace::new("kill");
+    let ns = Namespace::named("node-kill");
     let daemon = Daemon::start(&ns);
     daemon.signal(nix::sys::signal::Signal::SIGKILL);
-    let took = ns.wait_for_device_removal(RELEASE_TIMEOUT);
+    let took = wait_for_device_removal(&ns, RELEASE_TIMEOUT);
     eprintln!("gone {took:?} after kill -9");
 }
 
@@ -191,10 +168,10 @@ fn guard_withdraws_routes_when_daemon_hangs() {
     if !root() {
         return;
     }
-    let ns = Namespace::new("hang");
+    let ns = Namespace::named("node-hang");
     let daemon = Daemon::start(&ns);
     daemon.signal(nix::sys::signal::Signal::SIGSTOP);
-    let took = ns.wait_for_device_removal(RELEASE_TIMEOUT + Duration::from_millis(TIMEOUT_MS));
+    let took = wait_for_device_removal(&ns, RELEASE_TIMEOUT + Duration::from_millis(TIMEOUT_MS));
     eprintln!("gone {took:?} after SIGSTOP");
 }
 
@@ -203,10 +180,10 @@ fn guard_withdraws_routes_when_one_worker_hangs() {
     if !root() {
         return;
     }
-    let ns = Namespace::new("worker");
+    let ns = Namespace::named("node-worker");
     let mut daemon = Daemon::start(&ns);
     daemon.send_command("silence-worker");
-    ns.wait_for_device_removal(RELEASE_TIMEOUT + Duration::from_millis(TIMEOUT_MS));
+    wait_for_device_removal(&ns, RELEASE_TIMEOUT + Duration::from_millis(TIMEOUT_MS));
     assert_eq!(daemon.next_release_reason(), "worker-silent");
 }
 
@@ -215,16 +192,16 @@ fn routes_are_withdrawn_on_command_or_when_guard_is_killed() {
     if !root() {
         return;
     }
-    let ns = Namespace::new("command");
+    let ns = Namespace::named("node-command");
     let mut daemon = Daemon::start(&ns);
     daemon.send_command("release");
-    ns.wait_for_device_removal(RELEASE_TIMEOUT);
+    wait_for_device_removal(&ns, RELEASE_TIMEOUT);
     assert_eq!(daemon.next_release_reason(), "command");
     drop(daemon);
     let mut daemon = Daemon::start(&ns);
     let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
     nix::sys::signal::kill(guard, nix::sys::signal::Signal::SIGKILL).unwrap();
-    ns.wait_for_device_removal(RELEASE_TIMEOUT);
+    wait_for_device_removal(&ns, RELEASE_TIMEOUT);
     assert_eq!(daemon.next_release_reason(), "guard-failed");
 }
 
@@ -235,22 +212,22 @@ fn sole_director_keeps_routes_when_worker_hangs_or_guard_dies() {
     if !root() {
         return;
     }
-    let ns = Namespace::new("only");
+    let ns = Namespace::named("node-only");
     let mut daemon = Daemon::start_as(&ns, "only");
     daemon.send_command("silence-worker");
     let deadline = Instant::now() + Duration::from_millis(4 * TIMEOUT_MS);
     while Instant::now() < deadline {
-        assert!(ns.device_exists());
+        assert!(device_exists(&ns));
     }
     let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
     nix::sys::signal::kill(guard, nix::sys::signal::Signal::SIGKILL).unwrap();
     assert_eq!(daemon.next_release_reason(), "guard-failed");
-    assert!(ns.device_exists());
+    assert!(device_exists(&ns));
     daemon.send_command("start");
     read_value(&mut daemon.output, "guard=");
     daemon.send_command("others-joined");
     assert_eq!(daemon.next_release_reason(), "worker-silent");
-    ns.wait_for_device_removal(RELEASE_TIMEOUT);
+    wait_for_device_removal(&ns, RELEASE_TIMEOUT);
 }
 
 /// The daemon requests a release in two cases: when it shuts down, and when it notices that it was stalled (did not run
@@ -260,10 +237,10 @@ fn withdrawal_after_stall_is_reported_as_stalled() {
     if !root() {
         return;
     }
-    let ns = Namespace::new("stalled");
+    let ns = Namespace::named("node-stalled");
     let mut daemon = Daemon::start(&ns);
     daemon.send_command("release-stalled");
-    ns.wait_for_device_removal(RELEASE_TIMEOUT);
+    wait_for_device_removal(&ns, RELEASE_TIMEOUT);
     assert_eq!(daemon.next_release_reason(), "stalled");
 }
 
@@ -272,14 +249,14 @@ fn daemon_kills_frozen_guard() {
     if !root() {
         return;
     }
-    let ns = Namespace::new("frozen");
+    let ns = Namespace::named("node-frozen");
     let mut daemon = Daemon::start(&ns);
     daemon.send_command("end-if-frozen");
     let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
     nix::sys::signal::kill(guard, nix::sys::signal::Signal::SIGSTOP).unwrap();
-    assert!(ns.device_exists(), "a running guard is not killed");
+    assert!(device_exists(&ns), "a running guard is not killed");
     let deadline = Instant::now() + Duration::from_secs(5);
-    while ns.device_exists() {
+    while device_exists(&ns) {
         assert!(Instant::now() < deadline, "the frozen guard was not killed");
         daemon.send_command("end-if-frozen");
     }
@@ -291,7 +268,7 @@ fn guard_ignores_signals_while_heartbeats_continue() {
     if !root() {
         return;
     }
-    let ns = Namespace::new("hold");
+    let ns = Namespace::named("node-hold");
     let daemon = Daemon::start(&ns);
     let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
     for signal in [nix::sys::signal::Signal::SIGTERM, nix::sys::signal::Signal::SIGINT] {
@@ -299,6 +276,6 @@ fn guard_ignores_signals_while_heartbeats_continue() {
     }
     let until = Instant::now() + Duration::from_secs(2);
     while Instant::now() < until {
-        assert!(ns.device_exists(), "the guard released the routes unnecessarily");
+        assert!(device_exists(&ns), "the guard released the routes unnecessarily");
     }
 }

@@ -10,7 +10,6 @@ mod guard;
 mod limits;
 mod metrics_reference;
 mod netlink;
-mod privileges;
 mod proxy_metrics;
 mod server_states;
 mod units;

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::IpAddr;
-use std::process::Command;
 use std::time::Duration;
 
 use holdfast_director::tables::Route;
@@ -13,16 +12,14 @@ use holdfast_node::os::netlink::resolver::Limits;
 use holdfast_node::os::netlink::routes::{Announcements, DesiredRoutes};
 use holdfast_node::os::netlink::rules::{Rules, blackhole_prefixes};
 use holdfast_node::os::netlink::{Netlink, NetlinkError, watch};
-
-use crate::privileges;
+use holdfast_test_support::netns::{Namespace, ip};
+use holdfast_test_support::privileged;
 
 fn in_namespace<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
-    if !privileges::root() {
+    if !privileged() {
         return;
     }
-    let thread = std::thread::spawn(move || {
-        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)
-            .expect("a network namespace can be created");
+    Namespace::unnamed().run(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -30,16 +27,6 @@ fn in_namespace<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'stati
         ip("link set lo up");
         runtime.block_on(test());
     });
-    if let Err(panic) = thread.join() {
-        std::panic::resume_unwind(panic);
-    }
-}
-
-/// Runs `ip` in the calling thread's namespace.
-fn ip(args: &str) -> String {
-    let out = Command::new("ip").args(args.split_whitespace()).output().expect("`ip` is installed");
-    assert!(out.status.success(), "ip {args}: {}", String::from_utf8_lossy(&out.stderr));
-    String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
 fn address(text: &str) -> IpAddr {
@@ -215,25 +202,18 @@ fn forged_sources_leave_neighbours_and_kernel_table_intact() {
 
 /// Runs a test after connecting the current namespace to a router. The router has a namespace of its own.
 async fn with_router(test: &str, work: impl AsyncFnOnce(&str)) {
-    let router = format!("hf-node-{test}-{}", std::process::id());
-    ip(&format!("netns add {router}"));
-    let outcome = std::panic::AssertUnwindSafe(async {
-        ip(&format!("link add eth0 type veth peer name eth0 netns {router}"));
-        ip("addr add 10.7.0.2/24 dev eth0");
-        ip("link set eth0 up");
-        ip(&format!("-n {router} addr add 10.7.0.1/24 dev eth0"));
-        ip(&format!("-n {router} link set eth0 up"));
-        ip("route add default via 10.7.0.1");
-        ip("addr add fd00:7::2/64 dev eth0 nodad");
-        ip(&format!("-n {router} addr add fd00:7::1/64 dev eth0 nodad"));
-        ip("-6 route add default via fd00:7::1");
-        work(&router).await;
-    });
-    let result = futures_util::FutureExt::catch_unwind(outcome).await;
-    ip(&format!("netns del {router}"));
-    if let Err(panic) = result {
-        std::panic::resume_unwind(panic);
-    }
+    let namespace = Namespace::named(&format!("node-{test}"));
+    let router = namespace.name();
+    ip(&format!("link add eth0 type veth peer name eth0 netns {router}"));
+    ip("addr add 10.7.0.2/24 dev eth0");
+    ip("link set eth0 up");
+    ip(&format!("-n {router} addr add 10.7.0.1/24 dev eth0"));
+    ip(&format!("-n {router} link set eth0 up"));
+    ip("route add default via 10.7.0.1");
+    ip("addr add fd00:7::2/64 dev eth0 nodad");
+    ip(&format!("-n {router} addr add fd00:7::1/64 dev eth0 nodad"));
+    ip("-6 route add default via fd00:7::1");
+    work(router).await;
 }
 
 async fn flood(router: &str) {

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use holdfast_schema::cluster::{ControlCommand, ControlOutcome};
 use holdfast_state_store::pki::JoinToken;
@@ -40,11 +40,7 @@ async fn reopen(
 }
 
 async fn until(condition: &str, done: impl Fn() -> bool) {
-    let started = Instant::now();
-    while !done() {
-        assert!(started.elapsed() < TIMEOUT, "timed out waiting for: {condition}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    holdfast_test_support::poll::until_async(TIMEOUT, condition, done).await;
 }
 
 fn create(node: &Node, n: u16) {

@@ -1,14 +1,12 @@
 //! Measures two baselines without Holdfast: a packet's time through a bare AF_XDP forwarder, and a datagram's round
 //! trip between the machines of two directors.
 
-use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use holdfast_tests::{Background, Lab, binary, run};
-use nix::sched::{CloneFlags, setns};
+use holdfast_tests::{Background, Lab, binary, in_netns, run};
 
 use crate::hop::{self, Probe};
 use crate::machine_mac;
@@ -20,19 +18,6 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The bare forwarder's address. The router's blackhole route covers this address, so the router discards the reflected
 /// packets.
 const REFLECTED: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 90, 255, 1), 7);
-
-/// Runs `work` on a thread inside a network namespace.
-pub fn in_namespace<T: Send>(netns: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    std::thread::scope(|scope| {
-        let thread = scope.spawn(|| {
-            let file = File::open(format!("/run/netns/{netns}"))?;
-            setns(file, CloneFlags::CLONE_NEWNET)
-                .with_context(|| format!("cannot enter {netns}"))?;
-            work()
-        });
-        thread.join().expect("the namespace thread panicked")
-    })
-}
 
 /// A minimal AF_XDP program, from the packet core's benchmarks, that only sends packets back. It runs on a client's
 /// machine, whose link is configured like a director's link.
@@ -52,7 +37,7 @@ impl BareForwarder {
             Background::start(command.args(["data0", &REFLECTED.ip().to_string()]))?;
         forwarder.wait_for_line(TIMEOUT, |line| line.starts_with("queue 0").then_some(()))?;
         let mac = machine_mac(&netns)?;
-        let tap = in_namespace(router, || Tap::open(&name, mac))?;
+        let tap = in_netns(router, || Tap::open(&name, mac))?;
         Ok(BareForwarder { tap, next: 0, _forwarder: forwarder })
     }
 
@@ -74,7 +59,7 @@ impl BareForwarder {
 /// echoes the datagrams.
 pub fn round_trips(one: &str, other: &str, packets: usize) -> Result<Vec<u64>> {
     let bound = |netns: &str| {
-        in_namespace(netns, || {
+        in_netns(netns, || {
             let socket = UdpSocket::bind((address_of(netns)?, 0))?;
             socket.set_read_timeout(Some(Duration::from_secs(1)))?;
             Ok(socket)

@@ -122,7 +122,7 @@ impl Bench {
         let (mut directors, mut namespaces) = (Vec::new(), Vec::new());
         for director in lab.directors()? {
             let mac = machine_mac(&director.netns)?;
-            let tap = baseline::in_namespace(&router, || Tap::open(&director.id, mac))?;
+            let tap = holdfast_tests::in_netns(&router, || Tap::open(&director.id, mac))?;
             directors.push(Director { tap, metrics: director.metrics });
             namespaces.push(director.netns);
         }

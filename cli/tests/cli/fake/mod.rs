@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use holdfast_schema::admin::{
     BackendStatus, CertificateStatus, ClusterStatus, ErrorBody, ErrorCode, NodeStatus,
@@ -125,15 +125,12 @@ impl FakeDirector {
 
     /// Waits until the command has sent this request.
     pub fn wait_for(&self, line: &str) {
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while !self.request_lines().iter().any(|l| l == line) {
-            assert!(
-                Instant::now() < deadline,
-                "{line} was not requested; received {:?}",
-                self.request_lines()
-            );
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        holdfast_test_support::poll::retry(Duration::from_secs(20), || {
+            match self.request_lines() {
+                lines if lines.iter().any(|l| l == line) => Ok(()),
+                lines => Err(format!("{line}; received {lines:?}")),
+            }
+        });
     }
 }
 

@@ -9,23 +9,13 @@ mod flows;
 mod run;
 mod speed;
 
+use holdfast_test_support::privileged;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::layout::word;
 use super::*;
 use flows::Flow;
-
-fn privileged() -> bool {
-    // SAFETY: `geteuid` takes no arguments and cannot fail.
-    #[allow(unsafe_code)]
-    let root = unsafe { libc::geteuid() } == 0;
-    assert!(
-        root || std::env::var_os("HOLDFAST_SKIP_PRIVILEGED").is_some(),
-        "this test needs root: run it as root, or set HOLDFAST_SKIP_PRIVILEGED=1 to skip all such tests"
-    );
-    root
-}
 
 /// A tombstone marks a removed flow entry, and lookups continue past it. If tombstones were never cleared, then after a
 /// few days every lookup would scan its whole hash group, even if the group were empty.

@@ -1,17 +1,13 @@
 //! Measures the XDP program's time per packet. `tests/bench.sh` runs this measurement.
 
-#[path = "../../../../tests/src/rounds.rs"]
-#[allow(dead_code, reason = "other benchmarks use the rest")]
-mod rounds;
-
 use std::os::fd::{AsFd, OwnedFd};
 
 use aya::programs::Xdp;
 use aya::{Ebpf, EbpfLoader};
 use holdfast_schema::config::Tunnel;
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
+use holdfast_test_support::rounds::Summary;
 
-use self::rounds::Summary;
 use super::flows::MACS;
 use super::run::run;
 use super::*;

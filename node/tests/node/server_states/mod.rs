@@ -17,12 +17,12 @@ use holdfast_node::backends::health::check::{Checker, LocalSettings};
 use holdfast_node::backends::health::failure::Failure;
 use holdfast_node::backends::health::target::Target;
 use holdfast_schema::config::parse_cluster;
-use nix::sched::{CloneFlags, unshare};
+use holdfast_test_support::netns::Namespace;
+use holdfast_test_support::poll::retry;
+use holdfast_test_support::privileged;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
-
-use crate::privileges;
 
 /// The address of the servers and of the checks. MariaDB counts no errors for 127.0.0.1.
 const ADDRESS: &str = "192.0.2.1";
@@ -45,11 +45,10 @@ struct Site {
 }
 
 fn with_site(kind: &'static str, port: u16, test: impl AsyncFnOnce(&Site) + Send + 'static) {
-    if !privileges::root() {
+    if !privileged() {
         return;
     }
-    let thread = std::thread::spawn(move || {
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace can be created");
+    Namespace::unnamed().run(move || {
         let dir = tempfile::Builder::new().prefix("hf-test-").tempdir_in("/tmp").unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
         let settings = LocalSettings { passwords: dir.path().into(), ..Default::default() };
@@ -63,9 +62,6 @@ fn with_site(kind: &'static str, port: u16, test: impl AsyncFnOnce(&Site) + Send
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(test(&site));
     });
-    if let Err(panic) = thread.join() {
-        std::panic::resume_unwind(panic);
-    }
 }
 
 impl Site {
@@ -81,15 +77,12 @@ impl Site {
 
     /// Repeats a shell command until it succeeds, because a server may still be starting. Returns its output.
     fn run(&self, line: &str) -> String {
-        let end = Instant::now() + DEADLINE;
-        loop {
-            let output = self.shell(line).output().unwrap();
-            if output.status.success() {
-                return String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        retry(DEADLINE, || match self.shell(line).output().unwrap() {
+            output if output.status.success() => {
+                Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
             }
-            assert!(Instant::now() < end, "{line}: {output:?}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            output => Err(format!("{line}: {output:?}")),
+        })
     }
 
     /// Starts a process that is killed at the latest when the test's thread ends.

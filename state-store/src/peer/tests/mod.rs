@@ -26,12 +26,8 @@ const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCA
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Waits until `done` returns true.
-pub(crate) async fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
-    let since = Instant::now();
-    while !done() {
-        assert!(since.elapsed() < TIMEOUT, "timed out waiting for {description}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+pub(crate) async fn wait_until(description: &str, done: impl FnMut() -> bool) {
+    holdfast_test_support::poll::until_async(TIMEOUT, description, done).await;
 }
 
 fn id(n: u32) -> DirectorId {

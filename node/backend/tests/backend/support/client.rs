@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use etherparse::{PacketBuilder, SlicedPacket, TransportSlice};
-use nix::sched::{CloneFlags, setns};
+use holdfast_test_support::netns::Namespace;
 use nix::sys::socket::{
     AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType, bind, setsockopt, socket, sockopt,
 };
@@ -60,12 +60,8 @@ fn parse(frame: &[u8]) -> Option<Reply> {
 
 impl Port {
     /// Opens a packet socket on an interface in a namespace.
-    pub fn open(namespace: &str, interface: &str) -> Port {
-        let (namespace, interface) = (namespace.to_owned(), interface.to_owned());
-        // Use a separate thread, because `setns` leaves the calling thread in that namespace.
-        let opened = std::thread::spawn(move || {
-            let file = File::open(format!("/run/netns/{namespace}")).unwrap();
-            setns(file, CloneFlags::CLONE_NEWNET).unwrap();
+    pub fn open(namespace: &Namespace, interface: &str) -> Port {
+        namespace.run(|| {
             let all = SockProtocol::EthAll;
             let socket =
                 socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all).unwrap();
@@ -78,8 +74,7 @@ impl Port {
             bind(std::os::fd::AsRawFd::as_raw_fd(&socket), &link).unwrap();
             setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::milliseconds(20)).unwrap();
             Port(File::from(socket))
-        });
-        opened.join().unwrap()
+        })
     }
 
     /// Sends an IP packet to the backend.

@@ -6,8 +6,9 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use holdfast_test_support::netns::Namespace;
 use serde_json::{Value, json};
 
 use super::client::Port;
@@ -27,7 +28,9 @@ pub const TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast-backend");
 
 pub struct World {
-    name: String,
+    backend: Namespace,
+    network: Namespace,
+    container: Namespace,
     cgroup: PathBuf,
     folder: tempfile::TempDir,
     /// The name of the directory for pinned BPF objects. Agents with different names do not share programs or maps.
@@ -48,14 +51,7 @@ fn run(command: &str) -> String {
 
 /// Calls `poll` until it returns a value.
 pub fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let started = Instant::now();
-    loop {
-        if let Some(value) = poll() {
-            return value;
-        }
-        assert!(started.elapsed() < TIMEOUT, "timed out waiting for {description}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    holdfast_test_support::poll::retry(TIMEOUT, || poll().ok_or(description))
 }
 
 pub fn terminate(child: &mut Child) {
@@ -64,17 +60,21 @@ pub fn terminate(child: &mut Child) {
 }
 
 impl World {
-    /// Creates both namespaces. Nothing runs in them yet.
+    /// Creates the namespaces. Nothing runs in them yet.
     pub fn new() -> World {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("hf-b{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let n = NEXT.fetch_add(1, Ordering::Relaxed);
+        let [backend, network, container] =
+            ["be", "net", "ct"].map(|role| Namespace::named(&format!("b{n}-{role}")));
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
         let unified = mounts.lines().find(|line| line.split(' ').nth(2) == Some("cgroup2"));
         let unified =
             unified.expect("no cgroup v2 hierarchy is mounted").split(' ').nth(1).unwrap();
         let world = World {
-            cgroup: Path::new(unified).join(&name),
-            name,
+            cgroup: Path::new(unified).join(backend.name()),
+            backend,
+            network,
+            container,
             folder: tempfile::tempdir().unwrap(),
             installation: "agent",
             agent: None,
@@ -84,19 +84,18 @@ impl World {
         let bpf = world.folder.path().join("bpf");
         fs::create_dir(&bpf).unwrap();
         run(&format!("mount -t bpf hf-backend {}", bpf.display()));
-        let n = &world.name;
+        let (be, net) = (world.backend.name(), world.network.name());
         run(&format!(
-            "ip netns add {n}-net && ip netns add {n}-be
-            ip link add l0 netns {n}-net address 02:00:00:00:00:01 type veth \
-                peer name b0 netns {n}-be address 02:00:00:00:00:02
-            ip -n {n}-net link set lo up; ip -n {n}-be link set lo up
-            ip -n {n}-net link set l0 up; ip -n {n}-be link set b0 up
-            ip -n {n}-net address add {DIRECTOR4}/24 dev l0
-            ip -n {n}-net address add {DIRECTOR6}/64 dev l0 nodad
-            ip -n {n}-be address add {BACKEND4}/24 dev b0
-            ip -n {n}-be address add {BACKEND6}/64 dev b0 nodad
-            ip -n {n}-be route add default via {DIRECTOR4}
-            ip -n {n}-be route add default via {DIRECTOR6}"
+            "ip link add l0 netns {net} address 02:00:00:00:00:01 type veth \
+                peer name b0 netns {be} address 02:00:00:00:00:02
+            ip -n {net} link set lo up; ip -n {be} link set lo up
+            ip -n {net} link set l0 up; ip -n {be} link set b0 up
+            ip -n {net} address add {DIRECTOR4}/24 dev l0
+            ip -n {net} address add {DIRECTOR6}/64 dev l0 nodad
+            ip -n {be} address add {BACKEND4}/24 dev b0
+            ip -n {be} address add {BACKEND6}/64 dev b0 nodad
+            ip -n {be} route add default via {DIRECTOR4}
+            ip -n {be} route add default via {DIRECTOR6}"
         ));
         world.write_facts("dsr-tunnel");
         world.write_config("");
@@ -143,15 +142,15 @@ impl World {
     /// Builds a command that runs in the backend's namespace and cgroup. It uses `nsenter`, because `ip netns exec`
     /// would hide the cgroups.
     fn on_backend(&self, program: &Path) -> Command {
-        self.in_namespace("be", program)
+        self.in_namespace(self.backend.name(), program)
     }
 
     fn in_namespace(&self, namespace: &str, program: &Path) -> Command {
         let mut command = Command::new("sh");
         let enter = format!(
-            "echo $$ >{}/cgroup.procs; exec nsenter --net=/run/netns/{}-{namespace} \"$@\"",
+            "echo $$ >{}/cgroup.procs; exec nsenter --net=/run/netns/{} \"$@\"",
             self.cgroup.display(),
-            self.name
+            namespace
         );
         command.args(["-c", &enter, "-"]).arg(program);
         command
@@ -217,24 +216,24 @@ impl World {
 
     /// Starts another instance of this test binary as a server on the backend ([`super::server`]).
     pub fn serve(&mut self) {
-        self.serve_in("be");
+        self.serve_in(self.backend.name().to_owned());
     }
 
     /// Starts the server in a container, and forwards the backend's IPv4 UDP port to the container as Docker does.
     pub fn serve_in_container(&mut self) {
-        let (n, port) = (&self.name, super::server::IPV4_PORT);
+        let (be, ct, port) = (self.backend.name(), self.container.name(), super::server::IPV4_PORT);
         run(&format!(
-            "set -e; ip netns add {n}-ct
-            ip link add host0 netns {n}-be type veth peer name eth0 netns {n}-ct
-            ip -n {n}-be address add 172.17.0.1/24 dev host0; ip -n {n}-be link set host0 up
-            ip -n {n}-ct address add {CONTAINER4}/24 dev eth0; ip -n {n}-ct link set eth0 up
-            ip -n {n}-ct route add default via 172.17.0.1"
+            "set -e
+            ip link add host0 netns {be} type veth peer name eth0 netns {ct}
+            ip -n {be} address add 172.17.0.1/24 dev host0; ip -n {be} link set host0 up
+            ip -n {ct} address add {CONTAINER4}/24 dev eth0; ip -n {ct} link set eth0 up
+            ip -n {ct} route add default via 172.17.0.1"
         ));
         self.shell(&format!(
             "sysctl -qw net.ipv4.ip_forward=1 && nft \"table ip nat {{ chain published {{ \
              type nat hook prerouting priority dstnat; udp dport {port} dnat to {CONTAINER4}; }}; }}\""
         ));
-        self.serve_in("ct");
+        self.serve_in(self.container.name().to_owned());
     }
 
     /// Runs an `#[ignore]` test of this binary on the backend, in the cgroup to which the BPF programs are attached.
@@ -245,8 +244,8 @@ impl World {
         assert!(text.contains("1 passed"), "{text}");
     }
 
-    fn serve_in(&mut self, namespace: &str) {
-        let mut command = self.in_namespace(namespace, &std::env::current_exe().unwrap());
+    fn serve_in(&mut self, namespace: String) {
+        let mut command = self.in_namespace(&namespace, &std::env::current_exe().unwrap());
         command.args(["--exact", "support::server::serve", "--ignored", "--nocapture"]);
         let child =
             command.env(super::server::SERVE_VARIABLE, "1").stdout(Stdio::piped()).spawn().unwrap();
@@ -263,7 +262,7 @@ impl World {
 
     /// Opens a packet socket on the network's end of the link to the backend.
     pub fn port(&self) -> Port {
-        Port::open(&format!("{}-net", self.name), "l0")
+        Port::open(&self.network, "l0")
     }
 
     /// Starts a process on the backend that connects to `address`, which is also on the backend. The process relays the
@@ -278,7 +277,7 @@ impl World {
 
     /// Runs a shell command in the backend's namespace.
     pub fn shell(&self, command: &str) -> String {
-        run(&format!("nsenter --net=/run/netns/{}-be sh -c '{command}'", self.name))
+        run(&format!("nsenter --net=/run/netns/{} sh -c '{command}'", self.backend.name()))
     }
 }
 
@@ -291,10 +290,7 @@ impl Drop for World {
             let _ = child.kill();
             let _ = child.wait();
         }
-        let (name, folder) = (&self.name, self.folder.path().display());
-        try_run(&format!(
-            "ip netns del {name}-net; ip netns del {name}-be; ip netns del {name}-ct; umount {folder}/bpf"
-        ));
+        try_run(&format!("umount {}/bpf", self.folder.path().display()));
         // Processes leave the cgroup shortly after they have been reaped.
         for _ in 0..200 {
             if fs::remove_dir(&self.cgroup).is_ok() {

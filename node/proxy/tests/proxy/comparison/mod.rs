@@ -57,7 +57,7 @@ struct Results {
 fn run(product: Product, rows: &[&'static Row]) -> Results {
     raise_descriptor_limit();
     let label = format!("{product:?}").to_lowercase();
-    namespace::isolated(&label, || {
+    namespace::isolated(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let results = Rc::new(RefCell::new(Results::default()));
         LocalSet::new().block_on(&runtime, async {

@@ -11,14 +11,10 @@ pub mod traffic;
 mod upgrade;
 mod warnings;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Polls until `condition` holds. The limit is generous, because the machine may be busy.
 #[track_caller]
-pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(40);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+pub fn eventually(what: &str, condition: impl FnMut() -> bool) {
+    holdfast_test_support::poll::until(Duration::from_secs(40), what, condition);
 }

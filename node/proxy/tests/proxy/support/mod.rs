@@ -12,6 +12,7 @@ use std::time::Duration;
 use holdfast_proxy::{Limits, Options, Server};
 use holdfast_schema::config::{HttpOptions, ListenerProtocol, ListenerSpec, RuleSpec};
 use holdfast_schema::proxy::{ProxyBackend, ProxyConfig, ProxyGroup, Secret};
+use holdfast_test_support::poll::until_async;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use ppp::v2::{Builder, Command, Protocol, Version};
 use tempfile::TempDir;
@@ -31,13 +32,8 @@ pub async fn soon<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(30), future).await.expect("timed out")
 }
 
-pub async fn eventually(mut condition: impl FnMut() -> bool) {
-    soon(async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+pub async fn eventually(condition: impl FnMut() -> bool) {
+    until_async(Duration::from_secs(30), "a condition", condition).await;
 }
 
 /// The tests run in parallel, and together need more than the usual 1,024 descriptors.

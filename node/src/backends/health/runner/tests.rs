@@ -40,12 +40,8 @@ fn group(first: BackendId, count: usize, address: SocketAddr, interval_ms: u32) 
     Group { id: GroupId(first.0), spec, backends: backends.collect() }
 }
 
-async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(Instant::now() < end, "this condition was not met within 30 s: {description}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+async fn eventually(description: &str, condition: impl FnMut() -> bool) {
+    holdfast_test_support::poll::until_async(Duration::from_secs(30), description, condition).await;
 }
 
 #[tokio::test]

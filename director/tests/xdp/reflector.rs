@@ -11,8 +11,7 @@ use holdfast_director::worker::{PacketCore, Pool, PoolConfig, SendPacket};
 use holdfast_director::xdp::XdpError;
 use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
-
-use super::{DIRECTOR_MAC, Link, PEER_MAC};
+use holdfast_test_support::link::{DIRECTOR_MAC, Link, PEER_MAC};
 
 pub const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 pub const LIP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);

@@ -1,6 +1,4 @@
 //! Repeats the rounds of a benchmark until its result is precise enough, and summarizes them.
-//!
-//! The benchmarks of the director's crate include this file, so it uses only the standard library.
 
 use std::fmt;
 

@@ -1,95 +1,19 @@
 //! Sets up a link between two network namespaces, for tests and benchmarks that need the kernel.
-//!
-//! The namespaces are unnamed, so the kernel removes them when their last descriptor is closed, even if the test is
-//! killed.
-#![allow(dead_code)] // each test or benchmark uses only part of this module
 
-pub mod reflector;
-
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// Whether tests that need root can run. Without root they fail, unless `HOLDFAST_SKIP_PRIVILEGED` is set.
-pub fn privileged() -> bool {
-    // SAFETY: the call takes no arguments and cannot fail.
-    if unsafe { libc::geteuid() } == 0 {
-        return true;
-    }
-    assert!(
-        std::env::var_os("HOLDFAST_SKIP_PRIVILEGED").is_some(),
-        "this test needs root (network namespaces and XDP): run it as root or through sudo, \
-         or set HOLDFAST_SKIP_PRIVILEGED=1 to skip all such tests"
-    );
-    eprintln!("skipped: it needs root, and HOLDFAST_SKIP_PRIVILEGED is set");
-    false
-}
+use crate::netns::Namespace;
+use crate::poll;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 fn check(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// A network namespace. It exists as long as this value exists or a thread runs in the namespace.
-pub struct Namespace(File);
-
 impl Namespace {
-    pub fn new() -> Namespace {
-        std::thread::spawn(|| {
-            // SAFETY: the call takes only an integer, and it moves only this short-lived thread to the new namespace.
-            check(unsafe { libc::unshare(libc::CLONE_NEWNET) })
-                .expect("cannot create a network namespace");
-            Namespace(
-                File::open("/proc/thread-self/ns/net").expect("cannot open the network namespace"),
-            )
-        })
-        .join()
-        .expect("the thread that creates the network namespace panicked")
-    }
-
-    /// Runs `work` on a thread inside the namespace. Threads and processes that it spawns are inside too.
-    pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        std::thread::scope(|scope| {
-            let inside = scope.spawn(|| {
-                // SAFETY: the descriptor refers to an open network namespace, and the call moves only this thread.
-                check(unsafe { libc::setns(self.0.as_raw_fd(), libc::CLONE_NEWNET) })
-                    .expect("cannot enter the network namespace");
-                work()
-            });
-            match inside.join() {
-                Ok(value) => value,
-                Err(panic) => std::panic::resume_unwind(panic),
-            }
-        })
-    }
-
-    /// Runs `ip` with these arguments inside the namespace.
-    pub fn ip(&self, arguments: &str) {
-        self.command("ip", arguments);
-    }
-
-    /// Runs a program inside the namespace, and asserts that it succeeds.
-    pub fn command(&self, program: &str, arguments: &str) {
-        let output = self.run(|| {
-            Command::new(program)
-                .args(arguments.split_whitespace())
-                .output()
-                .unwrap_or_else(|e| panic!("{program}: {e}"))
-        });
-        assert!(
-            output.status.success(),
-            "{program} {arguments}: {}{}",
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr)
-        );
-    }
-
-    /// A path by which other programs can refer to the namespace.
-    pub fn path(&self) -> String {
-        format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
-    }
-
     /// Sets an ethtool switch (`ETHTOOL_S...`) of an interface, as `ethtool -K` does.
     pub fn ethtool(&self, interface: &str, command: u32, value: u32) {
         self.run(|| {
@@ -125,17 +49,21 @@ pub const ETHTOOL_STXCSUM: u32 = 0x17;
 /// A veth link between the director's interface `d0` (192.0.2.1/24, MAC address `DIRECTOR_MAC`) and the peer's
 /// interface `p0` (192.0.2.2/24, MAC address `PEER_MAC`).
 pub struct Link {
+    /// The namespace of `d0`.
     pub director: Namespace,
+    /// The namespace of `p0`.
     pub peer: Namespace,
 }
 
+/// The MAC address of `d0`.
 pub const DIRECTOR_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xd0];
+/// The MAC address of `p0`.
 pub const PEER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0x70];
 
 impl Link {
     /// A veth pair with this many queues in each direction.
     pub fn new(queues: u32) -> Link {
-        let link = Link { director: Namespace::new(), peer: Namespace::new() };
+        let link = Link { director: Namespace::unnamed(), peer: Namespace::unnamed() };
         let queue_args = format!("numrxqueues {queues} numtxqueues {queues}");
         link.director.ip(&format!(
             "link add d0 address 02:00:00:00:00:d0 {queue_args} type veth \
@@ -206,6 +134,7 @@ impl RawSocket {
         address
     }
 
+    /// Sends one frame.
     pub fn send(&self, frame: &[u8]) {
         // SAFETY: the buffer is valid for its length.
         let sent =
@@ -247,26 +176,13 @@ impl RawSocket {
         description: &str,
         predicate: impl Fn(&[u8]) -> bool,
     ) -> Vec<u8> {
-        let mut found = None;
-        wait_for(description, || {
-            while let Some(frame) = self.receive() {
-                if predicate(&frame) {
-                    found = Some(frame);
-                    return true;
-                }
-            }
-            false
-        });
-        found.expect("wait_for returns only after a frame was found")
+        let next_match = || std::iter::from_fn(|| self.receive()).find(|frame| predicate(frame));
+        poll::retry(TIMEOUT, || next_match().ok_or(description))
     }
 }
 
 /// Waits until `condition` holds, for at most five seconds.
 #[track_caller]
-pub fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(5);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out after 5 s waiting for {description}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+pub fn wait_for(description: &str, condition: impl FnMut() -> bool) {
+    poll::until(TIMEOUT, description, condition);
 }

@@ -1,0 +1,12 @@
+//! The helpers that the tests and benchmarks of several crates share. This crate depends on no other crate of the
+//! workspace. The feature `tokio` enables the helper for asynchronous tests.
+#![deny(unsafe_code)]
+
+#[allow(unsafe_code)] // packet sockets and ethtool requests
+pub mod link;
+pub mod netns;
+pub mod poll;
+pub mod rounds;
+mod skip;
+
+pub use skip::{privileged, skipped};
