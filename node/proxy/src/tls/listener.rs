@@ -90,11 +90,6 @@ impl ListenerTls {
         result
     }
 
-    /// The configuration that [`ListenerTls::accept`] uses.
-    pub fn server_config(&self) -> Arc<ServerConfig> {
-        self.config.clone()
-    }
-
     /// The policy that the clients of this configuration have met.
     pub fn client_policy(&self) -> ClientPolicy {
         self.policy

@@ -1,0 +1,311 @@
+//! Defines the status of a director, of the cluster and of a drain.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::{LanStatus, LeadingDrop, Outage, PendingStatus, ProxyStatus};
+use crate::cluster::{MemberState, PlannedKind};
+use crate::config::{ListenerProtocol, NumberSet};
+use crate::flow::Protocol;
+use crate::format::Format;
+
+/// A director's view of the cluster and of itself.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Status {
+    /// The responding director.
+    pub director: String,
+    /// Version of `holdfastd`.
+    pub version: String,
+    /// `waiting` if the director belongs to no cluster yet, and otherwise `member`.
+    pub phase: String,
+    /// The cluster's status, if the director belongs to a cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterStatus>,
+    /// Reasons why this director is not ready; empty if it is ready.
+    pub not_ready: Vec<String>,
+    /// The forwarding tables in use. `None` until the director has built its first tables.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tables: Option<TablesStatus>,
+    /// The mode in which the XDP program is attached: `native` or `skb`.
+    pub xdp_mode: String,
+    /// Statistics of the fast lane, in which the XDP program forwards packets by itself. The first releases of Holdfast
+    /// do not report them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fast_lane: Option<FastLaneStatus>,
+    /// The director's most frequent drop reason, if the director has recently dropped packets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leading_drop: Option<LeadingDrop>,
+    /// The holders of the VIPs and LIPs. `None` unless this director is in LAN mode.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lan: Option<LanStatus>,
+    /// Warnings for the operator. The entries of [`ClusterStatus::outages`] are repeated here, for older API clients
+    /// that do not know that field.
+    pub warnings: Vec<String>,
+}
+
+/// Statistics of a director's fast lane, in which the XDP program forwards packets inside the kernel instead of passing
+/// them to a worker thread.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct FastLaneStatus {
+    /// Packets forwarded by the fast lane since the director started.
+    pub packets: u64,
+    /// The total to compare `packets` with: all forwarded packets of established sessions, whether the fast lane or a
+    /// worker forwarded them. Packets that open or close a session always need a worker.
+    pub of_packets: u64,
+    /// The reason why the fast lane is disabled. `None` if it is enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub closed: Option<String>,
+}
+
+/// A director's forwarding tables. Tables with the same revision and health version have the same hash on every
+/// director.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct TablesStatus {
+    /// The configuration revision that the tables were built from.
+    pub revision: u64,
+    /// The version of the backends' health state that the tables were built from.
+    pub health_version: u64,
+    /// The 48-bit hash of the tables.
+    pub hash: u64,
+}
+
+/// The cluster as one director sees it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct ClusterStatus {
+    /// The cluster's id.
+    pub id: String,
+    /// The format that the members write. The first release of Holdfast does not report the format.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub format: Option<FormatStatus>,
+    /// Certificate lifetimes. The CA's certificate comes first, followed by the certificates of the directors that
+    /// report an expiry time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub certificates: Vec<CertificateStatus>,
+    /// Configuration revision.
+    pub revision: u64,
+    /// The change that awaits confirmation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending: Option<PendingStatus>,
+    /// A counter that increases when the members or their states change.
+    pub membership_epoch: u64,
+    /// Leader of the control group, by name.
+    pub leader: Option<String>,
+    /// The members.
+    pub nodes: Vec<NodeStatus>,
+    /// The Raft groups: first the control group, then the shards.
+    pub groups: Vec<RaftGroupStatus>,
+    /// The planned changes that are in progress.
+    pub planned: Vec<PlannedStatus>,
+    /// Backends and their cluster-wide health state.
+    pub backends: Vec<BackendStatus>,
+    /// The proxies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub proxies: Vec<ProxyStatus>,
+    /// The listeners, and whether each accepts new connections. Earlier releases do not report this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listeners: Option<Vec<ListenerStatus>>,
+    /// The outages that any director has detected, ordered so that causes come before their consequences. Outages do
+    /// not affect `settled`. Earlier releases do not report this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outages: Option<Vec<Outage>>,
+    /// Whether the cluster is stable: every member is up, has caught up and announces its routes, every Raft group has
+    /// its intended voters, and no planned change is running.
+    pub settled: bool,
+    /// Reasons why the cluster is not settled.
+    pub unsettled: Vec<String>,
+}
+
+/// The cluster's format.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FormatStatus {
+    /// The format in use.
+    pub in_use: Format,
+    /// The newest format that the responding director supports.
+    pub newest: Format,
+    /// The reasons why the newest format is not in use yet.
+    pub waits_for: Vec<String>,
+}
+
+/// Remaining lifetime of a certificate.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CertificateStatus {
+    /// The director that the certificate names; `None` for the CA certificate.
+    pub director: Option<String>,
+    /// The number of seconds until the certificate expires, according to the responding director's clock. The number is
+    /// negative if the certificate has expired.
+    pub ends_in_s: i64,
+}
+
+/// The state of a director's routes for the VIPs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Announcement {
+    /// The routes are announced with normal preference.
+    Announced,
+    /// The routes are not announced.
+    Withdrawn,
+    /// The routes are announced with lowered preference. An unknown state of a later release also counts as this one.
+    #[serde(other)]
+    Worse,
+}
+
+impl Announcement {
+    /// The state's name in the API, in metrics and in tables.
+    pub fn label(self) -> &'static str {
+        match self {
+            Announcement::Announced => "announced",
+            Announcement::Withdrawn => "withdrawn",
+            Announcement::Worse => "worse",
+        }
+    }
+}
+
+/// One member as the cluster sees it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// Director ID.
+    pub id: u32,
+    /// The director's name.
+    pub name: String,
+    /// The address at which other directors reach this director.
+    pub address: SocketAddr,
+    /// The director's administrative state.
+    pub state: MemberState,
+    /// Whether the director is currently responding.
+    pub up: bool,
+    /// Whether the director reports itself as ready; `None` if unknown.
+    pub ready: Option<bool>,
+    /// The state of the director's routes; `None` if unknown.
+    pub announcement: Option<Announcement>,
+    /// The configuration revision that the director forwards by; `None` if unknown. Earlier releases do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
+    /// The director's boot count.
+    pub incarnation: u64,
+    /// The director's LIPs.
+    pub lips: Vec<String>,
+    /// The number of sessions that the director owns.
+    pub sessions: Option<u64>,
+    /// The number of Raft groups in which the director votes.
+    pub votes: u32,
+}
+
+/// One Raft group as this director sees it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct RaftGroupStatus {
+    /// `control` or `shard-N`.
+    pub name: String,
+    /// The name of the group's leader.
+    pub leader: Option<String>,
+    /// The group's term.
+    pub term: u64,
+    /// The index of the last committed log entry.
+    pub committed: u64,
+    /// The index of the last log entry that the responding director has applied.
+    pub applied: u64,
+    /// Voters, by name.
+    pub voters: Vec<String>,
+    /// Learners, by name.
+    pub learners: Vec<String>,
+    /// Number of sessions in the local replica (0 for the control group).
+    pub sessions: u64,
+}
+
+/// A planned change in progress.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct PlannedStatus {
+    /// ID of the change.
+    pub id: u64,
+    /// The kind of change.
+    pub kind: PlannedKind,
+    /// The affected director.
+    pub director: String,
+}
+
+/// A backend's health.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct BackendStatus {
+    /// The backend's group.
+    pub group: String,
+    /// The backend's name.
+    pub name: String,
+    /// The address and port on which the backend listens. Port 0 means that the backend has no port of its own.
+    pub address: SocketAddr,
+    /// Whether the backend is a backup backend.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backup: bool,
+    /// The backend's weight.
+    pub weight: u16,
+    /// Whether an operator has excluded the backend from new sessions.
+    pub draining: bool,
+    /// The cluster-wide health state; `None` if it has not been determined yet.
+    pub healthy: Option<bool>,
+    /// The reason why the backend is unhealthy or unusable, according to the responding director.
+    pub reason: Option<String>,
+    /// The proxies that cannot use the backend, although it is healthy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unusable_by: Vec<String>,
+}
+
+/// Whether a listener can accept new connections.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ListenerStatus {
+    /// The listener's name.
+    pub name: String,
+    /// VIP and port. If the listener has `ports`, this is the lowest of them.
+    pub front: SocketAddr,
+    /// All ports of a listener that is configured with `ports`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ports: Option<NumberSet>,
+    /// TCP or UDP.
+    pub protocol: Protocol,
+    /// The listener's `protocol`, if proxies serve the listener.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxied: Option<ListenerProtocol>,
+    /// The listener's group. It is empty if rules or a redirect handle all requests.
+    pub group: String,
+    /// Number of backends that accept new connections. If proxies serve the listener, this is the smallest such number
+    /// among its groups, or the number of proxies if it has no group, and 0 if no proxy accepts connections.
+    pub backends: u32,
+    /// Whether the group's backup backends get the new connections instead of its primary backends.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub served_by_backups: bool,
+    /// The reason why no backend accepts new connections, why a proxy can use no backend of a group, or why clients
+    /// reject all certificates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+impl ListenerStatus {
+    /// The VIP and all ports as text, such as `203.0.113.10:80,443`.
+    pub fn front_text(&self) -> String {
+        match (&self.ports, self.front) {
+            (None, front) => front.to_string(),
+            (Some(ports), SocketAddr::V4(front)) => format!("{}:{ports}", front.ip()),
+            (Some(ports), SocketAddr::V6(front)) => format!("[{}]:{ports}", front.ip()),
+        }
+    }
+}
+
+/// Progress of a drain.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct DrainStatus {
+    /// The name of the director that is being drained.
+    pub name: String,
+    /// The director's state.
+    pub state: MemberState,
+    /// The current step: `waiting`, `flushing`, `moving-votes`, `vips-worse`, `lips-worse`, `quiet`, `proxy`,
+    /// `drained`.
+    pub step: String,
+    /// The number of sessions that exist only on this director.
+    pub unreplicated: u64,
+    /// The number of sessions that the director still owns.
+    pub owned: u64,
+    /// The number of Raft groups in which the director still votes.
+    pub votes: u32,
+    /// Milliseconds since the director last received a client's packet.
+    pub quiet_ms: u64,
+    /// Notes for the operator, such as the condition that the drain is waiting for.
+    pub notes: Vec<String>,
+}
