@@ -12,7 +12,7 @@ use super::node::Node;
 use crate::os::clock::{TICK, mono_ms, until_next_tick};
 
 /// The minimum time between two changes of a published value. It bounds the rate of broadcasts.
-const MIN_INTERVAL: Duration = Duration::from_millis(20);
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sends a message to all other live directors.
 pub fn send(node: &Node, message: &impl Serialize) {
@@ -121,6 +121,6 @@ mod tests {
         assert_eq!(repeated, Step::Send(vec![1]));
         assert_eq!(published.step(Arc::new(2), false, 1_001, encode), Step::Send(vec![2]));
         assert_eq!(published.step(Arc::new(3), false, 1_002, encode), Step::Defer);
-        assert_eq!(published.step(Arc::new(3), false, 1_021, encode), Step::Send(vec![3]));
+        assert_eq!(published.step(Arc::new(3), false, 1_051, encode), Step::Send(vec![3]));
     }
 }

@@ -7,6 +7,7 @@ mod daemon;
 mod dashboards;
 mod grafana_reference;
 mod guard;
+mod layers;
 mod limits;
 mod metrics_reference;
 mod netlink;

@@ -192,3 +192,40 @@ fn messages_are_compatible_with_older_and_newer_releases() {
     // A message type from a later release only causes a parse error, which is harmless.
     assert!(serde_json::from_str::<Message>(r#"{"from-a-later-release":{}}"#).is_err());
 }
+
+/// The JSON names of an enum's variants, which the error for an unknown variant lists.
+fn names<T: DeserializeOwned + Debug>() -> Vec<String> {
+    let error = serde_json::from_str::<T>(r#""?""#).unwrap_err().to_string();
+    error.split('`').skip(3).step_by(2).map(str::to_owned).collect()
+}
+
+#[test]
+fn each_name_of_a_released_message_belongs_to_one_feature() {
+    let sorted = |features: &[Vec<String>]| {
+        let mut all = features.concat();
+        all.sort();
+        all.join(" ")
+    };
+    let messages = [
+        names::<Message>(),
+        names::<summary::Message>(),
+        names::<outages::Message>(),
+        names::<persistence::Message>(),
+        names::<crate::traffic::load::Message>(),
+    ];
+    assert_eq!(sorted(&messages), "bindings health-report health-version load outages summary");
+    let requests = [
+        names::<Request>(),
+        names::<persistence::Request>(),
+        names::<discovery::sessions::Request>(),
+        names::<keys::Request>(),
+        names::<inspect::Request>(),
+        names::<recovery::Request>(),
+        names::<peers::Request>(),
+    ];
+    assert_eq!(
+        sorted(&requests),
+        "bindings claim clear-bindings count drain flush idle-backends inspect live machine sessions standing status \
+         storage-keys store-storage-key traffic"
+    );
+}

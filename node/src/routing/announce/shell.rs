@@ -27,7 +27,7 @@ use super::unserved::Unserved;
 use super::view::{InputBuilder, Observations, command};
 use crate::cluster::{Node, Shutdown};
 use crate::os::bird::{BirdWatch, Exported};
-use crate::os::clock::{TICK, mono_ms, until_next_tick};
+use crate::os::clock::{TICK, mono_ms, next_tick, until_next_tick};
 use crate::os::guard::child::GuardError;
 use crate::os::netlink::Netlink;
 use crate::os::netlink::routes::{Announcements, DesiredRoutes};
@@ -35,7 +35,7 @@ use crate::routing::readiness::Readiness;
 use crate::traffic::lan::{self, Lan};
 use crate::traffic::sessions::Sessions;
 
-/// The interval between two steps during a transition.
+/// The interval between two steps during a transition, and after a change of the status.
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The interval between two steps while another timer runs.
@@ -135,6 +135,11 @@ pub async fn run(
     let mut exits = signal(SignalKind::child())?;
     while !node.has_begun(Shutdown::Withdrawing) {
         let interval = shell.step().await;
+        if interval == BUSY_INTERVAL {
+            // A status that contains a count would otherwise wake this task again without a pause.
+            next_tick(interval).await;
+            continue;
+        }
         tokio::select! {
             () = changes.wait(Some(until_next_tick(interval))) => {}
             Some(()) = OptionFuture::from(bird.as_mut().map(BirdWatch::polled)) => {}
@@ -186,7 +191,9 @@ impl Shell {
         if let Some(bird) = &self.shared.bird {
             bird.expect_change(out.awaiting_bird);
         }
-        self.publish(&inputs);
+        if self.publish(&inputs) {
+            return BUSY_INTERVAL;
+        }
         let is_settled = withheld.is_empty()
             && !self.unserved.is_pending(now_ms)
             && (!out.guard
@@ -398,7 +405,7 @@ impl Shell {
         }
     }
 
-    fn publish(&self, inputs: &Inputs) {
+    fn publish(&self, inputs: &Inputs) -> bool {
         let stage = self.machine.stage();
         let drain = match stage {
             Stage::Draining(drain) => Some((drain.current_step().name(), drain.notes())),
@@ -423,6 +430,6 @@ impl Shell {
         if let Some(lan) = &self.shared.lan {
             self.describe_lan(lan, &mut announced);
         }
-        self.shared.publish(announced);
+        self.shared.publish(announced)
     }
 }

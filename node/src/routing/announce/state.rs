@@ -89,11 +89,14 @@ impl Announcer {
         self.status.load_full()
     }
 
-    pub(super) fn publish(&self, status: AnnouncerStatus) {
+    /// Publishes a status, and returns whether it has changed.
+    pub(super) fn publish(&self, status: AnnouncerStatus) -> bool {
         let previous = self.status.swap(Arc::new(status.clone()));
-        if *previous != (AnnouncerStatus { quiet_ms: previous.quiet_ms, ..status }) {
+        let changed = *previous != AnnouncerStatus { quiet_ms: previous.quiet_ms, ..status };
+        if changed {
             self.node.notify();
         }
+        changed
     }
 
     /// The progress of this director's drain.

@@ -1,0 +1,134 @@
+//! Checks that the imports of `node` and `director` run one way, in the order that docs/ARCHITECTURE.md shows.
+
+use std::path::{Path, PathBuf};
+
+/// A module's path below its crate's root.
+type Module = Vec<String>;
+
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
+
+/// The modules that a table of the page lists, lowest first. A row with `layer/` in its first column lists the modules
+/// of that folder, and any other row lists modules of the crate's root.
+fn documented_order(heading: &str) -> Vec<Module> {
+    let page = std::fs::read_to_string(repository().join("docs/ARCHITECTURE.md")).unwrap();
+    let section = page.split_once(heading).unwrap().1.split("\n#").next().unwrap();
+    let mut order = Vec::new();
+    for row in section.lines().filter(|line| line.starts_with("| `")) {
+        let cells: Vec<&str> = row.split('|').collect();
+        let names = |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect();
+        let first: Module = names(cells[1]);
+        match first[0].strip_suffix('/') {
+            Some(layer) => {
+                order.extend(names(cells[2]).into_iter().map(|name| vec![layer.to_owned(), name]));
+                // The folder's own `mod.rs` may import all of its modules.
+                order.push(vec![layer.to_owned()]);
+            }
+            None => order.extend(first.into_iter().map(|name| vec![name])),
+        }
+    }
+    order
+}
+
+fn source_files(folder: &Path, found: &mut Vec<PathBuf>) {
+    for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+        let name = path.file_stem().unwrap().to_str().unwrap();
+        let is_exempt = name.contains("test") || ["bin", "lib", "fixture"].contains(&name);
+        match path.is_dir() {
+            _ if is_exempt => {}
+            true => source_files(&path, found),
+            false => found.push(path),
+        }
+    }
+}
+
+/// Expands a path or a `use` tree at the start of `text`, and returns the rest of the text.
+fn expand<'t>(mut text: &'t str, mut path: Module, paths: &mut Vec<Module>) -> &'t str {
+    loop {
+        text = text.trim_start();
+        if let Some(mut rest) = text.strip_prefix('{') {
+            while !rest.starts_with('}') {
+                rest = expand(rest, path.clone(), paths);
+                rest = rest[rest.find([',', '}']).unwrap()..].trim_start_matches([',', ' ', '\n']);
+            }
+            return &rest[1..];
+        }
+        let end = text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
+        match &text[..end] {
+            "crate" => path.clear(),
+            "super" => drop(path.pop()),
+            name => path.push(name.to_owned()),
+        }
+        let Some(rest) = text[end..].strip_prefix("::") else {
+            paths.push(path);
+            return &text[end..];
+        };
+        text = rest;
+    }
+}
+
+/// The paths within the crate that a module's code uses. Comments and inline tests do not count.
+fn imports(source: &str, module: &Module) -> Vec<Module> {
+    let product = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let lines: Vec<&str> = product.lines().filter(|l| !l.trim_start().starts_with("//")).collect();
+    let (code, mut paths) = (lines.join("\n"), Vec::new());
+    let mut rest = code.as_str();
+    while let Some(start) = ["crate::", "super::"].iter().filter_map(|root| rest.find(root)).min() {
+        rest = expand(&rest[start..], module.clone(), &mut paths);
+    }
+    paths
+}
+
+/// Describes the imports of a module that point upwards.
+fn violations(order: &[Module], module: &Module, source: &str) -> Vec<String> {
+    let rank = |path: &Module| order.iter().position(|listed| path.starts_with(listed));
+    let has_modules = |layer: &Module| order.iter().any(|m| m.len() == 2 && m.starts_with(layer));
+    let own = rank(module).filter(|own| order[*own] == *module || !has_modules(&order[*own]));
+    let Some(own) = own else { return vec![format!("{} is not listed", module.join("::"))] };
+    // An item that a folder's `mod.rs` defines or exports is available to the folder's modules.
+    let is_upward = |path: &Module| {
+        rank(path).is_some_and(|target| target > own && !module.starts_with(&order[target]))
+    };
+    let upward = imports(source, module).into_iter().filter(is_upward);
+    upward.map(|path| format!("{} imports {}", module.join("::"), path.join("::"))).collect()
+}
+
+fn assert_one_way(name: &str) {
+    let (root, mut files) = (repository().join(name).join("src"), Vec::new());
+    let order = documented_order(&format!("## Layers of `{name}`"));
+    source_files(&root, &mut files);
+    let mut found = Vec::new();
+    for file in files {
+        let relative = file.strip_prefix(&root).unwrap().with_extension("");
+        let names = relative.iter().map(|name| name.to_str().unwrap().to_owned());
+        let module: Module = names.filter(|name| name != "mod").collect();
+        found.extend(violations(&order, &module, &std::fs::read_to_string(&file).unwrap()));
+    }
+    for path in order.iter().map(|module| root.join(module.join("/"))) {
+        assert!(path.is_dir() || path.with_extension("rs").exists(), "{path:?} does not exist");
+    }
+    assert!(found.is_empty(), "imports against the documented order:\n{}", found.join("\n"));
+}
+
+#[test]
+fn imports_of_node_run_one_way() {
+    assert_one_way("node");
+}
+
+#[test]
+fn imports_of_director_run_one_way() {
+    assert_one_way("director");
+}
+
+#[test]
+fn upward_imports_and_unlisted_modules_are_found() {
+    let module = |path: &str| path.split("::").map(str::to_owned).collect::<Module>();
+    let order = ["low::a", "low::b", "low", "high::c", "high"].map(module);
+    let found = |path: &str, source: &str| violations(&order, &module(path), source);
+    assert_eq!(found("low::b", "use super::a::X;\n// crate::high::c\nuse super::Y;"), [""; 0]);
+    assert_eq!(found("low::a", "use super::{Y, b::{X, Z}};").len(), 2);
+    assert_eq!(found("low::a::x", "super::super::b::f()"), ["low::a::x imports low::b::f"]);
+    assert_eq!(found("low", "use crate::{low::a, high::Y};"), ["low imports high::Y"]);
+    assert_eq!(found("low::new", ""), ["low::new is not listed"]);
+}
