@@ -83,7 +83,7 @@ fn imports(source: &str, module: &Module) -> Vec<Module> {
 /// Describes the imports of a module that point upwards.
 fn violations(order: &[Module], module: &Module, source: &str) -> Vec<String> {
     let rank = |path: &Module| order.iter().position(|listed| path.starts_with(listed));
-    let has_modules = |layer: &Module| order.iter().any(|m| m.len() == 2 && m.starts_with(layer));
+    let has_modules = |layer: &Module| order.iter().any(|m| m != layer && m.starts_with(layer));
     let own = rank(module).filter(|own| order[*own] == *module || !has_modules(&order[*own]));
     let Some(own) = own else { return vec![format!("{} is not listed", module.join("::"))] };
     // An item that a folder's `mod.rs` defines or exports is available to the folder's modules.

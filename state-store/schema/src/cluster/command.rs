@@ -150,7 +150,7 @@ pub enum ControlCommand {
     Discover {
         /// The configuration revision against which the results were validated.
         revision: u64,
-        /// The [`Discovery::version`] on which the results are based.
+        /// The [`Discovery::version`](super::Discovery::version) on which the results are based.
         version: u64,
         /// The sources whose results have changed.
         updates: Vec<SourceUpdate>,
