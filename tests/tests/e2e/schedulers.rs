@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::process::Command;
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use holdfast_tests::cluster::{Cluster, TIMEOUT};
@@ -17,6 +18,10 @@ const MODES: [(&str, &str, u16); 3] = [
 
 /// Each director rotates by itself, so each can be one connection away from a backend's exact share.
 const ROTATION_ERROR: usize = 3;
+
+/// A sample needs this many connections for each one that was placed by a hash. Otherwise it could hide an even split,
+/// and is repeated.
+const CONNECTIONS_PER_FALLBACK: usize = 10;
 
 /// A listener and its group, which has the same name.
 struct Service {
@@ -77,19 +82,31 @@ fn change_all(cluster: &Cluster, services: &[Service], command: &str) -> Result<
     cluster.wait_until_applied(&[])
 }
 
-/// Opens `count` connections with `open`. Also returns how many of them the directors placed by a hash, because a query
-/// was not answered in time. That happens on a busy machine, but must remain the exception.
-fn with_fallbacks<T>(
-    cluster: &Cluster,
-    count: usize,
-    open: impl FnOnce(usize) -> Result<T>,
-) -> Result<(T, usize)> {
+/// Opens connections with `open`. Also returns how many of them the directors placed by a hash, because a query was not
+/// answered in time. That happens on a busy machine.
+fn with_fallbacks<T>(cluster: &Cluster, open: impl FnOnce() -> Result<T>) -> Result<(T, usize)> {
     let counted = || cluster.total("holdfast_core_events_total", &["event=\"placed_unqueried\""]);
     let before = counted()?;
-    let opened = open(count)?;
-    let fallbacks = (counted()? - before) as usize;
-    ensure!(fallbacks <= count / 2, "{fallbacks} of {count} connections were placed by a hash");
-    Ok((opened, fallbacks))
+    let opened = open()?;
+    Ok((opened, (counted()? - before) as usize))
+}
+
+/// Whether each backend got its share of the connections that the scheduler placed. The `fallbacks` may have gone to any
+/// backend.
+fn has_shares(counts: [usize; 3], fallbacks: usize, shares: [usize; 3]) -> bool {
+    let total: usize = shares.iter().sum();
+    let least = shares.map(|share| share * (total - fallbacks) / total);
+    counts.iter().zip(least).all(|(count, least)| count + ROTATION_ERROR >= least)
+}
+
+#[test]
+fn even_split_fails_the_weights_even_with_fallbacks() {
+    let shares = [30, 60, 30];
+    for fallbacks in 0..=120 / CONNECTIONS_PER_FALLBACK {
+        let third = (120 - fallbacks) / 3;
+        assert!(!has_shares([third, 120 - 2 * third, third], fallbacks, shares), "{fallbacks}");
+    }
+    assert!(has_shares([39, 54, 27], 12, shares));
 }
 
 fn ensure_shares(
@@ -98,17 +115,18 @@ fn ensure_shares(
     target: Target,
     shares: [usize; 3],
 ) -> Result<()> {
-    let (counts, fallbacks) =
-        with_fallbacks(cluster, shares.iter().sum(), |count| clients.sample(target, count))?;
-    println!("{description}: {counts:?}, {fallbacks} placed by a hash");
-    for (backend, share) in (1..).zip(shares) {
-        let count = counts.get(&backend).copied().unwrap_or(0);
-        ensure!(
-            count.abs_diff(share) <= ROTATION_ERROR + fallbacks,
-            "{description}: {counts:?}, expected {shares:?}"
-        );
+    let (total, deadline) = (shares.iter().sum(), Instant::now() + TIMEOUT);
+    loop {
+        let (counts, fallbacks) = with_fallbacks(cluster, || clients.sample(target, total))?;
+        let counts = [1, 2, 3].map(|backend| counts.get(&backend).copied().unwrap_or(0));
+        let sample = format!("{description}: {counts:?}, {fallbacks} placed by a hash");
+        println!("{sample}");
+        if fallbacks <= total / CONNECTIONS_PER_FALLBACK {
+            ensure!(has_shares(counts, fallbacks, shares), "{sample}, expected {shares:?}");
+            return Ok(());
+        }
+        ensure!(Instant::now() < deadline, "no sample was conclusive; {sample}");
     }
-    Ok(())
 }
 
 /// Returns the connections that it has opened.
@@ -128,7 +146,8 @@ fn check_new_backends_fill_up_first(
     }
     cluster.wait_until_applied(&[])?;
     for Service { name, target, .. } in services {
-        let (next, fallbacks) = with_fallbacks(cluster, 30, |count| clients.hold(*target, count))?;
+        let (next, fallbacks) = with_fallbacks(cluster, || clients.hold(*target, 30))?;
+        ensure!(fallbacks <= 15, "{name}: {fallbacks} of 30 connections were placed by a hash");
         println!("least connections, {name}, after 30 on b1: {:?}", next.counts());
         ensure!(
             next.on(1) <= fallbacks && next.on(2).min(next.on(3)) > 0,
