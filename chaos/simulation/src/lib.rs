@@ -16,3 +16,7 @@ pub mod rng;
 pub mod run;
 pub mod soak;
 pub mod world;
+
+/// A run spends an eighth of its time in glibc's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
