@@ -12,9 +12,12 @@ BIN := $(TARGET_DIR)/release
 # If HOLDFAST_BIN_DIR is set, deb, lab-up, lab-down and test-kernels use the binaries in that folder and build nothing.
 LAB_BIN := $(or $(HOLDFAST_BIN_DIR),$(BIN))
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
-# Compiles RocksDB outside cargo, which takes half the time, and exports its location for cargo.
+# Compiles RocksDB outside cargo, which takes a fifth of the time, and exports its location for cargo.
 ROCKSDB = rocksdb=$$(CARGO=$(CARGO) deploy/rocksdb.sh $(TARGET_DIR)) && eval "$$rocksdb" &&
-BUILD = $(ROCKSDB) $(CARGO) build --release --locked --workspace --exclude holdfast-simulation --bins
+BUILD = CARGO=$(CARGO) deploy/build.sh $(TARGET_DIR)
+# The programs that the demo runs without ARGS. It needs `holdfast` only for a few commands, and does not optimise it.
+DEMO_PROGRAMS := $(addprefix --bin=holdfast,d -guard -chaos) --bin=holdfast \
+    $(patsubst %,--config=profile.release.package.holdfast-%.opt-level=0,cli import)
 
 # make demo, make chaos: additional options for holdfast-chaos
 ARGS ?=
@@ -86,10 +89,15 @@ lab-packages: cargo
 .PHONY: build
 build: cargo ## Build all binaries
 	@$(SUDO) deploy/packages.sh build
-	@$(BUILD)
+	@$(BUILD) --bins
+
+.PHONY: build-demo
+build-demo: cargo
+	@$(SUDO) deploy/packages.sh build
+	@$(BUILD) $(DEMO_PROGRAMS)
 
 .PHONY: dist
-dist: build ## Pack the programs, without debug information, and deploy/ into an archive named after the commit
+dist: build ## Pack the programs and deploy/ into an archive named after the commit
 	@deploy/dist.sh $(BIN) $(TARGET_DIR)/holdfast-$(COMMIT).tar.gz
 
 .PHONY: deb
@@ -98,7 +106,7 @@ deb: cargo $(if $(HOLDFAST_BIN_DIR),,build) ## Build the Debian packages for dir
 	@CARGO=$(CARGO) deploy/deb.sh "$(LAB_BIN)" "$(TARGET_DIR)/deb"
 
 .PHONY: demo
-demo: lab-packages build ## Start the lab, inject faults under real traffic and report which connections survived
+demo: lab-packages $(if $(ARGS)$(watched),build,build-demo) ## Start the lab, inject faults under real traffic and report which connections survived
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(REPORT)))
 	$(SUDO) $(BIN)/holdfast-chaos demo --bin-dir $(BIN) --seed $(SEED) $(lan) $(if $(watched),--prometheus) $(ARGS) --commit $(COMMIT) --report $(abspath $(REPORT))

@@ -1,17 +1,34 @@
 #!/usr/bin/env bash
-# Compiles RocksDB, the slowest part of a first build, in half the time that cargo needs for it.
+# Compiles RocksDB in about a fifth of the time that cargo needs for it.
 #
-# The sources are those of the crate librocksdb-sys that Cargo.lock names, with the same flags. Ten files are
-# compiled as one unit, because most of the time is spent on headers that they share. If a unit fails to
-# compile, its files are compiled separately.
+# The sources are those of the crate librocksdb-sys that Cargo.lock names. Features that Holdfast does not link are
+# omitted, and only the files that run for each write or each key are optimised. Many files are compiled as one unit,
+# because most of the time is spent on headers that they share. If a unit fails to compile, its files are compiled
+# separately.
 #
-# Usage: eval "$(deploy/rocksdb.sh TARGET_DIR)"
-# Prints the environment variables that cargo needs to link the library. Builds nothing if the library exists.
+# Usage: eval "$(deploy/rocksdb.sh TARGET_DIR [--locate])"
+# Prints the environment variable that cargo needs to link the library. Builds nothing if the library exists, or with
+# --locate.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-target=${1:?usage: deploy/rocksdb.sh TARGET_DIR}
+target=${1:?usage: deploy/rocksdb.sh TARGET_DIR [--locate]}
 cxx=${CXX:-clang++}
-files_per_unit=10
+
+# Patterns of source files. If the linker reports undefined symbols of RocksDB, `unused` matches too many files.
+unused=(tools/ test_util/ util/build_version 'db/(repair|experimental)' 'table/sst_file_(dumper|reader)'
+    db/db_impl/db_impl_follower
+    'utilities/(agg_merge|backup|blob_db|cache_dump|cassandra|checkpoint|convenience|copy_engine|debug|env_mirror)'
+    'utilities/(fault_injection|leveldb|memory|option|persistent_cache|secondary_index|simulator_cache|sorted_run)'
+    'utilities/transactions/(lock|optimistic|pessimistic|transaction|write)')
+hot=(cache/clock_cache 'db/(arena_wrapped_db_iter|builder|column_family|db_iter|dbformat|flush_scheduler|memtable)'
+    'db/(log_reader|log_writer|output_validator|range_.*|table_properties_collector|version_edit)'
+    'db/(db_impl/db_impl_write|write_batch|write_controller|write_thread)'
+    'db/compaction/(compaction_iterator|compaction_job|compaction_outputs|subcompaction_state)'
+    env/io_posix 'file/(.*_file_reader|.*_file_writer|file_prefetch_buffer)' 'memory/.*arena'
+    'memtable/(alloc_tracker|skiplistrep)' 'monitoring/(instrumented_mutex|.*_context)' port/port_posix
+    'table/(block_fetcher|format|.*merging_iterator|meta_blocks)'
+    'table/block_based/(block|block_builder|block_based_table_(builder|iterator|reader)|flush_block_policy|index_builder)'
+    'util/(coding|comparator|compression|crc32c.*|hash|random|status|xxhash)')
 
 source_of() { # the folder that cargo unpacked a crate to
     grep -o "\"manifest_path\":\"[^\"]*/$1-[0-9][^\"/]*/Cargo.toml\"" <<<"$metadata" | head -n 1 | cut -d'"' -f4 | xargs -r dirname
@@ -24,50 +41,61 @@ if [ -z "$crate" ] || [ -z "$lz4" ]; then
     exit 1
 fi
 
-flags=(-O2 -std=c++20 -fPIC -ffunction-sections -fdata-sections -fno-omit-frame-pointer -w -include cstdint
+flags=(-std=c++20 -fPIE -ffunction-sections -fdata-sections -fno-omit-frame-pointer -w -include cstdint
     -I"$crate/rocksdb/include" -I"$crate/rocksdb" -I"$crate" -I"$lz4/liblz4/lib"
     -DNDEBUG=1 -DLZ4=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX
     -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT
     -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT)
 [ "$(uname -m)" != aarch64 ] || flags+=(-march=armv8-a+crc+aes+crypto)
 
-key=$({ "$cxx" --version; echo "$crate" "${flags[@]}"; cat "$0"; } | sha256sum | cut -c1-16)
-out=$target/rocksdb/$key
-if [ ! -e "$out/librocksdb.a" ]; then
-    started=$SECONDS
-    mkdir -p "$target/rocksdb"
-    work=$(mktemp -d "$target/rocksdb/build.XXXXXX")
-    trap 'rm -rf "$work"' EXIT
-    trap 'exit 130' INT
-    trap 'exit 143' TERM
-    # Files of one folder share the most headers. The folders with the longest files come first, so that no
-    # processor is still compiling one of them after the others have finished.
-    {
-        grep -v '^ *util/build_version.cc' "$crate/rocksdb_lib_sources.txt" | sed "s|^ *|$crate/rocksdb/|"
-        echo "$crate/build_version.cc"
-    } | awk -v n="$files_per_unit" -v dir="$work" '
-        { print "#include \"" $0 "\"" > sprintf("%s/%03d.cc", dir, int((NR - 1) / n)) }'
-
-    # shellcheck disable=SC2016 # the inner shell expands these
-    compile='
-        unit=$1; shift
-        "$@" -c "$unit" -o "${unit%.cc}.o" 2>"$unit.log" && exit 0
-        n=0
-        while read -r _ file; do
-            n=$((n + 1)); file=${file#\"}; file=${file%\"}
-            "$@" -c "$file" -o "${unit%.cc}-$n.o" || exit 255
-        done <"$unit"'
-    jobs=$(nproc)
-    echo "compiling RocksDB with $cxx, $jobs jobs in parallel; this takes most of the time of a first build" >&2
-    if ! printf '%s\0' "$work"/*.cc |
-        xargs -0 -P "$jobs" -I{} bash -c "$compile" unit {} "$cxx" "${flags[@]}" >&2; then
-        echo "error: RocksDB could not be compiled (see the output of $cxx above)" >&2
-        exit 1
-    fi
-    [ -z "${KEEP_LOGS:-}" ] || cp "$work"/*.log "$KEEP_LOGS"
-    ar crs "$work/librocksdb.a" "$work"/*.o
-    mkdir -p "$out"
-    mv "$work/librocksdb.a" "$out/librocksdb.a"
-    echo "compiled RocksDB in $((SECONDS - started)) s" >&2
+key=$({ "$cxx" --version; echo "$crate" "${flags[@]}"; cat deploy/rocksdb.sh; } | sha256sum | cut -c1-16)
+out=$(realpath -m "$target/rocksdb/$key")
+printf 'export ROCKSDB_LIB_DIR=%q\n' "$out"
+if [ -e "$out/librocksdb.a" ] || [ "${2:-}" = --locate ]; then
+    exit 0
 fi
-printf 'export ROCKSDB_LIB_DIR=%q ROCKSDB_STATIC=1\n' "$out"
+
+started=$SECONDS
+mkdir -p "$target/rocksdb"
+work=$(mktemp -d "$target/rocksdb/build.XXXXXX")
+trap 'rm -rf "$work"' EXIT
+trap 'exit 130' INT
+trap 'exit 143' TERM
+
+any_of() { local IFS='|' && echo "$*"; }
+# Writes units of at most COUNT files each. A unit's name begins with its optimisation level.
+units() { # NAME COUNT
+    sed 's/.*/#include "&"/' | split --numeric-suffixes --lines "$2" --additional-suffix .cc - "$work/$1-"
+}
+sources=$(sed 's/^ *//' "$crate/rocksdb_lib_sources.txt" | grep -vE "^($(any_of "${unused[@]}"))")
+grep -xE "($(any_of "${hot[@]}"))\.cc" <<<"$sources" | units O2-rocksdb 20
+{ grep -vxE "($(any_of "${hot[@]}"))\.cc" <<<"$sources" && echo build_version.cc; } | units O0-rocksdb 45
+# The linker reads cargo's copy of LZ4 before this library, which is too early for GNU ld.
+printf '%s\n' lz4.c lz4hc.c | units O2-lz4 1
+
+# shellcheck disable=SC2016 # the inner shell expands these
+compile='
+    unit=$1; shift
+    name=${unit##*/}
+    set -- "$@" "-${name%%-*}" -c
+    "$@" "$unit" -o "${unit%.cc}.o" 2>/dev/null && exit 0
+    n=0
+    while read -r line; do
+        n=$((n + 1))
+        "$@" -x c++ - -o "${unit%.cc}-$n.o" <<<"$line" || exit 255
+    done <"$unit"'
+jobs=$(nproc)
+echo "compiling RocksDB with $cxx, $jobs jobs in parallel" >&2
+# The longest units come first, so that no processor is still compiling one of them after the others have finished.
+if ! printf '%s\0' "$work"/{O2-rocksdb,O0-rocksdb,O2-lz4}-*.cc |
+    xargs -0 -P "$jobs" -I{} bash -c "$compile" unit {} "$cxx" "${flags[@]}" >&2; then
+    echo "error: RocksDB could not be compiled (see the output of $cxx above)" >&2
+    exit 1
+fi
+# The library is a linker script that names the optimised objects first, because the linker keeps the first copy of each
+# inline function.
+(cd "$work" && echo "INPUT($(echo O2-*.o O0-*.o))" >librocksdb.a)
+mkdir -p "$out"
+mv "$work"/*.o "$out"
+mv "$work/librocksdb.a" "$out"
+echo "compiled RocksDB in $((SECONDS - started)) s" >&2

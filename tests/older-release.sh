@@ -13,6 +13,10 @@ commit=$(sed -n "s/^| [0-9].*\`\([0-9a-f]*\)\` ($version).*/\1/p" docs/compatibi
 [ -n "$commit" ] || { echo "error: docs/compatibility.md names no commit for release $version" >&2; exit 1; }
 out=$target/older/$commit
 bin=$out/target/release
+# tests/run.sh starts this script in the background, and again when it needs the programs.
+mkdir -p "$target/older"
+exec {lock}<"$target/older"
+flock "$lock"
 if [ ! -x "$bin/holdfastd" ] || [ ! -x "$bin/holdfast-guard" ] || [ ! -x "$bin/holdfast" ]; then
     if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
         echo "error: this clone has no commit $commit: fetch the whole history, or set HOLDFAST_OLD_BIN and" \
@@ -29,16 +33,21 @@ if [ ! -x "$bin/holdfastd" ] || [ ! -x "$bin/holdfast-guard" ] || [ ! -x "$bin/h
     fi
     rocksdb=$(deploy/rocksdb.sh "$target")
     eval "$rocksdb"
-    select=(-p holdfast-node -p holdfast-cli --bins)
-    # The selection of tests/run.sh gives the dependencies the same features, so that none is compiled again.
-    [ ! -d "$out/source/node/proxy" ] || select=(--workspace --exclude holdfast-simulation --features holdfast-tests/lab
-        --test e2e --bin=holdfast{,d,-guard,-proxy} --config=profile.release.package.holdfast-{proxy,schema}.opt-level=1)
+    # The current profile, and the selection of tests/run.sh, which determines the features, make the dependencies
+    # reusable. The first release uses other features, so it compiles most dependencies again.
+    sed -n '/^\[profile/,$p' Cargo.toml >"$out/profile.toml"
+    profile=--config=profile.release.package
+    if [ -d "$out/source/node/proxy" ]; then
+        select=(--workspace --exclude holdfast-simulation --features holdfast-tests/lab
+            --test e2e --bin=holdfast{,d,-guard,-proxy})
+    else
+        select=(-p holdfast-node -p holdfast-cli --bins
+            "$profile".{aya,netlink-packet-route,nix,prometheus,toml,tracing-subscriber}.opt-level=0)
+    fi
     (cd "$out/source" && CARGO_TARGET_DIR=$out/target "${CARGO:-cargo}" build --release --locked --quiet \
-        --config profile.release.debug=false --config profile.release.codegen-units=1 \
-        --config profile.release.package.holdfast-node.opt-level=0 \
-        --config profile.release.package.holdfast-cli.opt-level=0 \
-        --config profile.release.package.holdfast-state-store.opt-level=1 \
-        "${select[@]}" >&2)
+        --config "$out/profile.toml" "$profile".holdfast-director.codegen-units=1 \
+        "$profile".holdfast-{cli,node,proxy}.opt-level=0 "$profile".holdfast-{director,schema,state-store}.opt-level='"s"' \
+        "${select[@]}" >&2 {lock}<&-)
     rm -rf "$bin"/{.fingerprint,build,deps,incremental}
 fi
 echo "$bin"

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Context;
+use futures_util::future::LocalBoxFuture;
 use holdfast_schema::config::NodeSpec;
 use holdfast_state_store::Phase;
 use tokio::signal::unix::{SignalKind, signal};
@@ -33,7 +34,22 @@ use crate::traffic::sessions::{sweep, young};
 use crate::traffic::{forward, lan, precautions, quarantine};
 
 /// Runs the daemon until it receives a stop signal or fails.
-pub async fn run(spec: NodeSpec, token: Option<String>, fd_store: FdStorage) -> anyhow::Result<()> {
+///
+/// The future is boxed, so that the tasks are compiled in this crate and share its instances of generic code.
+#[inline(never)]
+pub fn run(
+    spec: NodeSpec,
+    token: Option<String>,
+    fd_store: FdStorage,
+) -> LocalBoxFuture<'static, anyhow::Result<()>> {
+    Box::pin(run_tasks(spec, token, fd_store))
+}
+
+async fn run_tasks(
+    spec: NodeSpec,
+    token: Option<String>,
+    fd_store: FdStorage,
+) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     ignore_sighup()?;
