@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs everything that CI runs. Each stage prints its name and duration, and the first failure ends the run.
+# Runs everything that CI runs. Each stage prints its name and duration. The first failure ends the run, except that a
+# failure in the background is reported after the other stages.
 # STAGES="fmt clippy" runs only those stages, one after the other.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -87,12 +88,11 @@ stage_docs() { RUSTDOCFLAGS="-D warnings" release doc --workspace --no-deps --qu
 
 stage_deny() { CARGO=$CARGO tests/deny.sh "$TARGET_DIR"; }
 
-LOOM=(-p holdfast-director --lib --features loom)
+# This selection changes the dependencies' features, so they are compiled again. The models do not run these crates.
+LOOM=(-p holdfast-director --lib --features loom
+    --config=profile.release.package.{aya,aya-obj,holdfast-schema,proptest,serde_json,toml,tracing-subscriber}.opt-level=0)
 
-stage_checked() {
-    checked test --workspace --tests --no-run --quiet
-    checked test "${LOOM[@]}" --no-run --quiet
-}
+stage_checked() { checked test --workspace --tests --no-run --quiet; }
 
 # The tests that need no lab.
 stage_unit() { HOLDFAST_TESTS=unit checked test --workspace --tests --no-fail-fast -- --quiet --skip lab_command::; }
@@ -116,14 +116,18 @@ stage_simulation() {
 }
 
 # These modules look for leftovers on the whole machine, or depend on a burst of load, so no other lab may run.
-EXCLUSIVE=(no_trace:: flood:: scenario:: matrix:: upgrade::previous_release_with_all_modes)
+EXCLUSIVE=(no_trace:: flood:: scenario:: matrix::)
+EXCLUSIVE_UPGRADE=upgrade::previous_release_with_all_modes
 
 stage_e2e() {
     [ -n "${e2e:-}" ] || stage_build
-    stage_older
-    export HOLDFAST_OLD_BIN HOLDFAST_PREVIOUS_BIN HOLDFAST_BIN_DIR=$TARGET_DIR/release
-    tests/runner.sh "$e2e" --test-threads "${LABS:-3}" "${EXCLUSIVE[@]/#/--skip=}"
+    export HOLDFAST_BIN_DIR=$TARGET_DIR/release
+    # These tests need no older release, so they run while the older releases compile.
     tests/runner.sh "$e2e" --test-threads 1 "${EXCLUSIVE[@]}"
+    stage_older
+    export HOLDFAST_OLD_BIN HOLDFAST_PREVIOUS_BIN
+    tests/runner.sh "$e2e" "$EXCLUSIVE_UPGRADE"
+    tests/runner.sh "$e2e" --test-threads "${LABS:-3}" "${EXCLUSIVE[@]/#/--skip=}" --skip "$EXCLUSIVE_UPGRADE"
 }
 
 # Sets a variable to the CPU time of this shell's finished children.
@@ -169,12 +173,10 @@ if [ -n "${STAGES:-}" ]; then
     # shellcheck disable=SC2086 # a list of words
     run $STAGES
 else
-    run fmt rocksdb build older
-    start_in_background checked clippy docs deny
-    run e2e
-    finish_background
-    start_in_background simulation models deb
-    run unit lab
+    run fmt rocksdb build
+    # The simulation is last, because it keeps all processors busy until its end.
+    start_in_background older checked clippy docs deny deb models simulation
+    run e2e unit lab
     finish_background
 fi
 echo "== summary"

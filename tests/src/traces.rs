@@ -75,10 +75,10 @@ fn holdfast_processes() -> Result<String> {
             text += &format!("{comm} {}\n", path.display());
         }
     }
-    // The test programs themselves do not count as leftovers.
+    // Test programs and the simulation do not count as leftovers.
     Ok(text
         .lines()
-        .filter(|l| !l.starts_with("holdfast_tests"))
+        .filter(|l| !l.starts_with("holdfast_") && !l.starts_with("holdfast-simul"))
         .map(|l| format!("{l}\n"))
         .collect())
 }
