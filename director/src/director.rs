@@ -2,21 +2,10 @@
 //!
 //! ```text
 //! Director::start(config, tables)   allocates sessions, attaches XDP, starts one thread per receive queue
-//!   wait_for_queries(..), take_queries(..) ──▶ query other directors ──▶ answer(worker, answer)
+//!   on_queries(), take_queries(..) ──▶ query other directors ──▶ answer(worker, answer)
 //!   take_young(..)     ──▶ register new sessions with their witnesses
 //!   install(tables)                   every worker switches to the new tables between two batches
 //! ```
-//!
-//! Terms used in this file:
-//!
-//! - A *query* asks the other directors for the session of a packet that this director does not recognize.
-//! - A *young session* is a session that Raft has not replicated yet. Until then, other directors keep a copy of the
-//!   session as its *witnesses*.
-//! - A *probe* is a TCP segment that tests whether an endpoint of an idle session still has the connection.
-//! - The *fast lane* is the XDP program's forwarding of established sessions inside the kernel, without a worker.
-//! - The *packet core* is the part of a worker that decides what to do with each packet.
-//! - The *guard* is the process that withdraws a director's routes when the daemon crashes or hangs.
-//! - A *local IP* (LIP) is an address that directors use as the source of full-NAT and tunnel packets.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -32,14 +21,15 @@ use parking_lot::Mutex;
 use crate::capture::{Capture, CaptureError};
 use crate::core::{CoreConfig, Count, Counters, MissAnswer, MissQuery, QueryLimits};
 use crate::fast_lane::{FastLane, FastLaneCounters};
+use crate::hook::Hook;
 use crate::inspect::{Filter, Journal};
 use crate::reach::ReachCheck;
 use crate::session::{Probe, SessionTable, Slot};
 use crate::steering::{AttachedMode, SteerCounters};
 use crate::tables::ForwardingTables;
 use crate::worker::{
-    DEFAULT_CHUNKS, Forwarder, Heartbeat, Incoming, Pool, PoolConfig, QueueCounters, RingConsumer,
-    Shared, Waker, rings,
+    DEFAULT_CHUNKS, Forwarder, Incoming, Pool, PoolConfig, QueueCounters, RingConsumer, Shared,
+    Waker, rings,
 };
 use crate::xdp::Interface;
 
@@ -216,6 +206,10 @@ impl Director {
             lips,
             |_queue, waker| {
                 let shared = Arc::new(Shared::new());
+                for hook in [&shared.tap.wake, &sessions.hooks.reset] {
+                    let waker = waker.clone();
+                    hook.set(move || waker.wake());
+                }
                 workers.push((shared.clone(), waker));
                 let (outgoing, receiver) = rings(consumer.clone());
                 incoming.push(receiver);
@@ -273,20 +267,17 @@ impl Director {
         &self.sessions
     }
 
-    /// Waits until a worker queues a query, for at most `timeout`. Returns at once if a query was queued since the
-    /// previous call. Must always be called from the same thread.
-    ///
-    /// A young session wakes the caller only if the caller is [dormant](Director::set_dormant), so the caller must
-    /// otherwise poll often. If a worker's ring of young sessions overflows, a counter records each session that did not
-    /// fit.
-    pub fn wait_for_queries(&self, timeout: Duration) {
-        self.consumer.wait(timeout);
+    /// The hook that is called when a worker has queued a query. A young session calls it only while the consumer is
+    /// [dormant](Director::set_dormant), so the consumer must otherwise poll often. If a worker's ring of young sessions
+    /// overflows, a counter records each session that did not fit.
+    pub fn on_queries(&self) -> &Hook {
+        &self.consumer.wake
     }
 
-    /// Sets whether young sessions wake the caller of [`Director::wait_for_queries`]. After enabling this, poll once
-    /// more before a long wait, because a worker may just have queued a session.
+    /// Sets whether young sessions call [`Director::on_queries`]. After enabling this, poll once more before a long
+    /// wait, because a worker may just have queued a session.
     pub fn set_dormant(&self, dormant: bool) {
-        self.consumer.set_dormant(dormant);
+        self.consumer.dormant.store(dormant, Ordering::Relaxed);
     }
 
     /// Takes up to `max` queries from the workers, and returns whether there may be more. If a query did not fit in a
@@ -342,10 +333,12 @@ impl Director {
     }
 
     /// Asks a worker to probe the endpoints of an expired session. If the worker's queue is full, drops the request,
-    /// counts the drop and returns false. The periodic scan for expired sessions then asks again. Never blocks.
+    /// counts the drop and returns false. The sweep then asks again. Never blocks.
     pub fn probe(&self, probe: Probe) -> bool {
         let worker = probe.slot().index() as usize % self.workers.len().max(1);
-        let accepted = self.workers.get(worker).is_some_and(|(w, _)| w.probes.push(probe).is_ok());
+        let Some((shared, waker)) = self.workers.get(worker) else { return false };
+        let accepted = shared.probes.push(probe).is_ok();
+        waker.wake();
         if !accepted {
             self.probes_refused.fetch_add(1, Ordering::Relaxed);
         }
@@ -374,9 +367,10 @@ impl Director {
         self.workers.iter().map(|(shared, _)| &*shared.journal)
     }
 
-    /// The workers' heartbeats.
-    pub fn heartbeats(&self) -> &[Arc<Heartbeat>] {
-        self.pool.heartbeats()
+    /// Calls [`Pool::supervise`], and advances the session table's clock, which also renews the fast lane's lease.
+    pub fn supervise(&self, now_ns: u64) {
+        self.pool.supervise(now_ns);
+        self.sessions.tick(now_ns / 1_000_000);
     }
 
     /// Discards the frames in the receive rings. Workers do so themselves when they notice that the process was paused
@@ -476,6 +470,11 @@ impl Director {
     /// Returns the reason why a worker exited unexpectedly, if any worker did. Such a worker sends no more heartbeats.
     pub fn failure(&self) -> Option<String> {
         self.pool.failure()
+    }
+
+    /// The hook that is called when [`Director::failure`] has a reason.
+    pub fn on_failure(&self) -> &Hook {
+        self.pool.on_failure()
     }
 
     /// Stops the workers and detaches the XDP program.

@@ -17,6 +17,7 @@ use holdfast_schema::admin::CaptureStage;
 use parking_lot::Mutex;
 
 use crate::core::Verdict;
+use crate::hook::Hook;
 use crate::inspect::{Filter, SessionFacts};
 use crate::session::SessionTable;
 use crate::tables::ForwardingTables;
@@ -27,7 +28,7 @@ pub(crate) use tap::Tap;
 const BUFFER_BYTES: usize = 16 << 20;
 const MIN_WORKER_BYTES: usize = 1 << 20;
 
-/// The time within which a worker must take or return its tap. An idle worker checks every 5 ms.
+/// The time within which a worker must take or return its tap.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The description of a captured frame.
@@ -59,6 +60,8 @@ pub enum CaptureError {
 /// The place where a capture and a worker hand over a tap. The worker neither allocates nor frees the tap.
 #[derive(Default)]
 pub(crate) struct TapSlot {
+    /// Wakes the worker.
+    pub(crate) wake: Hook,
     wanted: AtomicBool,
     /// The tap, while the worker does not hold it.
     parked: Mutex<Option<Box<Tap>>>,
@@ -130,6 +133,7 @@ impl Capture {
             if Instant::now() >= deadline {
                 return false;
             }
+            self.slots.iter().for_each(|slot| slot.wake.call());
             std::thread::sleep(Duration::from_millis(1));
         }
         true

@@ -1,9 +1,4 @@
 //! Defines the limits of one worker's packet core.
-//!
-//! The packet core is the part of a worker thread that decides what happens to each packet. The waiting room holds
-//! packets while a worker queries the other directors for those packets' session. A denial is an authoritative reply
-//! from the other directors that a session does not exist. A witness is a director that keeps a copy of another
-//! director's session until the session is replicated.
 
 /// Limits of a [`Core`](super::Core). Each rate and size is one worker's share of the director's total; see
 /// [`CoreConfig::for_workers`].

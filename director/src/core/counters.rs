@@ -5,9 +5,6 @@
 //! `received + divided + unsent = forwarded + answered + dropped + parked` ([`Counters::unaccounted`] is 0). An
 //! answered packet is one to which the director itself replied. An unsent packet could not be transmitted, and counts
 //! as dropped in addition to forwarded or answered. `divided` counts the extra packets that fragmentation creates.
-//!
-//! The packet core is the part of a worker thread that decides what happens to each packet. A packet is parked while it
-//! is in the waiting room, where it waits for the other directors to supply its session.
 
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering};

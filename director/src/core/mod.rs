@@ -18,12 +18,6 @@
 //!
 //! Every packet is counted once ([`counters`]): as forwarded, answered, dropped for one
 //! [`DropReason`], or waiting.
-//!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
-//! flow entry holds the key to match and the rewrite to apply for one direction of a session. The waiting room holds
-//! packets while a worker queries the other directors for their session; such packets are parked. A session is denied
-//! if the other directors reply authoritatively that it does not exist. A young session has not been replicated yet. A
-//! witness is a director that keeps a copy of another director's session until the session is replicated.
 #![forbid(unsafe_code)]
 
 mod access;
@@ -443,10 +437,20 @@ impl Core {
         &self.table
     }
 
-    /// The worker's handle in the quiescence protocol. That protocol delays the reuse of session memory until no worker
-    /// can still read it. Use the handle to go offline before a long sleep.
-    pub fn worker(&self) -> &WorkerHandle {
-        &self.worker
+    /// Prepares for a long sleep, so that the reuse of session memory does not wait for this worker. Returns false if
+    /// resets are queued. Otherwise the next call must be [`Core::resume`].
+    pub fn suspend(&mut self) -> bool {
+        if self.table.has_resets() {
+            return false;
+        }
+        self.end_batch();
+        self.worker.offline();
+        true
+    }
+
+    /// Ends a long sleep.
+    pub fn resume(&mut self) {
+        self.worker.online();
     }
 
     /// Sets whether a datagram of an unknown flow causes a query even if its listener does not set `new-udp = "ask"`.

@@ -9,9 +9,6 @@
 //! closed when its listener or backend is removed from the configuration. The slot is reused once no thread can still
 //! be counting for the old pair. If the other member of the pair is still configured, the slot's totals are carried
 //! over to that member, so no total ever decreases.
-//!
-//! A director *owns* a session if it forwards the client's packets. The *store* consists of the Raft groups that
-//! replicate sessions.
 #![forbid(unsafe_code)]
 
 #[cfg(test)]

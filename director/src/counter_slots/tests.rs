@@ -1,6 +1,4 @@
 //! Tests that counter slots are stable, that a reused slot starts at zero, and that no total decreases.
-//!
-//! A counter slot holds the counters of one pair of listener and backend.
 
 use super::*;
 use crate::drop_reason::DropReason;

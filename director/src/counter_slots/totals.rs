@@ -1,7 +1,4 @@
 //! Defines the counters in a counter slot, which holds the counters of one pair of listener and backend.
-//!
-//! A session is *in the store* once a Raft group has replicated the session. A director *owns* a session if that
-//! director forwards the client's packets.
 #![forbid(unsafe_code)]
 
 use std::ops::AddAssign;
@@ -64,7 +61,7 @@ pub enum Failure {
     NoBackend,
     /// There is no route to the backend.
     NoRoute,
-    /// This director owns no local IP (LIP) to use as the source address.
+    /// This director owns no LIP to use as the source address.
     NoLip,
     /// No local port is free.
     NoFreePort,

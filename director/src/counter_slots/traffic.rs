@@ -1,4 +1,4 @@
-//! Counts packets and bytes per counter slot. A counter slot holds the counters of one pair of listener and backend.
+//! Counts packets and bytes per counter slot.
 //!
 //! A *row* is an array with the counters of all slots. Each row has a single writer, which is either a worker thread or
 //! the XDP program on one CPU.

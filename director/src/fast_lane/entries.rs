@@ -1,8 +1,7 @@
 //! Stores compiled rewrites in flow entries, and finds them again. `bpf/flow_table.h` reads the same entries.
 //!
-//! A *flow entry* holds the key to match and the rewrite to apply for one direction of a session. It has room for the
-//! last four bytes of each address. An entry with IPv6 addresses keeps the other bytes in a second entry of its group,
-//! its *extension*. The first entry's state word guards both.
+//! A flow entry has room for the last four bytes of each address. An entry with IPv6 addresses keeps the other bytes in
+//! a second entry of its group, its *extension*. The first entry's state word guards both.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};

@@ -14,7 +14,7 @@ use super::FastLane;
 pub(crate) const FIN_NOTICES: usize = 256;
 
 /// The time, in milliseconds, for which a ring accepts notices after the worker has read it. The notices of a daemon
-/// that dies are lost, and their sessions stay until they expire, so the time is just above an idle worker's sleep.
+/// that dies are lost, and their sessions stay until they expire, so the time is just above a worker's short sleep.
 const ACCEPT_MS: u64 = 25;
 
 const NOTICE_WORDS: usize = 5;
@@ -56,6 +56,12 @@ impl FinRing<'_> {
     #[inline]
     pub(crate) fn accept(&self, now_ms: u64) {
         self.0[DEADLINE].store(now_ms + ACCEPT_MS, Ordering::Relaxed);
+    }
+
+    /// Makes the XDP program pass FINs to the worker. Returns whether the ring is empty.
+    pub(crate) fn close(&self) -> bool {
+        self.0[DEADLINE].swap(0, Ordering::SeqCst);
+        self.peek().is_none()
     }
 
     /// The oldest notice.

@@ -4,8 +4,6 @@
 //! key to match and the rewrite to apply for one direction of the session. Normally the XDP program does so inside the
 //! kernel. A packet is *eligible* if it may be forwarded like this. Workers use this module for the eligible packets
 //! that the XDP program passes to them, which may be all eligible packets.
-//!
-//! A *counter slot* holds the counters of one pair of listener and backend.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;

@@ -1,12 +1,5 @@
 //! Defines the layout of the memory that the workers share with the XDP program. The layout mirrors `bpf/flow_table.h`,
 //! in 64-bit words.
-//!
-//! The *fast lane* is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
-//! A *flow entry* holds the key to match and the rewrite to apply for one direction of a session. A *generation* is one
-//! version of the array of next hops. A *counter slot* holds the counters of one pair of listener and backend.
-//!
-//! A *ticket* is a serial number that the XDP program prepends to a packet that it passes to a worker. The worker
-//! reports the ticket once it has finished with the packet, so that later packets in the fast lane do not overtake it.
 #![forbid(unsafe_code)]
 
 /// The number of flow entries per hash group. A lookup searches only the group that the key's hash selects.

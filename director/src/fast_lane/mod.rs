@@ -13,10 +13,8 @@
 //! - Packet order is preserved. A packet that is passed to the worker carries a serial number, its *ticket*. Later
 //!   packets of the same direction also go to the worker, until the worker reports that it has finished that ticket.
 //! - The XDP program also forwards FINs, and reports them to the worker in a ring.
-//! - The XDP program forwards only while its *lease*, a deadline in the shared memory, has not expired. The workers
-//!   renew the lease.
-//!
-//! A *counter slot* holds the counters of one pair of listener and backend.
+//! - The XDP program forwards only while its *lease*, a deadline in the shared memory, has not expired. The daemon's
+//!   threads renew the lease.
 #![deny(unsafe_code)]
 
 mod entries;
@@ -200,7 +198,7 @@ impl FastLane {
         [a, b, c, d, e, f]
     }
 
-    /// Renews the lease, which shows that the workers are running.
+    /// Renews the lease, which shows that the daemon is running.
     #[inline]
     pub(crate) fn renew_lease(&self, now_ms: u64) {
         if self.closed.get().is_none() {

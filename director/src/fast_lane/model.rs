@@ -1,10 +1,5 @@
 //! Models the XDP program of `bpf/fast_lane.h` in Rust. Simulations use the model, and tests compare the real program
 //! with the model.
-//!
-//! The XDP program forwards packets of established sessions inside the kernel (the *fast lane*), and passes other
-//! packets to a worker thread. A *flow entry* holds the key to match and the rewrite to apply for one direction of a
-//! session. A *ticket* is a serial number that the program prepends to a packet that it passes to the worker. The
-//! worker reports the ticket once it has finished with the packet, so that later packets do not overtake that packet.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;

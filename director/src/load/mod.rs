@@ -1,9 +1,9 @@
 //! Counts the open sessions and the new sessions of the whole cluster, for each listener, backend and client.
 //! `least-connections` and the connection limits use these counts.
 //!
-//! Every director has a copy of each replicated session, and counts those itself. A session that is not replicated yet
-//! is *young*. Only its owner counts it, and reports the count to the other directors a few times a second
-//! (`report`). The counts therefore stay right when a director dies, and lag only by one report.
+//! Every director has a copy of each replicated session, and counts those itself. Only the owner of a young session
+//! counts it, and reports the count to the other directors a few times a second (`report`). The counts therefore stay
+//! right when a director dies, and lag only by one report.
 //!
 //! Listeners and backends have a *cell* each. Clients are too many for that, so they share the cells of a fixed array
 //! (a count-min sketch): a client is counted in two cells, and the lower of the two counts applies.

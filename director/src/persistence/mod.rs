@@ -1,5 +1,4 @@
-//! Holds the bindings of session persistence. A *binding* assigns a client to a backend. It is *tentative* until a
-//! session of that client confirms it.
+//! Holds the bindings of session persistence. A binding is *tentative* until a session of that client confirms it.
 //!
 //! The memory is allocated once, and divided into *sets* of a few bindings. A keyed hash of the client selects the set.
 //! Each set has a lock, for which workers never wait. In a full set, a new binding can displace only an expired or

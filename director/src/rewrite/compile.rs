@@ -1,6 +1,4 @@
 //! Compiles one direction of a session into a [`Rewrite`].
-//!
-//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets.
 
 use holdfast_schema::cluster::{BackendId, ListenerId};
 use holdfast_schema::config::Tunnel;

@@ -1,7 +1,4 @@
 //! Counts sessions by listener and backend.
-//!
-//! A counter slot holds the counters of one pair of listener and backend. A session's owner is the director that
-//! forwards the client's packets.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::cluster::{BackendId, ListenerId};

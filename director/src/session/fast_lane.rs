@@ -1,7 +1,5 @@
 //! Adds sessions to the fast lane and removes them.
 //!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker.
-//!
 //! One bit of a session's state word marks the session as eligible for the fast lane ([`state::FAST_LANE_ELIGIBLE`]).
 //! Only [`derive`](super::transition) computes that bit, from the other state bits. When a worker forwards a packet of
 //! an eligible session, the worker adds the session to the fast lane. When a state change makes the session

@@ -1,8 +1,6 @@
 //! Implements a worker's private cache (L1) in front of the session index that all threads share (L2). The cache takes
 //! no locks, does not allocate after startup, and performs lookups in batches.
 //!
-//! The *slab* is the preallocated array of session records, and a *slot* is an index into the slab.
-//!
 //! The cache uses open addressing. Each bucket is one cache line with eight entries. An entry holds a tag (32 bits of
 //! the key's hash), a side (client or backend) and a slot. When a tag matches, the lookup compares the full key with
 //! the key in the slab. That comparison also detects entries whose session has ended, and the lookup drops those

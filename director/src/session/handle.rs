@@ -1,10 +1,4 @@
 //! Defines the handle through which callers read and update one session.
-//!
-//! The *slab* is the preallocated array of session records, and a *slot* is an index into the slab. The *store* is the
-//! set of Raft groups that replicate sessions to all directors. A *local IP* (LIP) is a source address that directors
-//! use towards backends. A *probe* is a TCP segment that makes the backend reply with its sequence numbers. A
-//! *duplicate session* is a second session for one connection, opened when a retransmitted SYN reaches another
-//! director.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::bucket::Bucket;
@@ -139,7 +133,7 @@ impl Session<'_> {
         }
     }
 
-    /// Makes the sweep (the periodic scan of all sessions) replicate the sequence numbers that this director has seen,
+    /// Makes the sweep replicate the sequence numbers that this director has seen,
     /// without waiting for the session's next periodic update.
     pub fn replicate_soon(&self) {
         self.table.apply_transition(self.record, Transition::SeqDrifted);

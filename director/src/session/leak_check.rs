@@ -1,7 +1,5 @@
 //! Counts the resources that a session table holds apart from its sessions. The simulation uses the counts to detect
 //! leaks after all sessions have ended. The code inspects the data structures directly, without relying on statistics.
-//!
-//! A *port class* is the set of local ports for one combination of local IP address, backend and hash bucket.
 #![forbid(unsafe_code)]
 
 use super::table::SessionTable;

@@ -1,7 +1,5 @@
 //! Implements a director's session table, which stores, looks up and replicates sessions.
 //!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors.
-//!
 //! - [`SessionTable`] consists of the *slab* and *L2*. The slab is a preallocated array with one record per session.
 //!   L2 is the index shared by all threads. It maps the keys of both directions to a [`Slot`], an index into the slab.
 //! - [`FlowCache`] is L1, one worker's private index over the same slab.
@@ -38,7 +36,7 @@
 //! # Time
 //!
 //! `now_ms` is CLOCK_MONOTONIC in milliseconds, and is always passed in by the caller. The store passes no time when it
-//! calls the table, so the table keeps the latest time that a worker or the sweeper passed to [`SessionTable::tick`].
+//! calls the table, so the table keeps the latest time that any thread passed to [`SessionTable::tick`].
 //! That method must be called before the store first calls the table.
 
 // Only `storage::shared_memory` needs unsafe code. Every other file forbids it.
@@ -76,7 +74,7 @@ pub use replication::young_sessions::YoungScan;
 pub use stats::{PassCounts, TableStats};
 pub use storage::duplicate_queues::HalfOpenReset;
 pub use storage::quiescence::WorkerHandle;
-pub use table::{Lookup, SessionTable};
+pub use table::{Lookup, SessionTable, TableHooks};
 
 /// The index of a session's record in the slab. A slot may outlive its session; see the module's documentation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
@@ -94,6 +92,6 @@ impl Slot {
 pub enum Side {
     /// From the client to the VIP.
     Client,
-    /// From the backend to the local IP (LIP).
+    /// From the backend to the LIP.
     Backend,
 }

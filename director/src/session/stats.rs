@@ -1,8 +1,4 @@
 //! Defines the statistics of the session table.
-//!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors. The sweep is the periodic
-//! scan that frees ended sessions and proposes changes for replication. A flush replicates all sessions at once,
-//! because a director is about to join, drain or undrain.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};

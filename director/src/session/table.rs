@@ -1,14 +1,5 @@
 //! Implements the table of all sessions on this director. It consists of the slab and L2, the index from flow keys to
 //! slots that all threads share.
-//!
-//! The slab is the preallocated array of session records, and a slot is an index into it. The store is the set of Raft
-//! groups (shards) that replicate sessions to all directors. The sweep is the periodic scan that frees ended sessions
-//! and proposes changes for replication. A worker (forwarding thread) is quiescent when it holds no slot, as is the
-//! case between two batches of packets.
-//!
-//! A session has two flow keys: the client key matches the client's packets, and the reply key matches the backend's.
-//! A session is *detached* if it has lost its client key to a newer session and remains only to reserve its local port.
-//! A port class is the set of local ports for one local IP, backend and hash bucket.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
@@ -29,6 +20,7 @@ use super::transition::Transition;
 use super::{Side, Slot};
 use crate::counter_slots::CounterSlots;
 use crate::fast_lane::FastLane;
+use crate::hook::Hook;
 use crate::load::Load;
 use crate::reach::ReachChecks;
 use crate::session::storage::duplicate_queues::Duplicates;
@@ -56,8 +48,21 @@ pub enum Lookup {
     Contended,
 }
 
+/// The hooks that wake sleeping threads when the table has work for them.
+#[derive(Debug, Default)]
+pub struct TableHooks {
+    /// Called when a session is added to an empty table.
+    pub first_session: Hook,
+    /// Called when [`SessionTable::next_reregistration`] has a session.
+    pub reregistration: Hook,
+    /// Called when a duplicate has queued a reset. Other resets come from workers, which send them before they sleep.
+    pub(crate) reset: Hook,
+}
+
 /// All sessions this director created or replicates.
 pub struct SessionTable {
+    /// Wakes the threads that serve the table.
+    pub hooks: TableHooks,
     pub(super) slab: Slab,
     pub(super) l2: Index,
     pub(super) classes: ClassCounts,
@@ -128,6 +133,7 @@ impl SessionTable {
         let slab = Slab::new(max_sessions);
         slab.prefault();
         SessionTable {
+            hooks: TableHooks::default(),
             slab,
             l2: Index::new(max_sessions, hasher.clone()),
             classes: ClassCounts::new(hasher),

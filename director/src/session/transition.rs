@@ -1,12 +1,6 @@
 //! Defines the state transitions of a session. Every change is named here, and no other module writes a session's state
 //! word.
 //!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors. A flush replicates all
-//! sessions at once, because a director is about to join, drain or undrain. The fast lane is the XDP program's
-//! forwarding of established sessions inside the kernel, without a worker. A query is one director's request to the
-//! others to look up a session. A probe is a segment that tests whether the client or backend still has a connection.
-//! A duplicate is a second session for one connection, opened when a retransmitted SYN reaches another director.
-//!
 //! A transition describes an event. Its consequences are derived in one place: whether a flush waits for the session,
 //! whether it counts as half-open, and whether it is eligible for the fast lane.
 #![forbid(unsafe_code)]
@@ -214,7 +208,9 @@ impl SessionTable {
         let bits = derive(bits);
         record.put(word::STATE, bits);
         self.count_unreplicated(0, bits);
-        self.counts.sessions.fetch_add(1, Ordering::Relaxed);
+        if self.counts.sessions.fetch_add(1, Ordering::Relaxed) == 0 {
+            self.hooks.first_session.call();
+        }
         self.count_session(record, 0, bits);
     }
 

@@ -1,13 +1,11 @@
 //! Loads and attaches the XDP program that steers frames to the AF_XDP sockets, and maintains the program's maps.
 //!
-//! The program steers the frames that are addressed to a VIP or a LIP. A local IP (LIP) is an address that directors
-//! use as the source of full-NAT and tunnel packets. The fast lane is the XDP program's forwarding of established
-//! sessions inside the kernel, without a worker thread. The guard is the process that withdraws a director's routes
-//! when its daemon crashes or hangs.
+//! The program steers the frames that are addressed to a VIP or a LIP.
 
 mod access;
 #[cfg(test)]
 mod access_tests;
+mod attach;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -16,26 +14,22 @@ mod trie;
 use std::collections::hash_map::RandomState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, Hasher};
-use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use aya::maps::{HashMap, Map, MapData, PerCpuArray, XskMap};
 use aya::programs::{ProgramError, Xdp};
 use aya::{Ebpf, EbpfLoader};
-use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
 
 use crate::counter_slots::COUNTER_SLOTS;
 use crate::fast_lane::layout::Setup;
 use crate::fast_lane::{FastLane, Memory};
 use crate::tables::DnatSources;
-use crate::xdp::sys::{self, Mapping, XdpFlags};
-use crate::xdp::{
-    DisabledFeatures, FrameLayout, Interface, NativeSupport, SharedWords, Socket, XdpError,
-};
+use crate::xdp::sys::{self, Mapping};
+use crate::xdp::{DisabledFeatures, FrameLayout, SharedWords, Socket, XdpError};
 pub use access::AccessMaps;
+pub use attach::AttachedMode;
 use sources::SourceMaps;
 
 /// The compiled `bpf/steer.bpf.c`.
@@ -47,9 +41,6 @@ static JUMBO_PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"
 /// Maximum number of VIPs and LIPs together. Must match `bpf/steer.bpf.c`.
 pub const MAX_ADDRESSES: usize = 16_384;
 
-/// How long to wait for another program to be detached.
-const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Value of a VIP in the map of addresses.
 const KIND_VIP: u32 = 1;
 /// Value of a LIP in the map of addresses.
@@ -58,18 +49,6 @@ const KIND_LIP: u32 = 2;
 const KIND_OWN: u32 = 3;
 /// The number of bits of these values. The higher bits hold the ID of a VIP's filter ([`AccessMaps`]).
 const KIND_BITS: u32 = 2;
-
-/// How the program is attached.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AttachedMode {
-    /// Native mode: the driver runs the program.
-    Native,
-    /// SKB mode: the kernel runs the program after the driver, which is slower.
-    Skb {
-        /// The reason why native mode is not used.
-        reason: String,
-    },
-}
 
 /// The program's counters, summed over all CPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -329,123 +308,9 @@ impl Steering {
             .map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
     }
 
-    /// Removes a queue's socket. The queue's frames for a VIP or a LIP are then dropped.
-    pub fn remove_socket(&mut self, queue: u32) -> Result<(), XdpError> {
-        self.sockets
-            .unset(queue)
-            .map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
-    }
-
     /// The program's fast lane.
     pub fn fast_lane(&self) -> &Arc<FastLane> {
         &self.fast_lane
-    }
-
-    /// Attaches the program to an interface. With two interfaces, attach to the first interface before the second.
-    /// `Auto` mode tries native mode and falls back to SKB mode. `previous_link` is the native-mode BPF link that an
-    /// exited process left behind. That link is switched to this program atomically.
-    pub fn attach(
-        &mut self,
-        interface: &Interface,
-        mode: XdpMode,
-        previous_link: Option<OwnedFd>,
-    ) -> Result<AttachedMode, XdpError> {
-        let crashes = interface.crashes_on_xdp_tx();
-        let attached = self.attach_in_mode(interface, mode, previous_link)?;
-        // It is not too late to close the fast lane: it has forwarded nothing yet, because the workers start later.
-        if crashes && attached == AttachedMode::Native {
-            self.fast_lane.close(
-                "virtio_net would crash the kernel, because it uses more queues than there are processors",
-            );
-        }
-        Ok(attached)
-    }
-
-    fn attach_in_mode(
-        &mut self,
-        interface: &Interface,
-        mode: XdpMode,
-        previous_link: Option<OwnedFd>,
-    ) -> Result<AttachedMode, XdpError> {
-        self.fast_lane.set_mac_address(self.restore.len(), interface.mac_address()?);
-        // Record the changes to the interface before anything can fail, so that dropping `self` reverts them.
-        let disabled = interface.disable_offloads();
-        self.restore.push(disabled);
-        let objection = match mode {
-            XdpMode::Skb => Some("the node file selects SKB mode"),
-            _ => NativeSupport::of(interface).objection(mode == XdpMode::Native),
-        };
-        match previous_link {
-            Some(link) if objection.is_none() => {
-                if self.take_over(interface, link)? {
-                    return Ok(AttachedMode::Native);
-                }
-            }
-            // The old native-mode link would prevent attaching in SKB mode.
-            other => drop(other),
-        }
-        let reason = match objection.map(str::to_owned) {
-            Some(reason) if mode == XdpMode::Native => {
-                let (interface, mode) = (interface.name().to_owned(), "native");
-                return Err(XdpError::Attach { interface, mode, reason });
-            }
-            Some(reason) => reason,
-            None => match self.attach_as(interface, XdpFlags::Driver) {
-                Ok(()) => return Ok(AttachedMode::Native),
-                Err(XdpError::Attach { reason, .. }) if mode == XdpMode::Auto => reason,
-                Err(e) => return Err(e),
-            },
-        };
-        self.attach_as(interface, XdpFlags::Skb)?;
-        if let Some(disabled) = self.restore.last_mut() {
-            interface.disable_gro(disabled);
-        }
-        tracing::warn!(
-            interface = interface.name(),
-            "XDP is attached in SKB mode, which is slower than native: {reason}"
-        );
-        Ok(AttachedMode::Skb { reason })
-    }
-
-    /// Switches `link` to this program if the link belongs to `interface`. Returns whether the link was switched.
-    fn take_over(&mut self, interface: &Interface, link: OwnedFd) -> Result<bool, XdpError> {
-        let program = self.program()?.fd();
-        let program = program.map_err(|e| XdpError::Load { reason: error_chain(&e) })?.as_fd();
-        let same_interface =
-            sys::link_interface(link.as_fd()).is_ok_and(|index| index == interface.index());
-        let done = same_interface && sys::replace_program(link.as_fd(), program).is_ok();
-        self.links.extend(Some(link).filter(|_| done));
-        Ok(done)
-    }
-
-    fn attach_as(&mut self, interface: &Interface, flags: XdpFlags) -> Result<(), XdpError> {
-        let mode = if flags == XdpFlags::Skb { "SKB" } else { "native" };
-        let failed =
-            |reason| XdpError::Attach { interface: interface.name().to_owned(), mode, reason };
-        let program = self.program()?.fd().map_err(|e| failed(error_chain(&e)))?;
-        let started = Instant::now();
-        let link = loop {
-            match sys::xdp_link(program.as_fd(), interface.index(), flags) {
-                Ok(link) => break link,
-                // EEXIST means that another program is attached in the other mode. EBUSY means that another program is
-                // attached in the requested mode.
-                Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::EEXIST)) => {
-                    // The guard of a dead daemon keeps that daemon's program attached for a moment.
-                    if started.elapsed() > DETACH_TIMEOUT {
-                        return Err(XdpError::Occupied { interface: interface.name().to_owned() });
-                    }
-                    std::thread::sleep(Duration::from_millis(5));
-                }
-                Err(e) => return Err(failed(explain(&e))),
-            }
-        };
-        self.links.push(link);
-        Ok(())
-    }
-
-    /// Duplicates the descriptor of the link that keeps the program attached to the first interface.
-    pub fn link(&self) -> Option<OwnedFd> {
-        self.links.first()?.try_clone().ok()
     }
 
     /// The program's counters since it was loaded.
@@ -511,23 +376,4 @@ fn error_chain(error: &dyn std::error::Error) -> String {
         source = cause.source();
     }
     text
-}
-
-/// Describes an attach error. For some errno values the likely cause is more useful than the standard text.
-fn explain(error: &io::Error) -> String {
-    match error.raw_os_error() {
-        Some(libc::EOPNOTSUPP) => {
-            "the driver has no native XDP, at least with this MTU and these offloads (see `dmesg`)"
-                .to_owned()
-        }
-        Some(libc::ERANGE) => {
-            "the MTU of the interface (or of its veth peer) is too large for native XDP".to_owned()
-        }
-        Some(libc::EINVAL) => {
-            "the kernel or the driver rejected it (see `dmesg`; Linux 5.9 or later is required)"
-                .to_owned()
-        }
-        Some(libc::EPERM) => "not permitted; CAP_NET_ADMIN and CAP_BPF are needed".to_owned(),
-        _ => error.to_string(),
-    }
 }

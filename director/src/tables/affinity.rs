@@ -1,5 +1,4 @@
-//! Applies session persistence to the listeners and backends of the forwarding tables. A *binding* assigns a client to
-//! a backend.
+//! Applies session persistence to the listeners and backends of the forwarding tables.
 //!
 //! Listeners that share a persistence table may use different groups. A binding then stands for a *server*, which is
 //! the bound backend's IP address, and each listener uses its own group's backend with that address.

@@ -1,7 +1,7 @@
 //! Builds forwarding tables from the cluster state, deterministically.
 //!
-//! A backend is eligible if it may receive new sessions. A group's schedule distributes new sessions among the group's
-//! eligible backends. A group's primary backends and its backup backends are its two tiers.
+//! A group's schedule distributes new sessions among the group's eligible backends. A group's primary backends and its
+//! backup backends are its two tiers.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -1,10 +1,6 @@
 //! Defines the forwarding tables, which hold the listeners, backends, addresses and next hops, and their lookups.
 //!
-//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets. A backend is
-//! eligible if it may receive new sessions. The health version is the version number of the backends' health states. A
-//! bucket is one of 64 hash values of the client's address, port and protocol. A shard is one of the Raft groups that
-//! store sessions. The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a
-//! worker thread.
+//! The health version is the version number of the backends' health states.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;

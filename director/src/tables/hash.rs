@@ -1,5 +1,4 @@
-//! Computes the hash by which directors verify that their forwarding tables are equal. A format is a version of the
-//! data that directors store and exchange; all directors of a cluster use the same format.
+//! Computes the hash by which directors verify that their forwarding tables are equal.
 
 use std::hash::Hasher;
 

@@ -1,9 +1,8 @@
 //! Assigns the IDs by which the fast lane refers to next hops.
 //!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
-//! generation is one assignment of IDs. When an address's next hop changes, a new generation starts, and the IDs of the
-//! old generation become invalid. A change of a listener's `allow` or `deny` list also starts a new generation,
-//! and so does any other change that makes a compiled rewrite invalid.
+//! A generation is one assignment of IDs. When an address's next hop changes, a new generation starts, and the IDs of
+//! the old generation become invalid. A change of a listener's `allow` or `deny` list also starts a new generation, and
+//! so does any other change that makes a compiled rewrite invalid.
 
 use std::collections::HashMap;
 use std::sync::Arc;

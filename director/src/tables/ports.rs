@@ -1,10 +1,8 @@
 //! Chooses the local ports that full NAT tries for a new session.
 //!
-//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets. A bucket is one of
-//! 64 hash values of the client's address, port and protocol. A port class belongs to a (LIP, backend, bucket) triple.
-//! The class contains about a thousand ports: those from 1024 up whose low six bits equal the bucket. A port is free if
-//! the shared session index has no entry for the backend's replies to that port. This module therefore need not track
-//! free ports. It keeps only rotating cursors, so that a recently used port is the last to be tried.
+//! A port class contains about a thousand ports: those from 1024 up whose low six bits equal the bucket. A port is free
+//! if the shared session index has no entry for the backend's replies to that port. This module therefore need not
+//! track free ports. It keeps only rotating cursors, so that a recently used port is the last to be tried.
 //!
 //! Each class has two halves, and a director prefers a different half each time it starts. The parity of its
 //! *incarnation*, a count of its starts, selects the half. After an unclean shutdown, the director cannot determine

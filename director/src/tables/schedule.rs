@@ -1,5 +1,4 @@
-//! Holds what the schedulers need to distribute a group's new sessions among its eligible backends. A backend is
-//! eligible if it may receive new sessions.
+//! Holds what the schedulers need to distribute a group's new sessions among its eligible backends.
 
 use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::BackendId;

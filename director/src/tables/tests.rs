@@ -1,7 +1,4 @@
 //! Tests how the forwarding tables are built and how they choose backends. Tests of a single module are in that module.
-//!
-//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets. A backend is
-//! eligible if it may receive new sessions.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

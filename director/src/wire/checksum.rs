@@ -102,17 +102,6 @@ impl Delta {
     pub fn apply(self, checksum: u16) -> u16 {
         finish(self.0 + u64::from(!checksum))
     }
-
-    /// The UDP checksum after the changes. A checksum of zero means "no checksum" and stays zero. A computed zero is
-    /// sent as all ones (RFC 768).
-    #[inline]
-    pub fn apply_udp(self, checksum: u16) -> u16 {
-        match (checksum, self.apply(checksum)) {
-            (0, _) => 0,
-            (_, 0) => 0xffff,
-            (_, new) => new,
-        }
-    }
 }
 
 #[cfg(test)]
@@ -141,12 +130,6 @@ mod tests {
     fn incremental_update_matches_rfc_1624_example() {
         // Section 4 of the RFC: HC = dd2f, m = 5555 and m' = 3285 give 0000. The formula of RFC 1141 gets this wrong.
         assert_eq!(Delta::NONE.word(0x5555, 0x3285).apply(0xdd2f), 0x0000);
-    }
-
-    #[test]
-    fn absent_udp_checksum_is_kept_and_computed_zero_becomes_ffff() {
-        assert_eq!(Delta::NONE.word(0x5555, 0x3285).apply_udp(0), 0);
-        assert_eq!(Delta::NONE.word(0x5555, 0x3285).apply_udp(0xdd2f), 0xffff);
     }
 
     #[test]

@@ -1,5 +1,4 @@
-//! Defines a frame within its memory chunk. A chunk is a fixed-size buffer in the packet memory that a worker shares
-//! with the kernel.
+//! Defines a frame within its memory chunk.
 
 /// An Ethernet frame inside a larger chunk of memory. The packet core rewrites the frame in place, and may move the
 /// frame's start and end within the chunk. A reply overwrites the packet that caused it, and added headers extend the

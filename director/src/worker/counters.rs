@@ -1,8 +1,4 @@
-//! Counts a worker's I/O on its AF_XDP rings. The packet core, which decides what happens to each packet, counts its
-//! verdicts separately.
-//!
-//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. A stall is a long pause of
-//! a worker's loop, during which other directors may have taken over its traffic.
+//! Counts a worker's I/O on its AF_XDP rings. The packet core counts its verdicts separately.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,18 +1,11 @@
 //! Connects the packet core to a worker. This module supplies the core with the current forwarding tables, passes its
 //! queries on to the node, and delivers the answers to those queries.
-//!
-//! The packet core is the part of a worker thread that decides what happens to each packet. A query asks the other
-//! directors for the session of an unknown packet. A young session is a session that has not been replicated yet. The
-//! node is the part of the daemon that sends the queries and registers young sessions with other directors. A packet is
-//! parked while it waits for an answer. A probe is a segment that tests whether the client or backend of an idle
-//! session still has the connection.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::thread::Thread;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use arc_swap::{ArcSwap, Cache};
 use crossbeam_queue::ArrayQueue;
@@ -23,6 +16,7 @@ use crate::capture::TapSlot;
 use crate::core::{
     BATCH, Core, CoreConfig, DropReason, Frame, MissAnswer, MissQuery, SharedCounters, Verdict,
 };
+use crate::hook::Hook;
 use crate::inspect::Journal;
 use crate::reach::ReachCheck;
 use crate::session::{Probe, SessionTable, Slot};
@@ -55,29 +49,9 @@ pub(crate) struct Outgoing {
 /// The thread that consumes the workers' outgoing rings.
 #[derive(Debug, Default)]
 pub(crate) struct RingConsumer {
-    thread: OnceLock<Thread>,
+    pub(crate) wake: Hook,
     /// Whether the thread polls so rarely that a young session must wake it.
-    dormant: AtomicBool,
-}
-
-impl RingConsumer {
-    /// Waits until a query is queued, for at most `timeout`. Returns at once if a query was queued since the previous
-    /// call. Only one thread may call this function. The first call registers that thread for wake-ups.
-    pub(crate) fn wait(&self, timeout: Duration) {
-        self.thread.get_or_init(std::thread::current);
-        std::thread::park_timeout(timeout);
-    }
-
-    pub(crate) fn set_dormant(&self, dormant: bool) {
-        self.dormant.store(dormant, Ordering::Relaxed);
-    }
-
-    /// Wakes the thread. This makes a system call only if the thread is waiting.
-    fn wake(&self) {
-        if let Some(thread) = self.thread.get() {
-            thread.unpark();
-        }
-    }
+    pub(crate) dormant: AtomicBool,
 }
 
 /// The node's end of a worker's rings.
@@ -245,7 +219,7 @@ impl PacketCore for Forwarder {
                         self.core.count_refused_query();
                     }
                 }
-                self.outgoing.consumer.wake();
+                self.outgoing.consumer.wake.call();
             }
         }
         let (young, mut any_young) = (&mut self.outgoing.young, false);
@@ -254,7 +228,7 @@ impl PacketCore for Forwarder {
             young.push(slot).is_ok()
         });
         if any_young && self.outgoing.consumer.dormant.load(Ordering::Relaxed) {
-            self.outgoing.consumer.wake();
+            self.outgoing.consumer.wake.call();
         }
         self.core.set_query_udp(self.shared.query_udp.load(Ordering::Relaxed));
         if now_ns.saturating_sub(self.clock_read_ns) >= CLOCK_INTERVAL_NS {
@@ -265,6 +239,16 @@ impl PacketCore for Forwarder {
 
     fn has_waiting_packets(&self) -> bool {
         self.core.parked() > 0
+    }
+
+    fn suspend(&mut self) -> bool {
+        let Shared { answers, probes, checks, .. } = &*self.shared;
+        answers.is_empty() && probes.is_empty() && checks.is_empty() && self.core.suspend()
+    }
+
+    fn resume(&mut self) {
+        self.core.resume();
+        self.core.set_query_udp(self.shared.query_udp.load(Ordering::Relaxed));
     }
 
     fn on_unsent(&mut self, reason: DropReason) {

@@ -1,11 +1,8 @@
-//! Records heartbeats, which show that a thread's loop is still running.
-//!
-//! The guard monitors the heartbeats. The guard is the process that withdraws a director's routes when its daemon
-//! crashes or hangs.
+//! Records heartbeats, which show that a worker is responsive.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The time of a worker's last loop iteration. The guard monitors it.
+/// The last time at which a worker ran its loop, or slept with nothing to do. The guard monitors it.
 #[derive(Debug)]
 pub struct Heartbeat(Cell);
 
@@ -38,6 +35,11 @@ impl Heartbeat {
     #[inline]
     pub fn stamp(&self, now_ns: u64) {
         self.cell().store(now_ns, Ordering::Release);
+    }
+
+    /// Records a heartbeat from another thread, unless the worker has recorded a later one.
+    pub(super) fn advance(&self, now_ns: u64) {
+        self.cell().fetch_max(now_ns, Ordering::Release);
     }
 
     /// The time of the last heartbeat, in nanoseconds of `CLOCK_MONOTONIC`, or 0 if there has been none yet.

@@ -3,12 +3,9 @@
 //!
 //! A queue pair (`QueuePair`) owns the rings and the packet memory of one queue, and a [`PacketCore`] decides what
 //! happens to each packet. The thread in `run` drives both: it receives a batch, gets the verdicts, queues the frames
-//! to send, wakes the kernel once, and recycles chunks. It waits in poll() only when idle, and never for more than a
-//! few milliseconds, because the loop must keep recording heartbeats ([`Heartbeat`]) to show that it is alive.
-//!
-//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. A stall is a long pause of
-//! a worker's loop, during which other directors may have taken over its traffic.
+//! to send, wakes the kernel once, and recycles chunks. It waits in poll() only when idle.
 
+mod control;
 mod counters;
 mod forwarder;
 mod heartbeat;
@@ -21,10 +18,11 @@ mod run;
 
 use crate::core::{DropReason, Frame, Verdict};
 
+pub use control::Waker;
 pub use counters::{IoCounters, IoSnapshot};
 pub(crate) use forwarder::{Forwarder, Incoming, RingConsumer, Shared, rings};
 pub use heartbeat::Heartbeat;
-pub use pool::{DEFAULT_CHUNKS, Pool, PoolConfig, PoolCounters, QueueCounters, Waker};
+pub use pool::{DEFAULT_CHUNKS, Pool, PoolConfig, PoolCounters, QueueCounters};
 
 /// Sends a packet, or returns the drop reason to count.
 pub type SendPacket<'s> = dyn FnMut(&[u8]) -> Result<(), DropReason> + 's;
@@ -47,6 +45,14 @@ pub trait PacketCore: Send {
 
     /// Whether packets are waiting in the core for the answer to a query. If so, the core must be called more often.
     fn has_waiting_packets(&self) -> bool;
+
+    /// Prepares for a long sleep, which a frame or the worker's [`Waker`] ends. Returns false if work is pending.
+    fn suspend(&mut self) -> bool {
+        true
+    }
+
+    /// Ends a long sleep.
+    fn resume(&mut self) {}
 
     /// Reports that a frame with [`Verdict::Transmit`] could not be sent.
     fn on_unsent(&mut self, reason: DropReason);

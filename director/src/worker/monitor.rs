@@ -1,9 +1,8 @@
 //! Monitors the interface properties that can change while workers run. Querying them takes a kernel lock that may be
 //! held for seconds while a network card resets, so the queries run on a dedicated thread.
 //!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
-//! The monitor also closes (disables) the fast lane if the driver fails to send the fast lane's packets. With
-//! two interfaces, it lets the fast lane redirect packets to an interface for as long as the interface sends them.
+//! The monitor also closes the fast lane if the driver fails to send the fast lane's packets. With two interfaces, it
+//! lets the fast lane redirect packets to an interface for as long as the interface sends them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -11,14 +10,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::fast_lane::FastLane;
+use crate::hook::Hook;
 use crate::xdp::{Interface, Queues, RedirectPath, UnsentFrames};
 
 /// The polling interval.
 const PERIOD: Duration = Duration::from_secs(1);
-
-/// The polling interval until the fast lane starts to forward. The interval is short so that a driver which fails to
-/// send is detected early, because the unsent packets are lost.
-const STARTUP_PERIOD: Duration = Duration::from_millis(50);
 
 /// The reason that is reported when the fast lane is closed because the driver does not send its packets. The fast lane
 /// does not reopen by itself: the only way to test the driver is to forward clients' packets again, and each failed
@@ -69,6 +65,8 @@ struct Observations {
     receive: AtomicU32,
     send: AtomicU32,
     stop: AtomicBool,
+    /// Whether the fast lane has sent packets on the interface.
+    forwards: AtomicBool,
     removed: AtomicBool,
     unsent: AtomicU64,
 }
@@ -77,6 +75,8 @@ struct Observations {
 #[derive(Debug)]
 pub(super) struct InterfaceMonitor {
     interface: String,
+    port: usize,
+    fast_lane: Arc<FastLane>,
     observations: Arc<Observations>,
     thread: JoinHandle<()>,
 }
@@ -89,6 +89,7 @@ impl InterfaceMonitor {
         workers: u32,
         redirect: Option<RedirectPath>,
         fast_lane: Arc<FastLane>,
+        on_failure: Arc<Hook>,
     ) -> std::io::Result<InterfaceMonitor> {
         let assumed = Queues { receive: workers, send: workers };
         let now = interface.queues().unwrap_or(assumed);
@@ -97,10 +98,11 @@ impl InterfaceMonitor {
             receive: now.receive.into(),
             send: now.send.into(),
             stop: false.into(),
+            forwards: false.into(),
             removed: false.into(),
             unsent: 0.into(),
         });
-        let shared = observations.clone();
+        let (shared, monitored) = (observations.clone(), fast_lane.clone());
         let mut mac = interface.mac_address().ok();
         let mut redirects = None;
         let mut check_redirect = move |interface: &Interface, fast_lane: &FastLane| {
@@ -117,10 +119,8 @@ impl InterfaceMonitor {
                 let (mut unsent, mut forwarded) = (UnsentTracker::default(), sent());
                 unsent.record(interface.unsent_frames(), forwarded);
                 let mut last_checked = forwarded;
-                let mut waited = Duration::ZERO;
                 loop {
-                    let period = if forwarded > 0 { PERIOD } else { STARTUP_PERIOD };
-                    std::thread::park_timeout(period);
+                    std::thread::park_timeout(PERIOD);
                     if shared.stop.load(Ordering::Relaxed) {
                         return;
                     }
@@ -132,26 +132,32 @@ impl InterfaceMonitor {
                         }
                         shared.unsent.store(unsent.total, Ordering::Relaxed);
                     }
-                    waited += period;
-                    if waited < PERIOD {
-                        continue;
-                    }
-                    waited = Duration::ZERO;
                     check_redirect(&interface, &fast_lane);
                     let now = interface.queues().unwrap_or(assumed);
                     shared.receive.store(now.receive, Ordering::Relaxed);
                     shared.send.store(now.send, Ordering::Relaxed);
                     let current_mac = interface.mac_address().ok();
-                    shared
-                        .removed
-                        .store(current_mac.is_none() || interface.is_replaced(), Ordering::Relaxed);
+                    let removed = current_mac.is_none() || interface.is_replaced();
+                    shared.removed.store(removed, Ordering::Relaxed);
+                    if removed {
+                        on_failure.call();
+                    }
                     if let Some(address) = current_mac.filter(|_| current_mac != mac) {
                         fast_lane.set_mac_address(port, address);
                         mac = current_mac;
                     }
                 }
             })?;
-        Ok(InterfaceMonitor { interface: name, observations, thread })
+        Ok(InterfaceMonitor { interface: name, port, fast_lane: monitored, observations, thread })
+    }
+
+    /// Wakes the thread when the fast lane has sent its first packets, because they are lost if the driver fails.
+    pub(super) fn wake_at_first_packets(&self) {
+        let forwards = &self.observations.forwards;
+        if !forwards.load(Ordering::Relaxed) && self.fast_lane.sent_by(self.port) > 0 {
+            forwards.store(true, Ordering::Relaxed);
+            self.thread.thread().unpark();
+        }
     }
 
     /// Returns the interface's name if the interface no longer exists, and `None` otherwise.

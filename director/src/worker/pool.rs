@@ -1,14 +1,10 @@
 //! Starts and stops the worker threads of one or two interfaces, and the XDP program that passes frames to them.
-//!
-//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. The fast lane is the XDP
-//! program's forwarding of established sessions inside the kernel, without a worker thread. A local IP (LIP) is an
-//! address that directors use as the source of full-NAT and tunnel packets. A worker's packet core decides what happens
-//! to each packet.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use holdfast_schema::cluster::ListenerId;
@@ -16,15 +12,18 @@ use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
 use parking_lot::Mutex;
 
+use super::control::{Control, Waker};
 use super::counters::IoSnapshot;
 use super::moderation::Moderation;
 use super::monitor::InterfaceMonitor;
 use super::queue_pair::QueuePair;
-use super::run::{Control, Port, Worker};
+use super::run::{Port, Worker};
 use super::{Heartbeat, PacketCore};
 use crate::fast_lane::FastLane;
+use crate::hook::Hook;
 use crate::steering::{AttachedMode, SteerCounters, Steering};
 use crate::tables::{AccessLists, DnatSources};
+use crate::xdp::ring::RxObserver;
 use crate::xdp::{
     FrameLayout, Interface, KernelStatistics, MAX_QUEUES, RedirectPath, Socket, SocketConfig,
     XdpError, lift_memlock_limit,
@@ -70,17 +69,6 @@ impl PoolConfig {
     }
 }
 
-/// Wakes a worker at once, for example because another director has answered a session lookup from that worker.
-#[derive(Clone, Debug)]
-pub struct Waker(Arc<Control>);
-
-impl Waker {
-    /// Wakes the worker. Never blocks.
-    pub fn wake(&self) {
-        self.0.wake();
-    }
-}
-
 /// The counters of one worker and its socket.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QueueCounters {
@@ -104,6 +92,7 @@ struct WorkerThread {
     control: Arc<Control>,
     queue: u32,
     sockets: Vec<Arc<Socket>>,
+    receive_rings: Vec<RxObserver>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -115,6 +104,7 @@ pub struct Pool {
     monitors: Vec<InterfaceMonitor>,
     steering: Mutex<Steering>,
     mode: AttachedMode,
+    on_failure: Arc<Hook>,
 }
 
 impl Pool {
@@ -166,6 +156,7 @@ impl Pool {
         let chunks = config.chunks.max(64).next_power_of_two();
         let mut heartbeats = Vec::new();
         let mut ready = Vec::new();
+        let on_failure = Arc::new(Hook::default());
         let mut make_worker =
             |queue: u32, steering: &mut Steering| -> Result<Worker<C>, XdpError> {
                 let mut sockets = Vec::new();
@@ -181,7 +172,8 @@ impl Pool {
                 });
                 heartbeats.push(heartbeat.clone());
                 let thread_failed = |source| XdpError::Thread { worker: queue, source };
-                let control = Arc::new(Control::new(heartbeat).map_err(thread_failed)?);
+                let control =
+                    Arc::new(Control::new(heartbeat, on_failure.clone()).map_err(thread_failed)?);
                 let port = |(socket, rings)| Port {
                     queue_pair: QueuePair::new(rings, control.counters.clone()),
                     socket,
@@ -195,6 +187,7 @@ impl Pool {
                     control,
                     nice: config.nice,
                     moderation: Moderation::new(chunks / 2),
+                    ticket_ns: 0,
                 })
             };
         for queue in 0..workers {
@@ -227,23 +220,39 @@ impl Pool {
                 ready.len() as u32,
                 redirect,
                 steering.fast_lane().clone(),
+                on_failure.clone(),
             )
         };
         let monitors = interfaces.into_iter().enumerate().map(monitor).collect::<Result<_, _>>();
         let monitors = monitors.map_err(|source| XdpError::Thread { worker: 0, source })?;
         let steering = Mutex::new(steering);
-        let mut pool = Pool { workers: Vec::new(), heartbeats, monitors, steering, mode };
+        let mut pool =
+            Pool { workers: Vec::new(), heartbeats, monitors, steering, mode, on_failure };
         for (mut worker, queue) in ready.into_iter().zip(0..) {
             for (port, is_native) in worker.ports.iter_mut().zip(&native) {
                 port.is_native = *is_native;
             }
             let control = worker.control.clone();
             let sockets = worker.ports.iter().map(|port| port.socket.clone()).collect();
+            let receive_rings =
+                worker.ports.iter().map(|port| port.queue_pair.observer()).collect();
+            let run = move || {
+                let control = worker.control.clone();
+                if catch_unwind(AssertUnwindSafe(|| worker.run())).is_err() {
+                    control.fail("the worker's thread has panicked");
+                }
+            };
             let thread = std::thread::Builder::new()
                 .name(format!("hf-worker-{queue}"))
-                .spawn(move || worker.run())
+                .spawn(run)
                 .map_err(|source| XdpError::Thread { worker: queue, source })?;
-            pool.workers.push(WorkerThread { control, queue, sockets, thread: Some(thread) });
+            pool.workers.push(WorkerThread {
+                control,
+                queue,
+                sockets,
+                receive_rings,
+                thread: Some(thread),
+            });
         }
         Ok(pool)
     }
@@ -286,6 +295,27 @@ impl Pool {
         &self.heartbeats
     }
 
+    /// Records a heartbeat for each sleeping worker whose receive rings are empty. A worker that does not wake for a
+    /// frame therefore counts as hung. Workers sleep long only after the first call, and the caller must then repeat
+    /// the call at a fraction of the guard's timeout and of the length of a stall. Never blocks.
+    pub fn supervise(&self, now_ns: u64) {
+        for WorkerThread { control, queue, sockets, receive_rings, .. } in &self.workers {
+            if !control.asleep.load(Ordering::Acquire) {
+                control.supervised.store(true, Ordering::Relaxed);
+                continue;
+            }
+            // The removal of an interface does not end poll(). It affects all queues, so checking the first suffices.
+            match sockets.iter().filter(|_| *queue == 0).find_map(|socket| socket.take_error()) {
+                Some(error) => control.fail(error),
+                None if receive_rings.iter().all(RxObserver::is_empty) => {
+                    control.heartbeat.advance(now_ns)
+                }
+                None => {}
+            }
+        }
+        self.monitors.iter().for_each(InterfaceMonitor::wake_at_first_packets);
+    }
+
     /// Replaces the destination addresses whose packets the XDP program passes to the workers.
     pub fn set_addresses(
         &self,
@@ -315,7 +345,7 @@ impl Pool {
 
     /// Discards the frames in the receive rings, for use after the process has stalled.
     pub fn discard_rings(&self) {
-        self.workers.iter().for_each(|w| w.control.discard());
+        self.workers.iter().for_each(|w| w.control.request(&w.control.discard));
     }
 
     /// The reason why a worker exited on its own, if any did. That worker's heartbeats have stopped too.
@@ -325,13 +355,14 @@ impl Pool {
         if let Some(removed) = self.monitors.iter().find_map(InterfaceMonitor::removed_interface) {
             return Some(format!("the interface {removed} no longer exists"));
         }
-        self.workers.iter().find_map(|w| {
-            if let Some(failure) = w.control.failure() {
-                return Some(failure.to_owned());
-            }
-            let ended = w.thread.as_ref().is_some_and(JoinHandle::is_finished);
-            ended.then(|| format!("queue {}: the worker's thread has panicked", w.queue))
-        })
+        self.workers
+            .iter()
+            .find_map(|w| Some(format!("queue {}: {}", w.queue, w.control.failure.get()?)))
+    }
+
+    /// The hook that is called when [`Pool::failure`] has a reason.
+    pub fn on_failure(&self) -> &Hook {
+        &self.on_failure
     }
 
     /// Returns a snapshot of the counters.
@@ -361,9 +392,8 @@ impl Pool {
 
 impl Drop for Pool {
     fn drop(&mut self) {
-        self.workers.iter().for_each(|w| w.control.stop());
+        self.workers.iter().for_each(|w| w.control.request(&w.control.stop));
         for worker in &mut self.workers {
-            // Ignore a panic of the thread, because the panic message and `failure` have already reported it.
             let _ = worker.thread.take().map(JoinHandle::join);
         }
     }

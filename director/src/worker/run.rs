@@ -1,84 +1,38 @@
 //! Runs the loop of a worker thread, which forwards the packets of one receive queue.
 //!
-//! The worker passes received frames to its packet core, which decides what happens to each frame.
-//!
-//! Each loop iteration records a heartbeat for the guard, the process that withdraws a director's routes when the
-//! daemon crashes or hangs. A stall is a long pause of a worker's loop, during which other directors may have taken
-//! over this director's traffic.
-//!
-//! The XDP program forwards established sessions inside the kernel (the fast lane) and passes other packets to the
-//! worker. It may put a number, called a ticket, in front of a packet that it passes. The worker reports the ticket
-//! once the packet has left, so that later packets in the fast lane do not overtake that packet.
+//! An idle worker sleeps until a frame arrives or another thread wakes it. [`Pool::supervise`](super::Pool::supervise)
+//! records its heartbeats meanwhile.
 
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::counters::{IoCounters, add};
+use super::PacketCore;
+use super::control::Control;
+use super::counters::add;
 use super::moderation::Moderation;
 use super::queue_pair::QueuePair;
-use super::{Heartbeat, PacketCore};
 use crate::fast_lane::FastLane;
 use crate::xdp::Socket;
-use crate::xdp::sys::{self, EventFd, Ready};
+use crate::xdp::sys::{self, Ready};
 
-/// The maximum time that an idle worker sleeps. The time is short because the guard expects regular heartbeats.
-const IDLE_WAIT_MS: i32 = 5;
+/// The maximum time that an idle worker sleeps. It then releases old tables and corrects its wall clock.
+const LONG_WAIT_MS: i32 = 1_000;
+
+/// The maximum time that a worker sleeps while it accepts FIN notices, which do not wake it, or is not supervised.
+const SHORT_WAIT_MS: i32 = 5;
+
+/// The time for which a worker accepts FIN notices after a packet with a ticket.
+const ACCEPT_FINS_NS: u64 = 100_000_000;
 
 /// The maximum time that a worker sleeps while packets are waiting, either for another director's answer about their
 /// session or for the driver to send them.
 const BUSY_WAIT_MS: i32 = 1;
 
-/// A gap this long between loop iterations is a stall, and everything queued for the worker is then stale.
+/// A gap this long between heartbeats is a stall, and everything queued for the worker is then stale.
 const STALL_THRESHOLD: Duration = Duration::from_millis(300);
-
-/// The handle through which other threads control a worker.
-#[derive(Debug)]
-pub(crate) struct Control {
-    pub(crate) counters: Arc<IoCounters>,
-    pub(crate) heartbeat: Arc<Heartbeat>,
-    wake: EventFd,
-    stop: AtomicBool,
-    discard: AtomicBool,
-    failure: OnceLock<String>,
-}
-
-impl Control {
-    pub(crate) fn new(heartbeat: Arc<Heartbeat>) -> io::Result<Control> {
-        Ok(Control {
-            counters: Arc::default(),
-            heartbeat,
-            wake: EventFd::new()?,
-            stop: AtomicBool::new(false),
-            discard: AtomicBool::new(false),
-            failure: OnceLock::new(),
-        })
-    }
-
-    /// Wakes the worker at once.
-    pub(crate) fn wake(&self) {
-        self.wake.signal();
-    }
-
-    /// Stops the worker's thread after its current loop iteration.
-    pub(crate) fn stop(&self) {
-        self.stop.store(true, Ordering::Release);
-        self.wake();
-    }
-
-    /// Makes the worker discard the frames in its receive ring.
-    pub(crate) fn discard(&self) {
-        self.discard.store(true, Ordering::Release);
-        self.wake();
-    }
-
-    /// The error that made the worker exit, or `None` if the worker has not failed.
-    pub(crate) fn failure(&self) -> Option<&str> {
-        self.failure.get().map(String::as_str)
-    }
-}
 
 /// A receive queue of one interface.
 pub(crate) struct Port {
@@ -90,16 +44,18 @@ pub(crate) struct Port {
 }
 
 /// A worker: a packet core and one receive queue on each interface. The queue index equals the worker's index.
-pub(crate) struct Worker<C> {
+pub(super) struct Worker<C> {
     pub(crate) queue: u32,
     pub(crate) ports: Vec<Port>,
-    pub(crate) control: Arc<Control>,
+    pub(super) control: Arc<Control>,
     pub(crate) core: C,
     /// The fast lane, to which the worker reports the tickets of sent packets.
     pub(crate) fast_lane: Arc<FastLane>,
     /// The nice value to set for the thread. `None` leaves the nice value unchanged.
     pub(crate) nice: Option<i32>,
     pub(crate) moderation: Moderation,
+    /// The time of the last packet with a ticket.
+    pub(crate) ticket_ns: u64,
 }
 
 impl Port {
@@ -111,8 +67,7 @@ impl Port {
 }
 
 impl<C: PacketCore> Worker<C> {
-    /// Loops until the worker is stopped or its socket fails permanently. The heartbeats then stop, and the guard
-    /// withdraws the routes.
+    /// Loops until the worker is stopped or its socket fails permanently.
     pub(crate) fn run(mut self) {
         if let Some(nice) = self.nice
             && let Err(e) = sys::set_thread_nice(nice)
@@ -123,25 +78,18 @@ impl<C: PacketCore> Worker<C> {
                  CAP_SYS_NICE (or LimitNICE) is needed"
             );
         }
-        let mut last_ns = sys::monotonic_ns();
-        loop {
-            let now_ns = sys::monotonic_ns();
+        self.control.heartbeat.stamp(sys::monotonic_ns());
+        while !self.control.stop.load(Ordering::Acquire) {
+            let (last_ns, now_ns) = (self.control.heartbeat.last_ns(), sys::monotonic_ns());
             self.control.heartbeat.stamp(now_ns);
-            if self.control.stop.load(Ordering::Acquire) {
-                return;
-            }
             self.discard_stale(now_ns, last_ns);
-            last_ns = now_ns;
             if let Err(error) = self.run_iteration(now_ns) {
-                let queue = self.queue;
-                tracing::error!(
-                    queue,
-                    "the worker stopped because its AF_XDP socket failed: {error}"
-                );
-                // This call cannot fail, because only this thread sets the failure.
-                let _ = self.control.failure.set(format!("queue {queue}: {error}"));
-                return;
+                self.control.fail(error);
             }
+        }
+        if let Some(error) = self.control.failure.get() {
+            let queue = self.queue;
+            tracing::error!(queue, "the worker stopped because its AF_XDP socket failed: {error}");
         }
     }
 
@@ -149,7 +97,7 @@ impl<C: PacketCore> Worker<C> {
     /// other directors have taken over the traffic in the meantime.
     fn discard_stale(&mut self, now_ns: u64, last_ns: u64) {
         let counters = &self.control.counters;
-        let stalled = u128::from(now_ns - last_ns) >= STALL_THRESHOLD.as_nanos();
+        let stalled = u128::from(now_ns.saturating_sub(last_ns)) >= STALL_THRESHOLD.as_nanos();
         if stalled {
             add(&counters.stalls, 1);
         }
@@ -185,6 +133,7 @@ impl<C: PacketCore> Worker<C> {
         if self.ports.iter_mut().all(|port| port.queue_pair.is_empty()) {
             for Port { queue_pair, socket, .. } in &mut self.ports {
                 if let Some(ticket) = queue_pair.take_ticket() {
+                    self.ticket_ns = now_ns;
                     self.fast_lane.report_done(
                         socket.global_queue_index(),
                         ticket,
@@ -201,12 +150,35 @@ impl<C: PacketCore> Worker<C> {
             // More packets may be waiting. Skip `poll()`, because an empty iteration is cheaper than a system call.
             return Ok(());
         }
-        let timeout_ms =
-            if tx_pending || self.core.has_waiting_packets() { BUSY_WAIT_MS } else { IDLE_WAIT_MS };
+        let timeout_ms = if tx_pending || self.core.has_waiting_packets() {
+            BUSY_WAIT_MS
+        } else if self.suspend(now_ns) {
+            self.control.asleep.store(true, Ordering::Release);
+            LONG_WAIT_MS
+        } else {
+            SHORT_WAIT_MS
+        };
         add(&self.control.counters.waits, 1);
         let sockets = self.ports.iter().map(|port| port.socket.as_fd());
-        let ready = sys::wait(sockets, self.control.wake.as_fd(), timeout_ms)?;
-        self.after_wait(ready)
+        let ready = sys::wait(sockets, self.control.wake.as_fd(), timeout_ms);
+        if timeout_ms == LONG_WAIT_MS {
+            self.control.asleep.store(false, Ordering::Release);
+            self.core.resume();
+        }
+        self.after_wait(ready?)
+    }
+
+    /// Prepares for a long sleep. Returns false if work may arrive that would not wake the worker.
+    fn suspend(&mut self, now_ns: u64) -> bool {
+        // Without a free chunk, the fill ring may be empty until the kernel completes transmissions.
+        let may_sleep = |port: &Port| {
+            let fins = self.fast_lane.fin_ring(port.socket.global_queue_index());
+            port.queue_pair.free_chunks() > 0 && fins.is_none_or(|ring| ring.close())
+        };
+        now_ns >= self.ticket_ns + ACCEPT_FINS_NS
+            && self.control.supervised.load(Ordering::Relaxed)
+            && self.ports.iter().all(may_sleep)
+            && self.core.suspend()
     }
 
     /// Forwards the frames received on each interface.

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::sys::Mapping;
 
-/// Describes a packet in a chunk (a fixed-size buffer) of the packet memory (UMEM). Matches `struct xdp_desc`.
+/// Describes a packet in a chunk of the packet memory (UMEM). Matches `struct xdp_desc`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Descriptor {
@@ -41,7 +41,7 @@ pub(crate) struct Layout {
 /// One end of a ring: the shared indices, this end's own index, and a cached copy of the other end's index.
 ///
 /// For a producer, `own` counts the entries written, published or not. For a consumer, it counts the entries read.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Cursor<T> {
     _memory: Arc<Mapping>,
     producer: NonNull<AtomicU32>,
@@ -227,6 +227,23 @@ impl RxRing {
     /// The number of unread packets.
     pub(crate) fn waiting(&mut self) -> u32 {
         self.0.waiting()
+    }
+
+    pub(crate) fn observer(&self) -> RxObserver {
+        RxObserver(self.0.clone())
+    }
+}
+
+/// Another thread's view of the indices of an [`RxRing`].
+#[derive(Debug)]
+pub(crate) struct RxObserver(Cursor<Descriptor>);
+
+// SAFETY: the observer only loads the two atomic indices.
+unsafe impl Sync for RxObserver {}
+
+impl RxObserver {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.load_producer() == self.0.load_consumer()
     }
 }
 

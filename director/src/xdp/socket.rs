@@ -1,7 +1,5 @@
 //! Opens and operates an AF_XDP socket on one receive queue. The socket uses copy mode (`XDP_COPY`), and the kernel is
 //! woken only when it asks for a wake-up (`XDP_USE_NEED_WAKEUP`).
-//!
-//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};

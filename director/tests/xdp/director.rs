@@ -20,22 +20,22 @@ use holdfast_test_support::privileged;
 
 use crate::cluster::{ME, cluster, tables};
 
-const VIP: &str = "203.0.113.10:80";
+pub const VIP: &str = "203.0.113.10:80";
 const LIP: &str = "198.51.100.1";
 /// The peer's address, which both clients and backends use.
-const PEER: &str = "192.0.2.2";
+pub const PEER: &str = "192.0.2.2";
 
 fn lips() -> Vec<IpAddr> {
     vec![LIP.parse().unwrap()]
 }
 
-fn ready_tables(backends: &[SocketAddr]) -> Arc<ForwardingTables> {
+pub fn ready_tables(backends: &[SocketAddr]) -> Arc<ForwardingTables> {
     let state = cluster(VIP.parse().unwrap(), &lips(), backends);
     tables(&state, DIRECTOR_MAC, PEER_MAC)
 }
 
 /// Creates a veth pair whose peer end routes the VIP and the LIP through the director.
-fn link(queues: u32) -> Link {
+pub fn link(queues: u32) -> Link {
     let link = Link::new(queues);
     link.peer.ethtool("p0", ETHTOOL_SGRO, 1);
     link.peer.ip("route add 203.0.113.0/24 via 192.0.2.1");
@@ -43,7 +43,7 @@ fn link(queues: u32) -> Link {
     link
 }
 
-fn start(link: &Link, workers: u16, tables: Arc<ForwardingTables>) -> Director {
+pub fn start(link: &Link, workers: u16, tables: Arc<ForwardingTables>) -> Director {
     let config = DirectorConfig {
         workers,
         mode: XdpMode::Native,
@@ -57,12 +57,15 @@ fn start(link: &Link, workers: u16, tables: Arc<ForwardingTables>) -> Director {
 fn next_query(director: &Director) -> (WorkerId, MissQuery) {
     const TIMEOUT: Duration = Duration::from_secs(20);
     let (started, mut query) = (Instant::now(), None);
-    while query.is_none() {
-        director.wait_for_queries(2 * TIMEOUT);
-        assert!(started.elapsed() < TIMEOUT, "no query arrived, or it did not wake this thread");
+    director.on_queries().set_unpark();
+    loop {
         director.take_queries(1, |worker, taken| query = Some((worker, taken)));
+        if let Some(query) = query {
+            return query;
+        }
+        std::thread::park_timeout(2 * TIMEOUT);
+        assert!(started.elapsed() < TIMEOUT, "no query arrived, or it did not wake this thread");
     }
-    query.expect("the loop ends with a query")
 }
 
 /// Waits until the workers are idle and the counters account for every received packet.
@@ -277,7 +280,10 @@ fn disabled_fast_lane_advises_restart_and_works_after_restart() {
         client.recv(&mut [0; 9])
     };
     let first = start(&link, 1, tables.clone());
-    wait_for("the fast lane to close", || exchange().is_ok() && first.fast_lane().1.is_some());
+    wait_for("the fast lane to close", || {
+        first.supervise(holdfast_director::xdp::monotonic_ns());
+        exchange().is_ok() && first.fast_lane().1.is_some()
+    });
     let reason = first.fast_lane().1.unwrap();
     assert!(reason.contains("gro on") && reason.contains("restart holdfastd"), "{reason}");
 

@@ -5,5 +5,6 @@ mod cluster;
 mod director;
 mod interfaces;
 mod reflector;
+mod sleeping;
 mod steering;
 mod worker;

@@ -1,8 +1,7 @@
 //! Manages the cluster's *format*, the version of the data that directors store and exchange.
 //!
-//! When all members can read a newer format, the leader of the control group (the Raft group that stores membership and
-//! configuration) switches the cluster to that format. An operator can prevent the switch by setting a *hold* on any
-//! director.
+//! When all members can read a newer format, the leader of the control group switches the cluster to that format. An
+//! operator can prevent the switch by setting a *hold* on any director.
 
 use std::io;
 use std::path::{Path, PathBuf};

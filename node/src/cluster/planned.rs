@@ -1,6 +1,4 @@
-//! Ends planned changes that the initiating director can no longer end. A planned change is a director's join, drain or
-//! undrain, as recorded in the cluster state. Only the control leader ends such changes. The control leader is the
-//! leader of the Raft group that stores membership and configuration.
+//! Ends planned changes that the initiating director can no longer end. Only the control leader ends such changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! Recovers the control group after it has lost its majority, based on the state that each member reports. The control
-//! group is the Raft group that stores membership and configuration.
+//! Recovers the control group after it has lost its majority, based on the state that each member reports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

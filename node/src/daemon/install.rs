@@ -8,8 +8,8 @@ use crate::cluster::saved;
 use crate::os::netlink::Netlink;
 use crate::os::netlink::rules::{Rules, blackhole_prefixes};
 
-/// Installs the routing rule. Also installs blackhole routes for the VIPs and local IPs (LIPs, the source addresses of
-/// packets to backends) of the last known configuration. This function is idempotent.
+/// Installs the routing rule. Also installs blackhole routes for the VIPs and LIPs of the last known configuration.
+/// This function is idempotent.
 pub async fn rules(spec: &NodeSpec) -> anyhow::Result<()> {
     let Some(announce) = &spec.announce else {
         println!("the node file has no [announce]: no rules are needed");

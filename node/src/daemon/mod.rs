@@ -8,7 +8,6 @@ pub mod install;
 mod shutdown;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Context;
 use futures_util::future::LocalBoxFuture;
@@ -25,7 +24,6 @@ use crate::backends::{discovery, facts};
 use crate::cluster::{Shutdown, confirmation, format, planned, saved};
 use crate::http::proxies;
 use crate::http::site_certificates::{acme, keys};
-use crate::os::clock::{TICK, mono_ns, next_tick};
 use crate::os::fd_store::FdStorage;
 use crate::os::heartbeat;
 use crate::routing::{announce, outages, tables};
@@ -134,17 +132,15 @@ impl Tasks {
     /// Starts the heartbeat, and the servers for operators and backends.
     async fn start_servers(&self, running: &mut Running) -> anyhow::Result<()> {
         let api = &self.daemon.features.api;
-        let (spec, announcer) = (&api.node.spec, api.announcer.clone());
-        let runtime_heartbeat = Arc::new(AtomicU64::new(mono_ns()));
-        let page = announcer.guard.as_ref().map(|g| g.page());
-        let stalled = move |gap_ms| announcer.handle_stall(gap_ms);
-        running.heartbeat = Some(heartbeat::start(page, runtime_heartbeat.clone(), stalled)?);
-        tokio::spawn(async move {
-            loop {
-                runtime_heartbeat.store(mono_ns(), Ordering::Relaxed);
-                next_tick(TICK).await;
-            }
-        });
+        let spec = &api.node.spec;
+        let page = api.announcer.guard.as_ref().map(|g| g.page());
+        let (beating, stalling) = (api.announcer.clone(), api.announcer.clone());
+        running.heartbeat = Some(heartbeat::start(
+            page,
+            heartbeat::interval(spec.guard_timeout_ms),
+            move |now_ns| beating.supervise(now_ns),
+            move |gap_ms| stalling.handle_stall(gap_ms),
+        )?);
         let socket = &spec.admin_socket;
         let listener = admin::server::bind(socket)
             .with_context(|| format!("admin socket {}", socket.display()))?;
@@ -212,9 +208,9 @@ impl Tasks {
         self.essential("the persistence task").spawn(api.persistence.clone().run());
         self.essential("the precautions task")
             .spawn(precautions::run(node(), api.forwarder.clone()));
-        let sessions = api.sessions.clone();
+        let (sessions, runtime) = (api.sessions.clone(), tokio::runtime::Handle::current());
         self.essential("the session sweep")
-            .spawn_thread("hf-sweep", move || sweep::run(&sessions))?;
+            .spawn_thread("hf-sweep", move || sweep::run(&sessions, &runtime))?;
         let sessions = api.sessions.clone();
         let misses = MissHandler::new(sessions.clone(), api.persistence.clone());
         self.essential("the session registration thread").spawn_thread("hf-young", move || {

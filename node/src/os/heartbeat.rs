@@ -1,8 +1,5 @@
 //! Runs the heartbeat thread, also called the control loop. The thread writes the daemon's heartbeat for the guard and
 //! detects stalls.
-//!
-//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. A stall is a period in
-//! which the daemon did not run, for example because it was suspended.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,8 +10,8 @@ use crate::os::clock::mono_ns;
 use crate::os::shm::SharedPage;
 use crate::os::sys;
 
-/// Interval between heartbeats.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(5);
+/// The longest interval between heartbeats. It is short compared with a stall.
+const MAX_INTERVAL: Duration = Duration::from_millis(40);
 
 /// A gap of more than this many milliseconds between heartbeats is a stall. After such a gap, the other directors have
 /// taken over this director's traffic.
@@ -26,6 +23,11 @@ const PRIORITY: i32 = 2;
 
 /// If the async runtime makes no progress for this long, watchdog notifications to the service manager stop.
 const RUNTIME_HEARTBEAT_TIMEOUT_NS: u64 = 10_000_000_000;
+
+/// The interval between heartbeats for a `guard-timeout`.
+pub fn interval(guard_timeout_ms: u32) -> Duration {
+    (Duration::from_millis(guard_timeout_ms.into()) / 4).min(MAX_INTERVAL)
+}
 
 /// Handle of the heartbeat thread.
 pub struct Heartbeat {
@@ -45,25 +47,36 @@ impl Heartbeat {
 
 /// Starts the heartbeat thread. The thread runs until it is explicitly stopped, so that the guard still sees heartbeats
 /// and keeps the routes' TUN device open while a stopping daemon withdraws the routes. After a stall, `on_stall` is
-/// called with the stall's duration in milliseconds.
+/// called with the stall's duration in milliseconds. `on_beat` receives the time of each heartbeat.
 pub fn start(
     page: Option<&'static SharedPage>,
-    runtime_heartbeat: Arc<AtomicU64>,
+    interval: Duration,
+    on_beat: impl Fn(u64) + Send + 'static,
     on_stall: impl Fn(u64) + Send + 'static,
 ) -> std::io::Result<Heartbeat> {
     let stop_requested = Arc::new(AtomicBool::new(false));
     let stop_flag = stop_requested.clone();
+    let runtime_heartbeat = Arc::new(AtomicU64::new(mono_ns()));
+    let watchdog = sd_notify::watchdog_enabled().map(|every| every / 2);
+    if watchdog.is_some() {
+        let runtime_heartbeat = runtime_heartbeat.clone();
+        tokio::spawn(async move {
+            loop {
+                runtime_heartbeat.store(mono_ns(), Ordering::Relaxed);
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        });
+    }
     let thread = std::thread::Builder::new().name("hf-control".to_owned()).spawn(move || {
         if let Err(error) = sys::realtime_priority(PRIORITY) {
             tracing::warn!(%error, "the heartbeat has no real-time priority: grant CAP_SYS_NICE");
             // A failure is ignored, because the warning above already names the missing capability.
             let _ = sys::nice_thread(-10);
         }
-        let watchdog = sd_notify::watchdog_enabled().map(|every| every / 2);
         let mut last_ns = mono_ns();
         let mut watchdog_ns = last_ns;
         while !stop_flag.load(Ordering::Acquire) {
-            std::thread::sleep(HEARTBEAT_INTERVAL);
+            std::thread::sleep(interval);
             let now_ns = mono_ns();
             let gap_ms = (now_ns - last_ns) / 1_000_000;
             if gap_ms > STALL_MS {
@@ -73,6 +86,7 @@ pub fn start(
             if let Some(page) = page {
                 page.heartbeat(0).store(now_ns, Ordering::Release);
             }
+            on_beat(now_ns);
             let runtime_alive = now_ns.saturating_sub(runtime_heartbeat.load(Ordering::Relaxed))
                 < RUNTIME_HEARTBEAT_TIMEOUT_NS;
             if let Some(every) = watchdog
@@ -107,7 +121,7 @@ mod tests {
     #[test]
     fn heartbeat_runs_until_stopped() {
         let (page, _fd) = SharedPage::create().unwrap();
-        let heartbeat = start(Some(page), Arc::default(), |_| {}).unwrap();
+        let heartbeat = start(Some(page), interval(50), |_| {}, |_| {}).unwrap();
         for _ in 0..3 {
             assert!(heartbeat_advances(page, Duration::from_secs(10)));
         }

@@ -2,8 +2,7 @@
 //! the store (the Raft groups that replicate sessions).
 //!
 //! The forwarder consists of the XDP program and the worker threads. The fast lane is the XDP program's forwarding of
-//! established sessions without a worker thread. A witness is another director that keeps a copy of a young (not yet
-//! replicated) session in memory.
+//! established sessions without a worker thread.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -16,6 +15,7 @@ use holdfast_director::core::{Count, Counters, MissAnswer, MissQuery, QueryLimit
 use holdfast_director::director::{
     CounterSnapshot, Director, DirectorConfig, DirectorError, WorkerId,
 };
+use holdfast_director::hook::Hook;
 use holdfast_director::inspect::{Filter, Journal};
 use holdfast_director::reach::ReachCheck;
 use holdfast_director::session::{Probe, SessionTable, Slot};
@@ -25,6 +25,7 @@ use holdfast_schema::admin::FastLaneStatus;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::config::NodeSpec;
+use tokio::sync::watch;
 
 /// The nice value of the workers, which lets them run before ordinary processes.
 const WORKER_NICE: i32 = -10;
@@ -86,6 +87,8 @@ pub struct Forwarder {
     /// The number of forwarding tables that were installed.
     pub tables_installed: AtomicU64,
     opens_sessions: AtomicBool,
+    /// Changes when a worker terminates or an interface disappears.
+    failures: watch::Receiver<()>,
 }
 
 /// Creates the session table of a starting director. The store applies its changes to this table.
@@ -125,7 +128,9 @@ impl Forwarder {
         config.query_limits = query_limits(spec);
         let (discovery_version, tables_installed, opens_sessions) = Default::default();
         let director = Director::start(config, tables)?;
-        Ok(Forwarder { director, discovery_version, tables_installed, opens_sessions })
+        let (sender, failures) = watch::channel(());
+        director.on_failure().set(move || sender.send_replace(()));
+        Ok(Forwarder { director, discovery_version, tables_installed, opens_sessions, failures })
     }
 
     /// Switches to new forwarding tables.
@@ -158,13 +163,17 @@ impl Forwarder {
         self.director.sessions()
     }
 
-    /// Blocks until a worker queues a query about an unknown session, for at most `timeout`. Must always be called from
-    /// the same thread.
-    pub fn wait_for_queries(&self, timeout: Duration) {
-        self.director.wait_for_queries(timeout);
+    /// Records the heartbeats of sleeping workers. The heartbeat thread calls this method.
+    pub fn supervise(&self, now_ns: u64) {
+        self.director.supervise(now_ns);
     }
 
-    /// Sets whether a new session also ends [`Forwarder::wait_for_queries`].
+    /// The hook that is called when a worker has queued a query about an unknown session.
+    pub fn on_queries(&self) -> &Hook {
+        self.director.on_queries()
+    }
+
+    /// Sets whether a new session also calls [`Forwarder::on_queries`].
     pub fn set_dormant(&self, dormant: bool) {
         self.director.set_dormant(dormant);
     }
@@ -273,13 +282,15 @@ impl Forwarder {
         }
     }
 
-    /// The reason why a worker terminated unexpectedly, if any did.
+    /// Waits until a worker terminates unexpectedly, and returns the reason.
     pub async fn failed(&self) -> String {
+        let mut failures = self.failures.clone();
         loop {
             if let Some(reason) = self.director.failure() {
                 return reason;
             }
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            // The sender lives as long as the director.
+            let _ = failures.changed().await;
         }
     }
 

@@ -4,8 +4,6 @@
 //!    an unknown UDP flow before it creates a session for the flow.
 //! 2. For a while after an unclean shutdown, new sessions are *confined* to one half of the local ports (the source
 //!    ports of full NAT), because sessions of the previous daemon process may still use the other half.
-//!
-//! A director's incarnation is a number that increases with each start of its daemon.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,7 @@
-//! Returns the local IPs (LIPs) of removed directors to the pool of unassigned LIPs once no session uses them. A LIP is
-//! a source address for packets to backends. Until a LIP is returned, it is *quarantined* and cannot be assigned to
-//! another director.
+//! Returns the LIPs of removed directors to the pool of unassigned LIPs once no session uses them. Until a LIP is
+//! returned, it is *quarantined* and cannot be assigned to another director.
 //!
-//! Only the leader of the control group (the Raft group that stores membership and configuration) returns LIPs.
+//! Only the leader of the control group returns LIPs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -48,15 +48,16 @@ struct Daemon {
 
 impl Daemon {
     fn start(ns: &Namespace) -> Daemon {
-        Daemon::start_as(ns, "one-of-several")
+        Daemon::start_with(ns, &[])
     }
 
-    fn start_as(ns: &Namespace, member: &str) -> Daemon {
+    /// Starts the stand-in with additional environment variables.
+    fn start_with(ns: &Namespace, variables: &[(&str, &str)]) -> Daemon {
         let mut child = ns
             .exec(std::env::current_exe().unwrap())
             .args(["--exact", "guard::helper_daemon", "--ignored", "--nocapture"])
             .env("HF_GUARD_HELPER", env!("CARGO_BIN_EXE_holdfast-guard"))
-            .env("HF_GUARD_MEMBER", member)
+            .envs(variables.iter().copied())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -102,7 +103,8 @@ impl Drop for Daemon {
 #[ignore = "started by the other tests"]
 fn helper_daemon() {
     let Some(program) = std::env::var_os("HF_GUARD_HELPER") else { return };
-    let guard = Guard::new(Path::new(&program), "hf0", TIMEOUT_MS).unwrap();
+    let timeout_ms = std::env::var("HF_GUARD_TIMEOUT").map_or(TIMEOUT_MS, |ms| ms.parse().unwrap());
+    let guard = Guard::new(Path::new(&program), "hf0", timeout_ms).unwrap();
     let page = guard.page();
     let beating = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
     let keep_beating = beating.clone();
@@ -136,6 +138,20 @@ fn helper_daemon() {
     for line in std::io::stdin().lines() {
         match line.unwrap().as_str() {
             "release" => guard.command_release(),
+            "release-after-check" => {
+                let checked = || page.guard_heartbeat_ns.load(Ordering::Relaxed);
+                let before = checked();
+                while checked() == before {
+                    std::thread::yield_now();
+                }
+                guard.command_release();
+                let commanded_ns = mono_ns();
+                while guard.is_holding() {
+                    std::thread::yield_now();
+                }
+                let took_ns = page.released_ns.load(Ordering::Relaxed).saturating_sub(commanded_ns);
+                println!("\ntook={}", took_ns / 1_000_000);
+            }
             "release-stalled" => guard.release_stalled(),
             "end-if-frozen" => {
                 guard.kill_if_frozen(Duration::from_millis(300));
@@ -205,6 +221,26 @@ fn routes_are_withdrawn_on_command_or_when_guard_is_killed() {
     assert_eq!(daemon.next_release_reason(), "guard-failed");
 }
 
+/// With this timeout, the guard checks the heartbeats only every 500 ms. The daemon of release 0.3.0, which starts the
+/// new guard after its package was upgraded, passes /dev/null as the standard input and does not wake the guard.
+#[test]
+fn command_does_not_wait_for_next_check() {
+    if !root() {
+        return;
+    }
+    let guard = env!("CARGO_BIN_EXE_holdfast-guard");
+    let without_signals = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/guard-without-signals");
+    for program in [guard, without_signals] {
+        let ns = Namespace::named("node-wake");
+        let variables =
+            [("HF_GUARD_TIMEOUT", "5000"), ("HF_GUARD_HELPER", program), ("HF_GUARD", guard)];
+        let mut daemon = Daemon::start_with(&ns, &variables);
+        daemon.send_command("release-after-check");
+        let took_ms: u64 = read_value(&mut daemon.output, "took=").parse().unwrap();
+        assert!(took_ms < 400, "{program}: {took_ms} ms");
+    }
+}
+
 /// If a cluster has only one director, no other director could take over. The routes of that director therefore stay
 /// even if a worker thread hangs or the guard dies.
 #[test]
@@ -213,7 +249,7 @@ fn sole_director_keeps_routes_when_worker_hangs_or_guard_dies() {
         return;
     }
     let ns = Namespace::named("node-only");
-    let mut daemon = Daemon::start_as(&ns, "only");
+    let mut daemon = Daemon::start_with(&ns, &[("HF_GUARD_MEMBER", "only")]);
     daemon.send_command("silence-worker");
     let deadline = Instant::now() + Duration::from_millis(4 * TIMEOUT_MS);
     while Instant::now() < deadline {

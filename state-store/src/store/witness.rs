@@ -156,6 +156,12 @@ impl RegistrarHandle {
         self.hand_over()
     }
 
+    /// The time until [`RegistrarHandle::send`] must be called if no sessions are opened.
+    pub fn heartbeats_in_ms(&self) -> u64 {
+        let (roles, now_ms) = self.roles_and_time();
+        roles.registrar().lock().heartbeats_in_ms(now_ms)
+    }
+
     /// Proposes orphans to their shards. Returns whether there were any.
     fn hand_over(&self) -> bool {
         let (roles, now_ms) = self.roles_and_time();

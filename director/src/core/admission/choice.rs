@@ -1,5 +1,4 @@
-//! Implements the schedulers, which choose the backend for a new session among the eligible backends of a group. A
-//! backend is eligible if it may receive new sessions.
+//! Implements the schedulers, which choose the backend for a new session among the eligible backends of a group.
 
 use std::cmp::Ordering;
 

@@ -1,5 +1,4 @@
-//! Moves clients to another backend when their session's backend is dead. A backend is dead if it is unhealthy and
-//! another backend of the same group can take new sessions.
+//! Moves clients to another backend when their session's backend is dead.
 //!
 //! A session normally stays with its backend, because only that backend has the connection's state. In three cases
 //! there is no state to preserve, and another backend serves the client better. The first is a SYN that was never

@@ -1,8 +1,7 @@
 //! Opens sessions: chooses the backend, the local address and the local port.
 //!
-//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets. The local ports of a
-//! LIP are divided into port classes, and a hash of the client's address, port and protocol selects the class from
-//! which a session takes its port.
+//! The local ports of a LIP are divided into port classes, and a hash of the client's address, port and protocol
+//! selects the class from which a session takes its port.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::{ClientAddress, NoBackend};

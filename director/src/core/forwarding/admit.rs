@@ -1,7 +1,6 @@
 //! The first stage of forwarding: decides whether a packet may be forwarded with its session. The frame is not changed.
 //!
-//! A duplicate session is a second session for one connection, opened when a retransmitted SYN reaches another
-//! director. With direct server return, the backend's packets go straight to the client and bypass the directors.
+//! With direct server return, the backend's packets go straight to the client and bypass the directors.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};

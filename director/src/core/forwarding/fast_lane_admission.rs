@@ -1,7 +1,4 @@
 //! Adds sessions to the fast lane once a worker no longer needs to see their packets.
-//!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
-//! flow entry holds the key to match and the rewrite to apply for one direction of a session.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::config::ClientAddress;

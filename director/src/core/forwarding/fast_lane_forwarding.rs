@@ -1,7 +1,4 @@
 //! Lets a worker forward packets using the fast lane's flow entries, without a lookup in the session table.
-//!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
-//! flow entry holds the key to match and the rewrite to apply for one direction of a session.
 #![forbid(unsafe_code)]
 
 use crate::core::counters::Count;

@@ -1,10 +1,5 @@
 //! Forwards packets of known sessions in three stages: [admit](super::admit), [rewrite](super::send) and
 //! [track](super::track). A stage that cannot pass a packet on returns an [`Obstacle`].
-//!
-//! An endpoint is a connection's client or backend. A probe is a bare ACK that makes an endpoint reply with its
-//! current sequence numbers. A duplicate session is a second session for one connection, opened when a retransmitted
-//! SYN reaches another director. The fast lane is the XDP program's forwarding of established sessions inside the
-//! kernel, without a worker thread.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 

@@ -9,9 +9,6 @@
 //! Clients that share a LIP may use the same IP identification at the same time. Translated fragments therefore get a
 //! new identification. The new value is derived from the flow's ports, so all directors compute the same value.
 //!
-//! The waiting room holds packets while a worker queries the other directors for their session. A local IP (LIP) is an
-//! address that directors use as the source of full-NAT and tunnel packets.
-//!
 //! [`SessionTable::note_fragment`]: crate::session::SessionTable::note_fragment
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};

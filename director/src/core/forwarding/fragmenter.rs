@@ -2,8 +2,6 @@
 //!
 //! The frame keeps the first fragment. The remainder is put into the waiting room, as if it were a received fragment
 //! that had arrived before the first fragment. The remainder is sent in the worker's next iteration.
-//!
-//! The waiting room is a worker's buffer for packets that cannot be forwarded yet.
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 

@@ -13,8 +13,6 @@
 //!   acknowledged the header, the client must acknowledge exactly the SYN-ACK. Also, the client may not send data after
 //!   the connection has ended.
 //!
-//! A probe is a bare ACK that the director sends to make the backend reply with its current sequence numbers.
-//!
 //! `docs/security.md` describes the attacks that remain possible with SYN cookies.
 
 use holdfast_schema::flow::FlowKey;

@@ -1,8 +1,6 @@
 //! The last stage of forwarding: records a rewritten packet's time, sequence numbers and TCP state in its session.
 //!
-//! A probe is a bare ACK that makes an endpoint reply with its current sequence numbers. A takeover occurs when a
-//! director starts to forward a session that another director created. A witness is a director that keeps a copy of
-//! another director's session until the session is replicated.
+//! A takeover occurs when a director starts to forward a session that another director created.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};

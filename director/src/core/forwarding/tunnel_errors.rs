@@ -1,6 +1,4 @@
 //! Relays ICMP errors about tunnel packets to the client.
-//!
-//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 

@@ -1,5 +1,4 @@
-//! Defines the verdict that the packet core gives a frame. The packet core is the part of a worker thread that decides
-//! what happens to each packet.
+//! Defines the verdict that the packet core gives a frame.
 
 use crate::drop_reason::DropReason;
 pub use crate::wire::frame::{Frame, HEADROOM};

@@ -1,7 +1,7 @@
 //! Inserts and removes the TOA option, a TCP option of kind 254 that carries the client's address and port.
 //!
-//! A backend trusts this option on every connection from a local IP (LIP), the source address of a director's full-NAT
-//! packets. Therefore the option is removed from all client segments of all full-NAT listeners. On a `toa` listener the
+//! A backend trusts this option on every connection from a LIP.
+//! Therefore the option is removed from all client segments of all full-NAT listeners. On a `toa` listener the
 //! director then adds its own option to each client segment until the backend has acknowledged data, because any of
 //! these segments may be the one that completes the handshake.
 

@@ -4,8 +4,7 @@
 //! of the backends. Also, the reply goes straight back to the router that delivered the request. The reason is that the
 //! probe may come from this director itself, which has no next hop for its own address.
 //!
-//! The probes test whether the routers deliver packets for these addresses. A local IP (LIP) is an address that
-//! directors use as the source of full-NAT and tunnel packets.
+//! The probes test whether the routers deliver packets for these addresses.
 
 use holdfast_schema::flow::Addr;
 

@@ -1,6 +1,4 @@
 //! Sends health checks over the same path as client packets, and handles the replies (see [`crate::reach`]).
-//!
-//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets.
 
 use holdfast_schema::flow::FlowKey;
 

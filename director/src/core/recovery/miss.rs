@@ -1,9 +1,6 @@
 //! Defines the queries about unknown sessions and their answers, and caches denials for a short time.
 //!
-//! A miss is a packet whose session is unknown or possibly stale on this director. It causes a query to the other
-//! directors. A denial is an authoritative reply from the other directors that a session does not exist. A refusal is
-//! the record of a client's segment that was dropped because of a denial. A witness is a director that keeps a copy of
-//! another director's session until the session is replicated. Sending that copy is called registering the session.
+//! A refusal is the record of a client's segment that was dropped because of a denial.
 
 use std::ops::Range;
 
@@ -21,7 +18,7 @@ pub enum MissKind {
     Udp,
     /// An ICMP error. The query's `key` is the key of the incoming packets of the flow that the error is about.
     IcmpError,
-    /// A backend's segment or datagram to a local IP (LIP), the address that a director uses towards backends.
+    /// A backend's segment or datagram to a LIP.
     LipReply,
     /// A fragment. The query's `key` is the key that all fragments of the packet share ([`FlowKey::of_fragment`]).
     Fragment,

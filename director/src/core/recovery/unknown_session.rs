@@ -1,9 +1,4 @@
 //! Handles packets whose session is unknown: opens a session, queries the other directors, or rejects the packet.
-//!
-//! A packet is parked in the waiting room while a worker queries the other directors for its session. A session is
-//! denied if the other directors reply authoritatively that it does not exist. A director registers each new session
-//! with witnesses, which are directors that keep a copy until the session is replicated. A local IP (LIP) is an address
-//! that directors use as the source of full-NAT and tunnel packets.
 
 use holdfast_schema::config::{NewUdp, ReplicateAfter, UnknownSession};
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};

@@ -1,8 +1,7 @@
 //! Issues the queries that ask other directors for the sessions of waiting packets. Releases or drops the packets when
 //! an answer arrives, when their session appears in the local table, or when they time out.
 //!
-//! A packet is parked in the waiting room while its session is unknown, another thread holds a session table lock, or
-//! a connection limit is reached. Releasing a packet takes it out of the waiting room and processes it again.
+//! Releasing a packet takes it out of the waiting room and processes it again.
 
 use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::flow::{FlowKey, Protocol};

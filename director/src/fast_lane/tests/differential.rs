@@ -1,8 +1,6 @@
 //! Compares the XDP program with its model: both must give each packet the same verdict and the same bytes.
 //!
-//! The *model* implements the program's logic in Rust, with the same `Rewrite::apply` as the workers. A *ticket* is a
-//! serial number that the program prepends to a packet that it passes to the worker. Tickets keep later packets from
-//! overtaking that packet.
+//! The *model* implements the program's logic in Rust, with the same `Rewrite::apply` as the workers.
 
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;

@@ -1,8 +1,4 @@
 //! Tests the flow table and the XDP program.
-//!
-//! The XDP program forwards packets of established sessions inside the kernel (the *fast lane*), and passes other
-//! packets to a worker thread. A *flow entry* holds the key to match and the rewrite to apply for one direction of a
-//! session.
 
 mod differential;
 mod flows;

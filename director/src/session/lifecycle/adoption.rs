@@ -1,5 +1,4 @@
-//! Decides when the sweep adopts a session. A session's *owner* is the director that forwards the client's packets, and
-//! a director *adopts* a session by becoming its owner.
+//! Decides when the sweep adopts a session.
 #![forbid(unsafe_code)]
 
 use super::proposals::{refresh_ms, spread};

@@ -4,7 +4,7 @@
 //! disappears earlier, an operator has forced the removal. Its sessions are then removed too, because another machine
 //! may get the backend's address. Every director frees its copies of these sessions, and treats their later packets as
 //! unknown. A director also refuses new copies of the sessions. Such copies can still arrive, because slower directors
-//! may report the sessions, and because the Raft groups that replicate sessions keep them until they expire.
+//! may report the sessions, and because the store keeps them until they expire.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;

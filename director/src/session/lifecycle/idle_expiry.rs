@@ -1,9 +1,5 @@
 //! Expires open TCP connections that were idle for their whole idle timeout.
 //!
-//! The two *ends* of a connection are the client and the backend. A *probe* is a TCP segment that makes an end reply if
-//! it still has the connection. A session's *owner* is the director that forwards the client's packets. The *store* is
-//! the set of Raft groups (*shards*) that replicate sessions to all directors.
-//!
 //! If both ends still have the connection, its session is kept, because RFC 5382 REQ-5 requires a timeout of hours and
 //! ssh users expect such a timeout. If one end is gone, the other end must be reset, because it would otherwise hang
 //! for ever. The connection may also have been active at a partitioned director. An expired session therefore stays in
@@ -258,7 +254,7 @@ impl SessionTable {
         self.propose_again(record);
     }
 
-    /// Marks a session as neither stored nor proposed, so that the periodic scan proposes it to the store again.
+    /// Marks a session as neither stored nor proposed, so that the sweep proposes it to the store again.
     pub(in crate::session) fn propose_again(&self, record: Record<'_>) {
         record.put(word::REPORTED, 0);
         self.apply_transition(record, Transition::NotStored);

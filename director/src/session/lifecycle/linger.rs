@@ -1,7 +1,5 @@
 //! Keeps a closed session, so that its local port is not reused while the backend may be in TIME_WAIT.
 //!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors.
-//!
 //! Keeping the session is only an optimisation. If the port is reused early, the new connection might first get a reply
 //! meant for the old connection and have to retransmit its SYN. A closed session is therefore freed early when new
 //! sessions need its table slot or its port. If closed sessions were never freed early, a few thousand short

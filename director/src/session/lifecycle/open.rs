@@ -1,9 +1,4 @@
 //! Opens a session: checks the limits, allocates a slot, writes the record and inserts both index entries.
-//!
-//! The *slab* is the preallocated array of session records, and a *slot* is an index into the slab. *L2* is the index
-//! from flow keys to sessions that all threads share. It holds two keys per session: the *client key* for packets from
-//! the client, and the *reply key* for packets from the backend. A *port class* is the set of local ports for one
-//! combination of local IP (LIP), backend and hash bucket.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;

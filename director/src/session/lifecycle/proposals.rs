@@ -1,5 +1,4 @@
-//! Decides when the sweep proposes a session's creation, or an update of it, to the store. A *refresh* is the periodic
-//! update that keeps an active session from expiring in the store.
+//! Decides when the sweep proposes a session's creation, or an update of it, to the store.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;

@@ -1,12 +1,7 @@
 //! Implements the sweep, which scans the slab in small steps, frees ended sessions, and collects the changes to propose
 //! to the store. The caller sends these changes.
 //!
-//! The *slab* is the preallocated array of session records, and a *slot* is an index into the slab. A *pass* is one
-//! scan of the whole slab. The *store* is the set of Raft groups (*shards*) that replicate sessions to all directors. A
-//! *refresh* is the periodic update that keeps an active session from expiring in the store. A *flush* replicates all
-//! sessions at once, because a director is about to join, drain or undrain. A session's *owner* is the director that
-//! forwards the client's packets; a director *adopts* a session by becoming its owner. A *probe* is a TCP segment that
-//! tests whether a client or backend still has its connection.
+//! A *pass* is one scan of the whole slab.
 //!
 //! Every record stores the time at which it next needs attention (its *due* time), so for most sessions a pass reads
 //! only one cache line. Changing a record's flags makes the record due at once.

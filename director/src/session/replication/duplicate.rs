@@ -1,9 +1,6 @@
 //! Resolves duplicate sessions. A duplicate arises when the router sends a retransmitted SYN to another director, which
 //! opens a second session for the same connection.
 //!
-//! The *store* is the set of Raft groups that replicate sessions to all directors. Until a new session is in the store,
-//! its director registers it with other directors, the *witnesses*, which keep a copy.
-//!
 //! Usually a witness detects the duplicate (see `state-store`) and notifies each of the two directors of the other
 //! director's session. The client's next segment may arrive before that notification. If the segment does not
 //! acknowledge the sequence number of the local session's backend, the director queries the other directors for the
@@ -268,6 +265,7 @@ impl SessionTable {
     fn queue_reregistration(&self, slot: Slot) {
         // If the queue is full, the session is registered later, when all sessions are next resent to the witnesses.
         let _ = self.duplicates.to_reregister.push(slot);
+        self.hooks.reregistration.call();
     }
 
     fn yield_to_duplicate(&self, slot: Slot, version: u64, other: &SessionRecord, wait: Wait) {
@@ -278,6 +276,7 @@ impl SessionTable {
             count(&self.duplicates.adopted);
             if reply.protocol == Protocol::Tcp && reply != other.reply {
                 self.reset_backend(HalfOpenReset { reply, seq: isn.wrapping_add(1), counter_slot });
+                self.hooks.reset.call();
             }
         }
     }
@@ -292,6 +291,10 @@ impl SessionTable {
     /// itself.
     pub(in crate::session) fn reset_backend(&self, reset: HalfOpenReset) {
         let _ = self.duplicates.resets.push(reset);
+    }
+
+    pub(crate) fn has_resets(&self) -> bool {
+        !self.duplicates.resets.is_empty()
     }
 
     /// Takes the next half-open backend connection to reset. Called by workers.

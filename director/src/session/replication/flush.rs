@@ -1,7 +1,4 @@
 //! Counts the sessions that a flush has to wait for.
-//!
-//! A flush replicates all sessions at once, because a director is about to join, drain or undrain. The store is the set
-//! of Raft groups (shards) that replicate sessions to all directors.
 #![forbid(unsafe_code)]
 
 use crate::session::Slot;

@@ -1,10 +1,5 @@
 //! Inserts session records from other directors. A record arrives either from the store (see `store_sink`) or in the
 //! answer to a query.
-//!
-//! The *store* is the set of Raft groups (*shards*) that replicate sessions to all directors. A *query* asks the other
-//! directors for the session of an unknown packet. *L2* is the index from flow keys to sessions that all threads share.
-//! A session's *reply key* is the flow key of the backend's packets. An *incarnation* distinguishes successive sessions
-//! with the same key.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::{
@@ -251,7 +246,7 @@ impl SessionTable {
             let mut transition = Transition::QueryAnswered(remote.flags);
             if source == Source::Store {
                 transition = Transition::Stored(remote.flags);
-                // Record that the store has these flags before setting them on the session. Otherwise the periodic scan
+                // Record that the store has these flags before setting them on the session. Otherwise the sweep
                 // would send the flags back to the store as a change.
                 self.note_stored_flags(record, remote.flags);
                 if remote.generation >= record.get(word::OWNER) as u32 {

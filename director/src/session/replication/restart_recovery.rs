@@ -1,8 +1,5 @@
 //! Recovers sessions from the memory of this director's previous process.
 //!
-//! The *slab* is the preallocated array of session records. The *store* is the set of Raft groups that replicate
-//! sessions to all directors.
-//!
 //! The slab's memory outlives its process if a service manager keeps the file descriptor. The next process creates a
 //! new slab and copies from the old slab those sessions that the store lacks, which are mainly recently opened
 //! sessions. All other sessions come from the store. A record is skipped if its version word shows that the old process

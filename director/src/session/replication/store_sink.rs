@@ -1,8 +1,5 @@
 //! Applies the store's session changes to the session table, and answers the store's lookups.
 //!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors. An incarnation distinguishes
-//! successive sessions with the same addresses and ports.
-//!
 //! The calls come from the store's apply threads (one at a time per shard) and from its network tasks. While these
 //! threads access records, they register as *guests*, which keeps the records from being reused. A record that the
 //! table cannot insert is *refused*, and is kept aside for a retry.

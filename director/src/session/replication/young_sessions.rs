@@ -1,8 +1,6 @@
 //! Provides the records of young sessions, so that they can be registered with their witnesses.
 //!
-//! A *young session* is a session that the *store* (the Raft groups that replicate sessions) does not have yet. A
-//! *witness* is another director that keeps a copy of the session until then. A session is registered when it opens.
-//! All young sessions are registered again when a witness needs a full resync.
+//! A session is registered when it opens. All young sessions are registered again when a witness needs a full resync.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::{SessionFlags, SessionRecord};

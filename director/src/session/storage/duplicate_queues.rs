@@ -1,7 +1,6 @@
 //! Holds the state for resolving duplicate sessions: the records that are kept aside, and the queues of pending work.
 //!
-//! A *duplicate* is a second session for one connection, opened when a retransmitted SYN reaches another director. The
-//! duplicate's record is *kept aside*, outside the session table, until the client's next segment shows which of the
+//! A duplicate's record is *kept aside*, outside the session table, until the client's next segment shows which of the
 //! two sessions the client uses.
 #![forbid(unsafe_code)]
 
@@ -31,7 +30,7 @@ pub(in crate::session) const CANDIDATE_TIMEOUT_MS: u64 = 30_000;
 /// The backend's side of a half-open connection that is to be reset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HalfOpenReset {
-    /// The flow key from the backend to the local IP (LIP).
+    /// The flow key from the backend to the LIP.
     pub reply: FlowKey,
     /// The sequence number that the backend expects.
     pub seq: u32,

@@ -1,7 +1,5 @@
 //! Implements L2, the index that all threads share. It maps a flow key to a session's slot and side (direction).
 //!
-//! The slab is the preallocated array of session records, and a slot is an index into it.
-//!
 //! The index is a `DashMap` of four-byte entries, used through the map's raw API. Keys are stored only in the slab,
 //! because a lookup has to read the slab's record anyway. Omitting the keys shrinks the index to a tenth of the size
 //! and saves one cache miss per lookup. The index is sized at startup and never grows (see [`shard_sizing`]). In this

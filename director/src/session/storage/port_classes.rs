@@ -1,9 +1,5 @@
 //! Counts the local ports in use in each port class: the total, and the number that half-open sessions use.
 //!
-//! A *port class* is the set of local ports for one combination of local IP, backend and bucket. A *local IP* is a
-//! source address that directors use towards backends. A *bucket* is one of 64 hash values of the client's address,
-//! port and protocol. A session's *reply key* is the flow key of the backend's packets.
-//!
 //! Classes are hashed into a fixed array of counters, so counting needs no allocation and no lookup. Two classes may
 //! share a counter; with 2,560 classes, about one class in 25 does. Such classes share one half-open quota, and their
 //! free ports are underestimated, which is safe.

@@ -1,8 +1,7 @@
 //! Implements quiescent-state-based reclamation, which delays the reuse of a freed slot until no worker can still be
 //! using that slot.
 //!
-//! A *slot* is an index into the session table's array of records. A worker is *quiescent* when it holds no slot, which
-//! is the case between batches of packets. A *participant* is a registered thread: a worker or a temporary *guest*.
+//! A *participant* is a registered thread: a worker or a temporary *guest*.
 //!
 //! The table has an epoch counter. Whenever a worker is quiescent, it publishes the counter's current value. Slots
 //! freed before the counter reached `e` may be reused once every worker has published at least `e`.

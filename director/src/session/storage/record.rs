@@ -4,16 +4,6 @@
 //! reader detects such a rewrite from the version word. The keys and the other words marked *fixed* are written before
 //! the record goes live, and do not change until the record is reused for another session. Each direction has its own
 //! cache line, because the two directions may arrive at different workers.
-//!
-//! Terms used in this file:
-//!
-//! - The *store* is the set of Raft groups that replicate sessions.
-//! - The *sweep* is the periodic scan of all records.
-//! - The *fast lane* is the XDP program's forwarding of established sessions inside the kernel.
-//! - A *flush* replicates all sessions at once before a planned change, such as a drain.
-//! - An *incarnation* distinguishes successive sessions with the same key.
-//! - A *probe* is a TCP segment that makes the client or backend reply with its sequence numbers.
-//! - *Table time* is `CLOCK_MONOTONIC` in milliseconds plus `TIME_BASE_MS`.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::bucket::Bucket;

@@ -2,8 +2,6 @@
 //! queries (lookups requested by other directors) still find them. If there are too many records to keep, the table
 //! becomes *incomplete*. An incomplete table never answers "no such session" until the store has resent all sessions of
 //! the affected shards (a full resync).
-//!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors.
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, HashMap};

@@ -1,13 +1,11 @@
-//! Implements the slab: the memory for all session records, which is allocated once, and the lists of unused slots. A
-//! slot is the index of a record.
+//! Implements the slab: the memory for all session records, which is allocated once, and the lists of unused slots.
 //!
 //! A record is [`WORDS`] atomic words on four cache lines of its own. The memory comes zeroed from the kernel and is
 //! touched only when a slot is first used, so a large capacity costs only address space. The memory can outlive the
 //! process ([`crate::session::replication::restart_recovery`]).
 //!
 //! Unused slots form two intrusive lists, which need no allocation and cannot overflow. Slots on the *free* list can be
-//! reused at once. Slots on the *limbo* list must wait until every worker (forwarding thread) has been *quiescent*,
-//! which means that it has passed a point at which it held no slot.
+//! reused at once. Slots on the *limbo* list must wait until every worker has been quiescent.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;

@@ -1,8 +1,6 @@
 //! Tests opening and looking up sessions, the table's limits, and the release of slots and ports.
 //!
-//! A slot is an index into the preallocated array of session records. A freed slot is reused only after every worker
-//! has been quiescent (has held no slot). A port class is the set of local ports for one local IP, backend and hash
-//! bucket. An incarnation distinguishes successive sessions with the same addresses and ports.
+//! A freed slot is reused only after every worker has been quiescent (has held no slot).
 
 use holdfast_schema::session::{SessionFlags, SessionSink};
 
@@ -143,7 +141,7 @@ fn syn_on_closing_session_opens_newer_incarnation() {
 }
 
 /// The old session comes from a director whose clock is ahead. The new session must still get a later incarnation,
-/// because the store (the Raft groups that replicate sessions) would reject it otherwise.
+/// because the store would reject it otherwise.
 #[test]
 fn retried_replacement_still_gets_newer_incarnation() {
     let (table, _handle) = table(64);

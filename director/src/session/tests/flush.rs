@@ -1,8 +1,4 @@
 //! Tests which sessions a flush waits for, and which sessions are registered with their witnesses meanwhile.
-//!
-//! A flush replicates all sessions at once, because a director is about to join, drain or undrain. The store is the set
-//! of Raft groups (shards) that replicate sessions to all directors. A witness is a director that keeps a copy of
-//! another director's session until the session is replicated.
 
 use holdfast_schema::session::{SessionFlags, SessionSink};
 

@@ -1,9 +1,4 @@
 //! Tests the expiry of idle connections: which director probes which end, and when.
-//!
-//! The two ends of a connection are the client and the backend. A probe is a TCP segment to which an end replies if it
-//! still has the connection. Probes are requested by the sweep, the periodic scan of the session table. A session's
-//! owner is the director that forwards the client's packets. The store is the set of Raft groups (shards) that
-//! replicate sessions to all directors. A query is one director's request to another to look up a session.
 
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::flow::Protocol;

@@ -1,8 +1,6 @@
 //! Tests how long half-open and closed sessions are kept, and which sessions wait for their shard's quorum.
 //!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors. A port class is the set of
-//! local ports for one local IP, backend and hash bucket. `Bench::pass` runs one pass of the sweep, the periodic scan
-//! that frees ended sessions and proposes changes to the store.
+//! `Bench::pass` runs one pass of the sweep.
 
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::session::{

@@ -1,6 +1,4 @@
 //! Compares the session table with a reference model under random sequences of operations.
-//!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors.
 
 use std::collections::HashMap;
 

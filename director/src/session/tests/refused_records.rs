@@ -1,7 +1,4 @@
 //! Tests records from the store that the session table refuses, and the answers to queries for their keys.
-//!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors. A query is another director's
-//! request to look up a session, and `find` answers it.
 
 use std::sync::Arc;
 

@@ -1,7 +1,4 @@
 //! Tests the recovery of sessions from the memory of a director's previous process.
-//!
-//! A young session is a session that has not been replicated yet. A witness is a director that keeps a copy of another
-//! director's session until the session is replicated.
 
 use holdfast_schema::bucket::{BucketKey, ShardTable};
 use holdfast_schema::session::SessionSink;

@@ -1,8 +1,4 @@
 //! Tests how the session table applies the store's changes and answers the store's lookups.
-//!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors. An incarnation distinguishes
-//! successive sessions with the same addresses and ports. A session's owner is the director that forwards the client's
-//! packets, and a director *adopts* a session by making itself the owner.
 
 use holdfast_schema::bucket::{BucketKey, ShardId, ShardTable};
 use holdfast_schema::session::{SessionFlags, SessionLookup, SessionSink, SessionUpdate};

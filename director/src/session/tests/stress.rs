@@ -1,8 +1,5 @@
 //! Stresses the session table from several threads. A slot that a worker looked up must hold the same, correct session
 //! until the worker's next quiescent point.
-//!
-//! A slot is an index into the preallocated array of session records. A worker is quiescent when it holds no slot, as
-//! is the case between two batches of packets.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -183,7 +180,7 @@ fn slot_is_not_reused_while_a_worker_holds_it() {
     assert!(shared.replaced.load(Ordering::Relaxed) > 100, "sessions were replaced");
     // Nothing leaked: all sessions can be removed and all slots come back.
     let table = &shared.table;
-    // Discard the records that the table refused earlier. Otherwise the sweep (the periodic scan of the table) would
+    // Discard the records that the table refused earlier. Otherwise the sweep would
     // insert them again.
     table.refused.lock().remove_where(|_| true);
     table.remove_where(|_| true);

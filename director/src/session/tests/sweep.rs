@@ -1,10 +1,6 @@
 //! Tests the sweep. Each test acts as the store, and chooses which proposals to confirm.
 //!
-//! The sweep is the periodic scan that frees ended sessions and proposes changes for replication. The store is the set
-//! of Raft groups (shards) that replicate sessions to all directors. A session's owner is the director that forwards
-//! the client's packets, and a director *adopts* a session by making itself the owner. A *create* is a proposal to
-//! store a new session. A *refresh* is a periodic update that keeps the store from expiring a session. A *flush*
-//! replicates all sessions at once, regardless of their age.
+//! A *create* is a proposal to store a new session.
 
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::session::{

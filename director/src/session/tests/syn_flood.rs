@@ -1,7 +1,5 @@
 //! Tests that during a SYN flood new sessions find room, and that clients that complete their handshake in time keep
 //! their sessions.
-//!
-//! A port class is the set of local ports for one local IP, backend and hash bucket.
 
 use holdfast_schema::session::SessionSink;
 

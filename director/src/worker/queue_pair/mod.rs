@@ -1,14 +1,8 @@
 //! Moves frames through a queue pair, which consists of the rings and the packet memory of one receive queue.
 //!
-//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. A chunk is in one of four
-//! states: in the free list, lent to the kernel for receiving (fill ring, receive ring), held by the worker during a
-//! batch, or lent to the kernel for sending (transmit ring, completion ring). The packet core, which decides what
-//! happens to each frame, rewrites a forwarded frame in place. The frame is then sent from the same chunk.
-//!
-//! The XDP program forwards some packets inside the kernel (the fast lane) and passes the others to the worker. It may
-//! put a number, called a ticket, in front of a packet that it passes. The worker reports the ticket to the XDP program
-//! once the packet has left. Until then, the program passes the flow's later packets to the worker too, so that they
-//! cannot overtake that packet.
+//! A chunk is in one of four states: in the free list, lent to the kernel for receiving (fill ring, receive ring), held
+//! by the worker during a batch, or lent to the kernel for sending (transmit ring, completion ring). The packet core
+//! rewrites a forwarded frame in place. The frame is then sent from the same chunk.
 
 mod reassembly;
 
@@ -21,7 +15,7 @@ use super::counters::{IoCounters, add};
 use crate::core::{BATCH, DropReason, Frame, Verdict};
 use crate::fast_lane;
 use crate::xdp::Rings;
-use crate::xdp::ring::{CompletionRing, Descriptor, FillRing, RxRing, TxRing};
+use crate::xdp::ring::{CompletionRing, Descriptor, FillRing, RxObserver, RxRing, TxRing};
 use crate::xdp::umem::{Chunk, Umem};
 
 /// A callback that sends a packet if the packet must leave through another interface. It returns the result of
@@ -404,9 +398,13 @@ impl QueuePair {
         self.ticket.take()
     }
 
+    /// A view of the receive ring for another thread.
+    pub(crate) fn observer(&self) -> RxObserver {
+        self.rx.observer()
+    }
+
     /// The number of chunks in the free list.
-    #[cfg(test)]
-    fn free_chunks(&self) -> usize {
+    pub(crate) fn free_chunks(&self) -> usize {
         self.free.len()
     }
 }

@@ -1,8 +1,7 @@
 //! Reassembles multi-buffer packets.
 //!
-//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. A packet that is longer
-//! than a chunk is received in several buffers, copied into contiguous memory for processing, and sent in several
-//! buffers again.
+//! A packet that is longer than a chunk is received in several buffers, copied into contiguous memory for processing,
+//! and sent in several buffers again.
 
 use crate::xdp::KERNEL_HEADROOM;
 use crate::xdp::umem::{Chunk, Umem};

@@ -1,8 +1,4 @@
 //! Tests the queue pair against a simulated kernel, in memory.
-//!
-//! A queue pair consists of the AF_XDP rings and the packet memory of one receive queue. A chunk is a fixed-size buffer
-//! in the packet memory that a worker shares with the kernel. A kick is the system call that makes the kernel send the
-//! packets in the transmit ring.
 
 use std::collections::BTreeSet;
 

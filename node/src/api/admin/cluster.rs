@@ -1,7 +1,7 @@
 //! Handles the admin API requests that create and maintain a cluster, and that add, drain and remove directors.
 //!
-//! The control group is the Raft group that stores membership and configuration. The format is the version of the data
-//! that directors store and exchange. An operator can set a *hold*, which keeps the cluster at its current format.
+//! The format is the version of the data that directors store and exchange. An operator can set a *hold*, which keeps
+//! the cluster at its current format.
 
 use std::time::{Duration, SystemTime};
 

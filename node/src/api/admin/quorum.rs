@@ -1,5 +1,5 @@
-//! Checks whether the control group, the Raft group that stores membership and configuration, can commit changes. Admin
-//! commands use this check to report a missing majority immediately instead of timing out.
+//! Checks whether the control group can commit changes. Admin commands use this check to report a missing majority
+//! immediately instead of timing out.
 
 use std::time::Duration;
 

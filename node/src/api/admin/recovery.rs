@@ -1,5 +1,5 @@
 //! Handles the admin API requests that recover a cluster which has lost the majority of its directors. Recovery
-//! re-creates the control group, the Raft group that stores membership and configuration.
+//! re-creates the control group.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Determines whether the cluster has settled. This module does no I/O.
 //!
 //! A cluster is *settled* when all directors are up, caught up and announcing their routes, all Raft voters are in
-//! place, and no planned change (a join, drain or undrain) is in progress.
+//! place, and no planned change is in progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

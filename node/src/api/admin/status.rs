@@ -1,7 +1,4 @@
 //! Builds the status of this director and its view of the cluster.
-//!
-//! A summary is the status message that each director broadcasts to the others. A health version is a numbered,
-//! cluster-wide record of which backends are healthy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
 //! Decides whether a discovered address can be a backend of a group. The rules are those for declared backends, but
 //! they reject one address instead of the whole configuration.
 //!
-//! A local IP (LIP) is an address that directors use as the source of their packets to backends. With direct server
-//! return (DSR), packets reach the backend as the client sent them.
+//! With direct server return (DSR), packets reach the backend as the client sent them.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};

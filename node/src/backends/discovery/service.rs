@@ -1,5 +1,5 @@
-//! Runs discovery while this director leads the control group (the Raft group that stores membership and
-//! configuration). A backend has *vanished* if its source no longer lists it.
+//! Runs discovery while this director leads the control group. A backend has *vanished* if its source no longer lists
+//! it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,6 +1,5 @@
-//! Aggregates the directors' health reports into health versions by majority vote. A health version is a numbered,
-//! cluster-wide record of which backends are healthy. The leader of the control group (the Raft group that stores
-//! membership and configuration) produces the versions. This module does no I/O.
+//! Aggregates the directors' health reports into health versions by majority vote. The leader of the control group
+//! produces the versions. This module does no I/O.
 //!
 //! A backend *flaps* each time it changes from healthy to unhealthy. A backend that flaps repeatedly is *held*
 //! unhealthy for a while, even if the reports say that it has recovered.

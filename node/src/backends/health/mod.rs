@@ -1,6 +1,5 @@
-//! Determines which backends are healthy. Every director runs checks. The leader of the control group (the Raft group
-//! that stores membership and configuration) aggregates the results into a *health version*, a numbered record of which
-//! backends are healthy. All directors apply the same version.
+//! Determines which backends are healthy. Every director runs checks. The leader of the control group aggregates the
+//! results into a *health version*. All directors apply the same version.
 //!
 //! [`check`] runs one check over the network, [`program`] runs a check program, and [`reach`] runs a check along the
 //! path of the clients' packets. [`runner`] schedules the checks of all backends, and [`service`] exchanges reports and

@@ -71,10 +71,9 @@ pub fn version_at(listeners: &[&ListenerSpec], port: Option<u16>) -> Option<Vers
 
 /// Tracks whether the health checks of one backend send the PROXY header.
 ///
-/// A server may expect the header only from the local IPs (LIPs), which are the source addresses of forwarded
-/// connections. Such a server may reject the header in a health check, which comes from the director's own address. A
-/// failed check is therefore repeated in the other *form*, that is, with the header added or removed. The form
-/// that succeeded is used first from then on.
+/// A server may expect the header only from the LIPs. Such a server may reject the header in a health check, which
+/// comes from the director's own address. A failed check is therefore repeated in the other *form*, that is, with the
+/// header added or removed. The form that succeeded is used first from then on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProxyHeader {
     expected: bool,

@@ -1,9 +1,9 @@
 //! Runs an additional health check for backends that use direct server return. The check takes the same path as the
 //! clients' packets, and verifies that the backend decapsulates tunnelled packets and accepts packets for the VIP.
 //!
-//! The backend's reply is addressed to one of this director's local IPs (LIPs), which all directors announce. While
-//! announcements are changing, another director may receive the reply. A result therefore counts only if the
-//! announcements have been stable for a while.
+//! The backend's reply is addressed to one of this director's LIPs, which all directors announce. While announcements
+//! are changing, another director may receive the reply. A result therefore counts only if the announcements have been
+//! stable for a while.
 
 use std::collections::HashSet;
 use std::net::IpAddr;

@@ -1,8 +1,7 @@
 //! Exchanges health reports and health versions with the other directors.
 //!
-//! A report contains one director's check results. The leader of the control group (the Raft group that stores
-//! membership and configuration) aggregates the reports into a health version, a numbered record of which backends are
-//! healthy.
+//! A report contains one director's check results. The leader of the control group aggregates the reports into a health
+//! version.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,6 +1,6 @@
 //! Keeps the timers of failback delays and slow starts. Only the leader of the cluster runs them. It publishes the
-//! result in the health version, a numbered record of which backends are healthy, so that all directors change at once.
-//! A new leader continues from the last version. This module does no I/O.
+//! result in the health version, so that all directors change at once. A new leader continues from the last version.
+//! This module does no I/O.
 //!
 //! A backend is *available* if it is healthy, not draining and has a weight above 0.
 

@@ -1,7 +1,7 @@
 //! Rolls back a change of the configuration that was not confirmed in time.
 //!
 //! Every director measures the remaining time, so that any of them can take over. Only the leader of the control group
-//! (the Raft group that stores membership and configuration) acts on it.
+//! acts on it.
 
 pub mod timer;
 

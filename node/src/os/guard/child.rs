@@ -1,9 +1,8 @@
 //! Manages the guard process from within the daemon: starts the guard, sends it commands and detects when it has
 //! withdrawn the routes.
 //!
-//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. The guard does so by
-//! closing the TUN device that carries the routes, which is called a *release*. The daemon and the guard communicate
-//! through a shared memory *page*.
+//! The guard does so by closing the TUN device that carries the routes, which is called a *release*. The daemon and the
+//! guard communicate through a shared memory *page*.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,6 +13,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use nix::sys::eventfd::{EfdFlags, EventFd};
 use parking_lot::Mutex;
 
 use super::ReleaseReason;
@@ -25,6 +25,9 @@ use crate::os::sys;
 
 /// How long a new guard may take to open its TUN device.
 const START_DEADLINE: Duration = Duration::from_secs(3);
+
+/// A guard whose heartbeat is this old is frozen.
+const FROZEN_AFTER_NS: u64 = 2_000_000_000;
 
 /// The reason why a guard could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -60,6 +63,8 @@ pub enum GuardError {
 pub struct Guard {
     page: &'static SharedPage,
     page_fd: OwnedFd,
+    /// The guard's standard input, which wakes the guard after a command.
+    wake: EventFd,
     program: PathBuf,
     /// The name of the TUN device, or of the data interface in LAN mode.
     device_name: String,
@@ -105,6 +110,7 @@ impl Guard {
         Ok(Guard {
             page,
             page_fd,
+            wake: EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC)?,
             program: program.to_owned(),
             device_name: device.to_owned(),
             lan: false,
@@ -219,7 +225,7 @@ impl Guard {
         };
         let mut child = Process::new(&self.program)
             .args(args.to_args())
-            .stdin(Stdio::null())
+            .stdin(self.wake.as_fd().try_clone_to_owned()?)
             .stdout(Stdio::null())
             .spawn()
             .map_err(|source| GuardError::Spawn { path: self.program.clone(), source })?;
@@ -246,12 +252,18 @@ impl Guard {
 
     /// Commands the guard to release the routes. Does not block; [`Guard::poll`] reports the release.
     pub fn command_release(&self) {
-        self.page.command.store(Command::Release as u64, Ordering::Release);
+        self.command(Command::Release);
     }
 
     /// Commands the guard to release the routes because this daemon stalled. Does not block.
     pub fn release_stalled(&self) {
-        self.page.command.store(Command::Stalled as u64, Ordering::Release);
+        self.command(Command::Stalled);
+    }
+
+    fn command(&self, command: Command) {
+        self.page.command.store(command as u64, Ordering::Release);
+        // The write fails only if the counter is full, in which case the guard wakes anyway.
+        let _ = self.wake.write(1);
     }
 
     /// Whether a guard holds the device now.
@@ -259,12 +271,21 @@ impl Guard {
         self.page.guard_state() == GuardState::Holding
     }
 
-    /// Kills the guard if its heartbeat is older than `max_age`, because a frozen guard would keep the routes of a dead
-    /// daemon announced. Returns whether the guard was killed; [`Guard::poll`] then reports the release.
-    pub fn kill_if_frozen(&self, max_age: Duration) -> bool {
+    /// Whether the guard has released the routes, and [`Guard::poll`] has not reported that yet.
+    pub fn has_released(&self) -> bool {
+        self.pid().is_some() && self.page.guard_state() == GuardState::Released
+    }
+
+    /// Whether the guard holds the device but has stopped running.
+    pub fn is_frozen(&self) -> bool {
         let heartbeat_ns = self.page.guard_heartbeat_ns.load(Ordering::Relaxed);
-        let heartbeat_age = Duration::from_nanos(mono_ns().saturating_sub(heartbeat_ns));
-        if !self.is_holding() || heartbeat_ns == 0 || heartbeat_age < max_age {
+        self.is_holding() && heartbeat_ns != 0 && mono_ns() >= heartbeat_ns + FROZEN_AFTER_NS
+    }
+
+    /// Kills the guard if it is frozen, because it would keep the routes of a dead daemon announced. Returns whether the
+    /// guard was killed; [`Guard::poll`] then reports the release.
+    pub fn kill_if_frozen(&self) -> bool {
+        if !self.is_frozen() {
             return false;
         }
         let Some(mut state) = self.state.try_lock() else { return false };

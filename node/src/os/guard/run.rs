@@ -2,28 +2,26 @@
 //!
 //! When the daemon crashes, hangs or asks for a withdrawal, the guard *releases* the routes: the guard closes the
 //! device, and the kernel deletes the routes. The two processes communicate through a shared memory page, which has one
-//! heartbeat slot for each monitored thread.
+//! heartbeat slot for each monitored thread. The guard's standard input is an eventfd, which the daemon signals after a
+//! command.
 
 use std::io::Write;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::mman::{MlockAllFlags, mlockall};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use socket2::Socket;
 
 use super::ReleaseReason;
 use super::tun::Tun;
-use super::watch::Watch;
+use super::watch::{POLL_NS, Watch};
 use crate::os::clock::mono_ns;
 use crate::os::interface::{Interface, packet_socket};
 use crate::os::shm::{Command, GuardState, SharedPage};
 use crate::os::sys;
-
-/// The guard's polling interval.
-const POLL_MS: u16 = 5;
 
 /// How long the XDP program keeps forwarding after the daemon has died.
 const LINGER: Duration = Duration::from_millis(500);
@@ -179,6 +177,7 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
     }
     sigprocmask(SigmaskHow::SIG_BLOCK, Some(&ignored), None)
         .map_err(|e| explain("sigprocmask", &e))?;
+    let stdin = std::io::stdin();
     let hold = Hold::open(args, device, page)?;
     if let Err(e) = mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE) {
         log_line!("holdfast-guard: warning: memory is not locked ({e}); needs CAP_IPC_LOCK");
@@ -193,7 +192,7 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
     page.guard_heartbeat_ns.store(mono_ns(), Ordering::Relaxed);
     page.state.store(GuardState::Holding as u64, Ordering::Release);
 
-    let (reason, slot) = watch(page, pid_fd.as_fd(), args.timeout_ms);
+    let (reason, slot) = watch(page, pid_fd.as_fd(), &stdin, args.timeout_ms);
 
     // Release the routes first, then record the reason.
     let _socket = hold.release(page);
@@ -224,15 +223,21 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
 fn watch(
     page: &SharedPage,
     pid_fd: std::os::fd::BorrowedFd<'_>,
+    stdin: &std::io::Stdin,
     timeout_ms: u64,
 ) -> (ReleaseReason, usize) {
-    let mut watch = Watch::new(timeout_ms * 1_000_000, u64::from(POLL_MS) * 1_000_000);
-    let mut last = mono_ns();
+    let mut watch = Watch::new(timeout_ms * 1_000_000, mono_ns());
+    // The daemon of release 0.3.0 passes /dev/null, which is at its end, and does not signal its commands.
+    let signals = nix::unistd::read(stdin, &mut [0; 8]) != Ok(0);
+    // A command that preceded the read is found by the first check.
+    let mut sleep_ns = 0;
     loop {
-        let mut fds = [PollFd::new(pid_fd, PollFlags::POLLIN)];
-        match poll(&mut fds, PollTimeout::from(POLL_MS)) {
+        let mut fds = [pid_fd, stdin.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+        let timeout = Some(Duration::from_nanos(sleep_ns).into());
+        match ppoll(&mut fds[..1 + usize::from(signals)], timeout, None) {
+            Ok(_) if fds[0].any() != Some(false) => return (ReleaseReason::DaemonDied, 0),
             Ok(0) | Err(nix::errno::Errno::EINTR) => {}
-            Ok(_) => return (ReleaseReason::DaemonDied, 0),
+            Ok(_) => _ = nix::unistd::read(stdin, &mut [0; 8]),
             Err(_) => return (ReleaseReason::GuardFailed, 0),
         }
         match page.current_command() {
@@ -242,8 +247,8 @@ fn watch(
         }
         let now = mono_ns();
         page.guard_heartbeat_ns.store(now, Ordering::Relaxed);
-        let silent = watch.check(now - last, |slot| page.heartbeat(slot).load(Ordering::Relaxed));
-        last = now;
+        let silent = watch.check(now, |slot| page.heartbeat(slot).load(Ordering::Relaxed));
+        sleep_ns = if signals { watch.sleep_ns() } else { POLL_NS };
         match silent.filter(|_| page.alone.load(Ordering::Relaxed) == 0) {
             Some(0) => return (ReleaseReason::ControlSilent, 0),
             Some(slot) => return (ReleaseReason::WorkerSilent, slot),

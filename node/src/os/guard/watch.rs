@@ -3,54 +3,60 @@
 
 use crate::os::shm::SLOTS;
 
-/// The maximum time that one check adds to a heartbeat's age, in polling intervals. If the whole machine was paused,
-/// the daemon had no chance to write heartbeats, so the pause must not count towards the timeout.
-const MAX_POLLS_PER_CHECK: u64 = 4;
+/// The interval between checks while a heartbeat is late.
+pub const POLL_NS: u64 = 5_000_000;
+
+/// A check that is this late shows a pause of the whole machine. The daemon had no chance to write heartbeats, so only
+/// this much of the time since the previous check counts towards the timeout.
+const PAUSE_NS: u64 = 20_000_000;
+
+/// The longest sleep. The daemon kills a guard that has not run for two seconds.
+const MAX_SLEEP_NS: u64 = 500_000_000;
 
 #[derive(Clone, Copy, Default)]
 struct SlotState {
     heartbeat: u64,
-    unchanged_ns: u64,
+    age_ns: u64,
 }
 
-/// Watches heartbeats. A slot whose value is 0 has never been written and is ignored.
+/// Watches heartbeats, which are times of the monotonic clock. A slot whose value is 0 has never been written and is
+/// ignored.
 pub struct Watch {
     timeout_ns: u64,
-    max_per_check_ns: u64,
+    checked_ns: u64,
     slots: [SlotState; SLOTS],
 }
 
 impl Watch {
-    /// Creates a watch that expects to be polled every `poll_ns`. It reports any heartbeat that stays unchanged for
-    /// longer than `timeout_ns`.
-    pub fn new(timeout_ns: u64, poll_ns: u64) -> Watch {
-        Watch {
-            timeout_ns,
-            max_per_check_ns: poll_ns * MAX_POLLS_PER_CHECK,
-            slots: [SlotState::default(); SLOTS],
-        }
+    /// Creates a watch that reports any heartbeat that stays unchanged for longer than `timeout_ns`.
+    pub fn new(timeout_ns: u64, now_ns: u64) -> Watch {
+        Watch { timeout_ns, checked_ns: now_ns, slots: [SlotState::default(); SLOTS] }
     }
 
-    /// Checks the heartbeats. `elapsed_ns` is the time since the last check. Returns a slot that has timed out, if any.
-    pub fn check(
-        &mut self,
-        elapsed_ns: u64,
-        mut heartbeat: impl FnMut(usize) -> u64,
-    ) -> Option<usize> {
-        let counted_ns = elapsed_ns.min(self.max_per_check_ns);
-        let mut silent = None;
+    /// The time from the last check to the next. The last two fifths of a timeout pass in short sleeps, so that the
+    /// daemon has that much time to run after a pause that ended unnoticed during a long sleep.
+    pub fn sleep_ns(&self) -> u64 {
+        let oldest_ns = self.slots.iter().map(|slot| slot.age_ns).max().unwrap_or(0);
+        (self.timeout_ns * 3 / 5).saturating_sub(oldest_ns).clamp(POLL_NS, MAX_SLEEP_NS)
+    }
+
+    /// Checks the heartbeats. Returns a slot that has timed out, if any.
+    pub fn check(&mut self, now_ns: u64, mut heartbeat: impl FnMut(usize) -> u64) -> Option<usize> {
+        let elapsed_ns = now_ns - std::mem::replace(&mut self.checked_ns, now_ns);
+        let sleep_ns = self.sleep_ns();
+        let paused = elapsed_ns >= sleep_ns + PAUSE_NS - POLL_NS;
+        let counted_ns = if paused { PAUSE_NS } else { elapsed_ns.min(sleep_ns.max(PAUSE_NS)) };
         for (slot, state) in self.slots.iter_mut().enumerate() {
-            let current = heartbeat(slot);
-            if current == 0 || current != state.heartbeat {
-                *state = SlotState { heartbeat: current, unchanged_ns: 0 };
-                continue;
-            }
-            state.unchanged_ns += counted_ns;
-            if state.unchanged_ns > self.timeout_ns && silent.is_none() {
-                silent = Some(slot);
-            }
+            let heartbeat = heartbeat(slot);
+            let age_ns = match heartbeat {
+                0 => 0,
+                _ if heartbeat == state.heartbeat => state.age_ns + counted_ns,
+                _ if paused => 0,
+                _ => now_ns.saturating_sub(heartbeat).min(counted_ns),
+            };
+            *state = SlotState { heartbeat, age_ns };
         }
-        silent
+        self.slots.iter().position(|slot| slot.age_ns > self.timeout_ns)
     }
 }
 
@@ -59,53 +65,83 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    use crate::os::heartbeat::interval;
+
     const MS: u64 = 1_000_000;
+
+    /// Sleeps and checks as the guard does, until a slot times out or `until` has passed. Returns the time, the slot and
+    /// the number of checks. `heartbeat` takes the time and the slot.
+    fn run(
+        watch: &mut Watch,
+        until: u64,
+        heartbeat: impl Fn(u64, usize) -> u64,
+    ) -> (u64, Option<usize>, u64) {
+        let mut checks = 0;
+        loop {
+            let now = watch.checked_ns + watch.sleep_ns();
+            checks += 1;
+            let silent = watch.check(now, |slot| heartbeat(now, slot));
+            if silent.is_some() || now >= until {
+                return (now, silent, checks);
+            }
+        }
+    }
 
     #[test]
     fn stopped_heartbeat_is_detected_in_time() {
-        let mut watch = Watch::new(50 * MS, 5 * MS);
-        let mut at = 0;
-        // Slot 2 is updated for the first 100 ms only. Slot 1 is always updated. The other slots are never written.
-        let detected_at = loop {
-            at += 5;
-            let silent = watch.check(5 * MS, |slot| match slot {
-                1 => at,
-                2 => at.min(100),
-                _ => 0,
-            });
-            if let Some(slot) = silent {
-                assert_eq!(slot, 2);
-                break at;
+        for timeout in [10, 50, 150, 5_000].map(|ms| ms * MS) {
+            for stop in (100..200).map(|ms| ms * MS) {
+                // Slot 1 is always updated, and slot 2 until `stop`. The other slots are never written.
+                let heartbeat = |now: u64, slot| [0, now, now.min(stop), 0][usize::min(slot, 3)];
+                let (at, silent, _) = run(&mut Watch::new(timeout, 0), u64::MAX, heartbeat);
+                assert_eq!(silent, Some(2));
+                assert!(
+                    at > stop + timeout && at <= stop + timeout + POLL_NS,
+                    "{timeout} {stop} {at}"
+                );
             }
-        };
-        assert!((150..=160).contains(&detected_at), "{detected_at}");
+        }
+    }
+
+    #[test]
+    fn guard_wakes_less_often_than_the_daemon_beats() {
+        for timeout_ms in [50, 150] {
+            let every = interval(timeout_ms).as_nanos() as u64;
+            let mut watch = Watch::new(u64::from(timeout_ms) * MS, 0);
+            let (_, silent, checks) = run(&mut watch, 10_000 * MS, |now, _| now - now % every);
+            assert_eq!(silent, None);
+            assert!(checks <= 10_000 * MS / every / 2 + 1, "{checks}");
+        }
     }
 
     #[test]
     fn pause_of_whole_machine_causes_no_timeout() {
-        let mut watch = Watch::new(50 * MS, 5 * MS);
-        assert_eq!(watch.check(5 * MS, |_| 1), None);
-        // The whole machine was paused for ten seconds. Afterwards, the guard happens to run before the daemon.
-        assert_eq!(watch.check(10_000 * MS, |_| 1), None);
-        assert_eq!(watch.check(5 * MS, |_| 2), None);
-        // A daemon whose heartbeat does not resume afterwards is still detected.
-        let checks = (0..20).take_while(|_| watch.check(5 * MS, |_| 2).is_none()).count();
-        assert!(checks <= 11, "{checks}");
+        for pause in (1..200).chain([10_000]).map(|ms| ms * MS) {
+            let mut watch = Watch::new(50 * MS, 0);
+            assert_eq!(watch.check(12 * MS, |_| MS), None);
+            // After the pause, the guard happens to run 15 ms before the daemon.
+            let resumed = 12 * MS + pause;
+            let heartbeat = |now, _| if now < resumed + 15 * MS { MS } else { resumed + 15 * MS };
+            let now = resumed.max(12 * MS + watch.sleep_ns());
+            assert_eq!(watch.check(now, |slot| heartbeat(now, slot)), None);
+            // A daemon whose heartbeat stops afterwards is still detected.
+            let (at, ..) = run(&mut watch, u64::MAX, heartbeat);
+            assert!(at > resumed + 65 * MS && at <= resumed + 70 * MS, "{pause} {at}");
+        }
     }
 
     proptest! {
         /// No timeout is reported as long as every slot changes within the timeout, however irregular the checks are.
         #[test]
         fn advancing_heartbeats_never_time_out(steps in proptest::collection::vec((1u64..40, 0u8..3), 1..300)) {
-            let mut watch = Watch::new(50 * MS, 5 * MS);
-            let (mut heartbeat, mut since) = (1u64, 0u64);
+            let mut watch = Watch::new(50 * MS, MS);
+            let (mut heartbeat, mut now) = (MS, MS);
             for (elapsed_ms, beats) in steps {
-                since += elapsed_ms;
-                if beats > 0 || since > 45 {
-                    heartbeat += 1;
-                    since = 0;
+                now += elapsed_ms * MS;
+                if beats > 0 || now - heartbeat > 45 * MS {
+                    heartbeat = now;
                 }
-                prop_assert_eq!(watch.check(elapsed_ms * MS, |_| heartbeat), None);
+                prop_assert_eq!(watch.check(now, |_| heartbeat), None);
             }
         }
     }

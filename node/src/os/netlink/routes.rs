@@ -1,5 +1,5 @@
-//! Installs the routes that the director announces for the VIPs and the local IPs (LIPs, the source addresses of
-//! packets to backends). The routes point to a TUN device and are in a kernel table that BIRD imports.
+//! Installs the routes that the director announces for the VIPs and the LIPs. The routes point to a TUN device and are
+//! in a kernel table that BIRD imports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! Manages the routing rule and the blackhole routes. Together they make the kernel drop any packet for a VIP or a
-//! local IP (LIP, a source address of packets to backends) that reaches the kernel instead of the daemon.
+//! Manages the routing rule and the blackhole routes. Together they make the kernel drop any packet for a VIP or a LIP
+//! that reaches the kernel instead of the daemon.
 //!
 //! The rule and the routes outlive the daemon, because they are needed while the daemon is not running. The rule is
 //! installed outside the daemon (see deploy/, or `holdfastd --install-rules`), and the daemon does not become ready

@@ -1,7 +1,6 @@
 //! Computes which routes a director should announce, and with which metrics.
 //!
-//! A director announces every VIP and every local IP (LIP). A LIP is a source address for packets to backends. Each LIP
-//! is owned by one director.
+//! A director announces every VIP and every LIP. Each LIP is owned by one director.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

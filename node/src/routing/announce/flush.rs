@@ -1,4 +1,4 @@
-//! Coordinates the cluster-wide flush that precedes a planned change (a director's join, drain or undrain).
+//! Coordinates the cluster-wide flush that precedes a planned change.
 //!
 //! In a flush, every director first replicates its unreplicated sessions. This director then commits a no-op, the
 //! *barrier*, in every shard (a Raft group that stores sessions). The flush is complete when all directors have applied

@@ -1,8 +1,7 @@
 //! Sends the queries of a [`Flush`] to the other directors. Each query runs in a task, which stores the answer until
-//! the announcer (the task that manages this director's routes) next calls `step`.
+//! the announcer next calls `step`.
 //!
-//! A flush makes all directors replicate their sessions before a planned change (a director's join, drain or undrain)
-//! moves traffic.
+//! A flush makes all directors replicate their sessions before a planned change moves traffic.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,8 +3,7 @@
 //! [`machine`] is the state machine for joining, serving, draining ([`steps`]) and losing contact with the cluster.
 //! [`view`] builds the machine's inputs, and [`desired`] translates its outputs into routes. These modules do no I/O.
 //!
-//! [`shell`] does the I/O and publishes its [`state`]. It sets the routes, proposes commands to the cluster, and manages the guard, the process
-//! that withdraws the routes when the daemon crashes or hangs.
+//! [`shell`] sets the routes, proposes commands to the cluster, manages the guard and publishes its [`state`].
 //!
 //! [`flush`] waits until all directors have replicated their sessions, and [`flush_job`] asks the directors for their
 //! progress. [`others`] checks whether other directors serve traffic. `sole_director` keeps the routes across a

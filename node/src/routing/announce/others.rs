@@ -1,8 +1,7 @@
 //! Checks whether the other directors could take over the traffic of a draining director.
 //!
 //! The replicated cluster state records only the state that operators have set for a director. It does not show whether
-//! the director actually announces routes. That information comes from the director's *summary*, the status message
-//! that each director broadcasts.
+//! the director actually announces routes. That information comes from the director's *summary*.
 
 use std::sync::Arc;
 

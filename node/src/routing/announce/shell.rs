@@ -1,8 +1,7 @@
 //! Applies the outputs of the [`machine`](super::machine): starts the guard, sets routes and proposes commands.
 //!
-//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. The guard does so by
-//! closing the TUN device that carries the routes, which is called a *release*. A local IP (LIP) is a source address
-//! that directors use for packets to backends. A *level* is the preference with which a set of routes is announced.
+//! The guard does so by closing the TUN device that carries the routes, which is called a *release*. A *level* is the
+//! preference with which a set of routes is announced.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -43,9 +42,6 @@ const TIMER_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The time limit for a command that is proposed to the cluster.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A guard whose heartbeat is older than this counts as frozen.
-const GUARD_FROZEN_AFTER: Duration = Duration::from_secs(2);
 
 /// The delay in milliseconds between a failed attempt to start the guard and the next attempt.
 const GUARD_RETRY_MS: u64 = 1_000;
@@ -205,11 +201,10 @@ impl Shell {
         }
     }
 
-    /// Notifies the state machine if the guard released the routes, or if the heartbeat thread detected a stall (a
-    /// period in which the daemon did not run).
+    /// Notifies the state machine if the guard released the routes, or if the heartbeat thread detected a stall.
     fn detect_route_loss(&mut self, now_ms: u64) {
         if let Some(guard) = &self.shared.guard
-            && guard.kill_if_frozen(GUARD_FROZEN_AFTER)
+            && guard.kill_if_frozen()
         {
             tracing::warn!("killed the frozen guard; starting a new one");
         }

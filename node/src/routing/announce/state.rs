@@ -56,6 +56,17 @@ pub struct Announcer {
 }
 
 impl Announcer {
+    /// Records the heartbeats of sleeping workers, and wakes the announcer if the guard needs attention. The heartbeat
+    /// thread calls this method.
+    pub fn supervise(&self, now_ns: u64) {
+        if let Some(forwarder) = self.forwarder.get() {
+            forwarder.supervise(now_ns);
+        }
+        if self.guard.as_ref().is_some_and(|guard| guard.has_released() || guard.is_frozen()) {
+            self.node.notify();
+        }
+    }
+
     /// Creates the state of a starting director, and starts to poll BIRD.
     pub fn new(
         node: Arc<Node>,

@@ -1,9 +1,9 @@
 //! Implements the steps of a drain, which moves a director's traffic to the other directors. This module does no I/O.
 //!
 //! The drain is recorded in the cluster as a *planned change*. All directors then *flush*, that is, replicate their
-//! unreplicated sessions. The draining director lowers the preference of the VIPs, then that of the local IPs (LIPs,
-//! the source addresses of packets to backends), and finally withdraws all routes. A *level* is the preference with
-//! which routes are announced. With the lowest preference, the director is the routers' *last resort*.
+//! unreplicated sessions. The draining director lowers the preference of the VIPs, then that of the LIPs, and finally
+//! withdraws all routes. A *level* is the preference with which routes are announced. With the lowest preference, the
+//! director is the routers' *last resort*.
 
 use super::desired::{DesiredLevels, Level};
 use super::machine::{ClusterRequest, Inputs, Outputs};

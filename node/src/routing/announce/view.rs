@@ -1,8 +1,5 @@
 //! Builds the inputs of the announcement state [`machine`](super::machine) and translates its outputs into cluster
 //! commands. This module does no I/O, so the daemon and the simulation can share it.
-//!
-//! A planned change is a director's join, drain or undrain. To flush is to replicate all of a director's unreplicated
-//! sessions immediately. The guard is the process that withdraws a director's routes when its daemon crashes or hangs.
 
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, DirectorId, MemberState, PlannedKind,

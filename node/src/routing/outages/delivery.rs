@@ -1,6 +1,5 @@
 //! Decides which ICMP probes to send through the routers, and what their loss means. The probes verify that the routers
-//! deliver packets for the VIPs and the local IPs (LIPs, the source addresses of packets to backends). Probes are sent
-//! once a second, in *rounds*. This module does no I/O.
+//! deliver packets for the VIPs and the LIPs. Probes are sent once a second, in *rounds*. This module does no I/O.
 //!
 //! A lost probe alone proves nothing, because the network may filter ICMP. So every conclusion needs a *control*: a
 //! similar probe that was answered in the same round. If real traffic arrives for an address, lost probes to that

@@ -78,8 +78,7 @@ const HARMFUL: [(&[&str], &str); 5] = [
 /// A snapshot of the packet counters.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
-    /// The number of packets received for VIPs and for local IPs (LIPs, the source addresses of packets to backends).
-    /// Echo requests that the director answered are not counted.
+    /// The number of packets received for VIPs and for LIPs. Echo requests that the director answered are not counted.
     pub packets: u64,
     /// Dropped packets by reason.
     pub dropped: BTreeMap<&'static str, u64>,

@@ -1,5 +1,5 @@
-//! Records ICMP redirects for VIPs and local IPs (LIPs, the source addresses of packets to backends), and warns about
-//! the redirects. A round is one run of the outage checks, which happens once a second. This module does no I/O.
+//! Records ICMP redirects for VIPs and LIPs, and warns about the redirects. A round is one run of the outage checks,
+//! which happens once a second. This module does no I/O.
 //!
 //! Directors send ICMP probes to these addresses through the routers. A router that redirects the probes also redirects
 //! the clients and backends in the director's subnet. Those hosts then send to one director for minutes, regardless of

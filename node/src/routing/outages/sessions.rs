@@ -26,7 +26,7 @@ struct Down {
 }
 
 impl Sessions {
-    /// Records the state that the routing daemon BIRD reports in this round.
+    /// Records the state that BIRD reports in this round.
     pub fn record(&mut self, bird: &Result<Exported, BirdError>) {
         let mut before = std::mem::take(&mut self.0);
         for (name, finding, specific) in down(bird) {

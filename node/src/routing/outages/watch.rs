@@ -1,6 +1,6 @@
 //! Runs the outage checks on a dedicated thread, and shares the resulting reports with the rest of the daemon. A round
-//! is one run of the outage checks, which happens once a second. A local IP (LIP) is a source address that directors
-//! use for packets to backends. A probe is an ICMP message that tests whether the routers deliver packets.
+//! is one run of the outage checks, which happens once a second. A probe is an ICMP message that tests whether the
+//! routers deliver packets.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};

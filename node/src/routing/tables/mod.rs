@@ -1,5 +1,4 @@
-//! Rebuilds the forwarding tables whenever the configuration, the backends' health or the next hops change. A health
-//! version is a numbered, cluster-wide record of which backends are healthy.
+//! Rebuilds the forwarding tables whenever the configuration, the backends' health or the next hops change.
 
 #[cfg(test)]
 mod model;

@@ -1,5 +1,5 @@
-//! Implements LAN mode, in which directors answer ARP and neighbour solicitations for the VIPs and local IPs (LIPs)
-//! instead of announcing routes. The director that answers for an address is the address's *holder*.
+//! Implements LAN mode, in which directors answer ARP and neighbour solicitations for the VIPs and LIPs instead of
+//! announcing routes. The director that answers for an address is the address's *holder*.
 //!
 //! [`machine`] decides which addresses this director holds, with the help of [`peers`], [`assign`] and [`address`].
 //! [`heartbeat`] and [`frames`] encode the frames. These modules do no I/O.

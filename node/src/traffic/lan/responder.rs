@@ -135,7 +135,8 @@ pub fn run(lan: &Lan, page: &'static SharedPage, forwarder: &ForwarderCell, sock
     while !lan.node.has_begun(Shutdown::Stopping) {
         let _ = lan.wake.read();
         let Some(settings) = lan.settings() else {
-            std::thread::sleep(Duration::from_millis(50));
+            let _ =
+                poll(&mut [PollFd::new(lan.wake.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE);
             continue;
         };
         let is_new = configured.as_ref().is_none_or(|old| !Arc::ptr_eq(old, &settings));

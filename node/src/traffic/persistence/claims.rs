@@ -1,6 +1,4 @@
-//! Arbitrates between simultaneous first connections of one client. A *binding* assigns a client to a backend, and a
-//! *claim* asks the client's *arbiter*, one of the directors, to create a binding unless one exists. This module does
-//! no I/O.
+//! Arbitrates between simultaneous first connections of one client. This module does no I/O.
 
 use std::net::IpAddr;
 

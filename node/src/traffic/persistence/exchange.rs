@@ -1,5 +1,4 @@
-//! Decides which bindings to broadcast, and when to copy all bindings of another director. A *binding* assigns a client
-//! to a backend. This module does no I/O.
+//! Decides which bindings to broadcast, and when to copy all bindings of another director. This module does no I/O.
 //!
 //! Each director broadcasts the bindings that it creates or prolongs, in numbered *updates*. A director that has just
 //! started, or that has missed an update, copies the sender's whole table page by page. No quorum is needed, and all

@@ -1,5 +1,5 @@
-//! Saves the bindings of a cluster's only director in its data directory. A *binding* assigns a client to a backend. In
-//! a larger cluster, a restarted director copies the bindings from the other directors instead.
+//! Saves the bindings of a cluster's only director in its data directory. In a larger cluster, a restarted director
+//! copies the bindings from the other directors instead.
 
 use std::io::{BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};

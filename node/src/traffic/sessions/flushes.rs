@@ -1,8 +1,7 @@
 //! Tracks the progress of this director's flushes. This module does no I/O.
 //!
-//! When a planned change (a director's join, drain or undrain) begins, every director *flushes*: it immediately
-//! replicates all sessions that exist at that time. The work is done by the *sweep*, which visits the whole session
-//! table in repeated passes.
+//! When a planned change begins, every director *flushes*: it immediately replicates all sessions that exist at that
+//! time. The work is done by the *sweep*, which visits the whole session table in repeated passes.
 
 use std::collections::BTreeMap;
 

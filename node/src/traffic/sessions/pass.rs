@@ -2,8 +2,7 @@
 //! to the store, queues the changes that the store has no room for, and updates the progress of flushes. This module
 //! does no I/O, so the daemon and the simulation run the same steps.
 //!
-//! A shard is one of the Raft groups that store sessions. A flush immediately replicates all sessions for a planned
-//! change (a director's join, drain or undrain).
+//! A flush immediately replicates all sessions for a planned change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -14,18 +14,33 @@ use crate::os::clock::mono_ms;
 /// The interval between two steps of the sweep. Each step scans a part of the session table.
 pub const STEP: Duration = Duration::from_millis(10);
 
-/// The interval between two steps while the table is empty and no flush is in progress.
-const IDLE_STEP: Duration = Duration::from_millis(40);
+/// The thread sleeps once the table has been empty for this long without a flush. The time covers several passes, which
+/// update the statistics and reclaim the freed slots.
+const IDLE_AFTER_MS: u64 = 2_000;
+
+/// The longest sleep. A new session or a change of the cluster state ends it sooner.
+const IDLE_STEP: Duration = Duration::from_secs(1);
 
 /// Runs the sweep until the daemon stops. Call this function on a dedicated thread, so that the sweep and the network
 /// tasks do not delay each other.
-pub fn run(sessions: &Sessions) {
+pub fn run(sessions: &Sessions, runtime: &tokio::runtime::Handle) {
     let (node, Some(forwarder)) = (&sessions.node, sessions.forwarder.get()) else { return };
     let table = forwarder.sessions().clone();
     let mut pass = Pass::new(&table);
-    let mut pause = STEP;
+    table.hooks.first_session.set_unpark();
+    let (mut changes, thread) = (node.store.cluster(), std::thread::current());
+    runtime.spawn(async move {
+        while changes.changed().await.is_ok() {
+            thread.unpark();
+        }
+    });
+    let mut worked_ms = mono_ms();
     while !node.has_begun(Shutdown::Stopping) {
-        std::thread::sleep(pause);
+        if table.sessions() == 0 && mono_ms() >= worked_ms + IDLE_AFTER_MS {
+            std::thread::park_timeout(IDLE_STEP);
+        } else {
+            std::thread::sleep(STEP);
+        }
         let Some(cluster) = node.cluster() else { continue };
         let inputs = StepInputs {
             now_ms: mono_ms(),
@@ -37,9 +52,11 @@ pub fn run(sessions: &Sessions) {
             leads: &node.store.shards_led(),
             flushes: &sessions.flushes,
         };
+        if table.sessions() > 0 || inputs.flush || pass.behind() {
+            worked_ms = inputs.now_ms;
+        }
         let actions =
             pass.step(&table, &inputs, |shard, changes| propose(sessions, shard, changes));
-        pause = if table.sessions() == 0 && !inputs.flush { IDLE_STEP } else { STEP };
         actions.probes.into_iter().for_each(|probe| forwarder.probe(probe));
         if actions.resync {
             node.store.attach_sink(table.clone());

@@ -1,10 +1,10 @@
-//! Runs the thread that empties the queues of the workers (the forwarding threads). This thread handles the workers'
-//! queries about unknown sessions, and registers new sessions with their witnesses. A query wakes the thread, because a
-//! packet is waiting for the answer. The thread finds new sessions by polling. After some seconds without any, it
-//! becomes *dormant*: it polls rarely, and the next new session wakes it.
+//! Runs the thread that empties the queues of the workers. This thread handles the workers' queries about unknown
+//! sessions, and registers new sessions with their witnesses. A query wakes the thread, because a packet is waiting for
+//! the answer. The thread finds new sessions by polling. After a short time without any, it becomes *dormant*: it wakes
+//! only for the heartbeats to the witnesses, and for the next new session.
 //!
-//! A witness is another director that keeps a copy of a young (not yet replicated) session in memory. If a witness may
-//! have missed registrations, a *full resync* scans the session table and sends all young sessions again.
+//! If a witness may have missed registrations, a *full resync* scans the session table and sends all young sessions
+//! again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +26,8 @@ use crate::traffic::forward::Forwarder;
 const BUSY_INTERVAL: Duration = Duration::from_micros(500);
 const IDLE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The time without work after which the thread becomes dormant, in milliseconds. It outlasts the first retransmissions
-/// of a SYN, because a session that is registered again after a split SYN does not wake the thread.
-const DORMANT_AFTER_MS: u64 = 4_000;
-
-/// The polling interval of the dormant thread. Every second poll sends a heartbeat to the witnesses.
-const DORMANT_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS / 2 + 1);
+/// The time without work after which the thread becomes dormant, in milliseconds.
+const DORMANT_AFTER_MS: u64 = 100;
 
 /// The time after a new session for which [`Forwarder::opens_sessions`] holds, in milliseconds.
 const OPENING_MS: u64 = 4_000;
@@ -52,19 +48,19 @@ const RESYNC_SLOTS: usize = 2_048;
 pub fn run(sessions: &Sessions, misses: &MissHandler) {
     let (node, Some(forwarder)) = (&sessions.node, sessions.forwarder.get()) else { return };
     let table = forwarder.sessions().clone();
+    forwarder.on_queries().set_unpark();
+    table.hooks.reregistration.set_unpark();
     let mut registration = Registration::default();
     let (mut more, mut pause) = (false, BUSY_INTERVAL);
     let (mut dormant, mut worked_ms) = (false, mono_ms());
     while !node.has_begun(Shutdown::Stopping) {
         if !more {
-            forwarder.wait_for_queries(pause);
+            std::thread::park_timeout(pause);
         }
         let handle_query = |worker, query| misses.handle(worker, query);
         more = forwarder.take_queries(MAX_QUERIES, handle_query);
-        let is_busy = node
-            .store
-            .registrar()
-            .is_some_and(|registrar| registration.poll(forwarder, &table, &registrar));
+        let registrar = node.store.registrar();
+        let is_busy = registrar.as_ref().is_some_and(|r| registration.poll(forwarder, &table, r));
         let now_ms = mono_ms();
         if more || registration.has_new_sessions {
             worked_ms = now_ms;
@@ -79,7 +75,8 @@ pub fn run(sessions: &Sessions, misses: &MissHandler) {
         pause = if is_busy || more {
             BUSY_INTERVAL
         } else if dormant && was_dormant && pause >= IDLE_INTERVAL {
-            DORMANT_INTERVAL
+            let due_ms = registrar.map_or(HEARTBEAT_MS, |registrar| registrar.heartbeats_in_ms());
+            Duration::from_millis(due_ms).max(IDLE_INTERVAL)
         } else {
             IDLE_INTERVAL.min(pause * 2)
         };

@@ -388,6 +388,15 @@ impl Registrar {
         out
     }
 
+    /// The time until heartbeats should be sent. A heartbeat may wait half an interval for those to other witnesses, so
+    /// that all of them soon share one wake-up.
+    pub fn heartbeats_in_ms(&self, now_ms: u64) -> u64 {
+        let queues = self.queues.values().filter(|queue| !queue.paused);
+        let sent = queues.map(|queue| queue.last_sent_ms.unwrap_or(0));
+        let Some((first, last)) = sent.clone().min().zip(sent.max()) else { return HEARTBEAT_MS };
+        (last.min(first + HEARTBEAT_MS / 2) + HEARTBEAT_MS).saturating_sub(now_ms)
+    }
+
     /// The statistics so far.
     pub fn stats(&self) -> RegistrarStats {
         RegistrarStats {

@@ -74,6 +74,23 @@ fn idle_registrar_sends_heartbeats() {
 }
 
 #[test]
+fn heartbeats_to_all_witnesses_converge() {
+    for offset_ms in 1..HEARTBEAT_MS {
+        let mut registrar = registrar(&cluster(3), 1_000);
+        resync_all(&mut registrar, 0);
+        registrar.queues.values_mut().next().unwrap().last_sent_ms = Some(offset_ms);
+        let mut now_ms = offset_ms;
+        let mut wake = || {
+            now_ms += registrar.heartbeats_in_ms(now_ms);
+            let silent = |queue: &Queue| now_ms - queue.last_sent_ms.unwrap();
+            assert!(registrar.queues.values().all(|queue| silent(queue) <= HEARTBEAT_MS * 3 / 2));
+            registrar.tick(now_ms).len()
+        };
+        assert_eq!([wake(), wake(), wake()][1..], [2, 2], "{offset_ms}");
+    }
+}
+
+#[test]
 fn resync_completes_when_last_record_is_sent() {
     let cluster = cluster(2);
     let mut registrar = registrar(&cluster, 10_000);

@@ -1,7 +1,4 @@
 //! Uses loom to model a session that is replaced by its duplicate while a worker forwards its packets.
-//!
-//! A duplicate is a second session for one connection, opened when a retransmitted SYN reaches another director. A slot
-//! is an index into the preallocated array of session records.
 
 use holdfast_schema::session::SessionSink;
 use loom::thread;

@@ -1,7 +1,4 @@
 //! Uses loom to model lookups in L2 while sessions are opened, freed and replaced.
-//!
-//! L2 is the index from flow keys to sessions that all threads share. A slot is a position in the preallocated array of
-//! session records.
 
 use loom::thread;
 
@@ -126,7 +123,7 @@ fn models_deferred_unlink_is_finished_once() {
         coverage.reached_if(record.get(word::STATE) & state::LINKED != 0);
         table.lookup(&key(1));
         looking.join().unwrap();
-        // The sweep (the periodic scan of all sessions) would make this call on its next visit.
+        // The sweep would make this call on its next visit.
         table.finish_free(slot, Wait::Yes);
         wait_for_reclaim(&table, &worker);
         assert_eq!(lookup_settled(&table, &key(1)), None);

@@ -1,9 +1,6 @@
 //! Checks the session table with loom. Each model runs in every order in which the loads and stores of two threads may
 //! take effect on weakly ordered memory, with a bounded number of preemptions.
 //!
-//! The slab is the preallocated array of session records, and a slot is an index into it. L2 is the index from flow
-//! keys to sessions that all threads share. L1 is a worker's private cache of that index.
-//!
 //! - `slab`: the slab without an index, including record versions and the epochs that delay the reuse of slots.
 //! - `index`: [`SessionTable`] with its real L2 ([`Index`](crate::session::storage::index::Index)).
 //! - `flow_cache`: the real L1 ([`FlowCache`]) over such a table.

@@ -1,10 +1,6 @@
 //! Uses loom to model the slab alone: its records, their versions, and the epochs that delay the reuse of slots. The
 //! session index is reduced to one atomic word that holds a slot or none. This word gives weaker memory ordering than
 //! the locks of the real index do, and the slab must be correct nevertheless.
-//!
-//! The slab is the preallocated array of session records, and a slot is an index into it. A worker is quiescent when it
-//! holds no slot, as is the case between two batches of packets. A guest is a thread that is not a worker and has
-//! registered to access records briefly.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

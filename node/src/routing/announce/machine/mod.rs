@@ -4,11 +4,9 @@
 //! returns [`Outputs`]: what to announce and which commands to propose to the cluster. The machine reads no clock. All times are monotonic
 //! milliseconds.
 //!
-//! A director announces the VIPs and the local IPs (LIPs), which are the source addresses of packets to backends.
-//! Before a director moves traffic, it records a *planned change* (a join, drain or undrain) in the cluster and waits
-//! for all directors to *flush*, that is, to replicate their unreplicated sessions. The routes are attached to a TUN
-//! device held by the *guard*, a process that withdraws the routes when the daemon crashes or hangs. BIRD is the
-//! routing daemon that announces the routes.
+//! A director announces the VIPs and the LIPs. Before a director moves traffic, it records a *planned change* in the
+//! cluster and waits for all directors to *flush*, that is, to replicate their unreplicated sessions. The routes are
+//! attached to a TUN device held by the *guard*.
 
 use holdfast_schema::cluster::{MemberState, PlannedChange, PlannedKind};
 

@@ -1,9 +1,7 @@
 //! Tests the announcement state machine against a simulated cluster, BIRD and guard.
 //!
-//! The guard is the process that withdraws (*releases*) the routes when the daemon crashes or hangs. A planned change
-//! is a join, drain or undrain. Before such a change, all directors *flush*, that is, replicate their sessions. A local
-//! IP (LIP) is a source address that directors use for packets to backends. A *level* is the preference with which
-//! routes are announced. The lowest preference, `Level::Draining`, makes a director the routers' *last resort*.
+//! Before such a change, all directors *flush*, that is, replicate their sessions. A *level* is the preference with
+//! which routes are announced. The lowest preference, `Level::Draining`, makes a director the routers' *last resort*.
 
 use super::*;
 use holdfast_schema::cluster::DirectorId;

@@ -1,133 +1,15 @@
 //! Wraps each system call that the rings and the workers need in a safe function.
 
+pub(crate) mod link;
+mod mapping;
+
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
-use std::ptr::NonNull;
 
 use holdfast_schema::flow::Addr;
 
-/// A memory mapping, unmapped when dropped.
-#[derive(Debug)]
-pub(crate) struct Mapping {
-    address: NonNull<u8>,
-    length: usize,
-}
-
-// SAFETY: a mapping belongs to the process, not to a thread. The type itself gives no access to
-// the bytes; code that turns its addresses into references is responsible for sharing them safely.
-unsafe impl Send for Mapping {}
-// SAFETY: as above; `&Mapping` gives addresses only.
-unsafe impl Sync for Mapping {}
-
-impl Mapping {
-    /// Zeroed private memory.
-    pub(crate) fn anonymous(length: usize) -> io::Result<Mapping> {
-        // SAFETY: a new anonymous mapping touches no existing memory.
-        let address = unsafe {
-            libc::mmap(
-                std::ptr::null_mut(),
-                length,
-                libc::PROT_READ | libc::PROT_WRITE,
-                libc::MAP_PRIVATE | libc::MAP_ANONYMOUS,
-                -1,
-                0,
-            )
-        };
-        Mapping::checked(address, length)
-    }
-
-    /// Maps `fd` at `offset`. The memory is shared with the kernel and faulted in at once.
-    pub(crate) fn shared(fd: BorrowedFd<'_>, length: usize, offset: i64) -> io::Result<Mapping> {
-        // SAFETY: a new mapping at an address of the kernel's choice touches no existing memory.
-        let address = unsafe {
-            libc::mmap(
-                std::ptr::null_mut(),
-                length,
-                libc::PROT_READ | libc::PROT_WRITE,
-                libc::MAP_SHARED | libc::MAP_POPULATE,
-                fd.as_raw_fd(),
-                offset,
-            )
-        };
-        Mapping::checked(address, length)
-    }
-
-    fn checked(address: *mut libc::c_void, length: usize) -> io::Result<Mapping> {
-        match NonNull::new(address.cast::<u8>()) {
-            Some(address) if address.as_ptr().cast() != libc::MAP_FAILED => {
-                Ok(Mapping { address, length })
-            }
-            _ => Err(io::Error::last_os_error()),
-        }
-    }
-
-    /// Asks for huge pages.
-    pub(crate) fn advise_huge_pages(&self) -> io::Result<()> {
-        // SAFETY: the range is exactly this mapping, and the advice does not change its contents.
-        let result = unsafe {
-            libc::madvise(self.address.as_ptr().cast(), self.length, libc::MADV_HUGEPAGE)
-        };
-        check(result).map(drop)
-    }
-
-    /// The mapping's length in bytes.
-    pub(crate) fn length(&self) -> usize {
-        self.length
-    }
-
-    /// The address of the mapping's first byte.
-    pub(crate) fn address(&self) -> NonNull<u8> {
-        self.address
-    }
-
-    /// A pointer to `count` values of `T` at `offset`, if they are in bounds and aligned.
-    pub(crate) fn at<T>(&self, offset: usize, count: usize) -> Option<NonNull<T>> {
-        let end = offset.checked_add(count.checked_mul(size_of::<T>())?)?;
-        if end > self.length || !offset.is_multiple_of(align_of::<T>()) {
-            return None;
-        }
-        // SAFETY: `offset` lies inside this mapping, so the sum is inside one allocation.
-        let at = unsafe { self.address.add(offset) };
-        Some(at.cast())
-    }
-}
-
-impl Drop for Mapping {
-    fn drop(&mut self) {
-        // SAFETY: the range is exactly what mmap gave, and nothing borrows from a dropped mapping.
-        // A failure would only leave it mapped, which is harmless.
-        unsafe { libc::munmap(self.address.as_ptr().cast(), self.length) };
-    }
-}
-
-/// A zeroed buffer followed by an inaccessible page. A system call that overruns the buffer fails with `EFAULT`.
-#[derive(Debug)]
-pub(super) struct GuardedBuffer {
-    mapping: Mapping,
-    length: usize,
-}
-
-impl GuardedBuffer {
-    /// A buffer of at least `length` bytes.
-    pub(super) fn new(length: usize) -> io::Result<GuardedBuffer> {
-        // SAFETY: the call takes only an integer.
-        let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
-        let length = length.next_multiple_of(page);
-        let mapping = Mapping::anonymous(length + page)?;
-        // SAFETY: the range is the last page of this mapping, to which nothing refers.
-        check(unsafe {
-            libc::mprotect(mapping.address.add(length).as_ptr().cast(), page, libc::PROT_NONE)
-        })?;
-        Ok(GuardedBuffer { mapping, length })
-    }
-
-    /// All bytes in front of the inaccessible page.
-    pub(super) fn bytes(&mut self) -> &mut [u8] {
-        // SAFETY: these bytes are mapped, initialised and writable, and `self` is borrowed exclusively.
-        unsafe { std::slice::from_raw_parts_mut(self.mapping.address.as_ptr(), self.length) }
-    }
-}
+pub(crate) use mapping::{GuardedBuffer, Mapping};
 
 /// Turns a C result into an `io::Result`.
 pub(crate) fn check(result: libc::c_int) -> io::Result<libc::c_int> {
@@ -140,75 +22,6 @@ pub(crate) fn owned(result: libc::c_int) -> io::Result<OwnedFd> {
     // SAFETY: the caller passes the result of a call that creates a descriptor, so it is open and
     // has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
-}
-
-/// How an XDP program runs on an interface (linux/if_link.h).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum XdpFlags {
-    /// In the kernel's network stack, after the driver has received the packet (generic XDP).
-    Skb = 1 << 1,
-    /// In the driver.
-    Driver = 1 << 2,
-}
-
-/// Attaches an XDP program to an interface (`BPF_LINK_CREATE`). The program stays attached as long as the returned
-/// descriptor, or a duplicate of it, is open.
-pub(crate) fn xdp_link(
-    program: BorrowedFd<'_>,
-    interface: u32,
-    flags: XdpFlags,
-) -> io::Result<OwnedFd> {
-    const BPF_LINK_CREATE: libc::c_int = 28;
-    const BPF_XDP: u32 = 37;
-    let attributes =
-        [program.as_raw_fd().cast_unsigned(), interface, BPF_XDP, flags as u32, 0, 0, 0, 0];
-    // SAFETY: the attributes have the layout that this command expects, and they outlive the call. The call creates a
-    // new descriptor.
-    let result = unsafe {
-        libc::syscall(libc::SYS_bpf, BPF_LINK_CREATE, attributes.as_ptr(), size_of_val(&attributes))
-    };
-    owned(result as libc::c_int)
-}
-
-/// Atomically replaces the program of a link, so that no packet is missed (`BPF_LINK_UPDATE`).
-pub(crate) fn replace_program(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
-    const BPF_LINK_UPDATE: libc::c_int = 29;
-    let attributes = [link.as_raw_fd().cast_unsigned(), program.as_raw_fd().cast_unsigned(), 0, 0];
-    // SAFETY: the attributes have the layout that this command expects, and they outlive the call.
-    let result = unsafe {
-        libc::syscall(libc::SYS_bpf, BPF_LINK_UPDATE, attributes.as_ptr(), size_of_val(&attributes))
-    };
-    check(result as libc::c_int).map(drop)
-}
-
-/// The interface index of an XDP link, or 0 if the interface is gone (`BPF_OBJ_GET_INFO_BY_FD`).
-pub(crate) fn link_interface(link: BorrowedFd<'_>) -> io::Result<u32> {
-    const BPF_OBJ_GET_INFO_BY_FD: libc::c_int = 15;
-    /// The start of `struct bpf_link_info` for XDP: type, ID, program, padding, interface index.
-    type Info = [u32; 6];
-    let mut info: Info = [0; 6];
-    #[repr(C)]
-    struct Attributes {
-        fd: u32,
-        length: u32,
-        info: u64,
-    }
-    let attributes = Attributes {
-        fd: link.as_raw_fd().cast_unsigned(),
-        length: size_of::<Info>() as u32,
-        info: (&raw mut info).expose_provenance() as u64,
-    };
-    // SAFETY: the kernel reads the attributes and writes at most `length` bytes to `info`; both outlive the call.
-    let result = unsafe {
-        libc::syscall(
-            libc::SYS_bpf,
-            BPF_OBJ_GET_INFO_BY_FD,
-            &raw const attributes,
-            size_of_val(&attributes),
-        )
-    };
-    check(result as libc::c_int)?;
-    Ok(info[4])
 }
 
 /// CLOCK_MONOTONIC in nanoseconds.
@@ -408,14 +221,5 @@ mod tests {
         assert_eq!(wait(0), idle);
         second.signal();
         assert_eq!(wait(1_000), Ready { socket: true, ..idle });
-    }
-
-    #[test]
-    fn mapping_rejects_out_of_bounds_and_misaligned_access() {
-        let mapping = Mapping::anonymous(4096).unwrap();
-        assert!(mapping.at::<u64>(0, 512).is_some());
-        assert!(mapping.at::<u64>(8, 512).is_none());
-        assert!(mapping.at::<u64>(4, 1).is_none(), "the offset is misaligned");
-        assert!(mapping.at::<u64>(usize::MAX - 7, 1).is_none(), "the end offset overflows");
     }
 }

@@ -1,0 +1,75 @@
+//! Creates and updates the BPF links that keep an XDP program attached.
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+
+use super::{check, owned};
+
+/// How an XDP program runs on an interface (linux/if_link.h).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum XdpFlags {
+    /// In the kernel's network stack, after the driver has received the packet (generic XDP).
+    Skb = 1 << 1,
+    /// In the driver.
+    Driver = 1 << 2,
+}
+
+/// Attaches an XDP program to an interface (`BPF_LINK_CREATE`). The program stays attached as long as the returned
+/// descriptor, or a duplicate of it, is open.
+pub(crate) fn xdp_link(
+    program: BorrowedFd<'_>,
+    interface: u32,
+    flags: XdpFlags,
+) -> io::Result<OwnedFd> {
+    const BPF_LINK_CREATE: libc::c_int = 28;
+    const BPF_XDP: u32 = 37;
+    let attributes =
+        [program.as_raw_fd().cast_unsigned(), interface, BPF_XDP, flags as u32, 0, 0, 0, 0];
+    // SAFETY: the attributes have the layout that this command expects, and they outlive the call. The call creates a
+    // new descriptor.
+    let result = unsafe {
+        libc::syscall(libc::SYS_bpf, BPF_LINK_CREATE, attributes.as_ptr(), size_of_val(&attributes))
+    };
+    owned(result as libc::c_int)
+}
+
+/// Atomically replaces the program of a link, so that no packet is missed (`BPF_LINK_UPDATE`).
+pub(crate) fn replace_program(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
+    const BPF_LINK_UPDATE: libc::c_int = 29;
+    let attributes = [link.as_raw_fd().cast_unsigned(), program.as_raw_fd().cast_unsigned(), 0, 0];
+    // SAFETY: the attributes have the layout that this command expects, and they outlive the call.
+    let result = unsafe {
+        libc::syscall(libc::SYS_bpf, BPF_LINK_UPDATE, attributes.as_ptr(), size_of_val(&attributes))
+    };
+    check(result as libc::c_int).map(drop)
+}
+
+/// The interface index of an XDP link, or 0 if the interface is gone (`BPF_OBJ_GET_INFO_BY_FD`).
+pub(crate) fn link_interface(link: BorrowedFd<'_>) -> io::Result<u32> {
+    const BPF_OBJ_GET_INFO_BY_FD: libc::c_int = 15;
+    /// The start of `struct bpf_link_info` for XDP: type, ID, program, padding, interface index.
+    type Info = [u32; 6];
+    let mut info: Info = [0; 6];
+    #[repr(C)]
+    struct Attributes {
+        fd: u32,
+        length: u32,
+        info: u64,
+    }
+    let attributes = Attributes {
+        fd: link.as_raw_fd().cast_unsigned(),
+        length: size_of::<Info>() as u32,
+        info: (&raw mut info).expose_provenance() as u64,
+    };
+    // SAFETY: the kernel reads the attributes and writes at most `length` bytes to `info`; both outlive the call.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            BPF_OBJ_GET_INFO_BY_FD,
+            &raw const attributes,
+            size_of_val(&attributes),
+        )
+    };
+    check(result as libc::c_int)?;
+    Ok(info[4])
+}
