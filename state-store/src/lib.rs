@@ -1,11 +1,35 @@
-//! Replicates the state of a Holdfast cluster with raft-rs, stores it in RocksDB and exchanges it over QUIC. One Raft
-//! group, the control group, stores membership and configuration. The session groups, or shards, store sessions. A
-//! session is young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a copy
-//! in memory.
+//! Replicates the state of a Holdfast cluster with raft-rs, stores it in RocksDB and exchanges it over QUIC.
 //!
 //! [`Store`] is the handle that the rest of the daemon uses. Sessions are submitted through [`Store::propose`]. On
 //! every director, the store delivers the sessions to the director's [`holdfast_schema::session::SessionSink`]. The
 //! store does not handle packets.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | control group | the Raft group that stores membership and configuration; its leader is the *control leader* |
+//! | shard, session group | one of the Raft groups that store sessions |
+//! | generation | a group's number, which increases when the group is re-created after losing its majority |
+//! | driver | the component that runs local replicas: one for the control group, and one for all shards |
+//! | feed | the queue of session changes that this director wants to propose |
+//! | sink | the receiver of applied session changes; in the daemon, the session table |
+//! | image | a state machine's encoded records, as sent in a snapshot |
+//! | checkpoint | a write of a state machine's changed records, after which older log entries can be discarded |
+//! | barrier | a no-op entry whose index is reported once it has been applied |
+//! | incarnation | of a director: its boot count; of a session: one use of its addresses and ports |
+//! | identity | a director's stored IDs, key, certificate and boot count |
+//! | pinned key | the public key that the member list records for a director |
+//! | join slot | the cluster's record of an unused join token |
+//! | format | a version of the data that directors store and exchange |
+//! | LIP | a local IP address, which a director uses as the source of packets to backends |
+//! | owner | the director that forwards a session's client packets |
+//! | young session | a session that has not been replicated through Raft yet |
+//! | witness | a director that holds a copy of another director's young session in memory |
+//! | orphan | an established young session whose owner has failed; its witnesses propose it for replication |
+//! | bucket | one of 64 hash values of a client's address, port and protocol; it selects the shard and the witnesses |
+//! | miss | a packet whose session is unknown or possibly stale; the director sends a *query* for it |
+//! | denial | the answer that no such session exists |
+//! | duplicate session | a second session for one connection, opened by a retransmitted SYN at another director |
+//! | node layer | the part of the daemon that uses this crate |
 //!
 //! | module | what it is |
 //! |---|---|
@@ -19,6 +43,7 @@
 //! | [`raft`] | the Raft groups (built on raft-rs), their logs and the threads that drive them |
 //! | [`storage`] | RocksDB, the director's identity |
 //! | [`peer`], [`pki`] | QUIC between directors, keys and certificates |
+//! | [`memory`] | an in-memory network for tests and benchmarks |
 //! | `simulation` | support for deterministic simulation (feature `simulation`) |
 //! | `store` | the `Store` handle, which finds leaders, queries peers and joins a cluster |
 #![forbid(unsafe_code)]

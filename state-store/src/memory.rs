@@ -183,6 +183,8 @@ async fn send_heartbeats(inner: Weak<Inner>, node: Weak<Node>) {
         }
         let now_ms = node.now_ms();
         node.liveness.lock().advance(now_ms);
+        let steady = node.liveness.lock().is_steady(now_ms);
+        node.receiver.steady(steady);
         let incarnation = node.incarnation.load(Ordering::Relaxed);
         if incarnation == 0 {
             continue;

@@ -1,6 +1,4 @@
-//! Defines the store's counters, which are plain atomics that the metrics exporter reads. A shard is one of the Raft
-//! groups that replicate sessions. A miss is a packet whose session a director does not have. A witness is a director
-//! that holds a copy of a session until the session is replicated.
+//! Defines the store's counters, which are plain atomics that the metrics exporter reads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -24,6 +24,13 @@ pub trait Transport: Send + Sync {
     fn send_periodic(&self, to: DirectorId, message: Bytes) {
         self.send(to, TrafficClass::Control, message);
     }
+    /// Sends messages of the class `Control` at once, in the same packets as this director's heartbeat if that is nearly
+    /// due.
+    fn send_with_heartbeat(&self, messages: Vec<(DirectorId, Bytes)>) {
+        messages
+            .into_iter()
+            .for_each(|(to, message)| self.send(to, TrafficClass::Control, message));
+    }
     /// Sets whether periodic messages may be delayed. Initially they may not.
     fn allow_deferral(&self, _allowed: bool) {}
     /// Whether the send queue to a peer is congested. If so, non-urgent messages should be held back, because a full
@@ -81,6 +88,8 @@ pub trait Receiver: Send + Sync {
     fn try_message(&self, _from: DirectorId, _message: &Bytes) -> bool {
         false
     }
+    /// Receives [`crate::liveness::Liveness::is_steady`] with every heartbeat, on the thread that sends heartbeats.
+    fn steady(&self, steady: bool);
     /// Handles a request. The future yields the reply.
     fn request(&self, from: DirectorId, body: Bytes) -> BoxFuture<'static, Bytes>;
     /// Handles a complete Raft snapshot. `image` holds the snapshot's data.

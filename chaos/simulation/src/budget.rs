@@ -1,5 +1,4 @@
-//! Limits the number of permitted losses over many seeds. A permitted loss is a lost connection that an injected fault
-//! explains and that therefore does not fail the run.
+//! Limits the number of permitted losses over many seeds.
 //!
 //! A rule that permits too many losses hides real bugs, and only the number of losses reveals such a rule. Each
 //! combination of cause and kind of loss therefore has a budget: twice the measured rate. An exceeded budget means that

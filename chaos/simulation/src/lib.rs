@@ -6,6 +6,24 @@
 //! network and machines ([`world`]); and each director's I/O ([`director`]). A seed determines the whole run
 //! ([`plan`]). [`run`] runs one seed and reports violated rules, [`soak`] runs many seeds, and [`budget`] limits the
 //! number of connections that may be lost to injected faults.
+//!
+//! [`holdfast_state_store`] defines the store's terms, such as shard, young session, witness, owner and miss.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | plan | the cluster, traffic and faults of one run |
+//! | coverage point | a counter that shows that a run reached a rare code path |
+//! | permitted loss | a lost connection that an injected fault explains, and that therefore does not fail the run |
+//! | core | a part of the product that makes decisions but performs no I/O |
+//! | turn | one run of a director's periodic work |
+//! | dialogue | the requests and responses on one connection, which the client describes in its *preamble* |
+//! | record | one director's copy of a session |
+//! | parked packet | a packet that a director holds back while it queries other directors for the session |
+//! | split SYN | a SYN and its retransmission that reach different directors, which open duplicate sessions |
+//! | planned change | a director's join, drain or undrain |
+//! | flush | the replication of all sessions before a planned change moves traffic |
+//! | fast lane | the XDP program's forwarding of established sessions without a worker |
+//! | guard | the process that withdraws a director's routes when its daemon crashes or hangs |
 #![forbid(unsafe_code)]
 
 pub mod budget;

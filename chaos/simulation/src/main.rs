@@ -1,5 +1,4 @@
-//! Implements `holdfast-simulate`, which replays one seed of the simulation or runs many seeds. A coverage point is a
-//! counter that shows that a run reached a rare code path.
+//! Implements `holdfast-simulate`, which replays one seed of the simulation or runs many seeds.
 #![forbid(unsafe_code)]
 
 use std::io::{ErrorKind, IsTerminal, Write};

@@ -1,8 +1,4 @@
 //! Runs one seed of the simulation and reports the result.
-//!
-//! A plan holds the cluster, traffic and faults of one simulation run. A coverage point is a counter that shows that a
-//! run reached a rare code path. A permitted loss is a lost connection that an injected fault explains and that
-//! therefore does not fail the run.
 
 use std::any::Any;
 use std::fmt::Write;

@@ -1,7 +1,4 @@
 //! Runs many seeds on several threads (a soak run) and reports progress.
-//!
-//! A coverage point is a counter that shows that a run reached a rare code path. A permitted loss is a lost connection
-//! that an injected fault explains and that therefore does not fail the run.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -15,10 +15,11 @@ use holdfast_director::xdp::monotonic_ns;
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::XdpMode;
 use holdfast_schema::session::SessionFlags;
+use holdfast_test_support::link::{Link, wait_for};
+use holdfast_test_support::privileged;
 
-use crate::common::reflector::{self, config, datagram};
-use crate::common::{Link, privileged, wait_for};
 use crate::director::{PEER, VIP, link, ready_tables, start};
+use crate::reflector::{self, config, datagram};
 
 /// Supervises the worker until it has begun a new long sleep.
 fn fall_asleep(supervise: impl Fn(u64), waits: impl Fn() -> u64) {

@@ -154,7 +154,7 @@ fn helper_daemon() {
             }
             "release-stalled" => guard.release_stalled(),
             "end-if-frozen" => {
-                guard.kill_if_frozen(Duration::from_millis(300));
+                guard.kill_if_frozen();
             }
             "start" => {
                 guard.start().unwrap();

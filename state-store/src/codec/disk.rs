@@ -1,7 +1,4 @@
 //! Defines the records that the store keeps on disk. Snapshots contain the same records.
-//!
-//! A *shard* is a Raft group that stores sessions, and the *control group* stores membership and configuration. A
-//! group's *generation* increases whenever the group is re-created after losing its majority.
 
 use bincode::{Decode, Encode};
 use holdfast_schema::cluster::{ClusterState, DirectorId, ReplicaId, RevisionInfo};

@@ -1,8 +1,4 @@
 //! Defines the messages that directors exchange, and the contents of Raft log entries.
-//!
-//! A *shard*, or session group, is a Raft group that stores sessions. The *control group* stores membership and
-//! configuration. A *young* session has not been replicated yet, and its *witnesses* are the directors that hold a copy
-//! until then. The *node layer* is the part of the daemon that uses this crate and sends its own messages through it.
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,5 @@
-//! Decides when the cluster switches to a newer format. A format is a version of the data that directors store and
-//! exchange. Each member announces the newest format that its software release can read.
+//! Decides when the cluster switches to a newer format. Each member announces the newest format that its software
+//! release can read.
 
 use std::collections::BTreeMap;
 

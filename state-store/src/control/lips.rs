@@ -1,5 +1,4 @@
-//! Assigns local IPs (LIPs) to directors. A LIP is an address that a director uses as the source of packets to
-//! backends. The *pool* consists of the configured prefixes from which LIPs are taken.
+//! Assigns local IPs (LIPs) to directors. The *pool* consists of the configured prefixes from which LIPs are taken.
 //!
 //! A LIP stays with its director until that director is removed, the LIP leaves the configured pool, or
 //! `lips-per-director` is reduced. The LIP is then quarantined, because sessions may still use it. It can be assigned

@@ -1,5 +1,5 @@
 //! Applies the commands that change the cluster's members: a director joins, starts, is declared down or up, changes
-//! its state, or is removed. A director's incarnation is its boot count.
+//! its state, or is removed.
 
 use std::net::SocketAddr;
 

@@ -1,14 +1,13 @@
-//! Implements the control group's state machine, which is deterministic and uses no I/O and no clock. The control group
-//! is the Raft group that stores the cluster's membership and configuration.
+//! Implements the control group's state machine, which is deterministic and uses no I/O and no clock.
 //!
 //! Every replica applies the same commands in the same order, and reaches the same state and the same outcomes. A
 //! refused command changes only the list of remembered request IDs. Checks that need a clock or the network, such as
 //! whether a join token has expired or a director is reachable, are made by the leader before it proposes a command.
 //!
 //! During an upgrade, members that run different software releases apply the same entries. An entry's effect must
-//! therefore depend only on the entry and the state. The effect may change only together with the state's format (the
-//! version of the stored data), and `tests/history.rs` checks that it stays the same within each format. Rules that may
-//! differ between releases, such as which configurations are valid, are checked by the leader ([`objection`]).
+//! therefore depend only on the entry and the state. The effect may change only together with the state's format, and
+//! `tests/history.rs` checks that it stays the same within each format. Rules that may differ between releases, such as
+//! which configurations are valid, are checked by the leader ([`objection`]).
 
 mod certificates;
 mod configure;

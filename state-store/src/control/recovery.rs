@@ -1,9 +1,7 @@
-//! Recovers the control group after it has permanently lost its majority. The control group is the Raft group that
-//! stores the cluster's membership and configuration.
+//! Recovers the control group after it has permanently lost its majority.
 //!
 //! This module decides whether the local director may re-create the group from its own copy of the state, and computes
-//! the initial state of the re-created group. Each re-creation starts a new generation of the group. The module also
-//! restores a cluster from a backup.
+//! the initial state of the re-created group. The module also restores a cluster from a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

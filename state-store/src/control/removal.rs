@@ -1,8 +1,7 @@
 //! Checks that every Raft group keeps a quorum when a director is removed. The check uses each group's current voters.
 //!
-//! The control group is the Raft group that stores the membership. Its state machine cannot make this check, because
-//! the voter lists are internal to Raft and not part of the replicated state. The control group's leader therefore
-//! makes the check before it proposes the removal.
+//! The control group's state machine cannot make this check, because the voter lists are internal to Raft and not part
+//! of the replicated state. The group's leader therefore makes the check before it proposes the removal.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, Refusal, RefusalCode};
 

@@ -1,8 +1,5 @@
 //! Validates a cluster configuration. The configuration must satisfy the same rules as a configuration file (the rules
 //! of the schema crate), and must not conflict with the subnets that the directors are connected to.
-//!
-//! A local IP (LIP) is an address that a director uses as the source of packets to backends. A format is a version of
-//! the data that directors store and exchange.
 
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, Refusal, RefusalCode, RevisionCommand,

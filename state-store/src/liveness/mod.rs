@@ -4,8 +4,8 @@
 //!
 //! Every director observes the heartbeats of every other director, and every heartbeat carries the sender's own
 //! observations of the others ([`View`]). Each director therefore has one [`Observation`] for every pair of observer
-//! and observed director (the subject). The control group is the Raft group that stores the membership. Its leader
-//! turns the observations into *verdicts* ([`Liveness::evaluate`]):
+//! and observed director (the subject). The control leader turns the observations into *verdicts*
+//! ([`Liveness::evaluate`]):
 //!
 //! - *down*: more than half of the live observers have received no heartbeat from the member for
 //!   [`Timing::down_after_ms`]. If the link between two directors fails in one direction, neither is declared down as
@@ -370,6 +370,21 @@ impl Liveness {
         }
         member.last_verdict = Some((key.0, key.1, now_ms));
         true
+    }
+
+    /// Whether the cluster is *steady*: no member is down, no heartbeat is overdue here, and every member reports recent
+    /// heartbeats of all others. No verdict can be due in a steady cluster.
+    pub fn is_steady(&self, now_ms: u64) -> bool {
+        let is_received = |observer: DirectorId, id: DirectorId, subject: &Member| {
+            let limit = if observer == self.me { SILENT_MS } else { self.timing.up_within_ms };
+            let observation = self.observation(now_ms, observer, id, subject);
+            matches!(observation, Observation::Received(age) if u64::from(age) <= limit)
+        };
+        self.members.contains_key(&self.me)
+            && self.members.iter().all(|(id, subject)| {
+                let mut observers = self.members.keys().filter(|observer| *observer != id);
+                !subject.down && observers.all(|observer| is_received(*observer, *id, subject))
+            })
     }
 
     /// The members whose heartbeats are overdue. A member appears in this list long before it would be declared down.

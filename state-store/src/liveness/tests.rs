@@ -1,8 +1,5 @@
 //! Tests failure detection by running the detectors of several directors in one thread. Every 100 ms of simulated time,
 //! each running detector sends a heartbeat to every other detector, and the test decides which heartbeats are lost.
-//!
-//! A verdict is the leader's decision to declare a member down or up. A stall is a period in which a director does not
-//! run. A director's incarnation is its boot count.
 
 use proptest::prelude::*;
 
@@ -139,6 +136,26 @@ fn member_with_overdue_heartbeats_is_reported_as_silent() {
         cluster.send_heartbeats(&|_, _| true);
     }
     assert_eq!(silent(&cluster, 0), [id(2)]);
+}
+
+#[test]
+fn silent_restarted_or_down_member_ends_steadiness() {
+    let mut cluster = Cluster::new(3);
+    let steady_after = |cluster: &mut Cluster, ms, passes: &dyn Fn(usize, usize) -> bool| {
+        cluster.run(ms, 0, false, passes);
+        cluster.cores[0].is_steady(cluster.now_ms)
+    };
+    assert!(steady_after(&mut cluster, 200, ALL));
+    assert!(!steady_after(&mut cluster, 200, &|from, to| (from, to) != (2, 0)));
+    assert!(steady_after(&mut cluster, 100, ALL));
+    assert!(!steady_after(&mut cluster, 600, &|from, to| (from, to) != (2, 1)), "as reported");
+    for (incarnation, verdict, expected) in
+        [(1, Verdict::Down, false), (1, Verdict::Up, true), (2, Verdict::Up, false)]
+    {
+        cluster.committed[2].incarnation = incarnation;
+        cluster.commit(&Decision { director: id(2), incarnation, verdict });
+        assert_eq!(steady_after(&mut cluster, 200, ALL), expected, "{incarnation} {verdict:?}");
+    }
 }
 
 #[test]

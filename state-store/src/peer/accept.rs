@@ -1,8 +1,4 @@
 //! Accepts connections from other directors, authenticates them and dispatches their streams.
-//!
-//! The member list records the public key of each director, which is called its *pinned* key. A director is
-//! authenticated by that key. After the TLS handshake, both sides exchange a *hello* message, which states the sender's
-//! ID and the connection's purpose.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

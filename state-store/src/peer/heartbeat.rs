@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use quinn::{Connection, RecvStream, VarInt};
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, timeout_at};
 
 use super::TrafficClass;
 use super::metrics::add;
@@ -16,22 +16,31 @@ use super::network::Shared;
 use super::registry::Entry;
 use super::wire::{Heartbeat, MAX_HEARTBEAT};
 
-/// Time between two heartbeats.
+/// The longest time between two heartbeats.
 const INTERVAL: Duration = Duration::from_millis(100);
+
+/// The time by which a heartbeat may be sent early to share a packet with other messages.
+const MAX_ADVANCE: Duration = Duration::from_millis(20);
 
 /// Sends heartbeats and advances the failure detector's clock. A large jump of that clock tells the detector that this
 /// director has *stalled*, that is, did not run for a while.
 pub(super) async fn run(shared: Arc<Shared>) {
-    let mut ticks = tokio::time::interval(INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut sequence = 0;
+    let (mut sequence, mut due) = (0, Instant::now());
     loop {
-        ticks.tick().await;
-        let (stall, views) = {
+        let _ = timeout_at(due, shared.flush.notified()).await;
+        // Deferred messages wait at most until now, and share a packet with the heartbeat.
+        shared.peers.read().values().for_each(|p| p.link(TrafficClass::Control).queue.flush());
+        let now = Instant::now();
+        if now + MAX_ADVANCE < due {
+            continue;
+        }
+        due = now + INTERVAL;
+        let (stall, views, steady) = {
             let mut liveness = shared.liveness.lock();
             let now_ms = shared.now_ms();
-            (liveness.advance(now_ms), liveness.views(now_ms))
+            (liveness.advance(now_ms), liveness.views(now_ms), liveness.is_steady(now_ms))
         };
+        shared.handler.steady(steady);
         if let Some(stalled_ms) = stall {
             add(&shared.metrics.stalls, 1);
             tracing::warn!(
@@ -39,15 +48,12 @@ pub(super) async fn run(shared: Arc<Shared>) {
                 "this director was stalled; failure detection ignores that period"
             );
         }
-        // Deferred messages wait at most until now, and share a packet with the heartbeat.
-        shared.peers.read().values().for_each(|p| p.link(TrafficClass::Control).queue.flush());
         let incarnation = shared.incarnation.load(Ordering::Relaxed);
         if incarnation == 0 {
             continue;
         }
         sequence += 1;
-        let payload = shared.payload.lock().clone();
-        let heartbeat = Heartbeat { incarnation, sequence, views, payload }.encode();
+        let heartbeat = Heartbeat { incarnation, sequence, views }.encode();
         let connections: Vec<Connection> = {
             let peers = shared.peers.read();
             peers
@@ -102,14 +108,5 @@ pub(super) async fn receive(shared: &Shared, entry: &Entry, mut stream: RecvStre
     };
     if known {
         add(&shared.metrics.heartbeats_in, 1);
-        // If the queue to the heartbeat handler is full, skip this heartbeat. The next heartbeat arrives in 100 ms.
-        if shared.handler.handles_heartbeats()
-            && shared
-                .heartbeats
-                .try_send((entry.peer, heartbeat.incarnation, heartbeat.payload))
-                .is_err()
-        {
-            add(&shared.metrics.heartbeats_unhandled, 1);
-        }
     }
 }

@@ -1,6 +1,5 @@
 //! Sends messages to other directors. For each peer and traffic class there is a *link*: a message queue, and a task
-//! that keeps the connection up. A peer is authenticated by its *pinned* key, which is the public key that the member
-//! list gives for it. After the TLS handshake, each side sends a *hello* with its ID and the connection's purpose.
+//! that keeps the connection up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

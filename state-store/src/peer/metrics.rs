@@ -117,7 +117,7 @@ counters! {
         heartbeats_skipped,
         /// Malformed heartbeats received.
         heartbeats_malformed,
-        /// Payloads of heartbeats dropped because the handler lagged behind.
+        /// Always 0, because heartbeats carry no payload.
         heartbeats_unhandled,
         /// Connections closed because the peer broke the protocol.
         protocol_violations,

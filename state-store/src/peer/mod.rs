@@ -235,13 +235,8 @@ pub trait Inbound: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<(), String>>;
     /// Handles a join request from a peer without a certificate, and returns the response.
     fn join(&self, from: SocketAddr, request: Bytes) -> BoxFuture<'static, Bytes>;
-    /// Handles a heartbeat's payload. Must not block. Heartbeats may be skipped if the handler falls behind.
-    fn heartbeat(&self, from: DirectorId, incarnation: u64, payload: Bytes);
-    /// Whether [`Inbound::heartbeat`] is to be called. This function is called on the thread `hf-peers`.
-    fn handles_heartbeats(&self) -> bool {
-        true
-    }
-
+    /// Receives [`crate::liveness::Liveness::is_steady`] with every heartbeat, on the thread `hf-peers`.
+    fn steady(&self, _steady: bool) {}
     /// Handles a peer's report that this director was removed from the cluster. Called only for the first report.
     fn removed(&self, by: DirectorId) {
         let _ = by;

@@ -1,5 +1,4 @@
-//! Defines the handle to the *transport* (the QUIC connections between directors), and the state that the transport's
-//! tasks share. A peer is authenticated by its *pinned* key, which is the public key that the member list gives for it.
+//! Defines the handle to the transport, and the state that the transport's tasks share.
 
 use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -14,7 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use quinn::udp::UdpSocketState;
 use quinn::{AsyncUdpSocket, Endpoint, Runtime, TokioRuntime};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
 use super::error::{NetError, close};
 use super::link::Peer;
@@ -23,7 +22,6 @@ use super::pacer::Pacer;
 use super::queue::SendQueue;
 use super::registry::Registry;
 use super::tls::Tls;
-use super::wire::MAX_HEARTBEAT_PAYLOAD;
 use super::{
     Inbound, Limits, NetworkConfig, PeerInfo, PeerLiveness, TrafficClass, accept, heartbeat,
     request, snapshot, tls,
@@ -39,9 +37,6 @@ const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// How long a shutdown waits for the socket to be closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Maximum number of heartbeats queued for the handler.
-const HEARTBEAT_BACKLOG: usize = 1_024;
 
 /// The state shared by all tasks of one transport.
 pub(super) struct Shared {
@@ -64,9 +59,8 @@ pub(super) struct Shared {
     removal_reported: AtomicBool,
     /// Whether periodic messages may wait for other messages.
     defers: AtomicBool,
-    pub(super) payload: Mutex<Bytes>,
-    /// The queue of received heartbeats for the handler.
-    pub(super) heartbeats: mpsc::Sender<(DirectorId, u64, Bytes)>,
+    /// Makes the heartbeat task flush the control connections.
+    pub(super) flush: Notify,
     pub(super) snapshots_out: Semaphore,
     pub(super) snapshots_in: Semaphore,
     pub(super) snapshot_pacer: Mutex<Pacer>,
@@ -219,7 +213,6 @@ impl Network {
             Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime))
                 .map_err(|e| failed(&e))?
         };
-        let (heartbeats, mut heartbeat_receiver) = mpsc::channel(HEARTBEAT_BACKLOG);
         let limits = config.limits;
         let me = config.identity.director();
         let (stopping, mut stop) = watch::channel(false);
@@ -238,8 +231,7 @@ impl Network {
             next_director_id: AtomicU32::new(0),
             removal_reported: AtomicBool::new(false),
             defers: AtomicBool::new(false),
-            payload: Mutex::default(),
-            heartbeats,
+            flush: Notify::new(),
             snapshots_out: Semaphore::new(limits.snapshots_out),
             snapshots_in: Semaphore::new(limits.snapshots_in),
             snapshot_pacer: Mutex::new(Pacer::new(
@@ -260,14 +252,6 @@ impl Network {
         });
         shared.spawn(&shared.peer_runtime, accept::run(shared.clone(), endpoint.clone()));
         shared.spawn(&shared.peer_runtime, heartbeat::run(shared.clone()));
-        shared.spawn(&handler_runtime, {
-            let handler = shared.handler.clone();
-            async move {
-                while let Some((from, incarnation, payload)) = heartbeat_receiver.recv().await {
-                    handler.heartbeat(from, incarnation, payload);
-                }
-            }
-        });
         let address = endpoint.local_addr().ok();
         std::thread::Builder::new()
             .name("hf-peers".to_owned())
@@ -349,16 +333,6 @@ impl Network {
         self.shared.incarnation.store(incarnation, Ordering::Relaxed);
     }
 
-    /// Sets the payload of future heartbeats. A payload above 47 kB is refused, and the previous payload is kept.
-    pub fn set_heartbeat_payload(&self, payload: Bytes) -> Result<(), NetError> {
-        let (bytes, limit) = (payload.len(), MAX_HEARTBEAT_PAYLOAD);
-        if bytes > limit {
-            return Err(NetError::TooLarge { item: "a heartbeat's payload", bytes, limit });
-        }
-        *self.shared.payload.lock() = payload;
-        Ok(())
-    }
-
     /// Installs a renewed certificate, which must be for the same director, cluster and key. Established connections
     /// keep using the old certificate.
     pub fn set_identity(&self, identity: &Identity) -> Result<(), NetError> {
@@ -382,11 +356,19 @@ impl Network {
     }
 
     /// Queues a periodic message for the control connection. If [`Network::allow_deferral`] permits it, the message
-    /// waits to share a packet with the next other message. That usually takes up to 50 ms, and at most 100 ms.
+    /// waits to share a packet with the next other message. That takes at most 100 ms.
     pub fn send_periodic(&self, to: DirectorId, message: Bytes) {
         let may_wait = self.shared.defers.load(Ordering::Relaxed);
         let push = if may_wait { SendQueue::push_deferred } else { SendQueue::push };
         self.enqueue(to, TrafficClass::Control, message, push);
+    }
+
+    /// Sends messages on the control connections at once, together with the heartbeat if that is nearly due.
+    pub fn send_with_heartbeat(&self, messages: Vec<(DirectorId, Bytes)>) {
+        for (to, message) in messages {
+            self.enqueue(to, TrafficClass::Control, message, SendQueue::push_unflushed);
+        }
+        self.shared.flush.notify_one();
     }
 
     /// Sets whether periodic messages may wait.

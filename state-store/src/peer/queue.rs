@@ -20,8 +20,8 @@ pub struct QueueLimits {
 /// A queue is congested when it holds more than its limit divided by this value.
 const CONGESTION_DIVISOR: usize = 8;
 
-/// If a message was sent within this time, another message is expected soon. A running director sends a batch of
-/// registrations to every live director about every 50 ms.
+/// If a message was sent within this time, another message is expected soon. A busy director sends a batch of
+/// registrations every few milliseconds.
 const ACTIVE_WITHIN: Duration = Duration::from_millis(60);
 
 #[derive(Debug)]
@@ -63,6 +63,11 @@ impl SendQueue {
         self.append(message, Instant::now(), true)
     }
 
+    /// Like `push`, but the message always waits for the next `push` or `flush`, and does not count as regular use.
+    pub(super) fn push_unflushed(&self, message: Bytes) -> u64 {
+        self.store(message, Instant::now())
+    }
+
     /// Sends the deferred messages.
     pub(super) fn flush(&self) {
         if !self.state.lock().messages.is_empty() {
@@ -71,12 +76,21 @@ impl SendQueue {
     }
 
     fn append(&self, message: Bytes, now: Instant, may_wait: bool) -> u64 {
-        let mut dropped = 0;
+        let dropped = self.store(message, now);
         let mut state = self.state.lock();
         let waits = may_wait && state.pushed_at.is_some_and(|at| now - at < ACTIVE_WITHIN);
         if !may_wait {
             state.pushed_at = Some(now);
         }
+        drop(state);
+        if !waits {
+            self.not_empty.notify_one();
+        }
+        dropped
+    }
+
+    fn store(&self, message: Bytes, now: Instant) -> u64 {
+        let (mut state, mut dropped) = (self.state.lock(), 0);
         while !state.messages.is_empty()
             && (state.messages.len() >= self.limits.messages
                 || state.bytes + message.len() > self.limits.bytes)
@@ -86,10 +100,6 @@ impl SendQueue {
         }
         state.bytes += message.len();
         state.messages.push_back((now, message));
-        drop(state);
-        if !waits {
-            self.not_empty.notify_one();
-        }
         dropped
     }
 

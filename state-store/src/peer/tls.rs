@@ -22,7 +22,7 @@ use crate::pki::Identity;
 /// The keep-alive interval of an idle connection. Keep-alives detect dead connections, independently of heartbeats. The
 /// control connection needs none while it carries heartbeats.
 const KEEP_ALIVE_CONTROL: Duration = Duration::from_millis(150);
-const KEEP_ALIVE_OTHER: Duration = Duration::from_millis(750);
+const KEEP_ALIVE_OTHER: Duration = Duration::from_millis(1_500);
 /// A connection that receives nothing for this long is closed. This does not imply that the peer is down.
 const IDLE_CONTROL: Duration = Duration::from_millis(1_500);
 const IDLE_OTHER: Duration = Duration::from_millis(3_000);

@@ -129,7 +129,6 @@ pub(super) struct Heartbeat {
     pub(super) incarnation: u64,
     pub(super) sequence: u64,
     pub(super) views: Vec<View>,
-    pub(super) payload: Bytes,
 }
 
 /// The maximum size of a heartbeat, in bytes.
@@ -138,15 +137,12 @@ pub(super) const MAX_HEARTBEAT: usize = 64 << 10;
 /// The maximum number of views in a heartbeat. A view is the sender's observation of another director's heartbeats.
 const MAX_VIEWS: usize = 1_024;
 
-/// The maximum size of a heartbeat's payload, in bytes. The limit leaves room for the views.
-pub(super) const MAX_HEARTBEAT_PAYLOAD: usize = MAX_HEARTBEAT - 32 - MAX_VIEWS * VIEW_LEN;
-
 const VIEW_LEN: usize = 17;
 
 impl Heartbeat {
     pub(super) fn encode(&self) -> Bytes {
         let views = &self.views[..self.views.len().min(MAX_VIEWS)];
-        let mut to = BytesMut::with_capacity(32 + views.len() * VIEW_LEN + self.payload.len());
+        let mut to = BytesMut::with_capacity(32 + views.len() * VIEW_LEN);
         to.put_u8(kind::HEARTBEAT);
         to.put_u16(VERSION);
         to.put_u64(self.incarnation);
@@ -163,7 +159,6 @@ impl Heartbeat {
             to.put_u8(seen);
             to.put_u32(age);
         }
-        to.put_slice(&self.payload);
         to.freeze()
     }
 
@@ -192,7 +187,8 @@ impl Heartbeat {
             };
             views.push(View { subject, incarnation, observation });
         }
-        Ok(Heartbeat { incarnation, sequence, views, payload: bytes })
+        // Further bytes are reserved for later releases.
+        Ok(Heartbeat { incarnation, sequence, views })
     }
 }
 
@@ -252,10 +248,10 @@ mod tests {
     proptest! {
         #[test]
         fn heartbeats_round_trip(
-            incarnation: u64, sequence: u64, views in views(), payload: Vec<u8>,
+            incarnation: u64, sequence: u64, views in views(), reserved: Vec<u8>,
         ) {
-            let heartbeat = Heartbeat { incarnation, sequence, views, payload: payload.into() };
-            let bytes = heartbeat.encode();
+            let heartbeat = Heartbeat { incarnation, sequence, views };
+            let bytes = Bytes::from([&heartbeat.encode()[..], &reserved].concat());
             prop_assert_eq!(bytes[0], kind::HEARTBEAT);
             prop_assert_eq!(Heartbeat::decode(bytes.slice(1..)), Ok(heartbeat));
         }
@@ -325,15 +321,13 @@ mod tests {
             view(7, Observation::Missed),
             view(8, Observation::Unknown),
         ];
-        let payload = Bytes::from_static(b"hi");
-        let heartbeat = Heartbeat { incarnation: 2, sequence: 3, views, payload };
+        let heartbeat = Heartbeat { incarnation: 2, sequence: 3, views };
         let bytes = [
             &[3, 0, 1][..],
             &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 3],
             &[0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 6],
             &[0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 4, 1, 0, 0, 0, 0],
             &[0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 4, 2, 0, 0, 0, 0],
-            b"hi",
         ];
         assert_eq!(heartbeat.encode(), bytes.concat());
         assert_eq!(Heartbeat::decode(heartbeat.encode().slice(1..)), Ok(heartbeat));
@@ -343,12 +337,7 @@ mod tests {
     fn largest_heartbeat_fits_size_limit() {
         let view =
             View { subject: DirectorId(1), incarnation: 1, observation: Observation::Missed };
-        let heartbeat = Heartbeat {
-            incarnation: 1,
-            sequence: 1,
-            views: vec![view; MAX_VIEWS + 5],
-            payload: vec![0; MAX_HEARTBEAT_PAYLOAD].into(),
-        };
+        let heartbeat = Heartbeat { incarnation: 1, sequence: 1, views: vec![view; MAX_VIEWS + 5] };
         assert!(heartbeat.encode().len() <= MAX_HEARTBEAT);
     }
 

@@ -1,5 +1,5 @@
-//! Queues a driver's asynchronous disk writes. A *driver* runs a set of Raft groups. A *job* is one atomic write, and
-//! the writer returns a *report* when it has finished a job.
+//! Queues a driver's asynchronous disk writes. A *job* is one atomic write, and the writer returns a *report* when it
+//! has finished a job.
 //!
 //! Every write for a driver's groups passes through this queue in FIFO order. Writes therefore reach the disk in the
 //! order in which the driver issued them, and a crash loses only the most recent writes.

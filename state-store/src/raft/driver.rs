@@ -1,12 +1,8 @@
-//! Implements the *driver*, which runs a set of Raft groups. The driver takes inputs and the current time, and produces
+//! Implements the driver, which runs a set of Raft groups. The driver takes inputs and the current time, and produces
 //! messages and disk writes.
 //!
 //! The driver has no thread, clock, queue or randomness of its own. In the daemon a thread runs the driver
 //! ([`super::shell`]); the simulation steps it directly.
-//!
-//! The *feed* queues the session changes that this director wants to propose. The *sink* receives applied changes; in
-//! the daemon it is the session table. An *image* is a state machine's encoded records, as sent in a snapshot. A
-//! group's *generation* increases whenever the group is re-created after losing its majority.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,7 +20,8 @@ use super::disk::Disk;
 use super::feed::Feed;
 use super::group::Group;
 use super::machine::Machine;
-use super::outbox::Outbox;
+use super::outbox::{Outbox, is_periodic};
+use super::quiesce::WAKE_UP;
 use super::recover::{LogEnd, Rebuild};
 use super::status::GroupState;
 use crate::codec::wire::{Address, RaftEnvelope};
@@ -75,6 +72,8 @@ pub enum Input {
     Written,
     /// The members have changed.
     Members(Arc<Routes>),
+    /// Reports whether the cluster is steady. Groups become quiescent only while it is.
+    Steady(bool),
     /// A sink has been attached.
     SinkAttached,
     /// Transfer leadership in every group where another voter can take it.
@@ -120,6 +119,9 @@ pub struct Driver<M: Machine> {
     pub(super) feed_at: Option<Duration>,
     next_tick: Duration,
     pub(super) ticks: u64,
+    /// The number of consecutive ticks without work in a steady cluster.
+    pub(super) idle_ticks: u32,
+    pub(super) steady: bool,
     /// The position of the round-robin search for a group that needs to prepare a snapshot image.
     pub(super) image_cursor: usize,
     /// Groups from this index on have not yet sent their state to the most recently attached sink.
@@ -154,6 +156,8 @@ impl<M: Machine> Driver<M> {
             feed_at: None,
             next_tick: now + TICK,
             ticks: 0,
+            idle_ticks: 0,
+            steady: false,
             disk,
             disk_checks: (None, 0),
         }
@@ -164,10 +168,13 @@ impl<M: Machine> Driver<M> {
         self.groups.iter().map(|g| g.state().clone()).collect()
     }
 
-    /// The deadline for the next poll.
+    /// The deadline for the next poll. It is `Duration::MAX` while only an input can cause work.
     pub fn next_deadline(&self) -> Duration {
         if self.has_slow_work() {
             return Duration::ZERO;
+        }
+        if self.is_quiescent() {
+            return Duration::MAX;
         }
         self.feed_at.map_or(self.next_tick, |at| at.min(self.next_tick))
     }
@@ -184,7 +191,7 @@ impl<M: Machine> Driver<M> {
             self.tick(now)?;
             if late {
                 // Although ticks were skipped, leaders must send a heartbeat now, not several ticks later.
-                self.groups.iter_mut().filter(|g| !g.is_halted()).for_each(|g| g.raw.ping());
+                self.ticking_groups().for_each(|g| g.raw.ping());
             }
         }
         if self.feed_at.is_some_and(|at| at <= now) {
@@ -199,6 +206,9 @@ impl<M: Machine> Driver<M> {
 
     /// Handles one input. Returns false when the caller should call [`Driver::finish`].
     pub fn handle_input(&mut self, input: Input, now: Duration) -> Result<bool, String> {
+        if !matches!(input, Input::Raft(..) | Input::Steady(_)) {
+            self.wake();
+        }
         match input {
             Input::Raft(from, messages) => {
                 for message in messages {
@@ -238,6 +248,11 @@ impl<M: Machine> Driver<M> {
             Input::Members(routes) => {
                 self.routes = routes;
                 self.follow_generations()?;
+            }
+            Input::Steady(steady) => {
+                if std::mem::replace(&mut self.steady, steady) != steady {
+                    self.wake();
+                }
             }
             Input::SinkAttached => self.next_unsynced = 0,
             Input::Resign => self.resign(),
@@ -285,8 +300,17 @@ impl<M: Machine> Driver<M> {
         }
         let address = envelope.address;
         let is_consistent = message.from == address.from && message.to == address.to;
+        if !is_periodic(&message) && message.get_msg_type() != WAKE_UP {
+            self.wake();
+        }
+        let is_idle = self.is_idle();
         match self.group_for_address(address).filter(|_| is_consistent) {
-            Some(group) => group.step(message),
+            Some(group) => {
+                if is_idle {
+                    group.record_agreement(&message);
+                }
+                group.step(message);
+            }
             None => count(&self.config.metrics.messages_mismatched),
         }
     }
@@ -320,9 +344,14 @@ impl<M: Machine> Driver<M> {
         }
     }
 
+    fn ticking_groups(&mut self) -> impl Iterator<Item = &mut Group<M>> {
+        let is_idle = self.is_idle();
+        self.groups.iter_mut().filter(move |g| !(g.is_halted() || is_idle && g.is_quiescent()))
+    }
+
     fn tick(&mut self, now: Duration) -> Result<(), String> {
         self.ticks += 1;
-        for group in self.groups.iter_mut().filter(|g| !g.is_halted()) {
+        for group in self.ticking_groups() {
             group.tick();
             group.machine.tick();
             group.reads.expire(now);
@@ -331,6 +360,7 @@ impl<M: Machine> Driver<M> {
             self.run_leader_tasks(now)?;
         }
         self.catch_up(now);
+        self.count_idle_tick();
         if let Some(feed) = &self.feed {
             // Retry changes that stayed in the feed because their group had no leader, or because the connection to the
             // leader was congested.

@@ -1,5 +1,4 @@
-//! Queues session changes until the Raft driver proposes them. There is one queue per shard, which is a Raft group that
-//! stores sessions.
+//! Queues session changes until the Raft driver proposes them. There is one queue per shard.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};

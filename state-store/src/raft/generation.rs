@@ -1,5 +1,5 @@
-//! Re-creates a Raft group that has lost its majority. Each re-creation starts a new *generation* of the group. The
-//! control group, which is the Raft group that stores membership, chooses the generation's number and its first voter.
+//! Re-creates a Raft group that has lost its majority. The control group chooses the new generation's number and first
+//! voter.
 
 use super::driver::{Driver, DriverConfig};
 use super::group::{Group, ReplicaKey, bootstrap, create_empty};

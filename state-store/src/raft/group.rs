@@ -1,10 +1,6 @@
 //! Implements one replica of a Raft group: the raft-rs node, its log, its state machine and its pending requests.
-//!
-//! A group's *generation* increases whenever the group is re-created. A *checkpoint* writes the state machine's changed
-//! records to disk, so that older log entries can be discarded. A *barrier* is a no-op entry whose index is reported
-//! once it has been applied.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +16,7 @@ use super::driver::DriverConfig;
 use super::inflight::Inflight;
 use super::log::{Log, read_meta};
 use super::machine::{Machine, Records};
+use super::quiesce::WAKE_UP;
 use super::reads::Reads;
 use super::spread::Spread;
 use super::status::{GroupState, Progress};
@@ -162,6 +159,8 @@ pub struct Group<M> {
     pub(super) leader: u64,
     pub(super) joint_since: Option<Duration>,
     pub(super) spread: Spread,
+    /// The followers that have accepted quiescence, or the leader whose offer this replica has accepted.
+    pub(super) quiescent_with: BTreeSet<u64>,
     /// Whether the log still has to be checked for entries that were lost across a restart. The check needs a leader's
     /// heartbeat, which shows how much of the log this replica had acknowledged.
     log_unverified: bool,
@@ -227,6 +226,7 @@ impl<M: Machine> Group<M> {
             leader: 0,
             joint_since: None,
             spread: Spread::default(),
+            quiescent_with: BTreeSet::new(),
             log_unverified: replica_key.group == Address::CONTROL && meta.applied > 0,
             responders: BTreeMap::new(),
             halted: false,
@@ -303,6 +303,7 @@ impl<M: Machine> Group<M> {
             let spread = mix(self.seed, self.raw.raft.term) as usize % ELECTION_TICKS;
             self.raw.raft.set_randomized_election_timeout(ELECTION_TICKS + spread);
             self.raw.tick();
+            self.wake_overdue_leader();
         }
         // A learner that loses or regains contact with its leader produces no `Ready`, so publish the change here.
         if self.leader() != self.leader {
@@ -329,7 +330,7 @@ impl<M: Machine> Group<M> {
         }
         let (urgent, deferred) = all.into_iter().partition(|m| {
             use MessageType::{MsgHeartbeatResponse, MsgReadIndex};
-            matches!(m.get_msg_type(), MsgHeartbeatResponse | MsgReadIndex)
+            matches!(m.get_msg_type(), MsgHeartbeatResponse | MsgReadIndex | WAKE_UP)
         });
         raft.msgs = deferred;
         urgent

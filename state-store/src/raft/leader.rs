@@ -1,8 +1,4 @@
 //! Implements the driver's work outside raft-rs: proposals, membership changes, checkpoints and snapshots.
-//!
-//! A driver runs a set of Raft groups. The *feed* queues this director's session changes for each shard, which is a
-//! Raft group that stores sessions. A *checkpoint* writes a state machine's changed records to disk, so that older log
-//! entries can be discarded.
 
 use std::time::Duration;
 

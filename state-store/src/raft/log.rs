@@ -1,5 +1,4 @@
-//! Stores a replica's log and Raft state in RocksDB, and caches the tail of the log in memory. A *checkpoint* is a copy
-//! of the state machine's state on disk. It makes the log entries up to its index unnecessary.
+//! Stores a replica's log and Raft state in RocksDB, and caches the tail of the log in memory.
 
 use std::cell::Cell;
 

@@ -1,5 +1,4 @@
-//! Defines the interface between a Raft group's state machine and the *driver*, which runs the group. A *sink* receives
-//! the session changes that a state machine applies. In the daemon, the sink is the session table.
+//! Defines the interface between a Raft group's state machine and its driver.
 
 use crate::membership::MemberView;
 pub use crate::shard::Dirty;
@@ -57,6 +56,11 @@ pub trait Machine: Send + 'static {
 
     /// Called with every tick.
     fn tick(&mut self) {}
+
+    /// Whether the state machine needs no calls of [`Machine::tick`] and [`Machine::leader_proposals`] until it changes.
+    fn is_idle(&self) -> bool {
+        true
+    }
 
     /// Whether the leadership may now be moved to spread the groups' load over the directors.
     fn may_spread(&self) -> bool {

@@ -1,8 +1,5 @@
 //! Implements Raft groups on top of raft-rs, and the threads that run them.
 //!
-//! A *driver* runs a set of groups. One driver serves all session groups, which store the sessions. Another serves the
-//! control group, which stores membership and configuration.
-//!
 //! A driver has no thread or clock of its own. Its caller runs it by calling [`Driver::handle_input`] and
 //! [`Driver::poll`]. In the daemon that caller is a plain thread ([`start`]), so that a busy tokio runtime does not
 //! delay the driver. Each driver also has a storage thread for its writes. A stalled disk therefore delays the work
@@ -21,6 +18,7 @@ mod log;
 mod logger;
 pub mod machine;
 mod outbox;
+mod quiesce;
 mod reads;
 mod ready;
 mod recover;

@@ -71,7 +71,7 @@ impl Outbox {
 
 /// Whether a message is a heartbeat or its response, and no request waits for it. A heartbeat with a context confirms
 /// the leadership for a query.
-fn is_periodic(message: &Message) -> bool {
+pub(super) fn is_periodic(message: &Message) -> bool {
     use MessageType::{MsgHeartbeat, MsgHeartbeatResponse};
     matches!(message.get_msg_type(), MsgHeartbeat | MsgHeartbeatResponse)
         && message.context.is_empty()

@@ -44,6 +44,11 @@ impl Reads {
         !self.waiting.is_empty()
     }
 
+    /// Whether there is neither a request nor a round.
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.rounds.is_empty()
+    }
+
     /// Whether a round that checks if this replica has caught up is in progress.
     pub fn is_catching_up(&self) -> bool {
         self.rounds.iter().any(|r| r.is_catch_up)

@@ -1,5 +1,5 @@
-//! Processes the raft-rs `Ready`s of all groups of a driver, the component that runs a set of Raft groups. Processing
-//! sends their messages, writes their data to disk as one batch, and applies their committed entries.
+//! Processes the raft-rs `Ready`s of all groups of a driver. Processing sends their messages, writes their data to disk
+//! as one batch, and applies their committed entries.
 //!
 //! The driver uses the asynchronous interface of raft-rs and does not wait for its disk. A leader's messages are sent
 //! at once. A follower's messages are sent when the state that they refer to is on disk. Until
@@ -192,10 +192,13 @@ impl<M: Machine> Driver<M> {
     }
 
     fn send(&mut self, at: usize, messages: Vec<Message>, now: Duration) {
-        for message in messages {
+        for mut message in messages {
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.send_snapshot(at, message, now);
                 continue;
+            }
+            if self.is_idle() {
+                self.groups[at].mark_idle(&mut message);
             }
             let to = message.to;
             match self.director_of(at, to) {

@@ -1,7 +1,6 @@
-//! Recovers the control group after it has permanently lost its majority. The control group is the Raft group that
-//! stores membership and configuration. It is re-created from one replica's state as a new *generation*, and the
-//! replicas on the other remaining directors join that generation. The Raft groups that store sessions are recovered
-//! differently: they are re-created when the control group orders it ([`super::generation`]).
+//! Recovers the control group after it has permanently lost its majority. It is re-created from one replica's state as
+//! a new generation, and the replicas on the other remaining directors join that generation. The Raft groups that store
+//! sessions are recovered differently: they are re-created when the control group orders it ([`super::generation`]).
 
 use holdfast_schema::cluster::DirectorId;
 use raft::GetEntriesContext;

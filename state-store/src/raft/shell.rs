@@ -1,5 +1,4 @@
-//! Runs a Raft driver on its own thread, and provides the driver's input queue, clock and shutdown. A *driver* runs a
-//! set of Raft groups.
+//! Runs a Raft driver on its own thread, and provides the driver's input queue, clock and shutdown.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -64,13 +63,15 @@ impl Input {
 struct Updates {
     members: Mutex<Option<Arc<Routes>>>,
     attached: AtomicBool,
+    steady: AtomicBool,
 }
 
 impl Updates {
     fn take(&self) -> impl Iterator<Item = Input> {
         let members = self.members.lock().take().map(Input::Members);
         let attached = self.attached.swap(false, Ordering::AcqRel).then_some(Input::SinkAttached);
-        members.into_iter().chain(attached)
+        let steady = Input::Steady(self.steady.load(Ordering::Acquire));
+        members.into_iter().chain(attached).chain([steady])
     }
 }
 
@@ -128,6 +129,20 @@ impl Handle {
     pub fn notify_attached(&self) {
         self.updates.attached.store(true, Ordering::Release);
         self.wake();
+    }
+
+    /// Reports whether the cluster is steady. The update is never lost. Returns whether the value has changed.
+    pub fn set_steady(&self, steady: bool) -> bool {
+        let has_changed = self.updates.steady.swap(steady, Ordering::AcqRel) != steady;
+        if has_changed {
+            self.wake();
+        }
+        has_changed
+    }
+
+    /// The value of the last call to [`Handle::set_steady`].
+    pub fn is_steady(&self) -> bool {
+        self.updates.steady.load(Ordering::Acquire)
     }
 
     fn wake(&self) {

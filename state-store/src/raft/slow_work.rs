@@ -1,6 +1,6 @@
-//! Spreads slow work over several polls of a *driver*, which runs a set of Raft groups. Two tasks are slow when there
-//! are many sessions. The first is encoding a group's state as a snapshot *image* for a follower. The second is sending
-//! a group's whole state to a new *sink*, which is the receiver of applied session changes.
+//! Spreads slow work over several polls of a driver. Two tasks are slow when there are many sessions. The first is
+//! encoding a group's state as a snapshot image for a follower. The second is sending a group's whole state to a new
+//! sink.
 //!
 //! Each poll performs each task for at most one group, so that all groups can send heartbeats in between. Without this
 //! limit, a director that leads all groups would send no heartbeat until the last group was done, and would lose the

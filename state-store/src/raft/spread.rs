@@ -39,6 +39,11 @@ pub(super) struct Spread {
 }
 
 impl Spread {
+    /// Whether a transfer is pending.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
     /// Returns the replica that is to get the leadership now. `last` is the end of the leader's log in `term`. Call
     /// this function several times a second, without a candidate while no transfer is wanted.
     pub(super) fn poll(

@@ -1,8 +1,4 @@
-//! Publishes the state of a Raft group's replica to other threads. The state comes from the *driver*, the thread that
-//! runs the group.
-//!
-//! The *sink* receives the session changes that a group applies; in the daemon it is the session table. A group's
-//! *generation* increases whenever the group is re-created.
+//! Publishes the state of a Raft group's replica to other threads.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 

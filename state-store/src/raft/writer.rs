@@ -1,5 +1,4 @@
-//! Performs a Raft driver's writes on a separate thread, so that a slow disk does not delay heartbeats. A *driver* runs
-//! a set of Raft groups, and a *job* is one atomic write.
+//! Performs a Raft driver's writes on a separate thread, so that a slow disk does not delay heartbeats.
 //!
 //! The thread reports completed writes on a dedicated channel. That channel cannot fill up, because it holds at most
 //! one report per outstanding job.

@@ -1,11 +1,10 @@
-//! Finds idle sessions and advances the shard's clock. Both tasks run on the shard's leader. A shard, or session group,
-//! is one of the Raft groups that replicate sessions. The shard's clock is a time value in the replicated state.
+//! Finds idle sessions and advances the shard's clock. Both tasks run on the shard's leader. The shard's clock is a
+//! time value in the replicated state.
 //!
-//! A session's *owner* is the director that forwards the client's packets. The owner reports client activity to the
-//! shard with a delay of up to a quarter of the idle timeout; such a report is called a *refresh*. An owner that dies
-//! may have forwarded packets until its last moment without reporting them. Its sessions therefore count as idle from
-//! the owner's death, not from the last refresh. The same rule applies if the owner restarts at once, because the
-//! restarted owner no longer knows of the unreported activity.
+//! A session's owner reports client activity to the shard with a delay of up to a quarter of the idle timeout; such a
+//! report is called a *refresh*. An owner that dies may have forwarded packets until its last moment without reporting
+//! them. Its sessions therefore count as idle from the owner's death, not from the last refresh. The same rule applies
+//! if the owner restarts at once, because the restarted owner no longer knows of the unreported activity.
 //!
 //! A director that takes over a session reports the takeover with its next refresh. If that director dies before the
 //! refresh, no other director knows that the client was active. This is usually harmless, because directors check with

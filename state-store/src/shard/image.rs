@@ -1,6 +1,4 @@
-//! Converts a shard's state to and from key-value records. The records are stored in snapshots and in *checkpoints*,
-//! which save the state to disk. A shard, or session group, is one of the Raft groups that replicate sessions. The
-//! complete list of a shard's records is its *image*. A *tombstone* marks a closed session that expired recently.
+//! Converts a shard's state to and from key-value records. The records are stored in snapshots and in checkpoints.
 
 use std::collections::BTreeMap;
 

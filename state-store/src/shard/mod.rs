@@ -1,11 +1,8 @@
-//! Implements the state machine of a shard. A shard, or session group, is one of the Raft groups that replicate
-//! sessions. The state machine is deterministic, performs no I/O and reads no system clock.
+//! Implements the state machine of a shard. The state machine is deterministic, performs no I/O and reads no system
+//! clock.
 //!
 //! The shard's clock is part of the state: each log entry records how far the leader's monotonic clock has advanced
 //! since the previous entry. "Last seen" times are kept on that clock, so no machine's wall clock is involved.
-//!
-//! The sink is the receiver of applied session changes; in the daemon, it is the director's session table. A session's
-//! incarnation distinguishes successive uses of the same addresses and ports.
 
 mod expiry;
 mod image;

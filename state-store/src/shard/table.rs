@@ -1,5 +1,5 @@
 //! Stores a shard's sessions by key. The sessions are kept in numbered slots, so that they can be scanned in small
-//! steps. A shard, or session group, is one of the Raft groups that replicate sessions.
+//! steps.
 
 use std::collections::HashSet;
 

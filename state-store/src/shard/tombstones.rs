@@ -1,5 +1,5 @@
 //! Keeps tombstones, which mark closed sessions that expired recently. A tombstone prevents a late `Create` change from
-//! bringing such a session back into its shard (the Raft group that replicates it).
+//! bringing such a session back into its shard.
 //!
 //! Directors repeat a `Create` until they see it applied. One copy may still be in a queue or a log while the session
 //! closes and expires. That copy lacks the closing flags, so without a tombstone the session would return for a whole

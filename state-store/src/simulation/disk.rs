@@ -1,5 +1,5 @@
-//! Simulates a disk in memory. The disk completes writes on command, and loses data in a crash as a real disk does.
-//! The writes come as jobs from a driver, which is the component that runs a director's Raft replicas.
+//! Simulates a disk in memory. The disk completes writes on command, and loses data in a crash as a real disk does. The
+//! writes come as jobs from a driver.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! Records a data directory's format in a file that can be read before any database is opened. The format is the
-//! version of the data that directors store and exchange.
+//! Records a data directory's format in a file that can be read before any database is opened.
 
 use std::path::Path;
 

@@ -1,5 +1,4 @@
-//! Stores this director's identity (its IDs, key and boot count), and determines whether its disk can be trusted after
-//! the last shutdown.
+//! Stores this director's identity, and determines whether its disk can be trusted after the last shutdown.
 //!
 //! A process crash loses nothing, because the kernel has all writes. A machine crash may lose writes that were not
 //! synced. To distinguish the two kinds of crash, the daemon compares the kernel's boot ID with the ID recorded at the

@@ -1,6 +1,5 @@
-//! Stores the replicated state in two RocksDB databases. The first holds this director's identity (its IDs and key) and
-//! the control group (the Raft group for membership and configuration), and is always synced to disk. The second holds
-//! the Raft groups that store sessions.
+//! Stores the replicated state in two RocksDB databases. The first holds this director's identity and the control
+//! group, and is always synced to disk. The second holds the Raft groups that store sessions.
 
 mod batch;
 pub mod format;

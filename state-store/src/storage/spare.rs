@@ -1,5 +1,5 @@
-//! Keeps a spare copy of the director's identity (its IDs and key) in a file beside the databases, so that the identity
-//! survives damage to the database that holds the original.
+//! Keeps a spare copy of the director's identity in a file beside the databases, so that the identity survives damage
+//! to the database that holds the original.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
 //! Proposes commands to the control group: finds the leader, forwards the command to it, and retries under the same
-//! request ID. The control group is the Raft group that stores the cluster's membership and configuration.
+//! request ID.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,6 +1,5 @@
-//! Recovers from damage to a director's control database. This database holds the director's identity (its IDs and key)
-//! and its replica of the control group, the Raft group that stores membership and configuration. A spare copy of the
-//! identity is kept outside the database.
+//! Recovers from damage to a director's control database. This database holds the director's identity and its replica
+//! of the control group. A spare copy of the identity is kept outside the database.
 //!
 //! A director that has lost part of the control log may have forgotten votes and acknowledgements, so it must not
 //! continue as the same replica. It moves the database aside and creates an empty replica with a new ID. That ID

@@ -61,6 +61,12 @@ impl Receiver for Inbox {
         is_quick
     }
 
+    fn steady(&self, steady: bool) {
+        if let Some(member) = self.store().and_then(|store| store.shared.member()) {
+            member.set_steady(steady);
+        }
+    }
+
     fn request(&self, from: DirectorId, body: Bytes) -> BoxFuture<'static, Bytes> {
         let store = self.store();
         Box::pin(async move {

@@ -1,5 +1,4 @@
-//! Implements `holdfast cluster init`, which creates a cluster with this director as its only member. A shard, or
-//! session group, is one of the Raft groups that replicate sessions.
+//! Implements `holdfast cluster init`, which creates a cluster with this director as its only member.
 
 use std::time::SystemTime;
 

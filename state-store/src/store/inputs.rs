@@ -1,7 +1,4 @@
 //! Converts messages from peers into inputs for the local Raft drivers.
-//!
-//! A driver is the component that runs the local replicas of one or more Raft groups. The control group (membership and
-//! configuration) has one driver, and the session groups (replicated sessions) share another.
 
 use bytes::Bytes;
 use holdfast_schema::cluster::DirectorId;

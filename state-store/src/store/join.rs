@@ -1,5 +1,5 @@
 //! Implements both sides of a join: the new director's request and the existing members' handling of it. The new
-//! director presents a join token, whose secret must match an open join slot (the cluster's record of an unused token).
+//! director presents a join token, whose secret must match an open join slot.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};

@@ -1,9 +1,4 @@
 //! Adapts the two state machines, of the control group and of a shard, to the interface that Raft drivers use.
-//!
-//! The control group is the Raft group that stores the cluster's membership and configuration. A shard, or session
-//! group, is one of the Raft groups that replicate sessions. A driver is the component that runs the local replicas of
-//! one or more Raft groups. The sink is the receiver of applied session changes; in the daemon, it is the director's
-//! session table. A Raft group starts a new generation each time it is re-created after losing its majority.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -361,6 +356,11 @@ impl Machine for ShardMachine {
         if self.carried.is_empty() {
             self.carried = Vec::new();
         }
+    }
+
+    fn is_idle(&self) -> bool {
+        // The leader of a shard with sessions advances the shard's clock and looks for expired sessions.
+        self.shard.is_empty() && self.carried.is_empty()
     }
 
     fn may_spread(&self) -> bool {

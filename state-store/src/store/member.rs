@@ -1,9 +1,5 @@
-//! Runs the components of a director that is a member of a cluster: its Raft drivers and its transport (the connections
-//! to other directors). Also maintains the director's identity, the stored record of its IDs, key and certificate.
-//!
-//! A driver is the component that runs the local replicas of one or more Raft groups. One driver runs the control
-//! group, which stores membership and configuration. Another runs the session groups (shards), which replicate
-//! sessions. The sink is the receiver of applied session changes; in the daemon, it is the director's session table.
+//! Runs the components of a director that is a member of a cluster: its Raft drivers and its transport. Also maintains
+//! the director's identity.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -371,6 +367,17 @@ impl Member {
         self.control.handle.set_members(|| control_routes(&self.deps.published));
         if let Some(sessions) = self.sessions.get() {
             sessions.handle.set_members(|| session_routes(&self.deps.published));
+        }
+        self.deps.published.notify();
+    }
+
+    /// Reports to the drivers and the background tasks whether the cluster is steady.
+    pub fn set_steady(&self, steady: bool) {
+        if let Some(sessions) = self.sessions.get() {
+            sessions.handle.set_steady(steady);
+        }
+        if self.control.handle.set_steady(steady) {
+            self.deps.published.notify();
         }
     }
 

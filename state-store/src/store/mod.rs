@@ -1,7 +1,4 @@
-//! Defines `Store`, the handle through which the rest of the daemon (the node layer) uses the replicated state.
-//!
-//! The control group is the Raft group that stores the cluster's membership and configuration. A shard, or session
-//! group, is one of the Raft groups that replicate sessions.
+//! Defines `Store`, the handle through which the rest of the daemon uses the replicated state.
 
 mod backup;
 mod command;

@@ -1,5 +1,5 @@
-//! Opens the data directory, and starts this director as the cluster member whose identity (IDs and key) is stored
-//! there. Each start is recorded in the control group, the Raft group that stores membership and configuration.
+//! Opens the data directory, and starts this director as the cluster member whose identity is stored there. Each start
+//! is recorded in the control group.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,7 +1,4 @@
 //! Publishes the most recently applied cluster state to the rest of the daemon.
-//!
-//! The control group is the Raft group that stores the cluster's membership and configuration. The session groups, or
-//! shards, are the Raft groups that replicate sessions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -116,7 +113,6 @@ impl Published {
         *current = Some(Arc::new(view));
         drop(current);
         self.cluster.send_replace(Some(cluster));
-        self.notify();
     }
 
     /// Reports that the store's status may have changed.

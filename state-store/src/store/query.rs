@@ -1,9 +1,7 @@
-//! Looks up a session on other directors after a miss, which is a packet whose session is unknown or possibly stale on
-//! this director. [`Query`] decides which queries to send and evaluates the replies. This module supplies the network
-//! and the clock.
+//! Looks up a session on other directors after a miss. [`Query`] decides which queries to send and evaluates the
+//! replies. This module supplies the network and the clock.
 //!
-//! A query goes to the leader of the session's shard (the Raft group that replicates the session) and to the session's
-//! witnesses (the directors that hold a copy until the session is replicated).
+//! A query goes to the leader of the session's shard and to the session's witnesses.
 
 use std::sync::Arc;
 use std::time::Duration;

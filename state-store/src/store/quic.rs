@@ -75,6 +75,10 @@ impl Transport for Network {
         Network::send_periodic(self, to, message);
     }
 
+    fn send_with_heartbeat(&self, messages: Vec<(DirectorId, Bytes)>) {
+        Network::send_with_heartbeat(self, messages);
+    }
+
     fn allow_deferral(&self, allowed: bool) {
         Network::allow_deferral(self, allowed);
     }
@@ -200,10 +204,7 @@ impl Inbound for Adapter {
         self.0.removed(by);
     }
 
-    fn heartbeat(&self, _from: DirectorId, _incarnation: u64, _payload: Bytes) {}
-
-    fn handles_heartbeats(&self) -> bool {
-        // `Network` itself tracks the liveness reports in heartbeats.
-        false
+    fn steady(&self, steady: bool) {
+        self.0.steady(steady);
     }
 }

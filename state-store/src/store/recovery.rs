@@ -1,5 +1,4 @@
-//! Re-creates the control group on a surviving director after the group has permanently lost its majority. The control
-//! group is the Raft group that stores the cluster's membership and configuration.
+//! Re-creates the control group on a surviving director after the group has permanently lost its majority.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

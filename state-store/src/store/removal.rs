@@ -1,9 +1,5 @@
 //! Removes directors from the cluster. Before a removal, the leader checks that every Raft group keeps its quorum. If
 //! necessary, the director's votes are first moved: other directors replace it as a voter.
-//!
-//! The control group is the Raft group that stores the cluster's membership and configuration. A shard, or session
-//! group, is one of the Raft groups that replicate sessions. A Raft group starts a new generation each time it is
-//! re-created after losing its majority.
 
 use std::time::{Duration, Instant};
 

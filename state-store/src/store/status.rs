@@ -1,6 +1,4 @@
-//! Reports the status of the store: the peers, the Raft groups, and whether this director has caught up. The control
-//! group is the Raft group that stores the cluster's membership and configuration. A shard, or session group, is one of
-//! the Raft groups that replicate sessions.
+//! Reports the status of the store: the peers, the Raft groups, and whether this director has caught up.
 
 use std::sync::Arc;
 

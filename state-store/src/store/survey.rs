@@ -1,9 +1,8 @@
-//! Detects shards that have permanently lost a majority of their voters. A shard, or session group, is one of the Raft
-//! groups that replicate sessions. A lost shard is re-created as a new generation, and this module selects that
-//! generation's first voter.
+//! Detects shards that have permanently lost a majority of their voters. A lost shard is re-created as a new
+//! generation, and this module selects that generation's first voter.
 //!
-//! The check runs on the leader of the control group, the Raft group that stores the membership. The caller supplies
-//! the input by asking all directors for the configurations of their replicas.
+//! The check runs on the leader of the control group. The caller supplies the input by asking all directors for the
+//! configurations of their replicas.
 
 use std::time::Duration;
 

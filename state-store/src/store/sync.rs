@@ -1,5 +1,4 @@
-//! Implements barriers, which wait until every member has applied all earlier proposals in every shard. A shard, or
-//! session group, is one of the Raft groups that replicate sessions.
+//! Implements barriers, which wait until every member has applied all earlier proposals in every shard.
 
 use std::time::{Duration, Instant};
 

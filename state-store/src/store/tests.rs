@@ -1,6 +1,4 @@
-//! Tests the store's startup step by step, in a cluster with a single member. The sink is the receiver of applied
-//! session changes; in the daemon, it is the director's session table. A shard, or session group, is one of the Raft
-//! groups that replicate sessions.
+//! Tests the store's startup step by step, in a cluster with a single member.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,9 +1,4 @@
 //! Defines the store's configuration and status types.
-//!
-//! The control group is the Raft group that stores the cluster's membership and configuration. The session groups, or
-//! shards, are the Raft groups that replicate sessions. A session is young until it has been replicated through Raft.
-//! Until then, other directors (its witnesses) hold a copy in memory. The node layer is the part of the daemon that
-//! uses the store.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,12 +1,10 @@
-//! Runs a member's background tasks, which track the cluster state, detect failed members and re-create lost shards. A
-//! shard, or session group, is one of the Raft groups that replicate sessions. The control leader is the leader of the
-//! Raft group that stores membership and configuration.
+//! Runs a member's background tasks, which track the cluster state, detect failed members and re-create lost shards.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::error::StoreError;
 use super::inbound::shard_configs;
@@ -18,7 +16,7 @@ use crate::liveness::Verdict;
 use crate::peer::PeerInfo;
 use crate::raft::Input;
 
-/// How often the control leader evaluates the liveness of members.
+/// How often the liveness of members is evaluated while the cluster is not steady.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for committing a liveness decision.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -31,8 +29,12 @@ pub(super) fn start(store: &Store, member: &Arc<Member>) {
     let mut tasks = member.tasks.lock();
     tasks.push(tokio::spawn(track_cluster(shared.clone(), Arc::downgrade(member))));
     tasks.push(tokio::spawn(renewal::run(shared.clone(), Arc::downgrade(member))));
-    tasks.push(tokio::spawn(track_liveness(shared.clone(), Arc::downgrade(member))));
-    tasks.push(tokio::spawn(survey(shared, Arc::downgrade(member))));
+    tasks.push(tokio::spawn(track_liveness(
+        shared.clone(),
+        Arc::downgrade(member),
+        store.changes(),
+    )));
+    tasks.push(tokio::spawn(survey(shared, Arc::downgrade(member), store.changes())));
 }
 
 fn upgrade_both(shared: &Weak<Shared>, member: &Weak<Member>) -> Option<(Store, Arc<Member>)> {
@@ -97,11 +99,16 @@ fn eviction_reason(me: &Member, cluster: &ClusterState) -> Option<String> {
 }
 
 /// Reports changes in the set of peers that are up. The control leader also declares members down or up.
-async fn track_liveness(shared: Weak<Shared>, member: Weak<Member>) {
-    let mut were_up = Vec::new();
-    loop {
+async fn track_liveness(
+    shared: Weak<Shared>,
+    member: Weak<Member>,
+    mut changes: watch::Receiver<()>,
+) {
+    let (mut were_up, mut is_steady) = (Vec::new(), false);
+    while !is_steady || changes.changed().await.is_ok() {
         tokio::time::sleep(LIVENESS_INTERVAL).await;
         let Some((store, me)) = upgrade_both(&shared, &member) else { return };
+        is_steady = me.control.handle.is_steady();
         let up: Vec<DirectorId> = store.peers().iter().filter(|p| p.up).map(|p| p.id).collect();
         if up != were_up {
             were_up = up;
@@ -130,14 +137,15 @@ async fn track_liveness(shared: Weak<Shared>, member: Weak<Member>) {
 }
 
 /// Re-creates shards whose voters are permanently lost, while this director is the control leader.
-async fn survey(shared: Weak<Shared>, member: Weak<Member>) {
+async fn survey(shared: Weak<Shared>, member: Weak<Member>, mut changes: watch::Receiver<()>) {
     let started = Instant::now();
-    let mut survey = Survey::default();
-    loop {
+    let (mut survey, mut is_needed) = (Survey::default(), true);
+    while is_needed || changes.changed().await.is_ok() {
         tokio::time::sleep(SURVEY_INTERVAL).await;
         let Some((store, me)) = upgrade_both(&shared, &member) else { return };
         let leaderless = |s: u16| me.shard_state(s).is_none_or(|g| g.progress().leader == 0);
-        if !me.leads_control() || !(0..me.shards).any(leaderless) {
+        is_needed = me.leads_control() && (0..me.shards).any(leaderless);
+        if !is_needed {
             survey.reset();
             continue;
         }

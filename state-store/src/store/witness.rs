@@ -1,9 +1,4 @@
 //! Registers this director's young sessions with their witnesses, and acts as a witness for other directors.
-//!
-//! A session is young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a
-//! copy in memory. A session's owner is the director that forwards the client's packets. An orphan is an established
-//! young session whose owner has failed; its witnesses propose it for replication. A shard, or session group, is one of
-//! the Raft groups that replicate sessions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -149,9 +144,16 @@ impl RegistrarHandle {
         // heartbeats, and those are more urgent than registrations.
         let congested =
             |witness| self.member.transport.is_congested(witness, TrafficClass::Control);
+        let mut heartbeats = Vec::new();
         for (witness, batch) in roles.batches(now_ms, behind, congested) {
             let message = Bytes::from(codec::encode(&batch));
-            self.member.transport.send(witness, TrafficClass::Control, message);
+            match batch.records.is_empty() {
+                true => heartbeats.push((witness, message)),
+                false => self.member.transport.send(witness, TrafficClass::Control, message),
+            }
+        }
+        if !heartbeats.is_empty() {
+            self.member.transport.send_with_heartbeat(heartbeats);
         }
         self.hand_over()
     }

@@ -1,6 +1,4 @@
-//! Implements witnesses. A session is young until it has been replicated through Raft. Until then, other directors (its
-//! witnesses) hold a copy in memory. The session therefore survives the failure of its owner, the director that
-//! forwards the client's packets.
+//! Implements witnesses. A young session survives the failure of its owner.
 //!
 //! The types in this module perform no I/O. They take records, times and messages, and return answers and messages.
 //!
@@ -10,8 +8,7 @@
 //! - [`Roles`] combines both sides for one director.
 //! - [`Query`] asks other directors for the unknown session of a packet, and [`Recipients`] selects those directors.
 //!
-//! [`holdfast_schema::witness`] assigns witnesses to buckets. A bucket is one of 64 hash values of the client's
-//! address, port and protocol.
+//! [`holdfast_schema::witness`] assigns witnesses to buckets.
 
 /// Mechanisms that the simulation disables to prove that its checks detect their absence. Not built into the daemon.
 #[cfg(feature = "simulation")]

@@ -1,10 +1,4 @@
 //! Selects the directors to query for a session that this director does not have.
-//!
-//! A session is young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a
-//! copy in memory. A shard, or session group, is one of the Raft groups that replicate sessions. A bucket is one of 64
-//! hash values of the client's address, port and protocol; it determines a session's witnesses and shard. A local IP
-//! (LIP) is an address that a director uses as the source of packets to backends. A denial is the answer that no such
-//! session exists.
 
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::{ClusterState, DirectorId};

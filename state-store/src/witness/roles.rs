@@ -1,7 +1,5 @@
 //! Combines a director's two roles for young sessions: the director registers its own sessions with their witnesses,
-//! and is a witness for other directors. A session is young until it has been replicated through Raft. Until then,
-//! other directors (its witnesses) hold a copy in memory. A session's owner is the director that forwards the client's
-//! packets. A shard, or session group, is one of the Raft groups that replicate sessions.
+//! and is a witness for other directors.
 //!
 //! This module coordinates the [`Registrar`], the [`WitnessStore`] and the session table. The caller supplies the time
 //! and delivers the messages.

@@ -1,12 +1,5 @@
 //! Implements the witness store, which holds the young sessions that other directors register and answers queries for
 //! them.
-//!
-//! A session is young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a
-//! copy in memory. A session's owner is the director that forwards the client's packets. An orphan is an established
-//! young session whose owner has failed; its witnesses propose it for replication. A denial is the answer that no such
-//! session exists. Duplicate sessions arise when a retransmitted SYN reaches a second director, which opens another
-//! session for the same connection. A bucket is one of 64 hash values of the client's address, port and protocol; it
-//! determines a session's witnesses and its shard (the Raft group that replicates the session).
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,4 @@
-//! Decides when a witness's denial (its answer that no such session exists) is authoritative. A witness is a director
-//! that holds copies of young sessions, which are sessions that have not been replicated yet. Each session's owner, the
-//! director that forwards it, sends these copies in batches.
+//! Decides when a witness's denial is authoritative. Each session's owner sends these copies in batches.
 //!
 //! An owner numbers the batches that it sends to each witness. A batch also carries the number of the batch that began
 //! the owner's last full resync, in which the owner sent all of its young sessions again. A witness is in sync with the
@@ -15,9 +13,8 @@ use holdfast_schema::cluster::DirectorId;
 /// milliseconds. The delay lets the copies of new sessions that were still in flight arrive.
 pub const SETTLING_MS: u64 = 10;
 
-/// The longest permitted gap between an owner's batches, in milliseconds. It is three times
-/// [`super::registrar::HEARTBEAT_MS`]. After a longer gap, the owner may have sessions that this witness has not
-/// received.
+/// The longest permitted gap between an owner's batches, in milliseconds. After a longer gap, the owner may have
+/// sessions that this witness has not received.
 pub const MAX_SILENCE_MS: u64 = 150;
 
 /// The header of a batch of registrations.

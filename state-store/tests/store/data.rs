@@ -1,5 +1,5 @@
 //! Tests that the store can use the data directories of earlier software releases. There is one archive of directories
-//! for each format (version of the stored data), written by the release that introduced that format.
+//! for each format, written by the release that introduced that format.
 //!
 //! `tests/data/1.tar.gz` was written by the `write` test in this file, using the store of release 9c75bef. To add the
 //! archive of a new format, run that test with `HOLDFAST_WRITE_DATA=1`. Existing archives are never overwritten.

@@ -7,6 +7,7 @@ mod damage;
 mod data;
 mod history;
 mod lab;
+mod membership;
 mod quic;
 mod recover;
 mod young;

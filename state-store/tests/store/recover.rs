@@ -1,6 +1,5 @@
 //! Tests the recovery of a control group that has permanently lost its majority, and the return of directors that were
-//! declared lost. The control group is the Raft group that stores the cluster's membership and configuration. A
-//! survivor is a director that was not lost. A lab is a test cluster of stores in one process.
+//! declared lost. A survivor is a director that was not lost.
 
 use std::collections::BTreeMap;
 

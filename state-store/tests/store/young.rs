@@ -1,8 +1,6 @@
-//! Tests the handling of young sessions by real stores (raft-rs, RocksDB) over an in-memory network. A session is young
-//! until it has been replicated through Raft. Until then, other directors (its witnesses) hold a copy in memory. A
-//! session's owner is the director that forwards the client's packets. A lab is a test cluster of stores in one
-//! process. A query asks other directors for a session. A witness has authority when it has received every owner's
-//! young sessions. Only then can it deny a session, that is, answer with certainty that the session does not exist.
+//! Tests the handling of young sessions by real stores (raft-rs, RocksDB) over an in-memory network. A witness has
+//! authority when it has received every owner's young sessions. Only then can it deny a session, that is, answer with
+//! certainty that the session does not exist.
 
 use std::time::Duration;
 

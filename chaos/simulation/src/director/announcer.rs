@@ -1,8 +1,5 @@
 //! Decides which routes a simulated director announces. It runs the daemon's own state machine and input builder on the
 //! inputs that the daemon would provide.
-//!
-//! Before a planned change (a join, drain or undrain) moves traffic, all directors flush, which means that they
-//! immediately replicate all their sessions.
 
 use std::sync::Arc;
 

@@ -1,8 +1,4 @@
 //! Defines the messages that simulated directors exchange.
-//!
-//! A young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
-//! in memory until then. A shard, or session group, is one of the Raft groups that store sessions. A format is a
-//! version of the data that directors store and exchange.
 
 use std::sync::Arc;
 

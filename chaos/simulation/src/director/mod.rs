@@ -1,5 +1,4 @@
-//! Simulates a director: a machine, and on it a daemon process that is built from the product's own cores (the parts
-//! that make decisions but perform no I/O).
+//! Simulates a director: a machine, and on it a daemon process that is built from the product's own cores.
 
 pub mod announcer;
 pub mod batches;

@@ -1,7 +1,4 @@
 //! Simulates a director's packet path: the receive queues, and the product's own packet core behind each queue.
-//!
-//! A director parks a packet, that is, holds it back, while it queries other directors for the packet's session. The
-//! fast lane is the XDP program's forwarding of established sessions without a worker.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

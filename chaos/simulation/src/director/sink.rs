@@ -1,8 +1,5 @@
 //! Wraps the session table in a `SessionSink`, the interface through which the store delivers replicated changes, and
 //! counts the notifications that exercise rare code paths.
-//!
-//! A shard, or session group, is one of the Raft groups that store sessions. An incarnation distinguishes successive
-//! sessions with the same flow key.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,4 @@
-//! Registers a simulated director's young sessions with their witnesses, and acts as a witness for other directors. A
-//! young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it in
-//! memory until then. A bucket is a hash value of the client's address, port and protocol; it selects a session's
-//! witnesses.
+//! Registers a simulated director's young sessions with their witnesses, and acts as a witness for other directors.
 //!
 //! This module connects the product's I/O-free logic in the same way as the real store's I/O layer and the daemon's
 //! `hf-young` thread do.

@@ -1,7 +1,4 @@
 //! Simulates a backend host, which accepts connections, serves them, and validates every packet that it receives.
-//!
-//! A dialogue is the sequence of requests and responses on one connection. The client describes the dialogue in its
-//! first bytes, the preamble.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

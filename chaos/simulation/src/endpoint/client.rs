@@ -1,5 +1,4 @@
-//! Simulates a client host, which opens the connections that its plan lists and validates the responses. A dialogue is
-//! the sequence of requests and responses on one connection.
+//! Simulates a client host, which opens the connections that its plan lists and validates the responses.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,5 +1,4 @@
-//! Implements the client's side of a dialogue: sends the requests and verifies the responses. A dialogue is the
-//! sequence of requests and responses on one connection.
+//! Implements the client's side of a dialogue: sends the requests and verifies the responses.
 
 use super::dialogue::{Dialogue, HEAD_LEN, Head};
 use super::event::EventKind;

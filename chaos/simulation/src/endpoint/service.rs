@@ -1,6 +1,4 @@
-//! Implements the backend's side of a dialogue: verifies the requests and sends the responses. A dialogue is the
-//! sequence of requests and responses on one connection. The client describes the dialogue in its first bytes, the
-//! preamble.
+//! Implements the backend's side of a dialogue: verifies the requests and sends the responses.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,4 @@
 //! Builds the cluster's configuration from the commands that operators and directors would submit.
-//!
-//! A local IP (LIP) is an address that directors use as the source of packets to backends. Each LIP is owned by one
-//! director.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

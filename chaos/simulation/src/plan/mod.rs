@@ -1,7 +1,4 @@
 //! Draws the plan of a run from a seed: the cluster, its network, its clients, and the schedule of faults.
-//!
-//! The fast lane is the XDP program's forwarding of established sessions without a worker. A format is a version of the
-//! data that directors store and exchange.
 
 mod attackers;
 pub mod cluster;

@@ -1,10 +1,4 @@
-//! Defines and counts coverage points. A coverage point is a counter that shows that a run reached a rare code path.
-//!
-//! A young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
-//! in memory until then. A session's owner is the director that forwards its client's side. A shard, or session group,
-//! is one of the Raft groups that store sessions. A planned change is a director's join, drain or undrain. A director
-//! parks a packet, that is, holds it back, while it queries other directors for the packet's session. A query is
-//! *denied* if the answer is that the session does not exist. A record is one director's copy of a session's state.
+//! Defines and counts coverage points.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -77,6 +71,10 @@ pub enum CoveragePoint {
     ExpiredUnserved,
     /// A director transferred its leadership of a Raft group because the director's disk did not respond.
     LeadershipTransferred,
+    /// The heartbeats between directors woke quiescent Raft groups.
+    QuiescenceEnded,
+    /// A director's session groups were quiescent.
+    SessionGroupsQuiescent,
     /// The link between two directors was cut for a long time, but neither was declared down because other directors
     /// reached both.
     CutPairStayedUp,
@@ -168,7 +166,7 @@ pub enum CoveragePoint {
 
 impl CoveragePoint {
     /// All coverage points.
-    pub const ALL: [CoveragePoint; 70] = [
+    pub const ALL: [CoveragePoint; 72] = [
         CoveragePoint::MissFound,
         CoveragePoint::MissDenied,
         CoveragePoint::AuthorityWithheld,
@@ -200,6 +198,8 @@ impl CoveragePoint {
         CoveragePoint::ShardRecreated,
         CoveragePoint::ExpiredUnserved,
         CoveragePoint::LeadershipTransferred,
+        CoveragePoint::QuiescenceEnded,
+        CoveragePoint::SessionGroupsQuiescent,
         CoveragePoint::CutPairStayedUp,
         CoveragePoint::MessageReordered,
         CoveragePoint::StreamDelayed,
@@ -329,6 +329,8 @@ impl Coverage {
         self.reach(CoveragePoint::NewReplica, process.store.new_replica_ids);
         self.reach(CoveragePoint::ExpiredDuplicate, process.young.expired_duplicates);
         self.reach(CoveragePoint::LeadershipTransferred, process.store.leadership_transfers());
+        self.reach(CoveragePoint::QuiescenceEnded, process.store.quiescent_wakes);
+        self.reach(CoveragePoint::SessionGroupsQuiescent, process.store.quiescent_sessions);
     }
 
     /// Adds the counts of another run.

@@ -1,5 +1,5 @@
-//! Injects full, failing and stalled disks. A director's process exits when its store (its Raft replicas) has failed.
-//! The restart of the process is retried until the disk accepts writes again.
+//! Injects full, failing and stalled disks. A director's process exits when its store has failed. The restart of the
+//! process is retried until the disk accepts writes again.
 
 use super::coverage::CoveragePoint;
 use super::orphans::Death;

@@ -1,6 +1,4 @@
-//! Starts and ends the injected faults, and simulates how each director's guard reacts to them. The guard is the
-//! process that withdraws a director's routes when its daemon crashes or hangs. A coverage point is a counter that
-//! shows that a run reached a rare code path.
+//! Starts and ends the injected faults, and simulates how each director's guard reacts to them.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,4 @@
-//! Finds out which directors have a client's session, either in their session table or as a witness. A witness is a
-//! director that keeps a copy of another director's session until the session is replicated.
+//! Finds out which directors have a client's session, either in their session table or as a witness.
 
 use holdfast_schema::session::SessionRecord;
 

@@ -1,13 +1,11 @@
-//! Tracks permitted losses: their causes, the affected connections, and their counts. A permitted loss is a lost
-//! connection that an injected fault explains and that therefore does not fail the run.
+//! Tracks permitted losses: their causes, the affected connections, and their counts.
 //!
 //! A connection may be lost if only one director has or had its session and could not pass the session on. The
 //! permission ends when other directors can obtain the session again. It covers only the loss of the connection. It
 //! never covers a wrong backend, corrupt data, or a reset while some director has the session. As an exception, a
 //! session that has expired on every director stays lost even if a director later learns it from an old Raft log.
 //!
-//! A witness is a director that keeps a copy of another director's session until the session is replicated. A client is
-//! *unserved* while the router has no director for its packets.
+//! A client is *unserved* while the router has no director for its packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 

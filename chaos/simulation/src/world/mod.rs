@@ -1,8 +1,4 @@
 //! Simulates the world of a run (directors, hosts and network) and runs its event loop.
-//!
-//! A coverage point is a counter that shows that a run reached a rare code path. A permitted loss is a lost connection
-//! that an injected fault explains and that therefore does not fail the run. The guard is the process that withdraws a
-//! director's routes when its daemon crashes or hangs. A turn is one run of a director's periodic work.
 
 mod attackers;
 mod calm;

@@ -3,8 +3,7 @@
 //! The *oracle* is the simulation's record of where packets must go. An *opening* is a client's connection attempt,
 //! identified by its socket and initial sequence number. For each opening, the oracle stores which backends received
 //! the SYN, and which backend sent the SYN-ACK that the client accepted. The oracle also stores the backend of every
-//! UDP flow, and the packets that are parked at directors ([`ParkedPackets`]). A director *parks* (holds back) a packet
-//! while it queries other directors for the packet's session.
+//! UDP flow, and the packets that are parked at directors ([`ParkedPackets`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 

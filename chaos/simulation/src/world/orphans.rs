@@ -1,9 +1,9 @@
 //! Checks the sessions that are lost because the only director that had them died.
 //!
 //! A session must survive the death of its director in three cases: the replicated store has acknowledged the session,
-//! the session is old enough to be replicated (a *long* session), or it has had time to reach its witnesses. Witnesses
-//! are the directors that keep a copy of a session while it is *young*, that is, not yet replicated. These rules are
-//! checked against the state of the other directors when the director dies, not when the client notices the loss.
+//! the session is old enough to be replicated (a *long* session), or it has had time to reach its witnesses. These
+//! rules are checked against the state of the other directors when the director dies, not when the client notices the
+//! loss.
 //!
 //! The client is permitted to lose its connection in these cases:
 //!

@@ -1,6 +1,5 @@
-//! Tracks parked packets. A director *parks* (holds back) a packet while it queries other directors for the packet's
-//! session. Every packet that a director later releases must have been parked by that director, and must be released
-//! only once.
+//! Tracks parked packets. Every packet that a director later releases must have been parked by that director, and must
+//! be released only once.
 
 use std::collections::{BTreeMap, VecDeque};
 

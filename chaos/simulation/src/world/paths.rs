@@ -1,8 +1,4 @@
-//! Records coverage points for the rare paths that packets take through directors. A coverage point is a counter that
-//! shows that a run reached a rare code path. This module checks no rules.
-//!
-//! A director *parks* (holds back) a packet while it queries other directors for the packet's session. A *record* is a
-//! director's copy of a session. A session's *owner* is the director that forwards the client's packets.
+//! Records coverage points for the rare paths that packets take through directors. This module checks no rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 

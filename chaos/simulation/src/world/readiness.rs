@@ -1,8 +1,7 @@
 //! Checks that a joining director has the existing sessions before it begins to attract their traffic. The check
 //! inspects the session tables directly instead of relying on the director's own status.
 //!
-//! Before a planned change (a join, drain or undrain) moves traffic, all directors *flush*, that is, they replicate all
-//! their sessions at once. A director attracts traffic by announcing the virtual IPs (VIPs) with the best route metric.
+//! A director attracts traffic by announcing the virtual IPs (VIPs) with the best route metric.
 
 use holdfast_node::routing::announce::desired::METRIC_BEST;
 use holdfast_node::routing::announce::machine::Stage;

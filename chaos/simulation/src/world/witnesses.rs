@@ -1,6 +1,4 @@
-//! Checks the sessions that are lost when first their owner and then their last witness dies. The owner is the director
-//! that forwards the client's packets. A witness is a director that keeps a copy of the session until the session is
-//! replicated.
+//! Checks the sessions that are lost when first their owner and then their last witness dies.
 //!
 //! A witness stores sessions only in memory. While it has contact with a quorum, it hands the sessions of dead
 //! directors over to the replicated store. Without a quorum, the witness cannot hand sessions over, and they are lost

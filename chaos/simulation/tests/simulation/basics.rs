@@ -1,7 +1,5 @@
 //! Tests the simulation itself: runs are deterministic, runs without faults lose nothing, and deliberate defects are
 //! detected and attributed to the right rule.
-//!
-//! A coverage point is a counter that shows that a run reached a rare code path.
 
 use holdfast_schema::format::Format;
 use holdfast_simulation::plan::{Fault, Plan, PlannedFault, Stream, Without};
@@ -137,4 +135,20 @@ fn connections_survive_long_disk_stall() {
         vec![Fault::StallDisk(1)]
     });
     assert_no_loss(12 * S, None, |plan| (1..=plan.directors).map(Fault::StallDisk).collect());
+}
+
+/// The faults begin in an idle cluster, and the first clients arrive during the faults.
+#[test]
+fn quiescent_cluster_survives_faults() {
+    use Fault::{Crash, CutLink, Freeze, Kill, OneWay, Partition, StallDisk, StallStream};
+    let stream = StallStream(1, 2, Stream::Control);
+    let others = [Crash(2), Freeze(1), Partition(vec![1]), OneWay(1, 2), CutLink(1, 3), stream];
+    for (seed, fault) in (1..).zip([Kill(1), StallDisk(1)].into_iter().chain(others)) {
+        let is_silent = !matches!(fault, StallDisk(_) | StallStream(..));
+        let plan = Plan::scheduled(seed, 3, 30, 24_000..30_000).during(20_000..27_000, fault);
+        let outcome = run::plan(plan);
+        assert!(outcome.violation.is_none(), "{}", outcome.report());
+        assert!(outcome.coverage.count(CoveragePoint::SessionGroupsQuiescent) > 0);
+        assert!(outcome.coverage.count(CoveragePoint::QuiescenceEnded) > 0 || !is_silent);
+    }
 }

@@ -4,14 +4,6 @@
 //!
 //! With the protection, no seed may break any rule. Without the protection, a stated share of the seeds must break a
 //! rule that the protection is meant to uphold.
-//!
-//! The tests use these terms:
-//!
-//! - A *young* session has not been replicated yet. A *witness* is a director that keeps a copy of a young session.
-//! - In a *split SYN*, a SYN and its retransmission reach different directors, which open two *duplicate* sessions.
-//! - In a *flush*, all directors replicate all their sessions before a join, drain or undrain moves traffic.
-//! - The *fast lane* is the XDP program's forwarding of established sessions inside the kernel.
-//! - A *query* is a director's request to other directors for a session that it lacks.
 
 use holdfast_schema::config::Scheduler;
 use holdfast_schema::session::ForwardingMode;

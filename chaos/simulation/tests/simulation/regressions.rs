@@ -8,15 +8,6 @@
 //!
 //! Write new cases as explicit fault schedules, which run over consecutive seeds. The last few cases instead replay the
 //! random faults of particular seeds. Replace such a case with a schedule when its seeds no longer reach the code path.
-//!
-//! The tests use these terms:
-//!
-//! - A *young* session has not been replicated yet. Its director *registers* it with *witnesses*, which are directors
-//!   that keep a copy of the session in memory. A *record* is one director's copy of a session.
-//! - In a *split SYN*, a SYN and its retransmission reach different directors, which open two *duplicate* sessions.
-//! - A *shard* is one of the Raft groups that store sessions. Together, the shards are the *store*.
-//! - In a *flush*, all directors replicate all their sessions before a *planned change* (a join, drain or undrain).
-//! - A *query* is a director's request to other directors for a session that it lacks.
 
 use holdfast_schema::config::ClientAddress;
 use holdfast_simulation::plan::Fault::{self, Crash, Drain, Kill, Loss, Partition};

@@ -1,5 +1,4 @@
 //! Runs fault schedules under the schedulers that do not hash, with persistence, and while an operator changes weights.
-//! In a *split SYN*, a SYN and its retransmission reach different directors.
 
 use holdfast_schema::config::Scheduler;
 use holdfast_schema::session::ForwardingMode;

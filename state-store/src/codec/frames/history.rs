@@ -1,5 +1,5 @@
 //! Helps tests to apply a long pseudo-random sequence of Raft entries (a *history*), and to compare the result with the
-//! checksums in `tests/frames/FORMAT`. A format is a version of the data that directors store and exchange.
+//! checksums in `tests/frames/FORMAT`.
 //!
 //! Directors that run different software releases apply the same Raft entries and must reach the same state. The
 //! checksums of the first format were produced by release 9c75bef.

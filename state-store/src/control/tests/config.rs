@@ -1,8 +1,6 @@
-//! Tests how the control group validates and applies a configuration, and how it assigns IDs and LIPs. The control
-//! group is the Raft group that stores the cluster's membership and configuration. A local IP (LIP) is an address that
-//! a director uses as the source of packets to backends. LIPs come from a configured *pool*, and a LIP that loses its
-//! owner is *quarantined*, which means that it cannot be assigned again yet. A format is a version of the data that
-//! directors store and exchange.
+//! Tests how the control group validates and applies a configuration, and how it assigns IDs and LIPs. LIPs come from a
+//! configured *pool*, and a LIP that loses its owner is *quarantined*, which means that it cannot be assigned again
+//! yet.
 
 use holdfast_schema::format::Format;
 

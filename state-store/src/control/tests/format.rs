@@ -1,6 +1,4 @@
-//! Tests the rules that only the control group's leader checks, before it proposes a command. The control group is the
-//! Raft group that stores the membership and configuration. A format is a version of the data that directors store and
-//! exchange.
+//! Tests the rules that only the control group's leader checks, before it proposes a command.
 
 use holdfast_schema::format::Format;
 

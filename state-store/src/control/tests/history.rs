@@ -1,6 +1,4 @@
-//! Checks that the control group's commands have the same effect in every software release, for a given format. The
-//! control group is the Raft group that stores the cluster's membership and configuration. A format is a version of the
-//! data that directors store and exchange.
+//! Checks that the control group's commands have the same effect in every software release, for a given format.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,4 @@
-//! Tests the commands with which directors join the cluster, start, change their state and are removed. A join slot is
-//! the cluster's record of an unused join token. A director's incarnation is its boot count.
+//! Tests the commands with which directors join the cluster, start, change their state and are removed.
 
 use holdfast_schema::cluster::{PlannedKind, ReplicaId};
 

@@ -1,5 +1,4 @@
-//! Provides a small cluster state to which tests apply the control group's commands. The control group is the Raft
-//! group that stores the cluster's membership and configuration.
+//! Provides a small cluster state to which tests apply the control group's commands.
 
 mod certificates;
 mod config;

@@ -1,7 +1,4 @@
 //! Tests of recovering a control group that has lost its majority, and of restoring a cluster from a backup.
-//!
-//! The control group is the Raft group that stores the cluster's membership and configuration. A Raft group starts a
-//! new generation each time it is re-created after losing its majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

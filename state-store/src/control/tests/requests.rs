@@ -1,6 +1,4 @@
-//! Tests repeated requests to the control group, and the encoding of its state. The control group is the Raft group
-//! that stores the cluster's membership and configuration. A shard is a Raft group that stores sessions, and its
-//! generation increases each time the shard is re-created.
+//! Tests repeated requests to the control group, and the encoding of its state.
 
 use super::super::MAX_REQUESTS;
 use super::*;

@@ -1,6 +1,5 @@
-//! Tests which peers may connect, and that a refused peer is sent the reason for the refusal. A peer is authenticated
-//! by its *pinned* key, which is the public key that the member list gives for it. An *identity* is a director's
-//! private key and certificate. A *hello* is the first message on a connection, and contains the sender's ID.
+//! Tests which peers may connect, and that a refused peer is sent the reason for the refusal. An *identity* is a
+//! director's private key and certificate.
 
 use std::sync::atomic::Ordering;
 

@@ -129,17 +129,20 @@ async fn full_queue_drops_and_counts_oldest_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn heartbeats_carry_payload_and_incarnation() {
+async fn messages_sent_with_heartbeat_arrive_and_silence_ends_steadiness() {
     let (_ca, nodes) = connected(2).await;
-    nodes[0].network.set_heartbeat_payload("first".into()).unwrap();
+    nodes[0].network.send_with_heartbeat(vec![(id(2), "batch".into())]);
+    wait_until("the message", || nodes[1].recorder.messages.lock().len() == 1).await;
+    wait_until("a steady cluster", || nodes[1].is_steady()).await;
+    nodes[0].network.set_incarnation(0);
+    wait_until("an unsteady cluster", || !nodes[1].is_steady()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn heartbeats_carry_incarnation() {
+    let (_ca, nodes) = connected(2).await;
     nodes[0].network.set_incarnation(4);
-    let received = &nodes[1].recorder.heartbeats;
-    let first = (id(1), 4, Bytes::from("first"));
-    wait_until("a heartbeat", || received.lock().contains(&first)).await;
-    let long = Bytes::from(vec![1; 40_000]);
-    nodes[0].network.set_heartbeat_payload(long.clone()).unwrap();
-    wait_until("a long heartbeat", || received.lock().contains(&(id(1), 4, long.clone()))).await;
-    assert!(nodes[0].network.set_heartbeat_payload(vec![0; 70_000].into()).is_err());
+    wait_until("a heartbeat", || nodes[1].network.liveness()[0].incarnation == 4).await;
     let seen = &nodes[1].network.liveness()[0];
     assert_eq!((seen.id, seen.incarnation, seen.connected), (id(1), 4, true));
     assert!(seen.heartbeat_age_ms.unwrap() < 1_000 && seen.rtt_us.unwrap() > 0, "{seen:?}");

@@ -24,7 +24,7 @@ async fn peers_reconnect_after_a_restart_on_the_same_port() {
     introduce(&[&first, &restarted]);
     all_connected(&[&first, &restarted]).await;
     wait_until("heartbeats of the second incarnation", || {
-        first.recorder.heartbeats.lock().iter().any(|(from, inc, _)| (*from, *inc) == (id(2), 2))
+        first.network.liveness()[0].incarnation == 2
     })
     .await;
     first.network.send(id(2), TrafficClass::Log, "welcome back".into());
@@ -125,12 +125,7 @@ async fn director_is_declared_down_after_stop_and_up_after_restart() {
     let third = Node::start(identity());
     introduce(&[&first, &second, &third]);
     all_connected(&[&first, &second, &third]).await;
-    wait_until("all heartbeats", || {
-        first.heartbeats_from(2) > 2
-            && first.heartbeats_from(3) > 2
-            && second.heartbeats_from(3) > 2
-    })
-    .await;
+    wait_until("all heartbeats", || first.is_steady() && second.is_steady()).await;
     assert_eq!(first.network.evaluate_liveness(), []);
     let address = third.info.address;
     let since = Instant::now();
@@ -192,8 +187,6 @@ impl Inbound for Arc<Blocker> {
     fn join(&self, _from: SocketAddr, request: Bytes) -> BoxFuture<'static, Bytes> {
         async move { request }.boxed()
     }
-
-    fn heartbeat(&self, _from: DirectorId, _incarnation: u64, _payload: Bytes) {}
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -230,9 +223,9 @@ async fn heartbeats_continue_while_the_handler_blocks() {
         .await;
     first.network.send(id(2), TrafficClass::Log, "hang".into());
     wait_until("the hang", || blocker.blocked.load(Ordering::SeqCst)).await;
-    let before = first.heartbeats_from(2);
+    let before = first.heartbeats();
     // Wait for fifteen heartbeats. A director that was silent for that long would be declared down.
-    wait_until("heartbeats", || first.heartbeats_from(2) >= before + 15).await;
+    wait_until("heartbeats", || first.heartbeats() >= before + 15).await;
     assert_eq!(first.network.evaluate_liveness(), []);
     *blocker.released.lock() = true;
     blocker.release.notify_all();

@@ -1,5 +1,5 @@
-//! Provides the fixtures for tests of the *transport*, the QUIC connections between directors. The transports of
-//! several directors run in one process, on real loopback sockets whose ports the kernel chooses.
+//! Provides the fixtures for tests of the transport. The transports of several directors run in one process, on real
+//! loopback sockets whose ports the kernel chooses.
 
 mod admission;
 mod delivery;
@@ -76,7 +76,7 @@ struct Recorder {
     messages: Mutex<Vec<(DirectorId, TrafficClass, Bytes)>>,
     /// The number of messages that the thread `hf-peers` has handled itself.
     direct: Mutex<usize>,
-    heartbeats: Mutex<Vec<(DirectorId, u64, Bytes)>>,
+    steady: Mutex<bool>,
     snapshots: Mutex<Vec<Snapshot>>,
     joins: Mutex<Vec<Bytes>>,
     /// The peers that reported our removal.
@@ -93,7 +93,7 @@ impl Recorder {
         Arc::new(Recorder {
             messages: Mutex::default(),
             direct: Mutex::default(),
-            heartbeats: Mutex::default(),
+            steady: Mutex::default(),
             snapshots: Mutex::default(),
             joins: Mutex::default(),
             removed: Mutex::default(),
@@ -167,8 +167,8 @@ impl Inbound for RecordingHandler {
         self.0.removed.lock().push(by);
     }
 
-    fn heartbeat(&self, from: DirectorId, incarnation: u64, payload: Bytes) {
-        self.0.heartbeats.lock().push((from, incarnation, payload));
+    fn steady(&self, steady: bool) {
+        *self.0.steady.lock() = steady;
     }
 }
 
@@ -220,8 +220,12 @@ impl Node {
         self.network.metrics().handshake_failures(reason)
     }
 
-    fn heartbeats_from(&self, other: u32) -> usize {
-        self.recorder.heartbeats.lock().iter().filter(|(from, ..)| *from == id(other)).count()
+    fn is_steady(&self) -> bool {
+        *self.recorder.steady.lock()
+    }
+
+    fn heartbeats(&self) -> u64 {
+        self.network.metrics().heartbeats_in.load(std::sync::atomic::Ordering::Relaxed)
     }
 }
 

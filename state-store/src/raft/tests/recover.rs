@@ -1,6 +1,4 @@
-//! Tests re-creating the control group from one replica, with crashes before, during and after the recovery. The
-//! control group is the Raft group that stores membership and configuration. Each re-creation starts a new *generation*
-//! of the group.
+//! Tests re-creating the control group from one replica, with crashes before, during and after the recovery.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,7 @@
 //! Tests Raft groups under two kinds of load. In the first, a group has so many sessions that building a snapshot takes
 //! three heartbeat intervals. In the second, a group has more changes than the connection to its leader can carry.
 //!
-//! The *sink* receives a group's applied session changes. A group *syncs* a new sink by sending it the group's whole
-//! state. The *feed* queues the changes that wait to be proposed.
+//! A group *syncs* a new sink by sending it the group's whole state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,4 @@
-//! Checks that the same log entries have the same effect on a shard in every software release. A shard, or session
-//! group, is one of the Raft groups that replicate sessions. The sink is the receiver of applied session changes; in
-//! the daemon, it is the director's session table.
+//! Checks that the same log entries have the same effect on a shard in every software release.
 
 use super::*;
 use crate::codec::frames::history::{Checksum, SplitMix64, compare};

@@ -1,7 +1,4 @@
-//! Tests the state machine of a shard. A shard, or session group, is one of the Raft groups that replicate sessions.
-//! The sink is the receiver of applied session changes; in the daemon, it is the director's session table. A session's
-//! incarnation distinguishes successive uses of the same addresses and ports. A session's owner is the director that
-//! forwards the client's packets. A closed session is kept for a short time, called its linger. Directors report a
+//! Tests the state machine of a shard. A closed session is kept for a short time, called its linger. Directors report a
 //! session's activity to the shard in updates, which are also called reports or refreshes.
 
 mod history;

@@ -1,6 +1,7 @@
 //! Tests Raft replicas on simulated disks and a simulated network. Each director has a driver, which runs its replica.
 //! The tests step the drivers directly, without threads.
 
+mod quiescence;
 mod switch;
 
 use std::collections::hash_map::DefaultHasher;

@@ -1,5 +1,4 @@
-//! Tests a machine crash at each disk write before, during and after the cluster's switch to a newer format. The format
-//! is the version of the data that directors store and exchange.
+//! Tests a machine crash at each disk write before, during and after the cluster's switch to a newer format.
 
 use holdfast_schema::cluster::{ControlCommand, PlannedKind, RequestId};
 use holdfast_schema::format::Format;

@@ -1,11 +1,7 @@
 //! Runs a query to other directors for a session that this director does not have. The module decides when to repeat
 //! the query and how the answers combine into a verdict.
 //!
-//! The query goes to the leader of the session's shard (the Raft group that replicates the session) and to the
-//! session's witnesses (the directors that hold a copy until the session is replicated). A denial is the answer that no
-//! such session exists. A session's incarnation distinguishes successive uses of the same addresses and ports.
-//! Duplicate sessions arise when a retransmitted SYN reaches a second director, which opens another session for the
-//! same connection.
+//! The query goes to the leader of the session's shard and to the session's witnesses.
 //!
 //! This is a pure state machine. Times are microseconds of any monotonic clock. The caller sends the query to the
 //! directors that [`Query::poll_recipients`] returns, passes in their answers, and checks [`Query::verdict`] after each

@@ -1,7 +1,5 @@
-//! Tests how the answers to a query for an unknown session combine into a verdict. A witness is a director that holds a
-//! copy of a session until the session's shard (a Raft group) has replicated it. A denial is the answer that no such
-//! session exists. A session's incarnation distinguishes successive uses of the same addresses and ports. A
-//! revalidation is a query for a session of which the requester has a possibly stale record.
+//! Tests how the answers to a query for an unknown session combine into a verdict. A revalidation is a query for a
+//! session of which the requester has a possibly stale record.
 
 use holdfast_schema::session::{DirectionState, SessionFlags};
 use proptest::prelude::*;

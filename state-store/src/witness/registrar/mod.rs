@@ -1,6 +1,4 @@
-//! Implements the registrar, which sends a director's young sessions to their witnesses in batches. A session is young
-//! until it has been replicated through Raft. Until then, other directors (its witnesses) hold a copy in memory. The
-//! sending director is the sessions' owner.
+//! Implements the registrar, which sends a director's young sessions to their witnesses in batches.
 //!
 //! Each new session is queued for its witnesses and sent with the next batch. A *full resync* sends all of the owner's
 //! young sessions again, found by a scan of the session table (a *walk*). A witness is in sync if it has received a
@@ -30,8 +28,9 @@ const WALK_QUEUE_LIMIT: usize = MAX_BATCH * 3 / 4;
 /// The time between two batches to the same witness, in milliseconds.
 pub const INTERVAL_MS: u64 = 2;
 
-/// The idle time after which an empty batch is sent as a heartbeat, in milliseconds.
-pub const HEARTBEAT_MS: u64 = 50;
+/// The idle time after which an empty batch is sent as a heartbeat, in milliseconds. It is slightly shorter than the
+/// interval of the heartbeats between directors, so that both can share a packet.
+pub const HEARTBEAT_MS: u64 = 90;
 
 /// The time for which the previous witnesses still receive registrations and queries after the assignment has changed,
 /// in milliseconds.
@@ -363,11 +362,13 @@ impl Registrar {
     /// Returns the batches to send now, ordered by witness ID.
     pub fn tick(&mut self, now_ms: u64) -> Vec<(DirectorId, Register)> {
         let mut out = Vec::new();
+        let silent_ms = |q: &Queue| q.last_sent_ms.map_or(u64::MAX, |at| now_ms.saturating_sub(at));
+        // All witnesses get their heartbeats together, which wakes the transport only once.
+        let is_due = self.queues.values().any(|q| !q.paused && silent_ms(q) >= HEARTBEAT_MS);
         for (witness, queue) in &mut self.queues {
-            let silent_ms = queue.last_sent_ms.map_or(u64::MAX, |last| now_ms.saturating_sub(last));
             let changed = !queue.records.is_empty()
                 || queue.synced_since(self.behind) != queue.last_synced_since;
-            if queue.paused || silent_ms < INTERVAL_MS || !changed && silent_ms < HEARTBEAT_MS {
+            if queue.paused || silent_ms(queue) < INTERVAL_MS || !changed && !is_due {
                 continue;
             }
             let count = queue.records.len().min(MAX_BATCH);

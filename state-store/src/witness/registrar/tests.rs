@@ -1,7 +1,6 @@
-//! Tests the registrar, which sends a director's young sessions to their witnesses in numbered batches. A session is
-//! young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a copy in memory.
-//! A full resync scans (walks) all young sessions and sends them again. A witness is in sync, or synced, if it has
-//! received a full resync and every batch since. Only then may it answer that a session does not exist.
+//! Tests the registrar, which sends a director's young sessions to their witnesses in numbered batches. A witness is in
+//! sync, or synced, if it has received a full resync and every batch since. Only then may it answer that a session does
+//! not exist.
 
 use std::collections::HashMap;
 

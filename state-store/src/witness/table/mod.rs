@@ -1,13 +1,7 @@
 //! Stores other directors' young sessions in a bounded in-memory table.
 //!
-//! A session is young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a
-//! copy in memory. A session's owner is the director that forwards the client's packets. The owner registers the
-//! session with its witnesses repeatedly. A shard, or session group, is one of the Raft groups that replicate sessions.
-//! A bucket is one of 64 hash values of the client's address, port and protocol; it determines a session's witnesses
-//! and shard. Duplicate sessions arise when a retransmitted SYN reaches a second director, which opens another session
-//! for the same connection. An incarnation identifies one use of a flow key (addresses, ports and protocol). An orphan
-//! is an established session whose owner is gone. The witness hands it to its shard, which means that the witness
-//! proposes it for replication.
+//! An owner registers each session with its witnesses repeatedly. A witness *hands over* an orphan by proposing it to
+//! its shard.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;

@@ -1,9 +1,6 @@
-//! Tests the table in which a witness stores young sessions. A session is young until it has been replicated through
-//! Raft. Until then, other directors (its witnesses) hold a copy in memory. A session's owner is the director that
-//! forwards the client's packets. An orphan is an established young session whose owner has failed; its witnesses
-//! propose it for replication, which is called a handover. A bucket is one of 64 hash values of the client's address,
-//! port and protocol. A bucket is incomplete if the table may be missing one of its sessions. Duplicate sessions arise
-//! when a retransmitted SYN reaches a second director, which opens another session for the same connection.
+//! Tests the table in which a witness stores young sessions. An orphan is an established young session whose owner has
+//! failed; its witnesses propose it for replication, which is called a handover. A bucket is incomplete if the table
+//! may be missing one of its sessions.
 
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::flow::{FlowKey, Protocol};

@@ -1,6 +1,4 @@
-//! Provides the lab: a test cluster of several stores in one process, connected by an in-memory network. A shard, or
-//! session group, is one of the Raft groups that replicate sessions. A session is young until it has been replicated
-//! through Raft. Until then, other directors (its witnesses) hold a copy in memory.
+//! Provides the lab: a test cluster of several stores in one process, connected by an in-memory network.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

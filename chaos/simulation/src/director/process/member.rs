@@ -1,6 +1,5 @@
 //! Handles the cluster membership of a simulated process: sends heartbeats, announces routes and, if the process leads
-//! the control group, detects failed directors. The control group is the Raft group that stores membership and
-//! configuration.
+//! the control group, detects failed directors.
 
 use std::sync::Arc;
 
@@ -43,6 +42,9 @@ impl Process {
         if now_us >= self.due.heartbeat_us && self.store.is_start_recorded() {
             self.due.heartbeat_us = now_us + HEARTBEAT_INTERVAL_US;
             self.liveness.advance(now_ms);
+            // Older releases have no quiescence.
+            let steady = self.max_format == Format::NEWEST && self.liveness.is_steady(now_ms);
+            self.store.set_steady(now_us, steady);
             self.sequence += 1;
             let (incarnation, sequence) = (self.incarnation, self.sequence);
             let views = self.liveness.views(now_ms);

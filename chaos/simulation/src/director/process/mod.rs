@@ -1,11 +1,4 @@
-//! Simulates a running daemon. It connects the product's own cores, which make decisions but perform no I/O, with code
-//! that replaces their I/O.
-//!
-//! A turn is one run of the process's periodic work. A miss is a packet whose session is unknown or possibly stale on
-//! this director. A director parks a packet, that is, holds it back, while it queries other directors for the packet's
-//! session. A young session is a session that has not been replicated yet, and a witness is a director that keeps a
-//! copy of it in memory until then. The fast lane is the XDP program's forwarding of established sessions without a
-//! worker. A format is a version of the data that directors store and exchange.
+//! Simulates a running daemon. It connects the product's own cores with code that replaces their I/O.
 
 mod member;
 mod queries;

@@ -1,5 +1,5 @@
 //! Tracks barriers. A barrier commits a no-op entry in every shard and collects the log indexes of those entries. Each
-//! no-op follows all earlier proposals in its shard's log. A shard is one of the Raft groups that store sessions.
+//! no-op follows all earlier proposals in its shard's log.
 
 use std::collections::BTreeMap;
 

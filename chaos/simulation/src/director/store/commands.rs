@@ -1,5 +1,4 @@
-//! Delivers commands to the leader of the control group and retries them. The control group is the Raft group that
-//! stores membership and configuration.
+//! Delivers commands to the leader of the control group and retries them.
 
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, ControlOutcome, DirectorId, RequestId,

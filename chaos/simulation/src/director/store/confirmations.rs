@@ -1,5 +1,5 @@
 //! Delays the answer to a query for a session until a quorum has confirmed that this director still leads the session's
-//! shard. A shard is one of the Raft groups that store sessions.
+//! shard.
 
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::DirectorId;

@@ -1,7 +1,4 @@
 //! Holds the state that survives a simulated process: the director's disks, and the identity stored on them.
-//!
-//! The control group is the Raft group for membership and configuration. The session groups, or shards, are the Raft
-//! groups that store sessions.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

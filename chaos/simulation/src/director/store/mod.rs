@@ -1,8 +1,5 @@
 //! Runs a director's part of the replicated store: the product's own Raft drivers on simulated disks, with code that
 //! replaces the store's I/O.
-//!
-//! One driver runs the control group, which stores membership and configuration. The other runs the session groups, or
-//! shards, which store sessions.
 
 mod barrier;
 mod commands;
@@ -87,6 +84,10 @@ pub struct SimStore {
     snapshots_in_flight: Vec<(u64, Address)>,
     /// Number of times that the director got a new replica ID because the previous replica's data was lost.
     pub new_replica_ids: u64,
+    /// Number of times that the heartbeats between directors woke a quiescent driver.
+    pub quiescent_wakes: u64,
+    /// Number of heartbeats that were sent while the session groups were quiescent.
+    pub quiescent_sessions: u64,
     survey_state: SurveyState,
     stalls: Stalls,
     /// The driver that had a fatal error, if any, and the reason.
@@ -173,6 +174,8 @@ impl SimStore {
             confirmations: Vec::new(),
             snapshots_in_flight: Vec::new(),
             new_replica_ids: 0,
+            quiescent_wakes: 0,
+            quiescent_sessions: 0,
             survey_state: SurveyState::default(),
             stalls: Stalls::default(),
             failed: None,
@@ -255,6 +258,16 @@ impl SimStore {
                 true
             }
             Err(_) => false,
+        }
+    }
+
+    /// Reports to the drivers whether the cluster is steady.
+    pub fn set_steady(&mut self, now_us: u64, steady: bool) {
+        let sessions = self.sessions.as_ref().is_some_and(Driver::is_quiescent);
+        self.quiescent_wakes += u64::from(!steady && (sessions || self.control.is_quiescent()));
+        self.quiescent_sessions += u64::from(sessions);
+        for kind in [DriverKind::Control, DriverKind::Sessions] {
+            self.handle_input(kind, Input::Steady(steady), now_us);
         }
     }
 

@@ -1,7 +1,4 @@
 //! Provides read-only access to the state of a simulated director's store.
-//!
-//! The control group is the Raft group that stores membership and configuration. A shard, or session group, is one of
-//! the Raft groups that store sessions.
 
 use std::sync::Arc;
 

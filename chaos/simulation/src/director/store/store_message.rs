@@ -1,7 +1,4 @@
 //! Defines the messages that the stores of simulated directors exchange.
-//!
-//! The control group is the Raft group that stores membership and configuration. A shard, or session group, is one of
-//! the Raft groups that store sessions.
 
 use bytes::Bytes;
 use holdfast_schema::cluster::DirectorId;

@@ -1,9 +1,6 @@
 //! Searches for shards that have permanently lost the majority of their voters, and re-creates those shards. The search
 //! is called a survey. The control group's leader runs it by asking the other directors for the Raft configuration of
 //! each of their replicas.
-//!
-//! A shard, or session group, is one of the Raft groups that store sessions. The control group is the Raft group that
-//! stores membership and configuration.
 
 use std::time::Duration;
 

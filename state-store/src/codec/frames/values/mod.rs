@@ -1,6 +1,5 @@
-//! Builds the sample values from which the fixtures in `tests/frames` are encoded. A frame is an encoded message or
-//! record, and a format is a version of the encoding. The samples cover every enum variant. Neighbouring fields have
-//! different values, so that the tests detect a swap of two fields.
+//! Builds the sample values from which the fixtures in `tests/frames` are encoded. The samples cover every enum
+//! variant. Neighbouring fields have different values, so that the tests detect a swap of two fields.
 //!
 //! The samples list every field of a struct, and use [`each!`] to list every variant of an enum. After a field or
 //! variant is added, this file therefore does not compile until it has a sample value for the addition.
