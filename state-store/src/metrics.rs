@@ -30,16 +30,15 @@ impl Latency {
 }
 
 macro_rules! counters {
-    ($($(#[doc = $doc:literal])* $name:ident,)*) => {
-        /// Counters of one director's store.
+    ($(#[$outer:meta])* $struct:ident { $($(#[doc = $doc:literal])* $name:ident,)* } $($other:tt)*) => {
+        $(#[$outer])*
         #[derive(Debug, Default)]
-        pub struct Metrics {
+        pub struct $struct {
             $($(#[doc = $doc])* pub $name: AtomicU64,)*
-            /// The time from proposing an entry to applying it, for the entries that this director proposed as leader.
-            pub commit_latency: Latency,
+            $($other)*
         }
 
-        impl Metrics {
+        impl $struct {
             /// The name (without prefix) and description of every counter.
             pub const DESCRIPTIONS: &[(&str, &str)] = &[$((stringify!($name), concat!($($doc),*).trim_ascii()),)*];
 
@@ -50,54 +49,60 @@ macro_rules! counters {
         }
     };
 }
+pub(crate) use counters;
 
 counters! {
-    /// Session changes accepted for replication.
-    proposed_changes,
-    /// Session changes refused because the queue of their shard was full.
-    proposals_busy,
-    /// Forwarded batches dropped because this director is not the leader or has no room.
-    forwarded_dropped,
-    /// Session changes applied.
-    applied_changes,
-    /// Log entries applied, in all Raft groups.
-    applied_entries,
-    /// Leader changes that this director observed, in all Raft groups.
-    leader_changes,
-    /// Snapshots sent to peers.
-    snapshots_sent,
-    /// Snapshots that could not be sent.
-    snapshots_failed,
-    /// Snapshots installed on this director.
-    snapshots_installed,
-    /// Checkpoints written.
-    checkpoints,
-    /// Log writes that waited for the disk (fsync).
-    synced_writes,
-    /// Log writes that took longer than 200 ms.
-    slow_writes,
-    /// Times the groups' work had to wait because too many writes were outstanding.
-    write_queue_full,
-    /// Raft messages dropped because generation, group or replica did not match.
-    messages_mismatched,
-    /// Raft messages dropped because a queue of this director was full.
-    messages_dropped,
-    /// Messages from peers that could not be decoded.
-    messages_malformed,
-    /// Queries for unknown sessions (misses).
-    misses_asked,
-    /// Misses answered with a record.
-    misses_found,
-    /// Misses that were denied authoritatively.
-    misses_denied,
-    /// Misses without an authoritative answer.
-    misses_unsure,
-    /// Times a witness requested a full resync because it had missed registrations.
-    registrations_missed,
-    /// New sessions that were not stored because the shard was full.
-    shard_full,
-    /// Raft membership changes that this director proposed.
-    conf_changes,
+    /// Counters of one director's store.
+    Metrics {
+        /// Session changes accepted for replication.
+        proposed_changes,
+        /// Session changes refused because the queue of their shard was full.
+        proposals_busy,
+        /// Forwarded batches dropped because this director is not the leader or has no room.
+        forwarded_dropped,
+        /// Session changes applied.
+        applied_changes,
+        /// Log entries applied, in all Raft groups.
+        applied_entries,
+        /// Leader changes that this director observed, in all Raft groups.
+        leader_changes,
+        /// Snapshots sent to peers.
+        snapshots_sent,
+        /// Snapshots that could not be sent.
+        snapshots_failed,
+        /// Snapshots installed on this director.
+        snapshots_installed,
+        /// Checkpoints written.
+        checkpoints,
+        /// Log writes that waited for the disk (fsync).
+        synced_writes,
+        /// Log writes that took longer than 200 ms.
+        slow_writes,
+        /// Times the groups' work had to wait because too many writes were outstanding.
+        write_queue_full,
+        /// Raft messages dropped because generation, group or replica did not match.
+        messages_mismatched,
+        /// Raft messages dropped because a queue of this director was full.
+        messages_dropped,
+        /// Messages from peers that could not be decoded.
+        messages_malformed,
+        /// Queries for unknown sessions (misses).
+        misses_asked,
+        /// Misses answered with a record.
+        misses_found,
+        /// Misses that were denied authoritatively.
+        misses_denied,
+        /// Misses without an authoritative answer.
+        misses_unsure,
+        /// Times a witness requested a full resync because it had missed registrations.
+        registrations_missed,
+        /// New sessions that were not stored because the shard was full.
+        shard_full,
+        /// Raft membership changes that this director proposed.
+        conf_changes,
+    }
+    /// The time from proposing an entry to applying it, for the entries that this director proposed as leader.
+    pub commit_latency: Latency,
 }
 
 /// Increments a counter by one.

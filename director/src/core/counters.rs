@@ -12,120 +12,101 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::drop_reason::DropReason;
 use crate::fast_lane::FastLaneCounters;
 
-macro_rules! counts {
-    ($($variant:ident $label:literal $help:literal;)*) => {
-        /// A counter other than a drop counter.
-        #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-        #[repr(u8)]
-        pub enum Count {
-            $(#[doc = $help] $variant,)*
-        }
-
-        impl Count {
-            /// All counters, in the order of their discriminants.
-            pub const ALL: &[Count] = &[$(Count::$variant,)*];
-
-            /// The count's name for metrics: `snake_case`, without prefix and without `_total`.
-            pub const fn label(self) -> &'static str {
-                match self { $(Count::$variant => $label,)* }
-            }
-
-            /// The metric's help text, in one sentence.
-            pub const fn help(self) -> &'static str {
-                match self { $(Count::$variant => $help,)* }
-            }
-        }
-    };
-}
-
-counts! {
-    ReceivedPackets "received_packets" "Packets received.";
-    ReceivedBytes "received_bytes" "Bytes received, Ethernet headers included.";
-    ToBackendPackets "to_backend_packets" "Packets forwarded to backends.";
-    ToBackendBytes "to_backend_bytes" "Bytes forwarded to backends, Ethernet headers included.";
-    ToClientPackets "to_client_packets" "Packets forwarded to clients.";
-    ToClientBytes "to_client_bytes" "Bytes forwarded to clients, Ethernet headers included.";
-    EstablishedByWorker "established_by_worker"
-        "Packets that were eligible for the fast lane but were forwarded by a worker (also counted as forwarded).";
-    AnsweredEcho "answered_echo" "Echo requests answered.";
-    AnsweredReset "answered_reset"
-        "Packets answered with a TCP reset because their session was denied, or uses the PROXY protocol and was \
-         reset.";
-    AnsweredDead "answered_dead"
-        "Client packets answered with a TCP reset because their backend has been dead for the listener's \
-         `reset-dead-after`.";
-    AnsweredRejected "answered_rejected"
-        "New connections answered with a TCP reset or an ICMP error because their listener has no available backend \
-         and sets `no-backend = \"reject\"`.";
-    AnsweredTooBig "answered_too_big" "Packets answered with ICMP fragmentation needed.";
-    AnsweredTtl "answered_ttl" "Packets answered with ICMP time exceeded.";
-    AnsweredProbe "answered_probe"
-        "Client segments replaced by a probe for the backend's sequence numbers, because they were far from the \
-         recorded numbers, might belong to another backend's connection, or were unsafe with a PROXY header.";
-    ExpiredClientsReset "expired_clients_reset"
-        "Resets sent to clients because the session expired and the backend did not answer a probe.";
-    ExpiredBackendsReset "expired_backends_reset"
-        "Resets sent to backends because the session expired and the client did not answer a probe.";
-    AnsweredReach "answered_reach"
-        "Backend replies to health checks sent over the client path. Each was answered with a reset that closes the \
-         check's connection.";
-    ReachChecks "reach_checks"
-        "Health checks sent over the client path to backends that use direct server return (not counted as answered).";
-    ProbesToClient "probes_to_client" "Probes sent to clients whose session expired.";
-    ProbesToBackend "probes_to_backend" "Probes sent to backends whose session expired.";
-    ExpiriesRefuted "expiries_refuted" "Packets that showed an expired session to be still in use.";
-    IdleKept "idle_kept" "Idle sessions that were kept because both endpoints answered a probe.";
-    ResetsUnbelieved "resets_unbelieved"
-        "TCP resets with an implausible sequence number. They are forwarded but do not end the session.";
-    SegmentsUnbelieved "segments_unbelieved"
-        "TCP segments of open sessions whose sequence numbers are far from the recorded ones. They are forwarded but \
-         do not update the session.";
-    Unshaped "unshaped"
-        "Fragmented TCP segments of established `toa` sessions that were forwarded without the TOA option, because a \
-         fragment cannot grow.";
-    IcmpTranslated "icmp_translated" "ICMP errors translated and forwarded (also counted as forwarded).";
-    FragmentsForwarded "fragments_forwarded" "IP fragments forwarded (also counted as forwarded).";
-    FragmentsForgotten "fragments_forgotten"
-        "First fragments whose flow could not be recorded, or whose record evicted one from the last 20 ms. The later \
-         fragments of one of these packets may be dropped.";
-    PacketsDivided "packets_divided"
-        "IPv4 packets split because they exceeded the next hop's MTU. Each split produces one more packet than was \
-         received.";
-    SessionsOpenedTcp "sessions_opened_tcp" "TCP sessions opened on this director.";
-    SessionsOpenedUdp "sessions_opened_udp" "UDP sessions opened on this director.";
-    SessionsReplaced "sessions_replaced" "Sessions that replaced a closing session with the same addresses and ports.";
-    OpenedNextLip "opened_next_lip" "Sessions opened on another LIP because the first choice had no free port.";
-    OpenedNextBackend "opened_next_backend"
-        "Sessions opened with another backend because the first choice had no free local port or no next hop.";
-    SynsRetried "syns_retried" "SYNs sent to another backend because a backend had answered them with a reset.";
-    PlacedUnqueried "placed_unqueried"
-        "New sessions whose backend was chosen by a hash instead of the listener's scheduler, because the other \
-         directors could not be queried first.";
-    PersistenceHits "persistence_hits" "New sessions that went to the backend to which their client was bound.";
-    PersistenceUsesDropped "persistence_uses_dropped"
-        "Sessions that could not confirm or prolong their client's persistence entry, because a queue was full.";
-    SharedLookups "shared_lookups" "Packets whose session was not in the worker's own flow cache.";
-    ContendedLookups "contended_lookups" "Accesses to the shared session table that found a lock held.";
-    Parked "parked" "Packets put into the waiting room.";
-    Released "released" "Packets that left the waiting room to be forwarded, answered or parked again.";
-    Questions "questions" "Queries sent to other directors.";
-    QuestionsRepeated "questions_repeated" "Queries repeated because no answer had arrived.";
-    AnswersFound "answers_found" "Answers that contained the session.";
-    AnswersDenied "answers_denied" "Answers that authoritatively denied the session.";
-    AnswersUnknown "answers_unknown" "Answers that neither contained nor denied the session.";
-    AnswersLate "answers_late" "Answers that arrived when no packet was waiting for them any more.";
-    TwinsReset "twins_reset"
-        "Half-open backend connections that were reset because their session duplicated another director's session \
-         for the same SYN (not counted as answered).";
-    QuestionsRefused "questions_refused"
-        "Queries that did not fit in the worker's outgoing queue. They are repeated later.";
-    RegistrationsDropped "registrations_dropped"
-        "New or newly established sessions that did not fit in the queue for registration with their witnesses. A \
-         scan of all sessions registers them later.";
-    Unsent "unsent" "Packets counted as forwarded or answered that could not be transmitted (also counted as dropped).";
-    UdpScheduledUnasked "udp_scheduled_unasked"
-        "UDP flows scheduled without an answer from other directors: a query budget was used up, the datagram had no \
-         room to wait, or the query timed out.";
+holdfast_schema::labels! {
+    /// A counter other than a drop counter.
+    #[repr(u8)]
+    pub enum Count {
+        ReceivedPackets "received_packets" "Packets received.";
+        ReceivedBytes "received_bytes" "Bytes received, Ethernet headers included.";
+        ToBackendPackets "to_backend_packets" "Packets forwarded to backends.";
+        ToBackendBytes "to_backend_bytes" "Bytes forwarded to backends, Ethernet headers included.";
+        ToClientPackets "to_client_packets" "Packets forwarded to clients.";
+        ToClientBytes "to_client_bytes" "Bytes forwarded to clients, Ethernet headers included.";
+        EstablishedByWorker "established_by_worker"
+            "Packets that were eligible for the fast lane but were forwarded by a worker (also counted as forwarded).";
+        AnsweredEcho "answered_echo" "Echo requests answered.";
+        AnsweredReset "answered_reset"
+            "Packets answered with a TCP reset because their session was denied, or uses the PROXY protocol and was \
+             reset.";
+        AnsweredDead "answered_dead"
+            "Client packets answered with a TCP reset because their backend has been dead for the listener's \
+             `reset-dead-after`.";
+        AnsweredRejected "answered_rejected"
+            "New connections answered with a TCP reset or an ICMP error because their listener has no available \
+             backend and sets `no-backend = \"reject\"`.";
+        AnsweredTooBig "answered_too_big" "Packets answered with ICMP fragmentation needed.";
+        AnsweredTtl "answered_ttl" "Packets answered with ICMP time exceeded.";
+        AnsweredProbe "answered_probe"
+            "Client segments replaced by a probe for the backend's sequence numbers, because they were far from the \
+             recorded numbers, might belong to another backend's connection, or were unsafe with a PROXY header.";
+        ExpiredClientsReset "expired_clients_reset"
+            "Resets sent to clients because the session expired and the backend did not answer a probe.";
+        ExpiredBackendsReset "expired_backends_reset"
+            "Resets sent to backends because the session expired and the client did not answer a probe.";
+        AnsweredReach "answered_reach"
+            "Backend replies to health checks sent over the client path. Each was answered with a reset that closes \
+             the check's connection.";
+        ReachChecks "reach_checks"
+            "Health checks sent over the client path to backends that use direct server return (not counted as \
+             answered).";
+        ProbesToClient "probes_to_client" "Probes sent to clients whose session expired.";
+        ProbesToBackend "probes_to_backend" "Probes sent to backends whose session expired.";
+        ExpiriesRefuted "expiries_refuted" "Packets that showed an expired session to be still in use.";
+        IdleKept "idle_kept" "Idle sessions that were kept because both endpoints answered a probe.";
+        ResetsUnbelieved "resets_unbelieved"
+            "TCP resets with an implausible sequence number. They are forwarded but do not end the session.";
+        SegmentsUnbelieved "segments_unbelieved"
+            "TCP segments of open sessions whose sequence numbers are far from the recorded ones. They are forwarded \
+             but do not update the session.";
+        Unshaped "unshaped"
+            "Fragmented TCP segments of established `toa` sessions that were forwarded without the TOA option, \
+             because a fragment cannot grow.";
+        IcmpTranslated "icmp_translated" "ICMP errors translated and forwarded (also counted as forwarded).";
+        FragmentsForwarded "fragments_forwarded" "IP fragments forwarded (also counted as forwarded).";
+        FragmentsForgotten "fragments_forgotten"
+            "First fragments whose flow could not be recorded, or whose record evicted one from the last 20 ms. The \
+             later fragments of one of these packets may be dropped.";
+        PacketsDivided "packets_divided"
+            "IPv4 packets split because they exceeded the next hop's MTU. Each split produces one more packet than \
+             was received.";
+        SessionsOpenedTcp "sessions_opened_tcp" "TCP sessions opened on this director.";
+        SessionsOpenedUdp "sessions_opened_udp" "UDP sessions opened on this director.";
+        SessionsReplaced "sessions_replaced"
+            "Sessions that replaced a closing session with the same addresses and ports.";
+        OpenedNextLip "opened_next_lip" "Sessions opened on another LIP because the first choice had no free port.";
+        OpenedNextBackend "opened_next_backend"
+            "Sessions opened with another backend because the first choice had no free local port or no next hop.";
+        SynsRetried "syns_retried" "SYNs sent to another backend because a backend had answered them with a reset.";
+        PlacedUnqueried "placed_unqueried"
+            "New sessions whose backend was chosen by a hash instead of the listener's scheduler, because the other \
+             directors could not be queried first.";
+        PersistenceHits "persistence_hits" "New sessions that went to the backend to which their client was bound.";
+        PersistenceUsesDropped "persistence_uses_dropped"
+            "Sessions that could not confirm or prolong their client's persistence entry, because a queue was full.";
+        SharedLookups "shared_lookups" "Packets whose session was not in the worker's own flow cache.";
+        ContendedLookups "contended_lookups" "Accesses to the shared session table that found a lock held.";
+        Parked "parked" "Packets put into the waiting room.";
+        Released "released" "Packets that left the waiting room to be forwarded, answered or parked again.";
+        Questions "questions" "Queries sent to other directors.";
+        QuestionsRepeated "questions_repeated" "Queries repeated because no answer had arrived.";
+        AnswersFound "answers_found" "Answers that contained the session.";
+        AnswersDenied "answers_denied" "Answers that authoritatively denied the session.";
+        AnswersUnknown "answers_unknown" "Answers that neither contained nor denied the session.";
+        AnswersLate "answers_late" "Answers that arrived when no packet was waiting for them any more.";
+        TwinsReset "twins_reset"
+            "Half-open backend connections that were reset because their session duplicated another director's \
+             session for the same SYN (not counted as answered).";
+        QuestionsRefused "questions_refused"
+            "Queries that did not fit in the worker's outgoing queue. They are repeated later.";
+        RegistrationsDropped "registrations_dropped"
+            "New or newly established sessions that did not fit in the queue for registration with their witnesses. A \
+             scan of all sessions registers them later.";
+        Unsent "unsent"
+            "Packets counted as forwarded or answered that could not be transmitted (also counted as dropped).";
+        UdpScheduledUnasked "udp_scheduled_unasked"
+            "UDP flows scheduled without an answer from other directors: a query budget was used up, the datagram had \
+             no room to wait, or the query timed out.";
+    }
 }
 
 impl Count {

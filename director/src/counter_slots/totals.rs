@@ -19,75 +19,38 @@ const FAILURES: usize = RESETS + Sender::ALL.len();
 /// Number of event counters per slot.
 pub(super) const EVENTS: usize = (FAILURES + Failure::ALL.len()).next_multiple_of(8);
 
-/// The sender of a packet.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sender {
-    /// The client.
-    Client,
-    /// The backend.
-    Backend,
-    /// This director itself.
-    Director,
+holdfast_schema::labels! {
+    /// The sender of a packet.
+    pub enum Sender {
+        Client "client" "The client.";
+        Backend "backend" "The backend.";
+        Director "director" "This director itself.";
+    }
 }
 
 impl Sender {
-    /// All senders.
-    pub const ALL: &[Sender] = &[Sender::Client, Sender::Backend, Sender::Director];
-
-    /// The metric label.
-    pub const fn label(self) -> &'static str {
-        match self {
-            Sender::Client => "client",
-            Sender::Backend => "backend",
-            Sender::Director => "director",
-        }
-    }
-
     pub(super) const fn event(self) -> usize {
         RESETS + self as usize
     }
 }
 
-/// The reason why a connection was not established.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Failure {
-    /// The backend did not answer the client's SYN.
-    Unanswered,
-    /// The backend answered the SYN with a reset.
-    Refused,
-    /// The backend answered, but the client did not complete the handshake.
-    Unfinished,
-    /// No backend accepts new sessions.
-    NoBackend,
-    /// There is no route to the backend.
-    NoRoute,
-    /// This director owns no LIP to use as the source address.
-    NoLip,
-    /// No local port is free.
-    NoFreePort,
-    /// The session table is full.
-    SessionTableFull,
-    /// The limit on half-open sessions was reached.
-    HalfOpenFull,
-    /// A limit of the listener, or the limits of all its backends, were reached.
-    Limit,
+holdfast_schema::labels! {
+    /// The reason why a connection was not established.
+    pub enum Failure {
+        Unanswered "unanswered" "The backend did not answer the client's SYN.";
+        Refused "refused" "The backend answered the SYN with a reset.";
+        Unfinished "unfinished" "The backend answered, but the client did not complete the handshake.";
+        NoBackend "no_backend" "No backend accepts new sessions.";
+        NoRoute "no_route" "There is no route to the backend.";
+        NoLip "no_lip" "This director owns no LIP to use as the source address.";
+        NoFreePort "no_free_port" "No local port is free.";
+        SessionTableFull "session_table_full" "The session table is full.";
+        HalfOpenFull "half_open_full" "The limit on half-open sessions was reached.";
+        Limit "limit" "A limit of the listener, or the limits of all its backends, were reached.";
+    }
 }
 
 impl Failure {
-    /// All failures.
-    pub const ALL: &[Failure] = &[
-        Failure::Unanswered,
-        Failure::Refused,
-        Failure::Unfinished,
-        Failure::NoBackend,
-        Failure::NoRoute,
-        Failure::NoLip,
-        Failure::NoFreePort,
-        Failure::SessionTableFull,
-        Failure::HalfOpenFull,
-        Failure::Limit,
-    ];
-
     /// The failures that can be attributed to a backend.
     pub const BACKEND_FAILURES: &[Failure] = &[
         Failure::Unanswered,
@@ -96,22 +59,6 @@ impl Failure {
         Failure::NoRoute,
         Failure::NoFreePort,
     ];
-
-    /// The metric label. A failure with a single drop reason has the label of its drop reason.
-    pub const fn label(self) -> &'static str {
-        match self {
-            Failure::Unanswered => "unanswered",
-            Failure::Refused => "refused",
-            Failure::Unfinished => "unfinished",
-            Failure::NoBackend => DropReason::NoBackend.label(),
-            Failure::NoRoute => DropReason::NoRoute.label(),
-            Failure::NoLip => DropReason::NoLip.label(),
-            Failure::NoFreePort => DropReason::NoFreePort.label(),
-            Failure::SessionTableFull => DropReason::SessionTableFull.label(),
-            Failure::HalfOpenFull => DropReason::HalfOpenFull.label(),
-            Failure::Limit => "limit",
-        }
-    }
 
     /// Maps the drop reason of a session's first packet to a failure.
     pub(crate) fn from_drop_reason(reason: DropReason) -> Option<Failure> {
@@ -136,25 +83,11 @@ impl Failure {
     }
 }
 
-/// The part of a director that has forwarded a packet of an established session.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Path {
-    /// The XDP program.
-    FastLane,
-    /// A worker thread.
-    Worker,
-}
-
-impl Path {
-    /// Both paths.
-    pub const ALL: [Path; 2] = [Path::FastLane, Path::Worker];
-
-    /// The metric label.
-    pub const fn label(self) -> &'static str {
-        match self {
-            Path::FastLane => "fast_lane",
-            Path::Worker => "worker",
-        }
+holdfast_schema::labels! {
+    /// The part of a director that has forwarded a packet of an established session.
+    pub enum Path {
+        FastLane "fast_lane" "The XDP program.";
+        Worker "worker" "A worker thread.";
     }
 }
 

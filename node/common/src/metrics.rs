@@ -80,6 +80,22 @@ impl Exposition {
     }
 }
 
+/// The manual's table of these metrics.
+pub fn markdown(metrics: &[Metric<'_>]) -> String {
+    let mut text = String::from("| metric | kind | labels | meaning |\n|---|---|---|---|\n");
+    for Metric { name, kind, labels, help } in metrics {
+        let labels: Vec<String> = labels.iter().map(|label| format!("`{label}`")).collect();
+        text += &format!("| `{name}` | {kind} | {} | {help} |\n", labels.join(", "));
+    }
+    text
+}
+
+/// The manual's table of a label's values and their meanings.
+pub fn values_markdown(label: &str, values: &[(&str, &str)]) -> String {
+    let rows = values.iter().map(|(value, help)| format!("| `{value}` | {help} |\n"));
+    format!("| {label} | meaning |\n|---|---|\n{}", rows.collect::<String>())
+}
+
 /// The text of the standard process metrics (CPU, memory, descriptors), whose names start with `PREFIX_process_`.
 pub fn process(prefix: &str) -> String {
     let mut families = ProcessCollector::new(std::process::id() as i32, prefix).collect();

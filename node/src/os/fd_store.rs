@@ -15,27 +15,12 @@ use sd_notify::NotifyState::{Custom, FdName, FdStore, FdStoreRemove};
 use crate::os::clock::mono_ms;
 use crate::os::sys;
 
-/// The kinds of descriptor that the service manager can store.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum StoredFd {
-    /// The memory of the session table.
-    Sessions,
-    /// The TUN device that carries the announced routes.
-    Routes,
-    /// The BPF link that attaches the XDP program in native mode.
-    Program,
-}
-
-impl StoredFd {
-    const ALL: [StoredFd; 3] = [StoredFd::Sessions, StoredFd::Routes, StoredFd::Program];
-
-    /// The descriptor's name in the service manager's store.
-    fn name(self) -> &'static str {
-        match self {
-            StoredFd::Sessions => "sessions",
-            StoredFd::Routes => "routes",
-            StoredFd::Program => "program",
-        }
+holdfast_schema::labels! {
+    /// The kinds of descriptor that the service manager can store.
+    pub enum StoredFd {
+        Sessions "sessions" "The memory of the session table.";
+        Routes "routes" "The TUN device that carries the announced routes.";
+        Program "program" "The BPF link that attaches the XDP program in native mode.";
     }
 }
 
@@ -61,7 +46,7 @@ impl FdStorage {
         let adopted = inherited.filter_map(|(fd, name)| Some((sys::adopt_fd(fd).ok()?, name)));
         // Take ownership of all descriptors, so that those with unknown names are dropped and closed.
         let all: Vec<_> = adopted.collect();
-        let known = |name: &str| StoredFd::ALL.into_iter().find(|item| item.name() == name);
+        let known = |name: &str| StoredFd::ALL.iter().copied().find(|item| item.label() == name);
         let inherited = all.into_iter().filter_map(|(fd, name)| Some((known(&name)?, fd)));
         FdStorage { inherited: Mutex::new(inherited.collect()), has_manager }
     }
@@ -81,15 +66,15 @@ impl FdStorage {
     /// Stores a descriptor with the service manager.
     pub fn store(&self, item: StoredFd, fd: impl AsFd) {
         // `FDPOLL=0` tells systemd not to poll the descriptor, which cannot be polled and has no events of interest.
-        let message = [FdStore, FdName(item.name()), Custom("FDPOLL=0")];
+        let message = [FdStore, FdName(item.label()), Custom("FDPOLL=0")];
         if let Err(error) = sd_notify::notify_with_fds(&message, &[fd.as_fd()]) {
-            tracing::warn!(%error, "{} will not outlive this process", item.name());
+            tracing::warn!(%error, "{} will not outlive this process", item.label());
         }
     }
 
     /// Removes a descriptor from the service manager's store.
     pub fn remove(&self, item: StoredFd) {
-        let _ = sd_notify::notify(&[FdStoreRemove, FdName(item.name())]);
+        let _ = sd_notify::notify(&[FdStoreRemove, FdName(item.label())]);
     }
 
     /// Imports the previous process's sessions into `table`, and stores the table's memory with the service manager.

@@ -4,26 +4,17 @@
 //! The forwarder consists of the XDP program and the worker threads. The fast lane is the XDP program's forwarding of
 //! established sessions without a worker thread.
 
-use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
-use holdfast_director::capture::{Capture, CaptureError};
-use holdfast_director::core::{Count, Counters, MissAnswer, MissQuery, QueryLimits};
-use holdfast_director::director::{
-    CounterSnapshot, Director, DirectorConfig, DirectorError, WorkerId,
-};
-use holdfast_director::hook::Hook;
-use holdfast_director::inspect::{Filter, Journal};
-use holdfast_director::reach::ReachCheck;
-use holdfast_director::session::{Probe, SessionTable, Slot};
+use holdfast_director::core::{Count, Counters, QueryLimits};
+use holdfast_director::director::{CounterSnapshot, Director, DirectorConfig, DirectorError};
+use holdfast_director::session::SessionTable;
 use holdfast_director::steering::AttachedMode;
 use holdfast_director::tables::ForwardingTables;
 use holdfast_schema::admin::FastLaneStatus;
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::config::NodeSpec;
 use tokio::sync::watch;
 
@@ -61,19 +52,36 @@ impl TrafficTotals {
     }
 }
 
+holdfast_schema::labels! {
+    /// The causes of drops before a packet reaches a packet core.
+    pub enum KernelDrop {
+        NoSocket "xdp_no_socket" "A packet for a VIP or LIP arrived on a queue without a socket.";
+        Unsent "xdp_unsent"
+            "The driver failed to send a packet that the fast lane had forwarded. Only failures that the driver \
+             counts are included.";
+        Malformed "xdp_malformed" "A frame was too short for its own headers.";
+        Vlan "xdp_vlan" "A packet for a VIP or LIP had a VLAN tag.";
+        Denied "xdp_client_denied" "The listener's `allow` and `deny` lists deny the client.";
+        RingFull "xsk_rx_ring_full" "The receive ring was full: the worker is too slow.";
+        NoMemory "xsk_fill_ring_empty" "No packet memory was free.";
+        Other "xsk_rx_dropped" "The kernel dropped a packet for another reason, for example its length.";
+    }
+}
+
 /// Returns the number of packets that the XDP program and the kernel have dropped, for each reason.
 pub fn dropped_outside_the_core(counted: &CounterSnapshot) -> Vec<(&'static str, u64)> {
     let (steer, kernel) = (&counted.steer, || counted.queues.iter().map(|queue| &queue.kernel));
-    vec![
-        ("xdp_no_socket", steer.dropped_no_socket),
-        ("xdp_malformed", steer.dropped_malformed),
-        ("xdp_vlan", steer.dropped_vlan),
-        ("xdp_client_denied", steer.dropped_denied),
-        ("xdp_unsent", steer.unsent),
-        ("xsk_rx_ring_full", kernel().map(|kernel| kernel.rx_ring_full).sum()),
-        ("xsk_fill_ring_empty", kernel().map(|kernel| kernel.fill_ring_empty).sum()),
-        ("xsk_rx_dropped", kernel().map(|kernel| kernel.rx_dropped).sum()),
-    ]
+    let packets = |reason| match reason {
+        KernelDrop::NoSocket => steer.dropped_no_socket,
+        KernelDrop::Unsent => steer.unsent,
+        KernelDrop::Malformed => steer.dropped_malformed,
+        KernelDrop::Vlan => steer.dropped_vlan,
+        KernelDrop::Denied => steer.dropped_denied,
+        KernelDrop::RingFull => kernel().map(|kernel| kernel.rx_ring_full).sum(),
+        KernelDrop::NoMemory => kernel().map(|kernel| kernel.fill_ring_empty).sum(),
+        KernelDrop::Other => kernel().map(|kernel| kernel.rx_dropped).sum(),
+    };
+    KernelDrop::ALL.iter().map(|reason| (reason.label(), packets(*reason))).collect()
 }
 
 /// Holds the forwarder, which starts once this director is a cluster member.
@@ -105,6 +113,14 @@ pub fn query_limits(spec: &NodeSpec) -> QueryLimits {
     }
 }
 
+impl std::ops::Deref for Forwarder {
+    type Target = Director;
+
+    fn deref(&self) -> &Director {
+        &self.director
+    }
+}
+
 impl Forwarder {
     /// Attaches the XDP program and starts the workers. This call blocks briefly.
     pub fn start(
@@ -133,51 +149,6 @@ impl Forwarder {
         Ok(Forwarder { director, discovery_version, tables_installed, opens_sessions, failures })
     }
 
-    /// Switches to new forwarding tables.
-    pub fn install(&self, tables: Arc<ForwardingTables>) -> Result<(), DirectorError> {
-        self.director.install(tables)
-    }
-
-    /// The current forwarding tables.
-    pub fn tables(&self) -> Arc<ForwardingTables> {
-        self.director.tables()
-    }
-
-    /// The number of dropped packets for each listener with an `allow` or `deny` list.
-    pub fn denied_packets(&self) -> Result<BTreeMap<ListenerId, u64>, DirectorError> {
-        self.director.denied_packets()
-    }
-
-    /// Starts a packet capture. This call blocks briefly.
-    pub fn capture(&self, filter: &Filter, snap_length: usize) -> Result<Capture, CaptureError> {
-        self.director.capture(filter, snap_length)
-    }
-
-    /// Each worker's record of recent drops and new sessions.
-    pub fn journals(&self) -> impl Iterator<Item = &Journal> {
-        self.director.journals()
-    }
-
-    /// The session table.
-    pub fn sessions(&self) -> &Arc<SessionTable> {
-        self.director.sessions()
-    }
-
-    /// Records the heartbeats of sleeping workers. The heartbeat thread calls this method.
-    pub fn supervise(&self, now_ns: u64) {
-        self.director.supervise(now_ns);
-    }
-
-    /// The hook that is called when a worker has queued a query about an unknown session.
-    pub fn on_queries(&self) -> &Hook {
-        self.director.on_queries()
-    }
-
-    /// Sets whether a new session also calls [`Forwarder::on_queries`].
-    pub fn set_dormant(&self, dormant: bool) {
-        self.director.set_dormant(dormant);
-    }
-
     /// Whether the workers have opened a session in the last seconds. A change is one of the node's changes.
     pub fn opens_sessions(&self) -> bool {
         self.opens_sessions.load(Ordering::Acquire)
@@ -188,79 +159,14 @@ impl Forwarder {
         self.opens_sessions.swap(opens, Ordering::AcqRel) != opens
     }
 
-    /// Takes up to `limit` of the workers' queries. Returns whether more may be queued.
-    pub fn take_queries(&self, limit: usize, take: impl FnMut(WorkerId, MissQuery)) -> bool {
-        self.director.take_queries(limit, take)
-    }
-
-    /// Takes up to `limit` sessions that have to be registered with their witnesses. Returns whether more may be
-    /// queued.
-    pub fn take_young(&self, limit: usize, take: impl FnMut(Slot)) -> bool {
-        self.director.take_young(limit, take)
-    }
-
-    /// Reads one of the workers' packet counters.
-    pub fn count(&self, count: Count) -> u64 {
-        self.director.count(count)
-    }
-
-    /// Passes the answer to a query back to the worker that queued the query.
-    pub fn answer(&self, worker: WorkerId, answer: MissAnswer) {
-        self.director.answer(worker, answer);
-    }
-
-    /// Requests a probe, which checks whether the client and the backend of an expired session still have the
-    /// connection.
-    pub fn probe(&self, probe: Probe) {
-        self.director.probe(probe);
-    }
-
-    /// Requests a health check of a direct-server-return backend along the path that clients' packets take; see
-    /// [`SessionTable::reach`].
-    pub fn check_reach(&self, check: ReachCheck) {
-        self.director.check_reach(check);
-    }
-
-    /// Discards the packets that are queued in the workers' receive rings.
-    pub fn discard_rings(&self) {
-        self.director.discard_rings();
-    }
-
-    /// Sets whether other directors are queried about an unknown UDP flow before a backend is chosen for it.
-    pub fn set_udp_ask(&self, ask: bool) {
-        self.director.set_query_udp(ask);
-    }
-
-    /// Sets whether new sessions use only half of the local ports (the source ports for connections to backends). After
-    /// a crash, sessions of the previous daemon process may still use the other half.
-    pub fn set_confined_ports(&self, confined: bool) {
-        self.director.set_confined_ports(confined);
-    }
-
-    /// A snapshot of all counters.
-    pub fn counters(&self) -> Result<CounterSnapshot, DirectorError> {
-        self.director.counters()
-    }
-
     /// The traffic forwarded since the start.
     pub fn traffic_totals(&self) -> TrafficTotals {
         TrafficTotals::from_counters(&self.director.packets())
     }
 
-    /// Returns a duplicate of the BPF link descriptor that keeps the XDP program attached.
-    pub fn link(&self) -> Option<OwnedFd> {
-        self.director.link()
-    }
-
-    /// Like `link`, but only if the program runs in native (driver) mode.
+    /// Like [`Director::link`], but only if the program runs in native (driver) mode.
     pub fn native_link(&self) -> Option<OwnedFd> {
         self.link().filter(|_| self.director.mode() == &AttachedMode::Native)
-    }
-
-    /// Sets how long the XDP program keeps forwarding after this process has exited. With `None`, the program forwards
-    /// only for as long as the routers need to detect the failure.
-    pub fn set_grace_period(&self, grace_period: Option<Duration>) {
-        self.director.set_fast_lane_lease(grace_period);
     }
 
     /// Returns the XDP mode, `native` or `skb`. For `skb`, the second value is the reason why native mode is not used.

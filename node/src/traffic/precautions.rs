@@ -70,7 +70,7 @@ pub async fn run(node: Arc<Node>, forwarder: ForwarderCell) {
             let unchanged_ms = node.stable_for_ms().min(revision.observe(&cluster, mono_ms()));
             let query_udp = unchanged_ms < u64::from(node.spec.udp_ask_ms);
             if query_udp != querying_udp {
-                forwarder.set_udp_ask(query_udp);
+                forwarder.set_query_udp(query_udp);
                 querying_udp = query_udp;
             }
             let (incarnation, up_ms) =

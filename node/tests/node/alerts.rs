@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use holdfast_node::api::metrics::names::{self, Kind};
+use holdfast_node::api::metrics::names;
 
 fn repository_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
@@ -36,14 +36,14 @@ fn exported() -> BTreeMap<String, BTreeSet<String>> {
     let mut exported = crate::proxy_metrics::exported();
     for metric in names::all() {
         let labels: BTreeSet<String> = metric.labels.iter().map(|l| (*l).to_owned()).collect();
-        if metric.kind == Kind::Histogram {
+        if metric.kind == "histogram" {
             for suffix in ["_sum", "_count"] {
                 exported.insert(format!("{}{suffix}", metric.name), labels.clone());
             }
             let labels = labels.into_iter().chain(["le".to_owned()]).collect();
             exported.insert(format!("{}_bucket", metric.name), labels);
         } else {
-            exported.insert(metric.name, labels);
+            exported.insert(metric.name.to_owned(), labels);
         }
     }
     let process = holdfast_common::metrics::process("holdfast");

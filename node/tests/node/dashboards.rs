@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use holdfast_node::api::metrics::names::{self, Kind};
+use holdfast_node::api::metrics::names;
 
 /// Lists all files in a directory and its subdirectories.
 fn files(directory: &Path) -> Vec<std::path::PathBuf> {
@@ -19,10 +19,10 @@ fn dashboards_use_only_defined_metrics() {
         word.starts_with("holdfast_process_")
             || of_proxies.contains_key(word)
             || defined.iter().any(|metric| match metric.kind {
-                Kind::Histogram => word
-                    .strip_prefix(metric.name.as_str())
+                "histogram" => word
+                    .strip_prefix(metric.name)
                     .is_some_and(|rest| ["_bucket", "_sum", "_count"].contains(&rest)),
-                Kind::Counter | Kind::Gauge => metric.name == word,
+                _ => metric.name == word,
             })
     };
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");

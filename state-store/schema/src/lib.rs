@@ -30,6 +30,7 @@ pub mod facts;
 pub mod flow;
 pub mod format;
 pub mod join_token;
+mod labels;
 mod layout;
 pub mod persistence;
 pub mod prefix;

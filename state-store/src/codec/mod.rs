@@ -91,6 +91,7 @@ pub enum Kind {
 
 /// The reason why a frame cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum CodecError {
     /// The frame has fewer bytes than its header announces.
     #[error("frame is truncated: {actual} bytes of {expected}")]
@@ -105,30 +106,18 @@ pub enum CodecError {
     Trailing(usize),
     /// The frame has a different type than expected.
     #[error("frame type {found:#06x} where {expected:?} was expected")]
-    Type {
-        /// The type found.
-        found: u16,
-        /// The type expected.
-        expected: Kind,
-    },
+    Type { found: u16, expected: Kind },
     /// The frame's layout is unknown to this release.
     #[error("{kind:?} has format {found}, this release reads up to {known}: install a newer one")]
     Layout {
-        /// The type.
         kind: Kind,
-        /// The layout found.
         found: u16,
         /// The newest layout that this release reads.
         known: u16,
     },
     /// The body does not decode.
     #[error("cannot decode {kind:?}: {cause}")]
-    Body {
-        /// The type.
-        kind: Kind,
-        /// The bincode error.
-        cause: String,
-    },
+    Body { kind: Kind, cause: String },
 }
 
 /// A type that is encoded as a frame of its own.

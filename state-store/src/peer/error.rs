@@ -10,15 +10,11 @@ use crate::pki::PkiError;
 
 /// Why a network operation failed.
 #[derive(Debug, Clone, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum NetError {
     /// The socket could not be created.
     #[error("cannot listen for peers on {listen}: {cause}")]
-    Bind {
-        /// The listen address.
-        listen: SocketAddr,
-        /// The underlying error.
-        cause: String,
-    },
+    Bind { listen: SocketAddr, cause: String },
     /// This director's key or certificate cannot be used.
     #[error("the director's certificate cannot be used: {0}")]
     Identity(String),
@@ -28,55 +24,25 @@ pub enum NetError {
     /// There is no connection.
     #[error("director {peer} is not connected: {cause}")]
     NotConnected {
-        /// The peer.
         peer: DirectorId,
         /// The error of the most recent connection failure.
         cause: String,
     },
     /// The connection broke.
     #[error("the connection to director {peer} was lost: {cause}")]
-    Broken {
-        /// The peer.
-        peer: DirectorId,
-        /// The underlying error.
-        cause: String,
-    },
+    Broken { peer: DirectorId, cause: String },
     /// The operation timed out.
     #[error("director {peer} did not finish {operation} within {after:.0?}")]
-    Timeout {
-        /// The peer.
-        peer: DirectorId,
-        /// The operation.
-        operation: &'static str,
-        /// The timeout.
-        after: Duration,
-    },
+    Timeout { peer: DirectorId, operation: &'static str, after: Duration },
     /// A size limit was exceeded.
     #[error("{item} of {bytes} bytes exceeds the limit of {limit}")]
-    TooLarge {
-        /// The kind of data.
-        item: &'static str,
-        /// The data's size.
-        bytes: usize,
-        /// The limit.
-        limit: usize,
-    },
+    TooLarge { item: &'static str, bytes: usize, limit: usize },
     /// The peer replied with an error.
     #[error("director {peer} refused: {cause}")]
-    Refused {
-        /// The peer.
-        peer: DirectorId,
-        /// The peer's reason.
-        cause: String,
-    },
+    Refused { peer: DirectorId, cause: String },
     /// The peer violated the protocol.
     #[error("director {peer} violated the protocol: {cause}")]
-    Protocol {
-        /// The peer.
-        peer: DirectorId,
-        /// The violation.
-        cause: String,
-    },
+    Protocol { peer: DirectorId, cause: String },
     /// The data of a snapshot could not be read.
     #[error("the snapshot could not be read: {0}")]
     Source(String),

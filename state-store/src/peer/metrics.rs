@@ -4,86 +4,25 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::wire::Purpose;
+use crate::metrics::counters;
 
-/// The reason why a connection was not established.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum HandshakeFailure {
-    /// The handshake timed out.
-    Timeout,
-    /// TLS refused a certificate because it is from another CA, has expired or has an invalid signature.
-    Certificate,
-    /// The side that opened the connection presented no certificate.
-    NoCertificate,
-    /// The certificate does not belong to a director of this cluster.
-    WrongName,
-    /// The director is not in the member list.
-    NotAMember,
-    /// The peer's public key differs from the key that the member list gives for that peer.
-    KeyNotPinned,
-    /// The other side violated the protocol or uses a different protocol version.
-    Protocol,
-    /// The other side refused us.
-    Refused,
-    /// The other side reports that we were removed from the cluster.
-    Removed,
-    /// A rate or concurrency limit was exceeded.
-    Busy,
-    /// Any other failure, such as an unreachable network.
-    Other,
-}
-
-impl HandshakeFailure {
-    /// All failure reasons.
-    pub const ALL: [HandshakeFailure; 11] = [
-        HandshakeFailure::Timeout,
-        HandshakeFailure::Certificate,
-        HandshakeFailure::NoCertificate,
-        HandshakeFailure::WrongName,
-        HandshakeFailure::NotAMember,
-        HandshakeFailure::KeyNotPinned,
-        HandshakeFailure::Protocol,
-        HandshakeFailure::Refused,
-        HandshakeFailure::Removed,
-        HandshakeFailure::Busy,
-        HandshakeFailure::Other,
-    ];
-
-    /// The value of the metric's label.
-    pub fn label(self) -> &'static str {
-        match self {
-            HandshakeFailure::Timeout => "timeout",
-            HandshakeFailure::Certificate => "certificate",
-            HandshakeFailure::NoCertificate => "no-certificate",
-            HandshakeFailure::WrongName => "wrong-name",
-            HandshakeFailure::NotAMember => "not-a-member",
-            HandshakeFailure::KeyNotPinned => "key-not-pinned",
-            HandshakeFailure::Protocol => "protocol",
-            HandshakeFailure::Refused => "refused",
-            HandshakeFailure::Removed => "removed",
-            HandshakeFailure::Busy => "busy",
-            HandshakeFailure::Other => "other",
-        }
+holdfast_schema::labels! {
+    /// The reason why a connection was not established.
+    pub enum HandshakeFailure {
+        Timeout "timeout" "The handshake timed out.";
+        Certificate "certificate"
+            "TLS refused a certificate because it is from another CA, has expired or has an invalid signature.";
+        NoCertificate "no-certificate" "The side that opened the connection presented no certificate.";
+        WrongName "wrong-name" "The certificate does not belong to a director of this cluster.";
+        NotAMember "not-a-member" "The director is not in the member list.";
+        KeyNotPinned "key-not-pinned"
+            "The peer's public key differs from the key that the member list gives for that peer.";
+        Protocol "protocol" "The other side violated the protocol or uses a different protocol version.";
+        Refused "refused" "The other side refused us.";
+        Removed "removed" "The other side reports that we were removed from the cluster.";
+        Busy "busy" "A rate or concurrency limit was exceeded.";
+        Other "other" "Any other failure, such as an unreachable network.";
     }
-}
-
-macro_rules! counters {
-    ($(#[$outer:meta])* $struct:ident { $($(#[doc = $doc:literal])* $name:ident,)* }) => {
-        $(#[$outer])*
-        #[derive(Debug, Default)]
-        pub struct $struct {
-            $($(#[doc = $doc])* pub $name: AtomicU64,)*
-        }
-
-        impl $struct {
-            /// The name (without prefix) and description of every counter.
-            pub const DESCRIPTIONS: &[(&str, &str)] = &[$((stringify!($name), concat!($($doc),*).trim_ascii()),)*];
-
-            /// Calls `visit` with the name (without prefix) and value of every counter.
-            pub fn each(&self, mut visit: impl FnMut(&'static str, u64)) {
-                $(visit(stringify!($name), self.$name.load(Ordering::Relaxed));)*
-            }
-        }
-    };
 }
 
 counters! {

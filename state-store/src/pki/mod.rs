@@ -36,23 +36,14 @@ pub type Fingerprint = [u8; 32];
 
 /// The reason why an operation on keys, certificates or their files failed.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum PkiError {
     /// A key pair or certificate could not be created.
     #[error("cannot create {item}: {cause}")]
-    Create {
-        /// The object being created.
-        item: &'static str,
-        /// The underlying error.
-        cause: String,
-    },
+    Create { item: &'static str, cause: String },
     /// The input is malformed.
     #[error("{item} cannot be read: {cause}")]
-    Parse {
-        /// The object being parsed.
-        item: &'static str,
-        /// The underlying error.
-        cause: String,
-    },
+    Parse { item: &'static str, cause: String },
     /// The private key does not match the certificate.
     #[error(
         "the private key does not match the certificate; restore both from one backup or join again"
@@ -63,20 +54,10 @@ pub enum PkiError {
     Invalid(String),
     /// A file operation failed.
     #[error("{path}: {cause}")]
-    File {
-        /// The file's path.
-        path: String,
-        /// The underlying error.
-        cause: std::io::Error,
-    },
+    File { path: String, cause: std::io::Error },
     /// Users other than the owner can read a private key.
     #[error("{path} can be read by others (mode {mode:03o}); run `chmod 600 {path}`")]
-    Permissions {
-        /// The file's path.
-        path: String,
-        /// The file's permission bits.
-        mode: u32,
-    },
+    Permissions { path: String, mode: u32 },
 }
 
 pub(crate) fn parse_error(item: &'static str, cause: impl std::fmt::Display) -> PkiError {

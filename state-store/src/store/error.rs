@@ -11,6 +11,7 @@ pub(super) const REJOIN_HINT: &str = "to bring this machine back, empty its data
 
 /// Why a store operation failed.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum StoreError {
     /// This director is not in a cluster yet.
     #[error(
@@ -23,7 +24,6 @@ pub enum StoreError {
         "data directory {data_dir} already belongs to cluster {cluster_id}; use an empty data directory"
     )]
     AlreadyMember {
-        /// The data directory.
         data_dir: PathBuf,
         /// The ID of the cluster that the directory belongs to.
         cluster_id: String,
@@ -35,20 +35,10 @@ pub enum StoreError {
     Locked(PathBuf),
     /// The disk failed, or holds data that this version cannot read.
     #[error("{location}: {cause}")]
-    Storage {
-        /// The file or database.
-        location: String,
-        /// The underlying error.
-        cause: String,
-    },
+    Storage { location: String, cause: String },
     /// The data on disk is corrupt.
     #[error("{location}: {cause}")]
-    Damaged {
-        /// The file or database.
-        location: String,
-        /// A description of the damage.
-        cause: String,
-    },
+    Damaged { location: String, cause: String },
     /// The data has damage that this director cannot repair by itself. Restarting the director does not help.
     #[error("{cause}; {remedy}")]
     Lost {
@@ -60,7 +50,6 @@ pub enum StoreError {
     /// The director identity (IDs and key) in the data directory does not belong to this machine, or no longer does.
     #[error("identity of {name}: {cause}; {remedy}")]
     Identity {
-        /// The director's name.
         name: String,
         /// Why the identity was rejected.
         cause: String,
@@ -79,27 +68,19 @@ pub enum StoreError {
     /// The operation timed out.
     #[error("{operation} took longer than {deadline_ms} ms: {cause}")]
     Deadline {
-        /// The operation.
         operation: String,
-        /// The deadline.
         deadline_ms: u64,
         /// The cause of the last failed attempt.
         cause: String,
     },
     /// A peer was unreachable or sent an invalid response.
     #[error("peer {peer}: {cause}")]
-    Peer {
-        /// The peer's director ID.
-        peer: u32,
-        /// The underlying error.
-        cause: String,
-    },
+    Peer { peer: u32, cause: String },
     /// The network endpoint could not be set up.
     #[error("peer endpoint {listen}: {cause}")]
     Network {
         /// The address that the endpoint was to listen on.
         listen: std::net::SocketAddr,
-        /// The underlying error.
         cause: String,
     },
     /// A backup could not be created or read.

@@ -82,29 +82,15 @@ failures! {
     BackendTimeout = "backend_timeout": GATEWAY_TIMEOUT, None, false, "The backend did not respond in time.";
 }
 
-/// The reasons why an exchange ends before the client has received the whole response.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Abort {
-    Client,
-    Backend,
-    ClientStalled,
-    BackendStalled,
-    /// Neither side of a relay has sent anything for `idle-timeout`.
-    Idle,
-    Drain,
-}
-
-impl Abort {
-    /// The value of `error` in access logs. It is public and must never change.
-    pub fn label(self) -> &'static str {
-        match self {
-            Abort::Client => "client_aborted",
-            Abort::Backend => "backend_aborted",
-            Abort::ClientStalled => "client_stalled",
-            Abort::BackendStalled => "backend_stalled",
-            Abort::Idle => "idle_timeout",
-            Abort::Drain => "drain_timeout",
-        }
+holdfast_schema::labels! {
+    /// The reasons why an exchange ends before the client has received the whole response.
+    pub(crate) enum Abort {
+        Client "client_aborted" "The client closed its connection.";
+        Backend "backend_aborted" "The backend closed its connection.";
+        ClientStalled "client_stalled" "The client made no progress for `idle-timeout`.";
+        BackendStalled "backend_stalled" "The backend made no progress for `idle-timeout`.";
+        Idle "idle_timeout" "Neither side of a relay has sent anything for `idle-timeout`.";
+        Drain "drain_timeout" "The proxy's drain timed out.";
     }
 }
 

@@ -57,7 +57,7 @@ fn announcements(api: &Api, out: &mut Scrape) {
     let announced = api.announcer.status();
     out.flag("holdfast_ready", &[], announced.ready);
     out.count("holdfast_local_problems", &[], announced.local_problems.len() as u64);
-    for state in [Announcement::Announced, Announcement::Worse, Announcement::Withdrawn] {
+    for &state in Announcement::ALL {
         out.flag("holdfast_announcement", &[state.label()], announced.announcement == Some(state));
     }
     out.count("holdfast_announced_routes", &[], announced.routes as u64);
@@ -85,7 +85,7 @@ fn outages(api: &Api, out: &mut Scrape) {
     }
     let Some(cluster) = api.node.cluster() else { return };
     let found = api.outages.merged(&cluster);
-    for kind in OutageKind::ALL.map(OutageKind::label) {
+    for &(kind, _) in OutageKind::LABELS {
         let own =
             |outage: &&Outage| outage.kind == kind && outage.directors.contains(&api.node.spec.id);
         out.count("holdfast_outages", &[kind], found.outages.iter().filter(own).count() as u64);
@@ -434,7 +434,7 @@ fn peer_network(net: &NetMetrics, out: &mut Scrape) {
             out.count("holdfast_peer_dropped_messages_total", &[class, reason], get(dropped));
         }
     }
-    for reason in HandshakeFailure::ALL {
+    for &reason in HandshakeFailure::ALL {
         let failed = net.handshake_failures(reason);
         out.count("holdfast_peer_handshakes_failed_total", &[reason.label()], failed);
     }

@@ -17,7 +17,7 @@ pub(super) fn collect(api: &Api, out: &mut Scrape) {
         out.flag("holdfast_lan_address_held", &labels, me.is_some() && state.holder == me);
         out.flag("holdfast_lan_address_conflict", &labels, state.foreign.is_some());
     }
-    for (event, label) in Event::ALL {
-        out.count("holdfast_lan_events_total", &[label], lan.counted(event));
+    for &event in Event::ALL {
+        out.count("holdfast_lan_events_total", &[event.label()], lan.counted(event));
     }
 }

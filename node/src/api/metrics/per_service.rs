@@ -86,7 +86,7 @@ fn sums<K: Eq + Hash>(
 }
 
 fn collect_paths(listener: &str, sums: Option<&Totals>, scrape: &mut Scrape) {
-    for path in Path::ALL {
+    for &path in Path::ALL {
         let packets = sums.map_or(0, |sums| sums.established(path));
         scrape.count(
             "holdfast_listener_established_packets_total",
@@ -142,8 +142,8 @@ mod tests {
             [("holdfast_listener_", "listener=\"web\""), ("holdfast_backend_", "group=\"pages\"")]
         {
             let defined = names::all().into_iter().filter(|metric| metric.name.starts_with(prefix));
-            for metric in defined.filter(|metric| !elsewhere.contains(&metric.name.as_str())) {
-                let shown = |line: &str| line.starts_with(&metric.name) && line.contains(labels);
+            for metric in defined.filter(|metric| !elsewhere.contains(&metric.name)) {
+                let shown = |line: &str| line.starts_with(metric.name) && line.contains(labels);
                 assert!(text.lines().any(shown), "{} is missing in\n{text}", metric.name);
             }
         }

@@ -30,7 +30,7 @@ pub(super) fn collect(api: &Api, out: &mut Scrape) {
             out.count("holdfast_backend_unusable", &[group, name], proxies);
         }
     }
-    for (event, label) in Event::ALL {
-        out.count("holdfast_feed_events_total", &[label], api.proxies.counted(event));
+    for &event in Event::ALL {
+        out.count("holdfast_feed_events_total", &[event.label()], api.proxies.counted(event));
     }
 }

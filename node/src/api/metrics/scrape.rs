@@ -4,24 +4,22 @@ use std::collections::BTreeMap;
 
 use holdfast_common::metrics::{Exposition, Metric, process};
 
-use super::names::Definition;
-
 /// The values collected for one scrape.
 pub struct Scrape {
-    definitions: BTreeMap<String, Definition>,
+    definitions: BTreeMap<&'static str, Metric<'static>>,
     samples: Exposition,
 }
 
 impl Scrape {
     /// Creates an empty scrape for these metrics.
-    pub fn new(definitions: Vec<Definition>) -> Scrape {
-        let definitions = definitions.into_iter().map(|d| (d.name.clone(), d)).collect();
+    pub fn new(definitions: Vec<Metric<'static>>) -> Scrape {
+        let definitions = definitions.into_iter().map(|d| (d.name, d)).collect();
         Scrape { definitions, samples: Exposition::default() }
     }
 
     /// Adds a value as a counter or a gauge, according to the metric's definition.
     pub fn put(&mut self, name: &str, labels: &[&str], value: f64) {
-        if let Some(metric) = find(&self.definitions, name, labels) {
+        if let Some(metric) = self.find(name, labels) {
             self.samples.put(metric, labels, value);
         }
     }
@@ -38,7 +36,7 @@ impl Scrape {
 
     /// Adds a histogram of durations. `buckets` has one more element than `bounds_us`, for the longer durations.
     pub fn histogram(&mut self, name: &str, bounds_us: &[u64], buckets: &[u64], sum_us: u64) {
-        if let Some(metric) = find(&self.definitions, name, &[]) {
+        if let Some(metric) = self.find(name, &[]) {
             self.samples.histogram(metric, &[], bounds_us, |index| buckets[index], sum_us);
         }
     }
@@ -47,16 +45,12 @@ impl Scrape {
     pub fn text(self) -> String {
         self.samples.text() + &process("holdfast")
     }
-}
 
-fn find<'a>(
-    all: &'a BTreeMap<String, Definition>,
-    name: &str,
-    labels: &[&str],
-) -> Option<Metric<'a>> {
-    let found = all.get(name).filter(|definition| definition.labels.len() == labels.len());
-    debug_assert!(found.is_some(), "{name} with {} labels is not defined", labels.len());
-    found.map(|d| Metric { name: &d.name, kind: d.kind.name(), labels: d.labels, help: &d.help })
+    fn find(&self, name: &str, labels: &[&str]) -> Option<Metric<'static>> {
+        let found = self.definitions.get(name).filter(|metric| metric.labels.len() == labels.len());
+        debug_assert!(found.is_some(), "{name} with {} labels is not defined", labels.len());
+        found.copied()
+    }
 }
 
 #[cfg(test)]

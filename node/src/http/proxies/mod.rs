@@ -30,30 +30,16 @@ use crate::backends::proxy_reports::Registry;
 use crate::cluster::Node;
 use crate::traffic::forward::ForwarderCell;
 
-/// The events that the endpoint counts.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Event {
-    /// A proxy has enrolled.
-    Enrolled,
-    /// An enrolment was refused.
-    Refused,
-    /// A client's key was not that of a proxy.
-    UnknownKey,
-    /// A connection failed in the handshake, timed out, exceeded a limit or sent a malformed message.
-    Failed,
-    /// A configuration was sent.
-    ConfigSent,
-}
-
-impl Event {
-    /// Every event with its label.
-    pub const ALL: [(Event, &str); 5] = [
-        (Event::Enrolled, "enrolled"),
-        (Event::Refused, "refused"),
-        (Event::UnknownKey, "unknown_key"),
-        (Event::Failed, "failed"),
-        (Event::ConfigSent, "config_sent"),
-    ];
+holdfast_schema::labels! {
+    /// The events that the endpoint counts.
+    pub enum Event {
+        Enrolled "enrolled" "A proxy has enrolled.";
+        Refused "refused" "An enrolment was refused.";
+        UnknownKey "unknown_key" "A client's key was not that of a proxy.";
+        Failed "failed"
+            "A connection failed in the handshake, timed out, exceeded a limit or sent a malformed message.";
+        ConfigSent "config_sent" "A configuration was sent.";
+    }
 }
 
 /// The endpoint for proxies.

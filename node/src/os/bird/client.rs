@@ -23,29 +23,19 @@ const FAST_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The reason why BIRD's state could not be read.
 #[derive(Debug, Clone, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum BirdError {
     /// The socket is missing or the connection failed.
     #[error(
         "BIRD's control socket {path}: {cause} (is bird running, and may this user open the socket?)"
     )]
-    Socket {
-        /// The path of the socket.
-        path: PathBuf,
-        /// The cause.
-        cause: String,
-    },
+    Socket { path: PathBuf, cause: String },
     /// The reply does not follow BIRD's protocol.
     #[error("BIRD's control socket {path} does not speak BIRD's protocol: {cause}")]
-    Malformed {
-        /// The path of the socket.
-        path: PathBuf,
-        /// The cause.
-        cause: Malformed,
-    },
+    Malformed { path: PathBuf, cause: Malformed },
     /// BIRD refused the request.
     #[error("BIRD refused `{request}`: {answer}")]
     Refused {
-        /// The request.
         request: String,
         /// BIRD's reply.
         answer: String,

@@ -327,7 +327,7 @@ impl Guard {
     /// The number of releases by reason.
     pub fn releases(&self) -> BTreeMap<ReleaseReason, u64> {
         let counted = &self.state.lock().releases;
-        ReleaseReason::ALL.into_iter().map(|r| (r, counted.get(&r).copied().unwrap_or(0))).collect()
+        ReleaseReason::ALL.iter().map(|r| (*r, counted.get(r).copied().unwrap_or(0))).collect()
     }
 }
 

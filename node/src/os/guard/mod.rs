@@ -16,53 +16,25 @@ pub mod run;
 pub mod tun;
 pub mod watch;
 
-/// The reason why the guard released the routes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[repr(u64)]
-pub enum ReleaseReason {
-    /// The daemon requested the release because it is stopping.
-    Command = 1,
-    /// The daemon is dead.
-    DaemonDied = 2,
-    /// The daemon's heartbeat thread (the control loop) wrote no heartbeat for longer than the guard timeout.
-    ControlSilent = 3,
-    /// A worker's heartbeat stopped for longer than the guard timeout.
-    WorkerSilent = 4,
-    /// The guard itself failed or was killed.
-    GuardFailed = 5,
-    /// The daemon requested the release after a stall, a period in which it did not run.
-    Stalled = 6,
+holdfast_schema::labels! {
+    /// The reason why the guard released the routes.
+    #[repr(u64)]
+    pub enum ReleaseReason {
+        Command = 1 "command" "The daemon requested the release because it is stopping.";
+        DaemonDied = 2 "daemon-died" "The daemon is dead.";
+        ControlSilent = 3 "control-silent"
+            "The daemon's heartbeat thread (the control loop) wrote no heartbeat for longer than the guard timeout.";
+        WorkerSilent = 4 "worker-silent" "A worker's heartbeat stopped for longer than the guard timeout.";
+        GuardFailed = 5 "guard-failed" "The guard itself failed or was killed.";
+        Stalled = 6 "stalled" "The daemon requested the release after a stall, a period in which it did not run.";
+    }
 }
 
 impl ReleaseReason {
-    /// All reasons.
-    pub const ALL: [ReleaseReason; 6] = [
-        ReleaseReason::Command,
-        ReleaseReason::DaemonDied,
-        ReleaseReason::ControlSilent,
-        ReleaseReason::WorkerSilent,
-        ReleaseReason::GuardFailed,
-        ReleaseReason::Stalled,
-    ];
-
-    /// The reason's name in logs and metrics.
-    pub fn label(self) -> &'static str {
-        match self {
-            ReleaseReason::Command => "command",
-            ReleaseReason::DaemonDied => "daemon-died",
-            ReleaseReason::ControlSilent => "control-silent",
-            ReleaseReason::WorkerSilent => "worker-silent",
-            ReleaseReason::GuardFailed => "guard-failed",
-            ReleaseReason::Stalled => "stalled",
-        }
-    }
-
     /// Decodes a reason. An unknown value counts as a failure of the guard.
     pub fn from_word(word: u64) -> ReleaseReason {
-        ReleaseReason::ALL
-            .into_iter()
-            .find(|r| *r as u64 == word)
-            .unwrap_or(ReleaseReason::GuardFailed)
+        let found = ReleaseReason::ALL.iter().find(|r| **r as u64 == word);
+        *found.unwrap_or(&ReleaseReason::GuardFailed)
     }
 
     /// Whether the release is part of an orderly stop. Any other release should be investigated.

@@ -403,7 +403,7 @@ impl Shell {
     fn publish(&self, inputs: &Inputs) -> bool {
         let stage = self.machine.stage();
         let drain = match stage {
-            Stage::Draining(drain) => Some((drain.current_step().name(), drain.notes())),
+            Stage::Draining(drain) => Some((drain.current_step().label(), drain.notes())),
             _ => None,
         };
         let announcement =

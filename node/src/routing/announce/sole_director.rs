@@ -72,7 +72,7 @@ impl SoleDirector {
             }
             guard.set_alone(alone);
             if let Some(forwarder) = announcer.forwarder.get() {
-                forwarder.set_grace_period(alone.then_some(XDP_GRACE_PERIOD));
+                forwarder.set_fast_lane_lease(alone.then_some(XDP_GRACE_PERIOD));
             }
         }
         if !alone && std::mem::take(&mut self.routes_kept) {

@@ -30,37 +30,18 @@ const STEP_TIMEOUT_MS: u64 = 8_000;
 pub const PREFERENCE_IGNORED: &str =
     "the router ignores GRACEFUL_SHUTDOWN and prepending: VIPs were withdrawn instead";
 
-/// The current step of a drain. The names of the steps are part of the admin API.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DrainStep {
-    /// The drain waits for an earlier drain to finish, or for the cluster to commit this drain's planned change.
-    Waiting,
-    /// Every director replicates its unreplicated sessions.
-    Flushing,
-    /// The Raft groups replace this director with other voters.
-    MovingVotes,
-    /// VIPs are announced as the last resort.
-    VipsWorse,
-    /// LIPs are announced as the last resort too.
-    LipsWorse,
-    /// All routes are withdrawn, and the last packets are being forwarded.
-    Quiet,
-    /// The drain is complete.
-    Drained,
-}
-
-impl DrainStep {
-    /// The step's name in the admin API.
-    pub fn name(self) -> &'static str {
-        match self {
-            DrainStep::Waiting => "waiting",
-            DrainStep::Flushing => "flushing",
-            DrainStep::MovingVotes => "moving-votes",
-            DrainStep::VipsWorse => "vips-worse",
-            DrainStep::LipsWorse => "lips-worse",
-            DrainStep::Quiet => "quiet",
-            DrainStep::Drained => "drained",
-        }
+holdfast_schema::labels! {
+    /// The current step of a drain. The names of the steps are part of the admin API.
+    pub enum DrainStep {
+        Waiting "waiting"
+            "The drain waits for an earlier drain to finish, or for the cluster to commit this drain's planned \
+             change.";
+        Flushing "flushing" "Every director replicates its unreplicated sessions.";
+        MovingVotes "moving-votes" "The Raft groups replace this director with other voters.";
+        VipsWorse "vips-worse" "VIPs are announced as the last resort.";
+        LipsWorse "lips-worse" "LIPs are announced as the last resort too.";
+        Quiet "quiet" "All routes are withdrawn, and the last packets are being forwarded.";
+        Drained "drained" "The drain is complete.";
     }
 }
 

@@ -59,39 +59,18 @@ impl Settings {
     }
 }
 
-/// The events that the LAN thread counts.
-#[derive(Clone, Copy, Debug)]
-pub enum Event {
-    /// A heartbeat was sent.
-    HeartbeatSent,
-    /// A heartbeat was accepted.
-    HeartbeatReceived,
-    /// A heartbeat belonged to another cluster.
-    HeartbeatOtherCluster,
-    /// A heartbeat was damaged, forged or replayed.
-    HeartbeatRejected,
-    /// A request for an address was answered.
-    Answered,
-    /// An address was announced.
-    Announced,
-    /// An address was probed.
-    Probed,
-    /// The kernel refused a frame.
-    SendFailed,
-}
-
-impl Event {
-    /// All events with their labels in the metrics.
-    pub const ALL: [(Event, &str); 8] = [
-        (Event::HeartbeatSent, "heartbeat_sent"),
-        (Event::HeartbeatReceived, "heartbeat_received"),
-        (Event::HeartbeatOtherCluster, "heartbeat_other_cluster"),
-        (Event::HeartbeatRejected, "heartbeat_rejected"),
-        (Event::Answered, "answered"),
-        (Event::Announced, "announced"),
-        (Event::Probed, "probed"),
-        (Event::SendFailed, "send_failed"),
-    ];
+holdfast_schema::labels! {
+    /// The events that the LAN thread counts.
+    pub enum Event {
+        HeartbeatSent "heartbeat_sent" "A heartbeat was sent.";
+        HeartbeatReceived "heartbeat_received" "A heartbeat was accepted.";
+        HeartbeatOtherCluster "heartbeat_other_cluster" "A heartbeat belonged to another cluster.";
+        HeartbeatRejected "heartbeat_rejected" "A heartbeat was damaged, forged or replayed.";
+        Answered "answered" "A request for an address was answered.";
+        Announced "announced" "An address was announced.";
+        Probed "probed" "An address was probed.";
+        SendFailed "send_failed" "The kernel refused a frame.";
+    }
 }
 
 /// The state that the LAN thread shares with the rest of the daemon. No access waits for a lock.

@@ -57,7 +57,7 @@ pub fn run(sessions: &Sessions, runtime: &tokio::runtime::Handle) {
         }
         let actions =
             pass.step(&table, &inputs, |shard, changes| propose(sessions, shard, changes));
-        actions.probes.into_iter().for_each(|probe| forwarder.probe(probe));
+        actions.probes.into_iter().for_each(|probe| _ = forwarder.probe(probe));
         if actions.resync {
             node.store.attach_sink(table.clone());
         }

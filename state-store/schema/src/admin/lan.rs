@@ -29,49 +29,26 @@ pub struct LanAddress {
     pub foreign_mac: Option<String>,
 }
 
-/// The use of an address.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum AddressKind {
-    /// Clients connect to the address.
-    Vip,
-    /// Directors send to backends from the address.
-    Lip,
-}
-
-impl AddressKind {
-    /// The name in the API and in metrics.
-    pub const fn label(self) -> &'static str {
-        match self {
-            AddressKind::Vip => "vip",
-            AddressKind::Lip => "lip",
-        }
+crate::labels! {
+    /// The use of an address.
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    pub enum AddressKind {
+        Vip "vip" "Clients connect to the address.";
+        Lip "lip" "Directors send to backends from the address.";
     }
 }
 
-/// The state of an address.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum AddressState {
-    /// A director answers for the address.
-    Held,
-    /// The directors are checking that no other host uses the address.
-    Probing,
-    /// A host outside the cluster answers for the address. The directors do not take such an address, but keep one that
-    /// they held first.
-    Conflict,
-    /// No director can serve the address now.
-    Unheld,
-}
-
-impl AddressState {
-    /// The name in the API and in `holdfast status`.
-    pub const fn label(self) -> &'static str {
-        match self {
-            AddressState::Held => "held",
-            AddressState::Probing => "probing",
-            AddressState::Conflict => "conflict",
-            AddressState::Unheld => "unheld",
-        }
+crate::labels! {
+    /// The state of an address.
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    pub enum AddressState {
+        Held "held" "A director answers for the address.";
+        Probing "probing" "The directors are checking that no other host uses the address.";
+        Conflict "conflict"
+            "A host outside the cluster answers for the address. The directors do not take such an address, but keep \
+             one that they held first.";
+        Unheld "unheld" "No director can serve the address now.";
     }
 }

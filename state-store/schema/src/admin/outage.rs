@@ -5,64 +5,21 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The kinds of outage.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum OutageKind {
-    /// A BGP session is down, or the routing daemon BIRD does not respond.
-    BgpDown,
-    /// The routers do not deliver packets for a VIP to a director.
-    VipUndelivered,
-    /// The routers do not deliver packets for a LIP to a director.
-    LipUndelivered,
-    /// The directors' MTUs differ from each other or from the MTU of their router.
-    Mtu,
-    /// A director drops most of its traffic for a single reason.
-    Drops,
-    /// Backends pass their health checks, but connections through a listener get no answer.
-    ListenerUnanswered,
-    /// A BFD session is configured but is not up.
-    BfdDown,
-    /// A router drops packets whose source is another director's LIP.
-    SourceFilter,
-    /// Most of a director's traffic is a flood, which the director drops for a single reason.
-    Flood,
-    /// In LAN mode, a host outside the cluster answers for a VIP or LIP.
-    AddressConflict,
-    /// In LAN mode, a director cannot use the LAN or an address on it, or directors have different modes.
-    Lan,
-}
-
-impl OutageKind {
-    /// All kinds of outage, ordered so that causes come before their consequences.
-    pub const ALL: [OutageKind; 11] = [
-        OutageKind::Lan,
-        OutageKind::AddressConflict,
-        OutageKind::BgpDown,
-        OutageKind::VipUndelivered,
-        OutageKind::LipUndelivered,
-        OutageKind::Mtu,
-        OutageKind::Drops,
-        OutageKind::ListenerUnanswered,
-        OutageKind::BfdDown,
-        OutageKind::SourceFilter,
-        OutageKind::Flood,
-    ];
-
-    /// The name of this kind of outage in the API and in metrics.
-    pub const fn label(self) -> &'static str {
-        match self {
-            OutageKind::BgpDown => "bgp_down",
-            OutageKind::VipUndelivered => "vip_undelivered",
-            OutageKind::LipUndelivered => "lip_undelivered",
-            OutageKind::Mtu => "mtu",
-            OutageKind::Drops => "drops",
-            OutageKind::ListenerUnanswered => "listener_unanswered",
-            OutageKind::BfdDown => "bfd_down",
-            OutageKind::SourceFilter => "source_filter",
-            OutageKind::Flood => "flood",
-            OutageKind::AddressConflict => "address_conflict",
-            OutageKind::Lan => "lan",
-        }
+crate::labels! {
+    /// The kinds of outage. Causes come before their consequences.
+    pub enum OutageKind {
+        Lan "lan" "In LAN mode, a director cannot use the LAN or an address on it, or directors have different modes.";
+        AddressConflict "address_conflict" "In LAN mode, a host outside the cluster answers for a VIP or LIP.";
+        BgpDown "bgp_down" "A BGP session is down, or the routing daemon BIRD does not respond.";
+        VipUndelivered "vip_undelivered" "The routers do not deliver packets for a VIP to a director.";
+        LipUndelivered "lip_undelivered" "The routers do not deliver packets for a LIP to a director.";
+        Mtu "mtu" "The directors' MTUs differ from each other or from the MTU of their router.";
+        Drops "drops" "A director drops most of its traffic for a single reason.";
+        ListenerUnanswered "listener_unanswered"
+            "Backends pass their health checks, but connections through a listener get no answer.";
+        BfdDown "bfd_down" "A BFD session is configured but is not up.";
+        SourceFilter "source_filter" "A router drops packets whose source is another director's LIP.";
+        Flood "flood" "Most of a director's traffic is a flood, which the director drops for a single reason.";
     }
 }
 

@@ -137,27 +137,17 @@ pub struct CertificateStatus {
     pub ends_in_s: i64,
 }
 
-/// The state of a director's routes for the VIPs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Announcement {
-    /// The routes are announced with normal preference.
-    Announced,
-    /// The routes are not announced.
-    Withdrawn,
-    /// The routes are announced with lowered preference. An unknown state of a later release also counts as this one.
-    #[serde(other)]
-    Worse,
-}
-
-impl Announcement {
-    /// The state's name in the API, in metrics and in tables.
-    pub fn label(self) -> &'static str {
-        match self {
-            Announcement::Announced => "announced",
-            Announcement::Withdrawn => "withdrawn",
-            Announcement::Worse => "worse",
-        }
+crate::labels! {
+    /// The state of a director's routes for the VIPs.
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    pub enum Announcement {
+        Announced "announced" "The routes are announced with normal preference.";
+        Withdrawn "withdrawn" "The routes are not announced.";
+        #[serde(other)]
+        Worse "worse"
+            "The routes are announced with lowered preference. An unknown state of a later release also counts as \
+             this one.";
     }
 }
 
