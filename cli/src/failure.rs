@@ -36,7 +36,6 @@ pub fn exit_codes() -> String {
 /// The reason why a command failed.
 #[derive(Debug)]
 pub struct Failure {
-    /// The exit code.
     exit: u8,
     /// The machine-readable error code.
     code: &'static str,

@@ -30,7 +30,6 @@ pub struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Whether a token is available.
     #[inline]
     fn has_token(&self, rate: &Rate, now_ns: u64) -> bool {
         self.full_at_ns.max(now_ns) + rate.interval_ns - now_ns <= rate.burst_ns

@@ -22,7 +22,6 @@ use crate::transport::{Connector, Receiver, Transport};
 
 /// Maximum number of messages in flight between two directors.
 const MAX_MESSAGES_IN_FLIGHT: usize = 16_384;
-/// The interval between heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A handle to the network. Clones share the same network.

@@ -60,7 +60,6 @@ pub enum CaptureError {
 /// The place where a capture and a worker hand over a tap. The worker neither allocates nor frees the tap.
 #[derive(Default)]
 pub(crate) struct TapSlot {
-    /// Wakes the worker.
     pub(crate) wake: Hook,
     wanted: AtomicBool,
     /// The tap, while the worker does not hold it.

@@ -73,7 +73,6 @@ struct Registry {
     closed_ms: u64,
 }
 
-/// All counter slots of a director.
 pub(crate) struct CounterSlots {
     /// The pair that owns each slot, or 0 if the slot is free.
     owners: Vec<AtomicU64>,

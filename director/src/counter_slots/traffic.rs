@@ -47,7 +47,6 @@ impl Traffic {
         rows.filter_map(move |row| row.get(first..first + SLOT_WORDS))
     }
 
-    /// Adds a slot's counters from all rows to `sums`.
     pub(super) fn add_to(&self, counter_slot: CounterSlot, sums: &mut [u64; SLOT_WORDS]) {
         for row in self.rows(counter_slot) {
             for (sum, cell) in sums.iter_mut().zip(row) {
@@ -56,7 +55,6 @@ impl Traffic {
         }
     }
 
-    /// Returns the totals of one slot.
     #[cfg(test)]
     pub(crate) fn totals(&self, counter_slot: CounterSlot) -> [u64; SLOT_WORDS] {
         let mut sums = [0; SLOT_WORDS];

@@ -41,7 +41,6 @@ pub(crate) struct FlowEntrySpec {
     pub(crate) none_in_flight: bool,
 }
 
-/// A snapshot of a flow entry.
 pub(super) struct FlowEntry<'l> {
     pub(super) words: &'l [AtomicU64; ENTRY_WORDS],
     pub(super) rewrite: Rewrite,

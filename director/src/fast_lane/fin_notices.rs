@@ -23,7 +23,6 @@ const TAKEN: usize = 8;
 const DEADLINE: usize = 9;
 const HEADER_WORDS: usize = 16;
 
-/// The number of words per ring.
 pub(super) const RING_WORDS: usize = HEADER_WORDS + FIN_NOTICES * NOTICE_WORDS;
 
 /// A FIN that the XDP program has forwarded.
@@ -40,7 +39,6 @@ pub(crate) struct FinNotice {
 pub(crate) struct FinRing<'l>(&'l [AtomicU64; RING_WORDS]);
 
 impl FastLane {
-    /// The ring of a queue.
     #[inline]
     pub(crate) fn fin_ring(&self, queue: u32) -> Option<FinRing<'_>> {
         self.memory.fin_rings.get().get(queue as usize * RING_WORDS..)?.first_chunk().map(FinRing)

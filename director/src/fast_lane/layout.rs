@@ -17,11 +17,9 @@ pub(super) const TICKET: u32 = 0x544b_4801;
 pub(super) const ENTRY_WORDS: usize = 8;
 /// The number of words per next hop.
 pub(super) const HOP_WORDS: usize = 2;
-/// The number of words per queue.
 pub(super) const QUEUE_WORDS: usize = 16;
 /// The index, among a queue's words, of the word in which the worker reports the last ticket that it has finished.
 pub(super) const DONE: usize = 8;
-/// The number of words in one CPU's counters.
 pub(super) const CPU_STATS_WORDS: usize = 16;
 /// The number of words in the control block, which the daemon writes.
 pub(super) const CONTROL_WORDS: usize = 8;

@@ -55,7 +55,6 @@ const SECOND_INTERFACE_PACKETS: usize = 6;
 /// The index of the per-CPU counter of packets that left through the interface on which they did not arrive.
 const REDIRECTED_PACKETS: usize = 7;
 
-/// The length of a ticket in bytes.
 const TICKET_BYTES: usize = 8;
 
 /// The number of bytes that the kernel keeps free in front of a received frame.
@@ -190,7 +189,6 @@ impl FastLane {
         self.write_control(control::EGRESS + port.min(1), index.unwrap_or(0).into());
     }
 
-    /// The MAC address of an interface.
     pub(crate) fn mac_address(&self, port: usize) -> [u8; 6] {
         let control_word = self.memory.control.get().get(mac_word(port));
         let [a, b, c, d, e, f, ..] =

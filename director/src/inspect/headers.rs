@@ -15,7 +15,6 @@ const LOOKUP_TRIES: usize = 4;
 pub(crate) struct Headers {
     pub(crate) src: Addr,
     pub(crate) dst: Addr,
-    /// The IP protocol number.
     pub(crate) protocol: u8,
     /// The key of the packet's flow. For an ICMP error, it is the reversed key of the quoted packet.
     pub(crate) flow: Option<FlowKey>,

@@ -31,7 +31,6 @@ use crate::tables::ConfiguredIds;
 const ITEM_CELLS: usize = 1 << 15;
 /// The maximum number of cells that are tried for a listener or backend.
 const MAX_PROBES: usize = 64;
-/// The number of cells for clients.
 const CLIENT_CELLS: usize = 1 << 19;
 /// A limit on new sessions admits the sessions of this many nanoseconds at once.
 const BURST_NS: u64 = 1_000_000_000;
@@ -181,7 +180,6 @@ impl Subject {
     }
 }
 
-/// The cells of the clients.
 struct Clients {
     key: BucketKey,
     cells: Vec<Cell>,
@@ -231,7 +229,6 @@ impl Load {
         }
     }
 
-    /// The counts of a listener.
     pub(crate) fn listener(&self, id: ListenerId) -> Option<&Cell> {
         self.cell(Subject::Listener(id))
     }

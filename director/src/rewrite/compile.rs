@@ -13,7 +13,6 @@ use crate::wire::checksum::{fold, sum};
 use crate::wire::ip::address_sum;
 use crate::wire::{ethernet, ipv4};
 
-/// One direction of a session.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Direction {
     /// The key of this direction's packets.

@@ -53,7 +53,6 @@ impl Shift {
         Shift { first: 0, len, established: true, acknowledged: true }
     }
 
-    /// The header's length.
     pub(crate) fn header_len(&self) -> u8 {
         self.len
     }

@@ -68,7 +68,6 @@ impl SessionTable {
         &self.counter_slots
     }
 
-    /// The counter slot of a session.
     #[inline]
     pub(crate) fn counter_slot(&self, slot: Slot) -> CounterSlot {
         self.record(slot).counter_slot()

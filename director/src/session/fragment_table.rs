@@ -51,7 +51,6 @@ fn pack(flow: &FlowKey) -> u64 {
     u64::from(flow.dst.0[0]) << 40 | u64::from(flow.protocol.number()) << 32 | ports
 }
 
-/// The flow that fragments with this key belong to.
 fn unpack(fragment: &FlowKey, flow: u64) -> Option<FlowKey> {
     Some(FlowKey {
         src: fragment.src,
@@ -112,7 +111,6 @@ impl FragmentTable {
         same || since == 0 || now.saturating_sub(since) >= RECENT_MS
     }
 
-    /// The flow that fragments with this key belong to.
     fn get(&self, key: &FlowKey, now: u64) -> Option<FlowKey> {
         let packed = PackedKey::new(key);
         let mut entries = self.candidate_entries(key).iter().filter_map(read);

@@ -15,7 +15,6 @@ use holdfast_schema::flow::FlowKey;
 
 use super::table::SessionTable;
 
-/// The number of timestamps.
 const TIMESTAMPS: usize = 8_192;
 
 /// Timestamps from the session table's clock, indexed by the hash of a key.

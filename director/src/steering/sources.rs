@@ -53,7 +53,6 @@ impl SourceMaps {
         })
     }
 
-    /// Replaces the sources.
     pub(super) fn install(&mut self, sources: &DnatSources) -> Result<(), XdpError> {
         if sources.exact.len() > MAX_SOURCES {
             let reason =

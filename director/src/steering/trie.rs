@@ -46,7 +46,6 @@ impl<const KEY: usize> Trie<KEY> {
         }
     }
 
-    /// The number of entries in the kernel.
     #[cfg(test)]
     pub(super) fn entries(&self) -> usize {
         self.map.keys().count()

@@ -64,7 +64,6 @@ pub struct ListenerEntry {
     pub limits_backends: bool,
     /// Whether two directors, or one director at two times, may choose different backends for the same flow.
     pub choice_varies: bool,
-    /// The group's schedule.
     pub(super) schedule: Option<Arc<Schedule>>,
     /// The number of turns that the rotation has made. All workers share it, and it is kept across rebuilds.
     pub(super) turn: Arc<AtomicU64>,

@@ -12,7 +12,6 @@ use ahash::RandomState;
 
 use super::next_hops::{NextHop, NextHops};
 
-/// The number of IDs in one generation.
 pub(crate) const MAX_NEXT_HOP_IDS: usize = 32_768;
 
 /// One generation of next-hop IDs. The IDs stay valid until the resolved next hop of some address changes.
@@ -57,12 +56,10 @@ impl NextHopIds {
         Arc::new(NextHopIds { generation, ids, hops: all })
     }
 
-    /// The ID and generation of a next hop.
     pub(crate) fn id(&self, hop: &NextHop) -> Option<(u16, u32)> {
         self.ids.get(hop).map(|id| (*id, self.generation))
     }
 
-    /// The number of this generation.
     pub(crate) fn generation(&self) -> u32 {
         self.generation
     }

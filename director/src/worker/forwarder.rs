@@ -60,7 +60,6 @@ pub(crate) struct Incoming {
     pub(crate) young: rtrb::Consumer<Slot>,
 }
 
-/// Creates the rings of one worker.
 pub(crate) fn rings(consumer: Arc<RingConsumer>) -> (Outgoing, Incoming) {
     let (query_producer, queries) = rtrb::RingBuffer::new(QUERY_RING_CAPACITY);
     let (young_producer, young) = rtrb::RingBuffer::new(YOUNG_RING_CAPACITY);

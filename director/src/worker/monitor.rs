@@ -59,7 +59,6 @@ impl UnsentTracker {
     }
 }
 
-/// The monitor's latest observations.
 #[derive(Debug)]
 struct Observations {
     receive: AtomicU32,

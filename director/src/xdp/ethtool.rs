@@ -81,7 +81,6 @@ impl Request {
         self.call(SIOCETHTOOL)
     }
 
-    /// The interface's index.
     pub(super) fn index(&mut self) -> io::Result<u32> {
         self.call(libc::SIOCGIFINDEX as _)?;
         // SAFETY: SIOCGIFINDEX fills this member.
@@ -95,14 +94,12 @@ impl Request {
         Ok(i32::from(unsafe { self.request.ifr_ifru.ifru_flags }))
     }
 
-    /// The interface's MTU.
     pub(super) fn mtu(&mut self) -> io::Result<u32> {
         self.call(libc::SIOCGIFMTU as _)?;
         // SAFETY: SIOCGIFMTU fills this member.
         Ok(unsafe { self.request.ifr_ifru.ifru_mtu }.max(0).cast_unsigned())
     }
 
-    /// The interface's MAC address.
     pub(super) fn mac_address(&mut self) -> io::Result<[u8; 6]> {
         self.call(libc::SIOCGIFHWADDR as _)?;
         // SAFETY: SIOCGIFHWADDR fills this member.
@@ -129,7 +126,6 @@ impl Request {
         Ok((combined, max_combined))
     }
 
-    /// Whether an offload is enabled.
     pub(super) fn has(&mut self, offload: Offload) -> io::Result<bool> {
         offload.is_on(&mut |buffer| self.ethtool(buffer.bytes()))
     }

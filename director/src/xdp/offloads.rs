@@ -61,7 +61,6 @@ impl Offload {
         Ok((names.len().div_ceil(BLOCK_BITS), bit / BLOCK_BITS, 1 << (bit % BLOCK_BITS)))
     }
 
-    /// Whether the offload is enabled.
     pub(super) fn is_on(self, ethtool: &mut Ethtool<'_>) -> io::Result<bool> {
         let (blocks, block, mask) = self.locate(ethtool)?;
         // A block has four words: the available, requested, active and unchangeable offloads.

@@ -175,7 +175,6 @@ impl FillRing {
         self.0.push(address)
     }
 
-    /// The number of free entries.
     pub(crate) fn free_entries(&mut self) -> u32 {
         self.0.size - self.0.outstanding().min(self.0.size)
     }
@@ -256,7 +255,6 @@ impl TxRing {
         Cursor::new(memory, layout, size, true).map(TxRing)
     }
 
-    /// The number of free entries.
     pub(crate) fn free_entries(&mut self) -> u32 {
         self.0.size - self.0.outstanding().min(self.0.size)
     }

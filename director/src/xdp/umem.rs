@@ -44,18 +44,15 @@ impl Umem {
         &self.mapping
     }
 
-    /// The number of chunks.
     #[cfg(test)]
     pub(crate) fn count(&self) -> u32 {
         self.lent.len() as u32
     }
 
-    /// The size of a chunk in bytes.
     pub(crate) fn chunk_bytes(&self) -> u32 {
         self.chunk_bytes
     }
 
-    /// The bytes of a chunk of this memory.
     #[inline]
     pub(crate) fn bytes<'a>(&'a self, chunk: &'a mut Chunk) -> &'a mut [u8] {
         let size = self.chunk_bytes as usize;

@@ -212,7 +212,6 @@ impl Programs {
     }
 }
 
-/// The name and attach type of the program for a direction.
 fn filter(direction: Direction) -> (&'static str, TcAttachType) {
     match direction {
         Direction::In => ("receive", TcAttachType::Ingress),

@@ -24,6 +24,11 @@ macro_rules! labels {
             pub const fn label(self) -> &'static str {
                 match self { $($name::$variant => $label,)* }
             }
+
+            /// The variant's description.
+            pub const fn help(self) -> &'static str {
+                match self { $($name::$variant => $help,)* }
+            }
         }
     };
 }

@@ -31,7 +31,6 @@ pub(super) struct Start<'a> {
     pub connected: &'a [Prefix],
 }
 
-/// The member with this ID.
 pub(super) fn find(cluster: &ClusterState, director: DirectorId) -> Result<&Member, Refusal> {
     cluster.members.get(&director).ok_or_else(|| Refusal {
         code: RefusalCode::NotFound,

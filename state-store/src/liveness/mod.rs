@@ -250,7 +250,6 @@ impl Liveness {
         Some(gap)
     }
 
-    /// This director's observation of a member.
     fn local_observation(&self, now_ms: u64, subject: &Member) -> Observation {
         match &subject.last_heartbeat {
             // Heartbeats from before the member's latest restart do not count.

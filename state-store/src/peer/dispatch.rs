@@ -31,7 +31,6 @@ pub(super) fn pacer() -> Pacer {
     Pacer::new(DIRECT_BYTES_PER_S, DIRECT_BURST_BYTES)
 }
 
-/// The dispatcher of one connection.
 pub(super) struct Dispatcher {
     shared: Arc<Shared>,
     from: DirectorId,

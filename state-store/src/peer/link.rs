@@ -56,7 +56,6 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Starts dialling the peer.
     pub(super) fn start(shared: &Arc<Shared>, info: PeerInfo) -> Arc<Peer> {
         let start = |class: TrafficClass| {
             let (limits, runtime) = match class {

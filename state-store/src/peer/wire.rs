@@ -123,7 +123,6 @@ impl Hello {
     }
 }
 
-/// A heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Heartbeat {
     pub(super) incarnation: u64,

@@ -280,7 +280,6 @@ impl<M: Machine> Driver<M> {
         })
     }
 
-    /// The director that hosts a replica.
     pub(super) fn director_of(&self, _group: usize, replica: u64) -> Option<DirectorId> {
         self.routes.get(&replica).or_else(|| self.learned_routes.get(&replica)).copied()
     }

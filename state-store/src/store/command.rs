@@ -30,7 +30,6 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A director counts as running if its last heartbeat arrived within this time.
 const RUNNING_MS: u64 = 1_000;
 
-/// A new request id.
 pub(super) fn new_request() -> RequestId {
     RequestId(rand::random())
 }

@@ -35,7 +35,6 @@ const LATEST_DAMAGED_DIR: &str = "control.damaged.2";
 /// used.
 const DAMAGE_MARKER: &str = "DAMAGED";
 
-/// Message for a director that is recovering its control replica.
 const RECOVERING_MESSAGE: &str = "the control log of this director is damaged: it gave up its vote and is \
     fetching the cluster state again; check the disk";
 

@@ -21,7 +21,6 @@ use crate::{codec, control, pki, storage};
 
 /// How long a joining director keeps trying.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout of one attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(300);

@@ -21,7 +21,6 @@ use crate::peer::{
 use crate::pki::{self, DirectorKey, JoinToken, PkiError};
 use crate::transport::{Connector, Receiver, Transport};
 
-/// The size in bytes of one chunk of a snapshot.
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 
 /// Makes QUIC endpoints.

@@ -212,7 +212,6 @@ impl Store {
         }
     }
 
-    /// Handles a witness's reply to a registration.
     pub(super) fn handle_registration_reply(
         &self,
         member: &Member,

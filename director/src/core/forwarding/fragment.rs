@@ -30,7 +30,6 @@ use crate::session::{Lookup, Side, Slot};
 use crate::wire::ip::Fragment;
 use crate::wire::{Ip, ethernet, ipv4, ipv6, tcp};
 
-/// A parsed fragment.
 struct ParsedFragment {
     fragment: Fragment,
     src: Addr,

@@ -37,7 +37,6 @@ pub(in crate::core) enum Content {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct Meta {
     pub(in crate::core) content: Content,
-    /// Whether the packet is IPv6.
     pub(in crate::core) is_v6: bool,
     /// The length in bytes of the IP header, including options or extension headers.
     pub(in crate::core) ip_header_len: u8,
@@ -65,7 +64,6 @@ impl Meta {
         matches!(&self.content, Content::Transport(segment) if segment.flags.opens())
     }
 
-    /// Whether this is a TCP reset.
     #[inline]
     pub(in crate::core) fn is_reset(&self) -> bool {
         matches!(&self.content, Content::Transport(segment) if segment.flags.has(TcpFlags::RST))

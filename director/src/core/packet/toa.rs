@@ -15,7 +15,6 @@ use crate::session::{Session, Side};
 use crate::wire::proxy::address_bytes;
 use crate::wire::tcp;
 
-/// The option's kind.
 const KIND: u8 = 254;
 
 /// The kind of the timestamps option (RFC 7323).

@@ -107,7 +107,6 @@ const REFUSAL_TTL_NS: u64 = 150_000_000_000;
 /// segments of one connection. The client retransmits at most one window, and its acknowledgement barely advances.
 const MAX_RETRY_DISTANCE: (u32, u32) = (1 << 24, 1 << 20);
 
-/// A cached denial.
 #[derive(Clone, Copy, Debug)]
 struct Denial {
     key: FlowKey,

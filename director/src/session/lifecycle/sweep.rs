@@ -104,7 +104,6 @@ pub struct Sweeper {
     probe_dead_backends: bool,
 }
 
-/// The context of one step.
 pub(in crate::session) struct Step<'s> {
     pub(in crate::session) table: &'s SessionTable,
     pub(in crate::session) forwarding: &'s ForwardingTables,
@@ -348,7 +347,6 @@ impl Step<'_> {
         self.quorum_everywhere || self.quorum_since(record).is_some()
     }
 
-    /// Frees a session.
     pub(in crate::session) fn free(&mut self, slot: Slot, version: u64) {
         if self.table.free(slot, version, Wait::Yes) {
             self.table.count_if_failed(slot);

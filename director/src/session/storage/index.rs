@@ -77,7 +77,6 @@ impl Index {
         Index { hasher, map }
     }
 
-    /// The shard for a hash.
     fn shard_index(&self, hash: u64) -> usize {
         self.map.determine_shard(hash as usize)
     }
@@ -156,7 +155,6 @@ impl Index {
         Ok(entry.map(|(target, _)| *target = new).is_some())
     }
 
-    /// The number of entries.
     #[cfg(feature = "simulation")]
     pub(in crate::session) fn len(&self) -> usize {
         self.map.len()

@@ -228,7 +228,6 @@ impl RefusedRecords {
         records.remove_where(|record| !retain(record));
     }
 
-    /// Ends a shard's full resync.
     pub(in crate::session) fn end_resync(&self, shard: ShardId) {
         self.lock().resyncing &= !shard_bit(shard);
     }

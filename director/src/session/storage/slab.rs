@@ -94,7 +94,6 @@ impl Slab {
         (self.header(header::HIGH_WATER).load(Ordering::Acquire) as u32).min(self.capacity)
     }
 
-    /// A word of the header.
     pub(in crate::session) fn header(&self, word: usize) -> &AtomicU64 {
         &self.words[word]
     }
@@ -132,7 +131,6 @@ impl Slab {
         &self.record(slot).0[word::NEXT]
     }
 
-    /// Takes an unused slot.
     pub(in crate::session) fn take(&self) -> Option<Slot> {
         let mut head = self.free.load(Ordering::Acquire);
         while let Some(index) = (head as u32).checked_sub(1) {

@@ -403,7 +403,6 @@ impl QueuePair {
         self.rx.observer()
     }
 
-    /// The number of chunks in the free list.
     pub(crate) fn free_chunks(&self) -> usize {
         self.free.len()
     }

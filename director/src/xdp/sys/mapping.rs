@@ -61,7 +61,6 @@ impl Mapping {
         }
     }
 
-    /// Asks for huge pages.
     pub(crate) fn advise_huge_pages(&self) -> io::Result<()> {
         // SAFETY: the range is exactly this mapping, and the advice does not change its contents.
         let result = unsafe {
@@ -70,7 +69,6 @@ impl Mapping {
         check(result).map(drop)
     }
 
-    /// The mapping's length in bytes.
     pub(crate) fn length(&self) -> usize {
         self.length
     }

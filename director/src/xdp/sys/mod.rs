@@ -51,7 +51,6 @@ impl EventFd {
         let _ = (&self.0).write(&1u64.to_ne_bytes());
     }
 
-    /// Clears the signal.
     pub(crate) fn clear(&self) {
         use io::Read;
         // The read fails if the event is not signalled, and then there is nothing to clear.
@@ -138,7 +137,6 @@ pub(crate) fn lift_memlock_limit() -> io::Result<()> {
     check(unsafe { libc::setrlimit(libc::RLIMIT_MEMLOCK, &raw const all) }).map(drop)
 }
 
-/// All addresses of this machine.
 pub(crate) fn own_addresses() -> io::Result<Vec<Addr>> {
     let mut first = std::ptr::null_mut();
     // SAFETY: the call writes one pointer to `first`. This function owns that list until it frees the list below.

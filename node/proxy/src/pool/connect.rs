@@ -18,7 +18,6 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
-/// The backend to connect to.
 #[derive(Clone, Copy)]
 pub(crate) struct Destination<'a> {
     /// The group, whose protocol and TLS settings apply; `None` for a relay.

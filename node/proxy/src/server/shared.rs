@@ -29,7 +29,6 @@ pub(crate) struct Shared {
     drain: Mutex<Option<Drain>>,
 }
 
-/// A drain in progress.
 #[derive(Clone, Copy)]
 pub(crate) struct Drain {
     pub since: Instant,

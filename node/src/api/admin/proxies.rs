@@ -29,7 +29,6 @@ use crate::os::clock::unix_ms;
 use crate::traffic::sessions::gather;
 use crate::traffic::sessions::messages::ResourceSet;
 
-/// The maximum number of directors in a token.
 const TOKEN_DIRECTORS: usize = 4;
 /// How long a response waits for this director to apply a committed change.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);

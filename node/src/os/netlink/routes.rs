@@ -33,7 +33,6 @@ pub struct Announcements {
     table: u32,
 }
 
-/// One route change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Step {
     Add(IpAddr, u32),

@@ -90,7 +90,7 @@ impl Drain {
     }
 
     fn enter(&mut self, step: DrainStep, now_ms: u64) {
-        tracing::info!(from = self.step.name(), to = step.name(), "drain step");
+        tracing::info!(from = self.step.label(), to = step.label(), "drain step");
         self.step = step;
         self.restart(now_ms);
     }
@@ -203,7 +203,6 @@ impl Drain {
         levels
     }
 
-    /// The levels that the current step announces.
     fn desired_levels(&self) -> DesiredLevels {
         let worse = |level: Level| level.min(Level::Draining);
         let vips = if self.withdrawn { Level::Nothing } else { worse(self.initial.vips) };

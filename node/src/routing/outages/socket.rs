@@ -25,7 +25,6 @@ use crate::os::netlink::watch::Network;
 /// receive buffer.
 const PROBES_PER_BURST: usize = 25;
 
-/// The pause after a burst.
 const BURST_PAUSE: Duration = Duration::from_millis(20);
 
 /// The maximum number of routers that are probed in each address family.

@@ -31,7 +31,6 @@ use crate::os::clock::mono_ms;
 use crate::traffic::forward::{Forwarder, ForwarderCell};
 use crate::traffic::lan::Lan;
 
-/// The length of a round.
 const ROUND: Duration = Duration::from_secs(1);
 
 /// The broadcast of a report. Older software releases ignore it.
@@ -137,7 +136,6 @@ struct RoundContext<'a> {
     outages: &'a Outages,
     cluster: &'a ClusterState,
     me: DirectorId,
-    /// The other directors' reports.
     others: BTreeMap<DirectorId, Arc<Report>>,
     /// Whether this director is active and ready.
     serving: bool,

@@ -117,7 +117,6 @@ pub trait Settings: Keys {
     }
 }
 
-/// Whether a value is its type's default.
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -95,7 +95,6 @@ impl WitnessAssignment {
     }
 }
 
-/// The state of the full resync of one witness.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ResyncState {
     /// A resync is needed, but must not begin before this time.
@@ -114,7 +113,6 @@ struct Queue {
     resync: ResyncState,
     /// Whether the current walk includes this witness. The periodic walk includes witnesses that are in sync already.
     walking: bool,
-    /// Whether sending to this witness is paused.
     paused: bool,
     last_sent_ms: Option<u64>,
     last_synced_since: Option<u64>,

@@ -46,7 +46,6 @@ struct Packet {
     next: u32,
 }
 
-/// A flow with waiting packets.
 struct Flow {
     key: FlowKey,
     kind: MissKind,
@@ -72,7 +71,6 @@ struct Flow {
     newer: u32,
 }
 
-/// A snapshot of a waiting flow.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct WaitingFlow {
     pub(in crate::core) key: FlowKey,
@@ -184,7 +182,6 @@ impl WaitingRoom {
         }
     }
 
-    /// The number of waiting packets.
     #[inline]
     pub(in crate::core) fn len(&self) -> u32 {
         self.used_packets
@@ -268,7 +265,6 @@ impl WaitingRoom {
         self.position(key).and_then(|index| self.flow(index)).and_then(|flow| flow.ack)
     }
 
-    /// Postpones a flow's next query.
     pub(in crate::core) fn postpone_query(&mut self, key: &FlowKey, from_ns: u64) {
         if let Some(flow) = self.position(key).and_then(|index| self.flows.get_mut(index as usize))
             && flow.wait_for == WaitFor::Answer
@@ -469,7 +465,6 @@ impl WaitingRoom {
         packet.data.get(HEADROOM..HEADROOM + packet.len as usize)
     }
 
-    /// Takes the next packet of a chain.
     pub(in crate::core) fn take(&mut self, chain: &mut Chain) -> Option<TakenPacket> {
         let index = chain.first;
         let packet = self.packets.get_mut(index as usize)?;

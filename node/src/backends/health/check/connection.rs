@@ -119,7 +119,6 @@ pub(super) enum Ending {
     Command(&'static [u8]),
 }
 
-/// The connection of a check.
 pub(super) struct Connection {
     stream: Box<dyn Stream>,
     received: Vec<u8>,

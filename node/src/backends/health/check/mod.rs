@@ -72,7 +72,6 @@ fn timeout_result(target: &Target, progress: &Progress) -> Result<(), Failure> {
     }))
 }
 
-/// Whether `bytes` contains `part`.
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
     part.is_empty() || bytes.windows(part.len()).any(|window| window == part)
 }

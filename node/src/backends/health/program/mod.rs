@@ -72,7 +72,6 @@ impl Programs {
         result(status, &kept)
     }
 
-    /// Returns the path of a program.
     fn find(&self, name: &str) -> Result<PathBuf, Failure> {
         let folder = self.folder.as_ref().ok_or_else(|| {
             Failure::Setup("this director's node file has no `check-programs`".to_owned())
