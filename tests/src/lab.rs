@@ -206,6 +206,21 @@ impl Lab {
         self.take_down()?.ok().map(|_| ())
     }
 
+    /// Prints the last warnings of each daemon, because the logs are removed with the lab.
+    fn print_warnings(&self) {
+        for director in self.directors().unwrap_or_default() {
+            let log = Path::new(&director.admin_socket).with_file_name("holdfastd.log");
+            let log = std::fs::read_to_string(log).unwrap_or_default();
+            let warnings: Vec<_> = log
+                .lines()
+                .filter(|line| line.contains("WARN") || line.contains("ERROR"))
+                .collect();
+            for line in &warnings[warnings.len().saturating_sub(12)..] {
+                eprintln!("{}: {line}", director.id);
+            }
+        }
+    }
+
     fn take_down(&self) -> Result<CommandOutput> {
         run(
             Command::new(binary("holdfast-chaos")).args(["lab", "down", "--lab"]).arg(&self.file),
@@ -216,9 +231,11 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        if self.file.exists()
-            && let Err(error) = self.take_down()
-        {
+        if !self.file.exists() {
+            return;
+        }
+        self.print_warnings();
+        if let Err(error) = self.take_down() {
             eprintln!("cannot remove the lab: {error:#}");
         }
     }
