@@ -36,7 +36,8 @@ impl World {
     #[track_caller]
     fn assert_quiesces(&mut self) {
         self.set_steady(true);
-        self.run_ms(5_000);
+        // A leader stays awake for the ten seconds for which it keeps a prepared snapshot.
+        self.run_ms(15_000);
         let messages = self.messages;
         self.run_ms(60_000);
         assert_eq!(self.messages, messages);

@@ -362,7 +362,8 @@ impl Registrar {
         let mut out = Vec::new();
         let silent_ms = |q: &Queue| q.last_sent_ms.map_or(u64::MAX, |at| now_ms.saturating_sub(at));
         // All witnesses get their heartbeats together, which wakes the transport only once.
-        let is_due = self.queues.values().any(|q| !q.paused && silent_ms(q) >= HEARTBEAT_MS);
+        let mut idle = self.queues.values().filter(|q| !q.paused && q.records.is_empty());
+        let is_due = idle.any(|q| silent_ms(q) >= HEARTBEAT_MS);
         for (witness, queue) in &mut self.queues {
             let changed = !queue.records.is_empty()
                 || queue.synced_since(self.behind) != queue.last_synced_since;
