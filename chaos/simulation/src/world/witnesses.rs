@@ -35,7 +35,7 @@ impl World {
         id: u32,
         witnessed: Vec<(SessionRecord, (DirectorId, u64))>,
     ) {
-        let used = self.hosts.sockets();
+        let (used, established) = (self.hosts.sockets(), self.hosts.established());
         let quorum_ms = u64::from(self.quorum_for_ms());
         // The director is dead, so its last period of contact has ended too.
         let contact_periods = self.directors[id as usize - 1].contact_periods.clone();
@@ -47,9 +47,11 @@ impl World {
                 continue;
             };
             let flow = forwarding::encode_socket(record.key.source());
-            let open = may_be_connected(&record)
-                && !record.flags.closing()
-                && record.idle_ms() < record.idle_limit_ms();
+            // The owner may have died before it registered the SYN-ACK that its client has received.
+            let connected = may_be_connected(&record)
+                || established.iter().any(|(_, socket)| *socket == record.key.source());
+            let open =
+                connected && !record.flags.closing() && record.idle_ms() < record.idle_limit_ms();
             let is_active = used.contains(&record.key.source())
                 && self.oracle.is_latest_connection(flow, &record)
                 && !self.is_superseded(id, &record);

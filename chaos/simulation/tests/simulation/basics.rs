@@ -137,7 +137,8 @@ fn connections_survive_long_disk_stall() {
     assert_no_loss(12 * S, None, |plan| (1..=plan.directors).map(Fault::StallDisk).collect());
 }
 
-/// The faults begin in an idle cluster, and the first clients arrive during the faults.
+/// The faults begin in an idle cluster, after its start and the spreading of its leaders have ended. The first clients
+/// arrive during the faults.
 #[test]
 fn quiescent_cluster_survives_faults() {
     use Fault::{Crash, CutLink, Freeze, Kill, OneWay, Partition, StallDisk, StallStream};
@@ -145,7 +146,7 @@ fn quiescent_cluster_survives_faults() {
     let others = [Crash(2), Freeze(1), Partition(vec![1]), OneWay(1, 2), CutLink(1, 3), stream];
     for (seed, fault) in (1..).zip([Kill(1), StallDisk(1)].into_iter().chain(others)) {
         let is_silent = !matches!(fault, StallDisk(_) | StallStream(..));
-        let plan = Plan::scheduled(seed, 3, 30, 24_000..30_000).during(20_000..27_000, fault);
+        let plan = Plan::scheduled(seed, 3, 30, 34_000..40_000).during(30_000..37_000, fault);
         let outcome = run::plan(plan);
         assert!(outcome.violation.is_none(), "{}", outcome.report());
         assert!(outcome.coverage.count(CoveragePoint::SessionGroupsQuiescent) > 0);
