@@ -155,6 +155,11 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
     },
+    /// Make this director of a pair accept changes while the other one is down
+    ///
+    /// The other director stays a member, and rejoins by itself when it returns. If both were changed meanwhile, the
+    /// later take-over wins, and the history keeps the other revisions.
+    TakeOver,
     /// Recover the control group after a majority of the directors is permanently lost
     ///
     /// Without `--lost`, shows which directors respond and which command to run. With `--lost`, removes those directors

@@ -273,6 +273,18 @@ tests:
           - { labels: '{alertname="HoldfastAddressConflict", severity="critical", instance="d1"}', value: 1 }
       - { expr: *firing, eval_time: 4m }
 
+  - name: HoldfastDiskLow
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_disk_free_bytes{job="holdfast", instance="d1"}', values: '600000000x4 500000000x7 600000000x8' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m30s
+        exp_samples:
+          - { labels: '{alertname="HoldfastDiskLow", severity="warning", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
+
   - name: HoldfastLanFault
     interval: 15s
     input_series:

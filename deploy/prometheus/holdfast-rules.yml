@@ -328,6 +328,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has found another host that answers for a VIP or LIP; `holdfast status` gives the address and the host's MAC address."
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastaddressconflict
+      - alert: HoldfastDiskLow
+        expr: holdfast_disk_free_bytes < 512 * 1024 * 1024
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is nearly full or read-only; without space, the director can neither replicate sessions nor change its configuration."
+          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdisklow
       - alert: HoldfastLanFault
         expr: holdfast_outages{kind="lan"} > 0
         labels:

@@ -129,6 +129,13 @@ struct {
 } sockets SEC(".maps");
 
 struct {
+	__uint(type, BPF_MAP_TYPE_XSKMAP);
+	__uint(max_entries, MAX_QUEUES);
+	__type(key, __u32);
+	__type(value, __u32);
+} local_sockets SEC(".maps");
+
+struct {
 	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
 	__uint(max_entries, COUNTERS);
 	__type(key, __u32);
@@ -441,5 +448,20 @@ int steer(struct xdp_md *ctx)
 		give_ticket(ctx, pass.entry, queue);
 	/* The low bits of the flags are the action to return if the queue has no socket. */
 	action = bpf_redirect_map(&sockets, queue, XDP_DROP);
+	return count(action == XDP_REDIRECT ? REDIRECTED : DROPPED_NO_SOCKET, action);
+}
+
+/* Runs on the local link, over which this machine's own kernel sends only to VIPs and LIPs. */
+SEC(XDP)
+int steer_local(struct xdp_md *ctx)
+{
+	position at = frame_start(ctx);
+	__u8 first;
+	int action;
+
+	/* The kernel's IPv6 multicast is not for the workers. */
+	if (!read_at(ctx, at, &first, sizeof(first)) || first & 1)
+		return count(PASSED, XDP_PASS);
+	action = bpf_redirect_map(&local_sockets, ctx->rx_queue_index, XDP_DROP);
 	return count(action == XDP_REDIRECT ? REDIRECTED : DROPPED_NO_SOCKET, action);
 }

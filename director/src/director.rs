@@ -46,6 +46,8 @@ pub struct DirectorConfig {
     pub interface: String,
     /// A second interface for VIP and LIP traffic, for example one that faces the backends.
     pub second_interface: Option<String>,
+    /// See [`PoolConfig::local_link`].
+    pub local_link: bool,
     /// Number of workers. They serve consecutive receive queues, starting at 0.
     pub workers: u16,
     /// The mode in which to attach the XDP program.
@@ -87,6 +89,7 @@ impl DirectorConfig {
         DirectorConfig {
             interface: interface.into(),
             second_interface: None,
+            local_link: false,
             workers: 1,
             mode: XdpMode::Auto,
             max_sessions: 1 << 20,
@@ -187,6 +190,7 @@ impl Director {
         let pool_config = PoolConfig {
             interface: config.interface,
             second_interface: config.second_interface,
+            local_link: config.local_link,
             workers: config.workers,
             mode: config.mode,
             chunks: config.frames,

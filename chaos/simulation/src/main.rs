@@ -52,6 +52,9 @@ enum Command {
         /// Omit partitions into groups, a degraded peer network, stalled disks, upgrades and attacks.
         #[arg(long)]
         mild: bool,
+        /// Run only the seeds that use LAN mode: 8, 16 and so on.
+        #[arg(long, conflicts_with_all = ["mild", "marks"])]
+        lan: bool,
         /// Stop at the first failure.
         #[arg(long)]
         stop: bool,
@@ -122,12 +125,12 @@ fn main() -> ExitCode {
             print_line(&outcome.coverage.reached());
             outcome.violation.is_none()
         }
-        Command::Soak { seeds, from, jobs, without, mild, stop, marks, reaching } => {
+        Command::Soak { seeds, from, jobs, without, mild, lan, stop, marks, reaching } => {
             let jobs = jobs.unwrap_or_else(|| {
                 std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
             });
             let without = without.map(|disabled| disabled.0);
-            let soak = Soak { from, seeds, jobs, without, mild, stop, reaching };
+            let soak = Soak { from, seeds, jobs, without, mild, lan, stop, reaching };
             let last_printed = std::sync::Mutex::new(Duration::ZERO);
             let interval = match std::io::stderr().is_terminal() {
                 true => Duration::from_millis(200),

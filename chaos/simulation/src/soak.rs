@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::budget::LossReport;
-use crate::plan::{Plan, Without};
+use crate::plan::{Plan, Without, lan};
 use crate::run::{self, Outcome};
 use crate::world::coverage::{Coverage, CoveragePoint};
 
@@ -29,6 +29,8 @@ pub struct Soak {
     pub without: Option<Without>,
     /// Whether to omit the harsher faults, such as a degraded network between directors or a stalled disk.
     pub mild: bool,
+    /// Whether to run only seeds that use LAN mode. They are counted in steps of [`lan::ONE_IN`].
+    pub lan: bool,
     /// Whether to stop at the first failure.
     pub stop: bool,
     /// Coverage points for which the report lists the seeds that reach them.
@@ -86,6 +88,7 @@ impl Soak {
                 if seed >= self.from + self.seeds {
                     break;
                 }
+                let seed = if self.lan { seed * lan::ONE_IN } else { seed };
                 let plan = if self.mild { Plan::mild(seed) } else { Plan::from_seed(seed) };
                 let plan = Plan { without: self.without, ..plan };
                 let outcome = run::plan(plan.clone());

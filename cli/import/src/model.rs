@@ -32,6 +32,8 @@ pub struct Model {
 pub struct Lan {
     /// The addresses through which servers route their replies, at most one of each address family.
     pub gateways: Vec<IpAddr>,
+    /// The sets of addresses that move together.
+    pub together: Vec<Vec<IpAddr>>,
 }
 
 /// An address as the file gives it.

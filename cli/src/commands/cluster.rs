@@ -22,6 +22,7 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
         ClusterCommand::Backup { file, passphrase_file } => {
             recovery::back_up(context, &file, passphrase_file.as_deref()).await
         }
+        ClusterCommand::TakeOver => recovery::take_over(context).await,
         ClusterCommand::Recover { lost, force } => recovery::recover(context, lost, force).await,
         ClusterCommand::RotateCa => rotate_ca(context).await,
         ClusterCommand::BackendCertificate { name, folder } => {

@@ -1,4 +1,4 @@
-//! Implements `holdfast cluster recover`, `holdfast cluster backup` and `holdfast cluster init --from`.
+//! Implements `holdfast cluster take-over`, `recover`, `backup` and `init --from`.
 
 use std::io::Read;
 use std::path::Path;
@@ -18,6 +18,13 @@ const RECOVER_PATH: &str = "/v1/cluster/recover";
 
 /// Maximum size of a backup file.
 const MAX_BACKUP_BYTES: u64 = 32 << 20;
+
+/// Makes the responding director the only voter of a pair.
+pub async fn take_over(context: &Context) -> Result<(), Failure> {
+    let path = "/v1/cluster/take-over";
+    let response = context.client.send::<ChangeResponse>(Method::POST, path, &json!({})).await?;
+    context.output.result(&response.json, || response.value.message.clone())
+}
 
 /// If `lost` is empty, shows which directors respond. If `lost` names directors, re-creates the control group without
 /// them.

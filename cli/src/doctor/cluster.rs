@@ -16,7 +16,13 @@ const CERTIFICATE_REMEDY: &str =
     "replace a certificate with `holdfast certificate replace`, or add one to the listener";
 
 /// For each part of a daemon's message: the check to which the message belongs, and the remedy.
-const MESSAGES: [(&str, Check, &str); 15] = [
+const MESSAGES: &[(&str, Check, &str)] = &[
+    ("cannot be changed", Check::Cluster, PAIR_REMEDY),
+    (
+        "the disk ",
+        Check::Daemon,
+        "free some space, or repair the file system; the director then recovers by itself",
+    ),
     ("has no certificate for", Check::Services, CERTIFICATE_REMEDY),
     (
         "receive queues have no",
@@ -66,9 +72,18 @@ const MESSAGES: [(&str, Check, &str); 15] = [
 const GENERAL_REMEDY: &str = "if this persists, see `holdfast status`, `journalctl -u holdfastd` \
                               and docs/troubleshooting.md";
 
-fn add_message(report: &mut Report, severity: Severity, message: &str) {
+/// The remedy for a missing director or majority in a cluster of two.
+const PAIR_REMEDY: &str =
+    "start the other director; if changes are refused until then, run `holdfast cluster take-over`";
+
+fn add_message(report: &mut Report, is_pair: bool, severity: Severity, message: &str) {
     let known = MESSAGES.iter().find(|(part, ..)| message.contains(part));
     let (check, remedy) = known.map_or((Check::Cluster, GENERAL_REMEDY), |(_, c, r)| (*c, *r));
+    let remedy = if is_pair && check == Check::Cluster && remedy != GENERAL_REMEDY {
+        PAIR_REMEDY
+    } else {
+        remedy
+    };
     report.add(check, severity, message, remedy);
 }
 
@@ -106,12 +121,12 @@ pub fn check(status: &Status, mode: Option<AnnounceMode>, report: &mut Report) {
                 problem,
                 "wait; it ends 10 s after the announcements last change",
             ),
-            false => add_message(report, Severity::Problem, &problem),
+            false => add_message(report, cluster.nodes.len() == 2, Severity::Problem, &problem),
         }
     }
     for warning in &status.warnings {
         if outages.iter().all(|outage| outage.to_string() != *warning) {
-            add_message(report, Severity::Warning, warning);
+            add_message(report, cluster.nodes.len() == 2, Severity::Warning, warning);
         }
     }
     if let Some(reason) = status.fast_lane.as_ref().and_then(|lane| lane.closed.as_ref()) {
@@ -120,7 +135,7 @@ pub fn check(status: &Status, mode: Option<AnnounceMode>, report: &mut Report) {
         report.warning(Check::Driver, format!("the fast lane is closed: {reason}"), remedy);
     }
     announcements(status, mode, report);
-    services(cluster, report);
+    services(cluster, status.lan.is_some(), report);
 }
 
 fn announcements(status: &Status, mode: Option<AnnounceMode>, report: &mut Report) {
@@ -145,7 +160,7 @@ fn announcements(status: &Status, mode: Option<AnnounceMode>, report: &mut Repor
     }
 }
 
-fn services(cluster: &ClusterStatus, report: &mut Report) {
+fn services(cluster: &ClusterStatus, is_lan: bool, report: &mut Report) {
     let remedy = "`holdfast backend list` shows why each backend fails its check or is unusable";
     match cluster.listeners.as_deref().map(<[_]>::len) {
         None => {
@@ -169,7 +184,9 @@ fn services(cluster: &ClusterStatus, report: &mut Report) {
     }
     for warning in problems::backup_warnings(cluster).chain(problems::backend_warnings(cluster)) {
         match warning == problems::STALE_HEALTH_MESSAGE {
-            true => add_message(report, Severity::Warning, &warning),
+            // In LAN mode, a director without a leader follows its own health checks.
+            true if is_lan => {}
+            true => add_message(report, cluster.nodes.len() == 2, Severity::Warning, &warning),
             false => report.warning(Check::Services, warning, remedy),
         }
     }

@@ -6,7 +6,7 @@ use holdfast_schema::config::{AnnounceMode, limits};
 
 use super::Subject;
 use super::report::{Check, Report};
-use crate::machine::{Facts, Link, list};
+use crate::machine::{ARP_INSPECTION, Facts, Link, list};
 
 const OLDEST_KERNEL: (u32, u32) = (5, 9);
 /// The first kernel whose AF_XDP sockets receive frames of several buffers.
@@ -68,6 +68,16 @@ pub fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
     }
     if subject.interfaces.iter().any(|name| facts.link(name).is_some()) {
         routes(facts, subject, report);
+    }
+    if facts.has_firewall {
+        report.warning(
+            Check::Firewall,
+            "this machine's firewall rules do not apply to the VIPs, because XDP forwards before netfilter",
+            "restrict clients with the listeners' `allow` and `deny`; see docs/access-lists.md",
+        );
+    }
+    if subject.mode == Some(AnnounceMode::Lan) {
+        report.skipped(Check::Lan, format!("the switch is not examined: {ARP_INSPECTION}"));
     }
     match facts.clock_synchronised {
         Some(true) => report.ok(Check::Clocks, "this machine's clock is synchronised"),

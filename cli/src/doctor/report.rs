@@ -16,6 +16,7 @@ pub enum Check {
     Mtu,
     Routes,
     ReversePath,
+    Firewall,
     Ports,
     Clocks,
     Bgp,

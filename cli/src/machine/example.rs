@@ -40,6 +40,8 @@ pub fn route(destination: &str, gateway: &str, interface: &str) -> Route {
 /// A faultless machine with the interface `eth1`.
 pub fn facts() -> Facts {
     Facts {
+        memory_bytes: 8 << 30,
+        has_firewall: false,
         kernel: "6.1.0-18-amd64".to_owned(),
         architecture: "x86_64".to_owned(),
         cpus: 4,

@@ -17,6 +17,9 @@ use holdfast_schema::prefix::Prefix;
 /// The path of the node file.
 pub const NODE_FILE: &str = "/etc/holdfast/node.toml";
 
+/// The warning about dynamic ARP inspection.
+pub const ARP_INSPECTION: &str = "ARP inspection blocks the VIPs and can disable the port, unless it has `ip arp inspection trust`";
+
 /// The properties of a machine that matter to a director.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
@@ -26,6 +29,10 @@ pub struct Facts {
     pub architecture: String,
     /// The number of processors.
     pub cpus: u32,
+    /// The size of the memory in bytes, or 0 if it is unknown.
+    pub memory_bytes: u64,
+    /// Whether nftables or iptables has rules.
+    pub has_firewall: bool,
     /// Whether the kernel has AF_XDP sockets.
     pub has_af_xdp: bool,
     /// Whether `/dev/net/tun` exists.

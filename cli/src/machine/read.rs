@@ -87,7 +87,22 @@ pub async fn facts() -> Result<Facts, Failure> {
         false => None,
     };
     let ports = file("/proc/sys/net/ipv4/ip_local_port_range");
+    let mut has_firewall = query("nft", &["--json", "list", "ruleset"])
+        .await
+        .is_some_and(|all| all.contains("{\"rule\":"));
+    // Listing the rules of iptables would load its kernel modules.
+    for (tables, program) in
+        [("ip_tables_names", "iptables-save"), ("ip6_tables_names", "ip6tables-save")]
+    {
+        if !file(&format!("/proc/net/{tables}")).is_empty() {
+            has_firewall |= query(program, &[]).await.is_some_and(|all| all.contains("\n-A "));
+        }
+    }
+    let memory_kib: Option<u64> =
+        file("/proc/meminfo").split_whitespace().nth(1).and_then(|kib| kib.parse().ok());
     Ok(Facts {
+        memory_bytes: memory_kib.unwrap_or(0) << 10,
+        has_firewall,
         kernel: file("/proc/sys/kernel/osrelease"),
         architecture: std::env::consts::ARCH.to_owned(),
         cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Args;
+use holdfast_schema::config::limits;
 use holdfast_schema::config::parse_socket;
 
 use crate::machine::{bird, interface_name, unicast_address};
@@ -59,6 +60,9 @@ pub struct SetupArgs {
     /// The number of workers and of the interface's queues [default: depends on the card and the processors]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub workers: Option<u16>,
+    /// The size of the session table [default: 100000 with --lan, otherwise 1000000; less with little memory]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(i64::from(*limits::MAX_SESSIONS.start())..=i64::from(*limits::MAX_SESSIONS.end())))]
+    pub max_sessions: Option<u32>,
     /// Serve Prometheus metrics, without authentication, on this address
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = socket)]
     pub metrics_address: Option<SocketAddr>,

@@ -9,7 +9,7 @@ use holdfast_schema::config::{AnnounceSpec, DEFAULT_ADMIN_SOCKET};
 use sha2::{Digest, Sha256};
 
 use super::host::Host;
-use super::settings::Settings;
+use super::settings::{DEFAULT_SESSIONS, Settings};
 use crate::machine::bird::{self, Peering};
 
 /// The environment file of the daemon's unit, which passes the join token to the daemon.
@@ -71,6 +71,9 @@ pub fn node(settings: &Settings, host: &Host) -> String {
         link.name
     );
     // Writing to a String cannot fail.
+    if settings.max_sessions != DEFAULT_SESSIONS {
+        let _ = writeln!(text, "max-sessions = {}", settings.max_sessions);
+    }
     if let Some(address) = settings.metrics_address {
         let _ = writeln!(text, "metrics-address = \"{address}\"");
     }

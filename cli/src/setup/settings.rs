@@ -14,6 +14,15 @@ use crate::machine::{Facts, Link, interface_name, list};
 
 const DEFAULT_PORT: u16 = 7_400;
 
+/// The default of `max-sessions`.
+pub const DEFAULT_SESSIONS: u32 = 1_000_000;
+
+/// The value of `max-sessions` in LAN mode, whose sites are usually small.
+const LAN_SESSIONS: u32 = 100_000;
+
+/// An upper estimate of the memory for one replicated session.
+const SESSION_BYTES: u64 = 1_000;
+
 /// The settings of a director.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -22,6 +31,7 @@ pub struct Settings {
     pub link: Link,
     pub peer_address: SocketAddr,
     pub workers: u16,
+    pub max_sessions: u32,
     pub metrics_address: Option<SocketAddr>,
     /// The BGP settings; `None` in LAN mode.
     pub peering: Option<Peering>,
@@ -94,6 +104,8 @@ impl Settings {
             name: name(args, token, host)?,
             peer_address: SocketAddr::new(address(args, facts, host, link, directors)?, port),
             workers: workers(args, facts, host, link)?,
+            max_sessions: (args.max_sessions.or(node.map(|node| node.max_sessions)))
+                .unwrap_or_else(|| max_sessions(facts.memory_bytes, peering.is_none())),
             metrics_address: args.metrics_address.or(node.and_then(|node| node.metrics_address)),
             link: link.clone(),
             peering,
@@ -263,6 +275,13 @@ fn workers(args: &SetupArgs, facts: &Facts, host: &Host, link: &Link) -> Result<
             Ok(node.map(|node| node.workers).filter(is_supported).unwrap_or(recommended))
         }
     }
+}
+
+/// The size of the session table for a new director. A full table takes at most a quarter of the memory.
+fn max_sessions(memory_bytes: u64, is_lan: bool) -> u32 {
+    let usual = if is_lan { LAN_SESSIONS } else { DEFAULT_SESSIONS };
+    let steps = (memory_bytes / 4 / SESSION_BYTES / 10_000).max(1);
+    if memory_bytes == 0 { usual } else { (steps * 10_000).min(usual.into()) as u32 }
 }
 
 /// Suggests a name for the next director: this director's name with the next free number.

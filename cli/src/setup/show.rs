@@ -12,23 +12,23 @@ use super::plan::{Plan, Replaces, Step};
 use super::settings::Settings;
 use crate::doctor::printable;
 use crate::machine::bird::Peering;
-use crate::machine::{Facts, NODE_FILE, list};
+use crate::machine::{ARP_INSPECTION, Facts, NODE_FILE, list};
 
 /// Describes the detected and chosen settings.
 pub fn settings(settings: &Settings, facts: &Facts) -> String {
-    let Settings { name, link, peer_address, workers, .. } = settings;
+    let Settings { name, link, peer_address, workers, max_sessions, .. } = settings;
     let driver =
         printable(link.kind.as_deref().or(link.driver.as_deref()).unwrap_or("unknown driver"));
     let gateways = Some(list(facts.gateways(&link.name))).filter(|text| !text.is_empty());
     let mode = match &settings.peering {
-        None => "LAN".to_owned(),
+        None => format!("LAN; on a managed switch, {ARP_INSPECTION}"),
         Some(Peering { routers, router_as, local_as }) => {
             format!("BGP from AS {local_as} to {} in AS {router_as}", list(routers))
         }
     };
     format!(
         "director   {name}, UDP {peer_address}\ninterface  {}, {driver}, MTU {}, {workers} {}\ngateway    {}\n\
-         mode       {mode}",
+         sessions   at most {max_sessions} (--max-sessions)\nmode       {mode}",
         link.summary(),
         link.mtu,
         if *workers == 1 { "queue" } else { "queues" },

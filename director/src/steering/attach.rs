@@ -128,6 +128,22 @@ impl Steering {
         Ok(())
     }
 
+    /// Attaches the program for the local link to that link's interface. Call this after [`Steering::attach`].
+    pub(crate) fn attach_local(&mut self, interface: &Interface) -> Result<(), XdpError> {
+        let failed = |reason| XdpError::Attach {
+            interface: interface.name().to_owned(),
+            mode: "SKB",
+            reason,
+        };
+        let program = self.program_named("steer_local")?;
+        program.load().map_err(|e| failed(error_chain(&e)))?;
+        let program = program.fd().map_err(|e| failed(error_chain(&e)))?;
+        let link = xdp_link(program.as_fd(), interface.index(), XdpFlags::Skb)
+            .map_err(|e| failed(explain(&e)))?;
+        self.links.push(link);
+        Ok(())
+    }
+
     /// Duplicates the descriptor of the link that keeps the program attached to the first interface.
     pub fn link(&self) -> Option<OwnedFd> {
         self.links.first()?.try_clone().ok()

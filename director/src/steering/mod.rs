@@ -83,6 +83,7 @@ pub struct Steering {
     access: Arc<AccessMaps>,
     own: BTreeSet<Addr>,
     sockets: XskMap<MapData>,
+    local_sockets: XskMap<MapData>,
     fast_lane: Arc<FastLane>,
     counters: PerCpuArray<MapData, u64>,
 }
@@ -174,6 +175,7 @@ impl Steering {
         })?;
         let fast_lane = Arc::new(FastLane::new(memory, setup));
         let mut steering = Steering {
+            local_sockets: take(&mut ebpf, "local_sockets")?,
             links: Vec::new(),
             restore: Vec::new(),
             ebpf,
@@ -191,8 +193,12 @@ impl Steering {
     }
 
     fn program(&mut self) -> Result<&mut Xdp, XdpError> {
-        let missing = || XdpError::Load { reason: "the object has no program `steer`".to_owned() };
-        let program = self.ebpf.program_mut("steer").ok_or_else(missing)?;
+        self.program_named("steer")
+    }
+
+    fn program_named(&mut self, name: &str) -> Result<&mut Xdp, XdpError> {
+        let missing = || XdpError::Load { reason: format!("the object has no program `{name}`") };
+        let program = self.ebpf.program_mut(name).ok_or_else(missing)?;
         program.try_into().map_err(|e: ProgramError| XdpError::Load { reason: e.to_string() })
     }
 
@@ -303,8 +309,9 @@ impl Steering {
 
     /// Steers the frames of the socket's queue to the socket.
     pub fn add_socket(&mut self, socket: &Socket) -> Result<(), XdpError> {
-        self.sockets
-            .set(socket.global_queue_index(), socket.as_fd().as_raw_fd(), 0)
+        let is_local = socket.port() == crate::xdp::local_link::PORT as usize;
+        let map = if is_local { &mut self.local_sockets } else { &mut self.sockets };
+        map.set(socket.global_queue_index() % crate::xdp::MAX_QUEUES, socket.as_fd().as_raw_fd(), 0)
             .map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
     }
 

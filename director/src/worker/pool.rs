@@ -26,7 +26,7 @@ use crate::tables::{AccessLists, DnatSources};
 use crate::xdp::ring::RxObserver;
 use crate::xdp::{
     FrameLayout, Interface, KernelStatistics, MAX_QUEUES, RedirectPath, Socket, SocketConfig,
-    XdpError, lift_memlock_limit,
+    XdpError, lift_memlock_limit, local_link,
 };
 
 /// Default number of packet memory chunks per worker.
@@ -39,6 +39,8 @@ pub struct PoolConfig {
     pub interface: String,
     /// The name of an optional second interface. Worker `n` then serves receive queue `n` of both interfaces.
     pub second_interface: Option<String>,
+    /// Whether the [local link](local_link) exists, and the workers serve it.
+    pub local_link: bool,
     /// Number of workers. They serve consecutive receive queues, starting at 0.
     pub workers: u16,
     /// The mode in which the XDP program is attached.
@@ -59,6 +61,7 @@ impl PoolConfig {
         PoolConfig {
             interface: interface.into(),
             second_interface: None,
+            local_link: false,
             workers: 1,
             mode: XdpMode::Auto,
             chunks: DEFAULT_CHUNKS,
@@ -153,6 +156,8 @@ impl Pool {
         let mut steering = Steering::load(config.fast_lane_sessions, layout, second)?;
         steering.set_addresses(vips, lips)?;
 
+        let local =
+            config.local_link.then(|| Interface::open(local_link::WORKER_END)).transpose()?;
         let chunks = config.chunks.max(64).next_power_of_two();
         let mut heartbeats = Vec::new();
         let mut ready = Vec::new();
@@ -163,6 +168,14 @@ impl Pool {
                 for ((port, interface), layout) in (0..).zip(&interfaces).zip(&layouts) {
                     let size = SocketConfig { chunks, layout: *layout };
                     let (socket, rings) = Socket::open((port, interface), queue, size)?;
+                    steering.add_socket(&socket)?;
+                    sockets.push((Arc::new(socket), rings));
+                }
+                if let Some(local) = &local {
+                    // Only the first queue receives.
+                    let chunks = if queue == 0 { chunks } else { chunks.min(1_024) };
+                    let size = SocketConfig { chunks, layout: local.frame_layout()? };
+                    let (socket, rings) = Socket::open((local_link::PORT, local), queue, size)?;
                     steering.add_socket(&socket)?;
                     sockets.push((Arc::new(socket), rings));
                 }
@@ -207,6 +220,10 @@ impl Pool {
                     "cannot start a worker for a queue that the driver added for XDP: {e}"
                 ),
             }
+        }
+        if let Some(local) = &local {
+            Interface::open(local_link::KERNEL_END)?.complete_checksums()?;
+            steering.attach_local(local)?;
         }
         // Start the monitors only now, because attaching may have changed the number of queues.
         let monitor = |(port, interface): (usize, Interface)| {

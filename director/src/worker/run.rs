@@ -15,8 +15,8 @@ use super::counters::add;
 use super::moderation::Moderation;
 use super::queue_pair::QueuePair;
 use crate::fast_lane::FastLane;
-use crate::xdp::Socket;
 use crate::xdp::sys::{self, Ready};
+use crate::xdp::{Socket, local_link};
 
 /// The maximum time that an idle worker sleeps. It then releases old tables and corrects its wall clock.
 const LONG_WAIT_MS: i32 = 1_000;
@@ -62,7 +62,10 @@ impl Port {
     /// Whether a packet must leave through this interface, that is, whether the packet's source MAC address is the
     /// address of this interface.
     fn is_egress_for(&self, packet: &[u8], fast_lane: &FastLane) -> bool {
-        packet.get(6..12) == Some(&fast_lane.mac_address(self.socket.port())[..])
+        let is_local = self.socket.port() == local_link::PORT as usize;
+        let mac =
+            if is_local { local_link::MAC } else { fast_lane.mac_address(self.socket.port()) };
+        packet.get(6..12) == Some(&mac[..])
     }
 }
 

@@ -202,6 +202,11 @@ impl Interface {
         }
     }
 
+    /// Makes the kernel complete the packets that it sends through this interface.
+    pub(crate) fn complete_checksums(&self) -> Result<(), XdpError> {
+        self.query("disabling its checksum offload", |r| r.set(Offload::TransmitChecksums, false))
+    }
+
     /// Disables GRO, as SKB (generic XDP) mode requires.
     pub(crate) fn disable_gro(&self, disabled: &mut DisabledFeatures) {
         self.turn_off(disabled, Offload::Gro);

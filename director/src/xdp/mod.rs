@@ -9,6 +9,7 @@
 mod error;
 mod ethtool;
 mod interface;
+pub mod local_link;
 mod native;
 mod offloads;
 mod redirect;

@@ -23,6 +23,8 @@ pub(super) enum Offload {
     HardwareGro,
     /// The card strips VLAN tags, which would make the frames of all VLANs look alike.
     VlanStripping,
+    /// The kernel leaves checksums and segmentation to the card. The workers would receive such packets unfinished.
+    TransmitChecksums,
 }
 
 impl Offload {
@@ -42,6 +44,7 @@ impl Offload {
             Offload::Gro => "rx-gro",
             Offload::HardwareGro => "rx-gro-hw",
             Offload::VlanStripping => "rx-vlan-hw-parse",
+            Offload::TransmitChecksums => "tx-checksum-ip-generic",
         }
     }
 
@@ -50,6 +53,7 @@ impl Offload {
         match self {
             Offload::Lro | Offload::Gro | Offload::HardwareGro => "merged packets are dropped",
             Offload::VlanStripping => "VLAN packets for a VIP are answered without their tag",
+            Offload::TransmitChecksums => "this machine's own packets are dropped",
         }
     }
 

@@ -25,6 +25,8 @@ pub type Api = Arc<Features>;
 
 /// The features, from the lowest layer to the highest.
 pub struct Features {
+    /// The number of notifications with each of the [results](super::notifications::RESULTS).
+    pub notifications: [AtomicU64; 3],
     pub(crate) node: Arc<Node>,
     pub(crate) format_hold: Arc<FormatHold>,
     pub(crate) confirmation: Arc<Confirmation>,

@@ -3,3 +3,4 @@
 pub mod admin;
 pub mod features;
 pub mod metrics;
+pub mod notifications;

@@ -11,6 +11,7 @@ pub mod planned;
 pub mod recovery;
 pub mod saved;
 pub mod summary;
+pub mod take_over;
 pub mod text;
 
 pub use node::{Call, Node, Shutdown};

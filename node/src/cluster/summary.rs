@@ -8,6 +8,7 @@ use arc_swap::ArcSwap;
 use holdfast_schema::admin::Announcement;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::format::Format;
+use holdfast_schema::prefix::Prefix;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -73,6 +74,12 @@ pub struct Summary {
     /// Whether the director is in LAN mode.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lan: bool,
+    /// In LAN mode, the director's current subnets and addresses. The member list has those of its start.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub connected: Vec<Prefix>,
+    /// The length of a stall that the director has just recovered from, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stalled_ms: Option<u64>,
 }
 
 impl Summary {
@@ -132,6 +139,16 @@ impl Summaries {
         let received = self.received.lock();
         let (summary, at_ms) = received.get(&director)?;
         (mono_ms() < at_ms + SUMMARY_LIFETIME_MS).then(|| summary.clone())
+    }
+
+    /// Whether every director that was running at `since_ms` reports a stall of at least `length_ms`. Never blocks.
+    pub fn all_stalled(&self, since_ms: u64, length_ms: u64) -> bool {
+        self.received.try_lock().is_some_and(|received| {
+            let mut running =
+                received.values().filter(|(_, at_ms)| since_ms < at_ms + SUMMARY_LIFETIME_MS);
+            running
+                .all(|(summary, at_ms)| *at_ms > since_ms && summary.stalled_ms >= Some(length_ms))
+        })
     }
 
     /// Whether another director is ready, announces its routes, and has healthy backends for this VIP.

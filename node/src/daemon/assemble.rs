@@ -14,6 +14,7 @@ use crate::backends::health::service::Health;
 use crate::cluster::format::FormatHold;
 use crate::cluster::{Node, saved};
 use crate::http::proxies::Proxies;
+use crate::os::disk::Disk;
 use crate::os::fd_store::{FdStorage, StoredFd};
 use crate::os::guard::child::{Guard, default_program};
 use crate::os::netlink::{self, Netlink};
@@ -40,8 +41,22 @@ pub struct Daemon {
 /// Opens the resources before any service starts, because opening them can fail.
 pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Daemon> {
     let (netlink, routing) = (Netlink::open()?, Arc::new(Notify::new()));
+    if spec.is_lan() {
+        // A second daemon that is started by mistake must not remove the link of the running one.
+        let is_running = std::os::unix::net::UnixStream::connect(&spec.admin_socket).is_ok();
+        anyhow::ensure!(
+            !is_running,
+            "another holdfastd responds on {}",
+            spec.admin_socket.display()
+        );
+        netlink
+            .create_local_link(&spec.interface)
+            .await
+            .context("LAN mode needs the kernel module veth")?;
+    }
     let interfaces = spec.interfaces().map(str::to_owned).collect();
-    let network = netlink::watch::start(netlink.clone(), interfaces, routing.clone()).await?;
+    let network =
+        netlink::watch::start(netlink.clone(), interfaces, spec.is_lan(), routing.clone()).await?;
     let tun =
         spec.announce.as_ref().and_then(|a| nix::net::if_::if_nametoindex(a.device.as_str()).ok());
     let except: Vec<u32> = tun.into_iter().collect();
@@ -68,6 +83,11 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
     let mut config =
         StoreConfig::new(spec.data_dir.clone(), spec.id.clone(), spec.peer_address, inbox.clone());
     config.connected = connected;
+    // Without a saved configuration there is nothing to serve, and the store reports the disk's error.
+    let unwritable = Disk::of(&spec.data_dir)
+        .and_then(Disk::problem)
+        .filter(|_| saved::read(&spec.data_dir).is_some());
+    config.unwritable = unwritable.map(str::to_owned);
     config.on_peer_thread = use_worker_priority;
     config.limits.young_sessions = spec.max_young_sessions as usize;
     let store = Store::open(config)
@@ -120,6 +140,7 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
         inspector: Arc::new(Inspector::new(node.clone(), forwarder.clone())),
         outages: Arc::new(outages),
         requests: Default::default(),
+        notifications: Default::default(),
         node,
         format_hold,
         forwarder,

@@ -8,6 +8,7 @@ pub mod install;
 mod shutdown;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::future::LocalBoxFuture;
@@ -19,11 +20,12 @@ use tokio::sync::mpsc;
 use self::assemble::{Daemon, assemble};
 use self::essential::Essential;
 use self::shutdown::Running;
-use crate::api::{admin, metrics};
+use crate::api::{admin, metrics, notifications};
 use crate::backends::{discovery, facts};
-use crate::cluster::{Shutdown, confirmation, format, planned, saved};
+use crate::cluster::{Node, Shutdown, confirmation, format, planned, saved, take_over};
 use crate::http::proxies;
 use crate::http::site_certificates::{acme, keys};
+use crate::os::disk::Disk;
 use crate::os::fd_store::FdStorage;
 use crate::os::heartbeat;
 use crate::routing::{announce, outages, tables};
@@ -63,10 +65,24 @@ async fn run_tasks(
         // A Raft replica or a worker cannot be restarted individually, and the other directors would wait for it as
         // long as this daemon appears alive. A restart of the whole daemon is therefore better.
         cause = api.node.store.failed() => Err(anyhow::Error::msg(cause)),
+        () = disk_recovered(&api.node) => Err(anyhow::anyhow!("the disk can be written again; restarting to rejoin the cluster")),
         Err(error) = tasks.serve(token, &mut running) => Err(error),
     };
     shutdown::stop(api, running, result.is_ok()).await;
     result
+}
+
+/// Waits until the disk of a director that has started without its store can be written again.
+async fn disk_recovered(node: &Node) {
+    let Some(cause) = node.store.offline_cause() else { return std::future::pending().await };
+    tracing::error!(
+        cause,
+        "the store cannot run; serving the saved configuration without the other directors"
+    );
+    // File systems do not report changes of their free space.
+    while !Disk::of(&node.spec.data_dir).is_some_and(Disk::has_recovered) {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
 }
 
 /// Ignores SIGHUP. Operators and log rotation send this signal because many daemons respond by reloading their files.
@@ -189,6 +205,8 @@ impl Tasks {
             self.essential("the LAN thread").spawn_thread("hf-lan", respond)?;
         }
         tokio::spawn(saved::run(node()));
+        tokio::spawn(take_over::run(node()));
+        tokio::spawn(notifications::run(api.clone()));
         tokio::spawn(readiness.clone().watch_rules(netlink.clone(), routing.clone()));
         let outages = api.outages.clone();
         let thread = std::thread::Builder::new().name("hf-outages".to_owned());

@@ -2,6 +2,7 @@
 
 pub mod bird;
 pub mod clock;
+pub mod disk;
 pub mod fd_store;
 pub mod guard;
 pub mod heartbeat;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use holdfast_schema::cluster::lan_marker;
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::format::Format;
 
@@ -37,6 +38,13 @@ impl SummaryBuilder {
             announcement: announced.announcement,
             announces: node.spec.announce.is_some(),
             lan: node.spec.is_lan(),
+            connected: match node.spec.is_lan() {
+                true => {
+                    node.network.borrow().connected.iter().copied().chain([lan_marker()]).collect()
+                }
+                false => Vec::new(),
+            },
+            stalled_ms: self.announcer.recent_stall_ms(),
             owned: forwarder.map_or(0, |f| f.sessions().stats().pass.owned_open),
             healthy_vips: cluster
                 .map_or_else(BTreeSet::new, |c| (*self.health.healthy_vips(&c)).clone()),
@@ -59,6 +67,9 @@ impl SummaryBuilder {
         let current = |repeat| {
             let summary = self.build();
             if repeat || summary.differs_from(&own.load()) {
+                if let Some(me) = self.node.me() {
+                    self.node.store.report_connected(me, summary.incarnation, &summary.connected);
+                }
                 own.store(Arc::new(summary));
             }
             Some(own.load_full())

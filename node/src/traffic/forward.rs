@@ -134,6 +134,7 @@ impl Forwarder {
         let mut config = DirectorConfig::new(&spec.interface, me, incarnation)
             .with_max_sessions(spec.max_sessions);
         config.second_interface = spec.second_interface.clone();
+        config.local_link = spec.is_lan();
         config.workers = spec.workers;
         config.mode = spec.xdp_mode;
         config.fast_lane = spec.fast_lane;

@@ -222,7 +222,7 @@ async fn flood(router: &str) {
         ip(&format!("-n {router} addr add {neighbour}/64 dev eth0 nodad"));
     }
     let network =
-        watch::start(Netlink::open().unwrap(), vec!["eth0".to_owned()], Default::default())
+        watch::start(Netlink::open().unwrap(), vec!["eth0".to_owned()], false, Default::default())
             .await
             .unwrap();
     let demand = network.borrow().demand.clone();
@@ -280,7 +280,9 @@ async fn follow_gateway(_router: &str) {
     let netlink = Netlink::open().unwrap();
     assert!(matches!(netlink.link("eth9").await, Err(NetlinkError::NoInterface(_))));
     let mut network =
-        watch::start(netlink.clone(), vec!["eth0".to_owned()], Default::default()).await.unwrap();
+        watch::start(netlink.clone(), vec!["eth0".to_owned()], false, Default::default())
+            .await
+            .unwrap();
     let limit = Duration::from_secs(10);
     // No packet has been sent, so the gateway is resolved only if the network watcher triggers the resolution itself.
     let vips = [address("203.0.113.10"), address("2001:db8::10")];

@@ -1,6 +1,9 @@
 //! Stores the results of discovery sources, and derives the groups' discovered backends from them. A source is a DNS
 //! name, an etcd prefix or a file that lists backends. The leader has already validated the results.
 
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
 use holdfast_schema::cluster::{Backend, Group};
 use holdfast_schema::cluster::{
     BackendId, ClusterState, Refusal, RefusalCode, SourceUpdate, source_of,
@@ -41,8 +44,7 @@ pub(super) fn discover(
             .or_default()
             .insert(source.clone(), state.clone());
     }
-    let changed: std::collections::BTreeSet<&String> =
-        updates.iter().map(|update| &update.group).collect();
+    let changed: BTreeSet<&String> = updates.iter().map(|update| &update.group).collect();
     for name in changed {
         let specs = backends(cluster, &cluster.groups[name].spec);
         let Some(Group { backends, .. }) = cluster.groups.get_mut(name) else { continue };
@@ -101,4 +103,26 @@ pub(super) fn check_room(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(
         ),
         "nothing was changed; remove backends or a discovery source",
     )
+}
+
+/// Applies results that no leader has committed to a copy of the state.
+///
+/// The new backends get IDs that are derived from their names and lie beyond all allocated IDs. Their sessions therefore
+/// outlast the next committed state, in which the backends have other IDs. The version stays that of the committed state.
+pub fn provisional(cluster: &ClusterState, updates: &[SourceUpdate]) -> Option<ClusterState> {
+    let mut new = cluster.clone();
+    discover(&mut new, (cluster.revision, cluster.discovery.version), updates).ok()?;
+    let allocated = cluster.next.backend..new.next.backend;
+    let mut used: BTreeSet<BackendId> =
+        new.groups.values().flat_map(|group| group.backends.values()).map(|b| b.id).collect();
+    for (group, Group { backends, .. }) in &mut new.groups {
+        for (name, backend) in backends.iter_mut().filter(|(_, b)| allocated.contains(&b.id.0)) {
+            let hash =
+                BuildHasherDefault::<DefaultHasher>::default().hash_one((group, name)) as u32;
+            let mut ids = (0..).map(|n| BackendId(1 << 31 | hash.wrapping_add(n) & u32::MAX >> 2));
+            backend.id = ids.find(|id| used.insert(*id))?;
+        }
+    }
+    (new.next.backend, new.discovery.version) = (cluster.next.backend, cluster.discovery.version);
+    Some(new)
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use holdfast_schema::cluster::{ClusterState, MAX_LAN_DIRECTORS, is_lan_marker};
-use holdfast_schema::config::ClusterSpec;
+use holdfast_schema::config::{ClusterSpec, ListenerSpec};
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 
@@ -54,16 +54,24 @@ pub(super) fn check_addresses(
         let (name, vip) = (&listener.name, listener.vip);
         let problem = match subnets(connected).find(|subnet| subnet.contains(vip)) {
             _ if connected.contains(&Prefix::host(vip)) => format!(
-                "is an address of director {director}: remove it from that machine and restart holdfastd there, or \
-                 choose a free address"
+                "is an address of director {director}: remove it from that machine, or choose a free address"
             ),
-            None => outside(),
+            None if listener.options.outside_subnet => continue,
+            None => outside() + " without `outside-subnet = true`",
             Some(subnet) if reserved_in(subnet).contains(&vip) => {
                 format!("is the network or broadcast address of {subnet}")
             }
             Some(_) => continue,
         };
         invalid.push(format!("listener {name}: VIP {vip} {problem}"));
+    }
+    for group in spec.address_groups().iter().filter(|group| group.preferred.len() > 1) {
+        let vips: Vec<String> = group.vips.iter().map(IpAddr::to_string).collect();
+        invalid.push(format!(
+            "the listeners at {} have one holder, but different values of `preferred-holder`: choose one, or separate \
+             their VIPs with `address-group`",
+            vips.join(", ")
+        ));
     }
     for pool in &spec.lip_pool {
         let covers = |subnet: &Prefix| subnet.overlaps(pool) && subnet.length() <= pool.length();
@@ -76,6 +84,22 @@ pub(super) fn check_addresses(
                 own.address()
             ));
         }
+    }
+}
+
+/// Refuses the keys that have no effect with BGP.
+pub(super) fn refuse_keys(spec: &ClusterSpec, invalid: &mut Vec<String>) {
+    for ListenerSpec { name, options, .. } in &spec.listeners {
+        let keys = [
+            ("preferred-holder", options.preferred_holder.is_some()),
+            ("address-group", options.address_group.is_some()),
+            ("outside-subnet", options.outside_subnet),
+        ];
+        let problems = keys.into_iter().filter(|(_, is_set)| *is_set);
+        invalid
+            .extend(problems.map(|(key, _)| {
+                format!("listener {name}: `{key}` has an effect only in LAN mode")
+            }));
     }
 }
 

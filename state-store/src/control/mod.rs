@@ -20,6 +20,7 @@ pub mod proxies;
 pub mod recovery;
 pub mod removal;
 pub mod revisions;
+pub mod take_over;
 mod tokens;
 mod validate;
 
@@ -38,6 +39,7 @@ use crate::codec::disk::{ControlRecord, ForcedOperation, ShardGeneration};
 use crate::codec::wire::{ControlEntry, Proposal};
 
 pub use certificates::{MAX_CERTIFICATE_BYTES, MAX_CERTIFICATES};
+pub use discovery::provisional;
 pub use members::MAX_MEMBERS;
 pub use tokens::{Admission, MAX_SLOTS, admit};
 pub use validate::{check as check_spec, objection};

@@ -26,6 +26,9 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
     if invalid.is_empty() {
         invalid.extend(certificates::problems(&cluster.certificates, spec));
         invalid.extend(lips::shortage(cluster, spec, cluster.members.len()));
+        if !cluster.members.is_empty() && !cluster.members.values().any(|member| member.is_lan()) {
+            lan::refuse_keys(spec, &mut invalid);
+        }
         let before = invalid.len();
         for member in cluster.members.values() {
             // Directors on one LAN would all report the same problems.

@@ -166,7 +166,7 @@ impl History {
         }
     }
 
-    fn push(&mut self, info: RevisionInfo, spec: &ClusterSpec) {
+    pub(crate) fn push(&mut self, info: RevisionInfo, spec: &ClusterSpec) {
         let bytes = codec::encode_body(spec);
         let revisions = Arc::make_mut(&mut self.0);
         if let Some(previous) = revisions.last_mut() {
@@ -187,7 +187,7 @@ impl History {
     }
 }
 
-fn anonymous(revision: u64, cause: Cause) -> RevisionInfo {
+pub(crate) fn anonymous(revision: u64, cause: Cause) -> RevisionInfo {
     RevisionInfo {
         revision,
         cause,

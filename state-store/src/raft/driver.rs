@@ -78,6 +78,8 @@ pub enum Input {
     SinkAttached,
     /// Transfer leadership in every group where another voter can take it.
     Resign,
+    /// From now on, move this director's votes to other directors, as during a drain.
+    HandOver,
     /// Report the end of this replica's log in the given group.
     LogEnd(u16, oneshot::Sender<LogEnd>),
     /// Re-create a group that has permanently lost its majority. The new group starts from this replica's state and has
@@ -122,6 +124,7 @@ pub struct Driver<M: Machine> {
     /// The number of consecutive ticks without work in a steady cluster.
     pub(super) idle_ticks: u32,
     pub(super) steady: bool,
+    pub(super) hands_over: bool,
     /// The position of the round-robin search for a group that needs to prepare a snapshot image.
     pub(super) image_cursor: usize,
     /// Groups from this index on have not yet sent their state to the most recently attached sink.
@@ -158,6 +161,7 @@ impl<M: Machine> Driver<M> {
             ticks: 0,
             idle_ticks: 0,
             steady: false,
+            hands_over: false,
             disk,
             disk_checks: (None, 0),
         }
@@ -256,6 +260,7 @@ impl<M: Machine> Driver<M> {
             }
             Input::SinkAttached => self.next_unsynced = 0,
             Input::Resign => self.resign(),
+            Input::HandOver => self.hands_over = true,
             Input::LogEnd(group, reply) => self.report_log_end(group, reply),
             Input::Recover(group, rebuild, reply) => {
                 let done = self.recover(group, rebuild)?;

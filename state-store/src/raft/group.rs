@@ -83,7 +83,7 @@ pub fn bootstrap(
     replica_key: ReplicaKey,
     records: &Records,
 ) -> Result<(), StoreError> {
-    bootstrap_in_term(db, replica_key, 1, records)
+    bootstrap_in_term(db, replica_key, 1, Vec::new(), records)
 }
 
 /// Like [`bootstrap`], but starts in `term`. This is needed when a group's terms must continue from an earlier value.
@@ -91,9 +91,10 @@ pub(super) fn bootstrap_in_term(
     db: &Database,
     replica_key: ReplicaKey,
     term: u64,
+    learners: Vec<u64>,
     records: &Records,
 ) -> Result<(), StoreError> {
-    let conf = ConfState::from((vec![replica_key.replica], vec![]));
+    let conf = ConfState::from((vec![replica_key.replica], learners));
     write_start(db, replica_key, (1, term), &conf, records)
 }
 

@@ -166,7 +166,7 @@ impl<M: Machine> Driver<M> {
                 continue;
             }
             if group.is_leader() {
-                manage_members(group, now);
+                manage_members(group, self.hands_over, now);
                 for entry in group.machine.leader_proposals(now_ms) {
                     group.propose(entry, now);
                 }
@@ -366,7 +366,7 @@ fn release_entries<M: Machine>(group: &mut Group<M>) {
 }
 
 /// Takes the next step in changing the group's voters to match the cluster's current membership.
-fn manage_members<M: Machine>(group: &mut Group<M>, now: Duration) {
+fn manage_members<M: Machine>(group: &mut Group<M>, hands_over: bool, now: Duration) {
     let raft = &group.raw.raft;
     if raft.has_pending_conf() || raft.lead_transferee.is_some() || !raft.commit_to_current_term() {
         return;
@@ -377,11 +377,12 @@ fn manage_members<M: Machine>(group: &mut Group<M>, now: Duration) {
     if !joint {
         group.joint_since = None;
     }
-    let members = group.machine.members();
+    let mut members = group.machine.members();
     if members.is_empty() {
         return;
     }
     let me = group.replica_key.replica;
+    members.iter_mut().filter(|m| m.replica == me).for_each(|m| m.serving &= !hands_over);
     let step = membership::plan(me, &members, &conf, &|r| group.replica_caught_up(r));
     match step {
         None => spread_leadership(group, &members, &conf.voters, now),

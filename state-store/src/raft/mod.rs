@@ -35,7 +35,7 @@ pub use disk::{Disk, Job, Report, WriteItem, Writer, WriterStopped};
 pub use driver::{Driver, DriverConfig, Input, Peers, Routes};
 pub use feed::Feed;
 pub use group::{Group, ReplicaKey, bootstrap, create_empty, stored_replica};
-pub use recover::{LogEnd, Rebuild};
+pub use recover::{LogEnd, Rebuild, Rebuilt};
 pub use shell::{DriverThread, Environment, Handle, inputs, start};
 pub use status::{GroupState, Progress};
 

@@ -24,9 +24,19 @@ pub struct LogEnd {
     pub index: u64,
 }
 
-/// A function that computes the next generation's number and initial records from a state machine's records and its
-/// unapplied log entries. If the group cannot be re-created, the function returns the reason.
-pub type Rebuild = Box<dyn FnOnce(Records, Vec<Vec<u8>>) -> Result<(u32, Records), String> + Send>;
+/// The initial state of a group's next generation.
+pub struct Rebuilt {
+    /// The generation's number.
+    pub generation: u32,
+    /// The state machine's records.
+    pub records: Records,
+    /// The replicas that receive messages from the start, even if their directors are declared down.
+    pub learners: Vec<u64>,
+}
+
+/// A function that computes the next generation from a state machine's records and its unapplied log entries. If the
+/// group cannot be re-created, the function returns the reason.
+pub type Rebuild = Box<dyn FnOnce(Records, Vec<Vec<u8>>) -> Result<Rebuilt, String> + Send>;
 
 impl<M: Machine> Driver<M> {
     pub(super) fn report_log_end(&mut self, number: u16, reply: oneshot::Sender<LogEnd>) {
@@ -53,20 +63,23 @@ impl<M: Machine> Driver<M> {
         };
         // Wait for the old generation's pending writes, so that they cannot overwrite the new generation's data.
         self.disk.wait_idle()?;
-        let (generation, records) = match self.groups[at].rebuild_state(rebuild) {
+        let Rebuilt { generation, records, learners } = match self.groups[at].rebuild_state(rebuild)
+        {
             Ok(rebuilt) => rebuilt,
             Err(reason) => return Ok(Err(reason)),
         };
         let group = self.groups.remove(at);
         let replica_key = ReplicaKey { generation, ..group.replica_key };
-        let (db, state, term) = (group.db.clone(), group.state.clone(), group.raw.raft.term + 1);
+        let (db, state) = (group.db.clone(), group.state.clone());
+        // Versions of backend health are ordered by term, so the term must also exceed those of a rival generation.
+        let term = (group.raw.raft.term + 1).max(generation.into());
         let mut machine = group.into_machine();
         tracing::warn!(
             group = replica_key.name(),
             generation,
             "re-creating the group from this replica"
         );
-        bootstrap_in_term(&db, replica_key, term, &records).map_err(|e| e.to_string())?;
+        bootstrap_in_term(&db, replica_key, term, learners, &records).map_err(|e| e.to_string())?;
         machine.install(records)?;
         // `bootstrap_in_term` has just written all records, so clear the list of records that still need to be written.
         machine.take_dirty();
@@ -105,8 +118,8 @@ impl<M: Machine> Driver<M> {
 impl<M: Machine> Group<M> {
     /// Computes the initial state of the next generation. The state includes the unapplied entries at the end of the
     /// log, because those entries may have been committed without this replica's knowledge.
-    fn rebuild_state(&self, rebuild: Rebuild) -> Result<(u32, Records), String> {
-        if self.leader() != 0 {
+    fn rebuild_state(&self, rebuild: Rebuild) -> Result<Rebuilt, String> {
+        if self.leader() != 0 && !self.is_sole_voter() {
             return Err("the group has a leader again".to_owned());
         }
         let log = &self.raw.raft.raft_log;
@@ -124,9 +137,9 @@ impl<M: Machine> Group<M> {
             e.get_entry_type() == EntryType::EntryNormal && !e.data.is_empty()
         };
         let entries = entries.into_iter().filter(normal).map(|e| e.data.to_vec()).collect();
-        let (generation, records) = rebuild(self.machine.image(), entries)?;
-        match generation > self.replica_key.generation {
-            true => Ok((generation, records)),
+        let rebuilt = rebuild(self.machine.image(), entries)?;
+        match rebuilt.generation > self.replica_key.generation {
+            true => Ok(rebuilt),
             false => {
                 Err(format!("the group is already in generation {}", self.replica_key.generation))
             }

@@ -19,8 +19,8 @@ mod tests;
 
 pub use crate::raft::machine::{Machine, Records};
 pub use crate::raft::{
-    Disk, Driver, DriverConfig, Feed, Group, GroupState, Input, Peers, Progress, ReplicaKey,
-    Routes, TICK, bootstrap, create_empty, stored_replica,
+    Disk, Driver, DriverConfig, Feed, Group, GroupState, Input, Peers, Progress, Rebuild,
+    ReplicaKey, Routes, TICK, bootstrap, create_empty, stored_replica,
 };
 pub use crate::storage::Database;
 pub use crate::store::inputs::{DriverInputs, message, snapshot};
@@ -28,6 +28,7 @@ pub use crate::store::machines::{
     ControlMachine, ShardContext, ShardMachine, SinkSlot, control_records,
 };
 pub use crate::store::member::{control_routes, session_routes};
+pub use crate::store::pair::{archiving, taking_over};
 pub use crate::store::published::{Published, View};
 pub use crate::store::survey::{LostShard, SURVEY_INTERVAL, Survey};
 pub use disk::SimulatedDisk;

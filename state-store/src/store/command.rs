@@ -34,7 +34,7 @@ pub(super) fn new_request() -> RequestId {
     RequestId(rand::random())
 }
 
-fn unix_time() -> Duration {
+pub(super) fn unix_time() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 
@@ -215,7 +215,9 @@ impl Store {
     /// and rules that may differ between software releases.
     async fn validate_as_leader(&self, member: &Member, proposal: &Proposal) -> Option<Refusal> {
         let view = self.shared.published.view()?;
-        if let Some(refusal) = control::objection(&view.cluster, &proposal.command) {
+        if let Some(refusal) =
+            control::objection(&self.with_current_subnets(&view.cluster), &proposal.command)
+        {
             return Some(refusal);
         }
         match &proposal.command {

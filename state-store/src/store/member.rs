@@ -1,7 +1,7 @@
 //! Runs the components of a director that is a member of a cluster: its Raft drivers and its transport. Also maintains
 //! the director's identity.
 
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use super::types::{Fsync, StoreConfig};
 use super::witness::YoungSessions;
 use crate::codec::disk::Identity;
 use crate::codec::wire::Address;
+use crate::control::take_over::Superseded;
 use crate::metrics::Metrics;
 use crate::peer::PeerInfo;
 use crate::pki::{PkiError, inspect_pem};
@@ -85,6 +86,11 @@ pub struct Member {
     pub last_change: Mutex<Instant>,
     /// Tasks that live as long as the member.
     pub tasks: Mutex<Vec<JoinHandle<()>>>,
+    /// This director's revisions that a take-over has superseded, until the daemon takes them.
+    pub superseded: Mutex<Vec<Superseded>>,
+    /// The generation of the local control replica when this start was recorded.
+    announced_in: AtomicU32,
+    restart_reason: OnceLock<&'static str>,
     identity: Mutex<Identity>,
     /// The expiry time of the certificate in Unix seconds, or 0 if it is unknown.
     certificate_expiry_s: AtomicI64,
@@ -178,6 +184,9 @@ impl Member {
             announced: AtomicU64::new(0),
             last_change: Mutex::new(Instant::now()),
             tasks: Mutex::new(Vec::new()),
+            superseded: Mutex::default(),
+            announced_in: AtomicU32::new(0),
+            restart_reason: OnceLock::new(),
             certificate_expiry_s: AtomicI64::new(expiry_s(&identity)),
             identity: Mutex::new(identity),
             control_db,
@@ -414,9 +423,33 @@ impl Member {
     /// Notes that the control group has recorded this start. From now on, this director's heartbeats count for
     /// liveness.
     pub fn set_announced(&self) {
+        self.announced_in.store(self.control.states[0].generation(), Ordering::Relaxed);
         self.announced.store(self.incarnation, Ordering::Relaxed);
         self.transport.set_incarnation(self.incarnation);
         self.deps.published.notify();
+    }
+
+    /// Whether this start was recorded in a generation of the control group before the given one.
+    pub fn was_announced_before(&self, generation: u32) -> bool {
+        self.is_announced() && self.announced_in.load(Ordering::Relaxed) < generation
+    }
+
+    /// This director's replica ID in the session groups.
+    pub fn replica(&self) -> ReplicaId {
+        self.identity.lock().replica
+    }
+
+    /// Makes [`Member::failure`] return this reason.
+    pub fn require_restart(&self, reason: &'static str) {
+        self.restart_reason.get_or_init(|| reason);
+        self.deps.published.notify();
+    }
+
+    /// Waits until a condition on the Raft groups' status holds. Returns false if it does not hold within `limit`.
+    pub async fn wait_until(&self, limit: Duration, condition: impl Fn() -> bool) -> bool {
+        let mut changes = self.deps.published.changes.subscribe();
+        let holds = async { while !condition() && changes.changed().await.is_ok() {} };
+        tokio::time::timeout(limit, holds).await.is_ok()
     }
 
     /// The director that leads the control group, as far as the local replica knows.
@@ -438,6 +471,9 @@ impl Member {
     /// Returns the reason why a local replica has halted, if any has. A halted session replica is marked as damaged and
     /// re-created at the next start, because its disk may lack entries that the replica acknowledged.
     pub fn failure(&self) -> Option<String> {
+        if let Some(reason) = self.restart_reason.get() {
+            return Some((*reason).to_owned());
+        }
         let halted = |groups: &Groups| groups.states.iter().find_map(|s| s.halted());
         if let Some(reason) = self.sessions.get().and_then(halted) {
             self.mark_sessions_damaged();
@@ -450,7 +486,8 @@ impl Member {
         Some(format!("the replica of the control group has stopped: {reason}"))
     }
 
-    fn mark_sessions_damaged(&self) {
+    /// Makes the next start discard the session database.
+    pub fn mark_sessions_damaged(&self) {
         let mut identity = self.identity.lock();
         if !identity.damaged {
             identity.damaged = true;
@@ -481,10 +518,8 @@ impl Member {
             if let Some(sessions) = self.sessions.get() {
                 sessions.handle.send(raft::Input::Resign);
             }
-            let until = Instant::now() + Duration::from_secs(1);
-            while Instant::now() < until && all().any(|s| s.progress().is_leader) {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+            self.wait_until(Duration::from_secs(1), || !all().any(|s| s.progress().is_leader))
+                .await;
         }
         let member = self.clone();
         let stopped = tokio::task::spawn_blocking(move || {

@@ -10,7 +10,9 @@ pub(crate) mod inputs;
 mod join;
 pub(crate) mod machines;
 pub(crate) mod member;
+mod offline;
 mod open;
+pub(crate) mod pair;
 mod proxy_endpoint;
 pub(crate) mod published;
 mod query;
@@ -19,6 +21,7 @@ mod recovery;
 mod removal;
 mod renewal;
 mod status;
+mod subnets;
 pub(crate) mod survey;
 mod sync;
 #[cfg(test)]
@@ -27,6 +30,7 @@ pub mod types;
 mod watch;
 mod witness;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -34,6 +38,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::{SessionChange, SessionSink};
 use parking_lot::RwLock;
 
@@ -75,6 +80,10 @@ struct Shared {
     validation_lock: tokio::sync::Mutex<()>,
     /// Records which director currently has the right to re-create the control group.
     recovery_lease: parking_lot::Mutex<RecoveryLease>,
+    /// The subnets that each director has reported, with its boot count.
+    connected: parking_lot::Mutex<BTreeMap<DirectorId, (u64, Vec<Prefix>)>>,
+    /// Set if the data directory cannot be written.
+    offline: Option<offline::Offline>,
 }
 
 impl Shared {
@@ -94,6 +103,7 @@ impl Shared {
 
 impl Store {
     fn member(&self) -> Result<Arc<Member>, StoreError> {
+        self.shared.offline.as_ref().map_or(Ok(()), |offline| Err(offline.error()))?;
         let member = self.shared.member().ok_or(StoreError::NotMember)?;
         match member.evicted() {
             Some(reason) => Err(StoreError::Evicted(reason)),
@@ -114,7 +124,7 @@ impl Store {
 
     /// Whether this director is in a cluster.
     pub fn phase(&self) -> Phase {
-        match self.shared.member() {
+        match self.me() {
             Some(_) => Phase::Member,
             None => Phase::Waiting,
         }
@@ -122,12 +132,17 @@ impl Store {
 
     /// This director's ID. `None` until this director is a member.
     pub fn me(&self) -> Option<DirectorId> {
-        self.shared.member().map(|m| m.me)
+        self.shared.member().map(|m| m.me).or(self
+            .shared
+            .offline
+            .as_ref()
+            .map(|offline| offline.me))
     }
 
     /// This director's boot count; 0 while it is not in a cluster.
     pub fn incarnation(&self) -> u64 {
-        self.shared.member().map_or(0, |m| m.incarnation)
+        let offline = self.shared.offline.as_ref().map_or(0, |offline| offline.incarnation);
+        self.shared.member().map_or(offline, |m| m.incarnation)
     }
 
     /// This director's name, as configured at startup.
@@ -147,6 +162,17 @@ impl Store {
     /// Subscribes to the cluster state that this director has most recently applied.
     pub fn cluster(&self) -> tokio::sync::watch::Receiver<Option<Arc<ClusterState>>> {
         self.shared.published.subscribe()
+    }
+
+    /// Applies discovery results to the state `base` on this director only, until the next committed change. With
+    /// `None`, restores the committed state. Does nothing if `base` is no longer the current state.
+    pub fn discover_locally(
+        &self,
+        base: &Arc<ClusterState>,
+        updates: Option<&[holdfast_schema::cluster::SourceUpdate]>,
+    ) {
+        let state = updates.and_then(|updates| crate::control::provisional(base, updates));
+        self.shared.published.overlay(base, state.map(Arc::new));
     }
 
     /// Queues changes for one shard, to be sent to its leader in batches. Never blocks. A change can be lost if the
@@ -206,8 +232,11 @@ impl Store {
         &self.shared.metrics
     }
 
-    /// Transfers leadership, records a clean shutdown and stops.
+    /// Transfers leadership, records a clean shutdown and stops. In a cluster of two, the votes are transferred too.
     pub async fn shutdown(self) {
+        if let (Ok(member), Some(view)) = (self.member(), self.shared.published.view()) {
+            member.hand_over(&view).await;
+        }
         let member = self.shared.member.write().take();
         self.shared.published.notify();
         if let Some(member) = member {

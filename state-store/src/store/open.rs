@@ -12,6 +12,7 @@ use super::damage::{self, OpenedDatabase};
 use super::error::{REJOIN_HINT, StoreError};
 use super::inbound::Inbox;
 use super::member::Member;
+use super::offline::Offline;
 use super::published::Published;
 use super::quic::Quic;
 use super::types::StoreConfig;
@@ -46,10 +47,18 @@ impl Store {
         config: StoreConfig,
         connector: Arc<dyn Connector>,
     ) -> Result<Store, StoreError> {
-        make_private(&config.data_dir)?;
-        storage::format::check(&config.data_dir)?;
-        let OpenedDatabase { db: control_db, identity, lost } =
-            damage::open(&config.data_dir, &config.name)?;
+        let offline = config
+            .unwritable
+            .as_ref()
+            .and_then(|cause| Offline::read(&config.data_dir, &config.name, cause));
+        let OpenedDatabase { db: control_db, identity, lost } = match &offline {
+            Some(offline) => OpenedDatabase { db: offline.database(), identity: None, lost: false },
+            None => {
+                make_private(&config.data_dir)?;
+                storage::format::check(&config.data_dir)?;
+                damage::open(&config.data_dir, &config.name)?
+            }
+        };
         let published = Arc::new(Published::default());
         let shared = Arc::new(Shared {
             keyring: Keyring::open(&config.data_dir).reporting_to(published.changes.clone()),
@@ -63,6 +72,8 @@ impl Store {
             init_lock: tokio::sync::Mutex::new(()),
             validation_lock: tokio::sync::Mutex::new(()),
             recovery_lease: Default::default(),
+            connected: Default::default(),
+            offline,
         });
         let store = Store { shared };
         if let Some(identity) = identity {
@@ -191,6 +202,7 @@ impl Store {
 
     /// Records this start in the control group, however long that takes.
     async fn announce(&self, member: Arc<Member>, unclean: bool) -> Result<(), StoreError> {
+        self.meet_partner(&member).await;
         let sessions_lost = member.sessions.get().is_none();
         let command = ControlCommand::Started {
             director: member.me,

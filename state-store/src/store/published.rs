@@ -94,12 +94,16 @@ impl Published {
 
     /// Publishes a new view, unless it is older than the current view. Older views occur after a restart: the last
     /// saved membership is published first, and the log is then replayed from an earlier point. The published
-    /// membership epoch and configuration revision (the version numbers of both) therefore never decrease.
+    /// membership epoch and configuration revision therefore never decrease within a generation.
     pub fn publish(&self, view: View) {
         let mut current = self.view.write();
         let cluster = view.cluster.clone();
         let older = |current_view: &Arc<View>| {
             let current_cluster = &current_view.cluster;
+            // The versions of a generation that lost against a take-over may be higher than those of the winner.
+            if cluster.control.generation != current_cluster.control.generation {
+                return cluster.control.generation < current_cluster.control.generation;
+            }
             cluster.membership_epoch < current_cluster.membership_epoch
                 || cluster.revision < current_cluster.revision
                 || (cluster.membership_epoch == current_cluster.membership_epoch
@@ -113,6 +117,21 @@ impl Published {
         *current = Some(Arc::new(view));
         drop(current);
         self.cluster.send_replace(Some(cluster));
+    }
+
+    /// Replaces the cluster state `base` for the subscribers, but not in the view. `None` restores the view's state.
+    pub fn overlay(&self, base: &Arc<ClusterState>, state: Option<Arc<ClusterState>>) {
+        let state = state.or_else(|| Some(self.view()?.cluster.clone()));
+        self.cluster.send_if_modified(|current| {
+            let is_base = |cluster: &Option<Arc<ClusterState>>| {
+                cluster.as_ref().is_some_and(|c| Arc::ptr_eq(c, base))
+            };
+            let replaces = is_base(current) && !is_base(&state);
+            if replaces {
+                *current = state;
+            }
+            replaces
+        });
     }
 
     /// Reports that the store's status may have changed.

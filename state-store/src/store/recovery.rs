@@ -13,10 +13,11 @@ use super::error::StoreError;
 use super::machines::{control_record, records_with_history};
 use super::member::Member;
 use crate::codec;
-use crate::codec::wire::{Address, ControlEntry};
+use crate::codec::disk::ControlRecord;
+use crate::codec::wire::Address;
 use crate::control::recovery::{self, RecoveryReport, Survey};
 use crate::history::History;
-use crate::raft::{Input, Rebuild};
+use crate::raft::{Input, Rebuild, Rebuilt};
 use crate::storage;
 
 /// How long to wait for a reply from the driver that runs the control group's local replica.
@@ -24,6 +25,29 @@ const DRIVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn control_error(cause: &str) -> StoreError {
     StoreError::Storage { location: "the control group".to_owned(), cause: cause.to_owned() }
+}
+
+/// Computes the control group's next generation. `change` receives the state with all local log entries applied. It sets
+/// the new generation, and returns the directors that are learners from the start.
+pub(super) fn rebuild(
+    change: impl FnOnce(&mut ControlRecord, &mut History) -> Result<Vec<DirectorId>, String>
+    + Send
+    + 'static,
+) -> Rebuild {
+    Box::new(move |records, entries| {
+        let (mut record, mut history) =
+            (control_record(&records)?, History::from_records(&records)?);
+        // A majority may have committed these entries.
+        for entry in &entries {
+            history.apply(&mut record, &codec::decode(entry).map_err(|e| e.to_string())?);
+        }
+        let (learners, control) = (change(&mut record, &mut history)?, &record.cluster.control);
+        Ok(Rebuilt {
+            generation: control.generation,
+            records: records_with_history(&record, &history),
+            learners: learners.into_iter().map(|director| control.replica(director)).collect(),
+        })
+    })
 }
 
 impl Store {
@@ -86,29 +110,20 @@ impl Store {
         let lost = self.check_recovery(lost, others, Some(member.me)).await?;
         let format = view.cluster.format.max(Format::SECOND);
         storage::format::record(&self.shared.config.data_dir, format)?;
-        self.recreate_control_group(&member, lost, reason.to_owned()).await
+        let (me, reason) = (member.me, reason.to_owned());
+        let change = rebuild(move |record, _| {
+            recovery::recover(record, &[], me, &lost, &reason).map_err(|r| r.message)?;
+            Ok(Vec::new())
+        });
+        self.recreate_control_group(&member, change).await
     }
 
-    async fn recreate_control_group(
+    /// Re-creates the control group with this director as its only voter.
+    pub(super) async fn recreate_control_group(
         &self,
         member: &Member,
-        lost: Vec<DirectorId>,
-        reason: String,
+        rebuild: Rebuild,
     ) -> Result<(), StoreError> {
-        let me = member.me;
-        let rebuild: Rebuild = Box::new(move |records, entries| {
-            let mut record = control_record(&records)?;
-            let entries: Vec<ControlEntry> = entries
-                .iter()
-                .map(|entry| codec::decode(entry).map_err(|e| e.to_string()))
-                .collect::<Result<_, _>>()?;
-            let (mut history, mut replayed) = (History::from_records(&records)?, record.clone());
-            for entry in &entries {
-                history.apply(&mut replayed, entry);
-            }
-            recovery::recover(&mut record, &entries, me, &lost, &reason).map_err(|r| r.message)?;
-            Ok((record.cluster.control.generation, records_with_history(&record, &history)))
-        });
         let (reply, answer) = oneshot::channel();
         if !member.control.handle.send(Input::Recover(Address::CONTROL, rebuild, reply)) {
             return Err(control_error("its driver is busy; nothing was changed"));

@@ -144,7 +144,7 @@ impl Store {
     /// Checks that this director has caught up with every group since it started. If not, the error gives the reason.
     pub fn caught_up(&self) -> Result<(), String> {
         let Some(member) = self.shared.member() else {
-            return Err("not in a cluster yet".to_owned());
+            return Err(self.offline_cause().unwrap_or_else(|| "not in a cluster yet".to_owned()));
         };
         if let Some(reason) = member.fatal.lock().as_ref() {
             return Err(reason.clone());

@@ -126,6 +126,17 @@ fn first_voter<'a>(
                 .then(|| cluster.members.keys().next().copied())
                 .flatten()
         }
+        // The other director of a pair proposes its sessions again when it returns.
+        None if answered == 1
+            && cluster.members.len() == 2
+            && cluster.members.values().any(|m| m.down) =>
+        {
+            let since = *observation.voters_unknown_since.get_or_insert(now);
+            known
+                .first()
+                .filter(|_| now > since + VOTERS_UNKNOWN_TIMEOUT)
+                .map(|(director, _)| *director)
+        }
         None => {
             observation.voters_unknown_since = None;
             None

@@ -29,6 +29,8 @@ pub struct StoreConfig {
     /// Called at the start of the thread that sends heartbeats, queries and young sessions. The callback can set that
     /// thread's priority.
     pub on_peer_thread: fn(),
+    /// The reason why the data directory cannot be written. A member's store then only reports its identity.
+    pub unwritable: Option<String>,
 }
 
 impl StoreConfig {
@@ -48,6 +50,7 @@ impl StoreConfig {
             fsync: Fsync::Never,
             limits: Limits::default(),
             on_peer_thread: || {},
+            unwritable: None,
         }
     }
 }

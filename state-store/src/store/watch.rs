@@ -9,6 +9,7 @@ use tokio::sync::{oneshot, watch};
 use super::error::StoreError;
 use super::inbound::shard_configs;
 use super::member::Member;
+use super::published::View;
 use super::survey::{LostShard, SURVEY_INTERVAL, Survey};
 use super::{Shared, Store, renewal};
 use crate::codec::wire::{Address, ReplicaConfig, Request, Response};
@@ -46,14 +47,19 @@ async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
     let Some((store, _)) = upgrade_both(&shared, &member) else { return };
     let mut updates = store.shared.published.subscribe();
     drop(store);
-    let mut before: Option<Arc<ClusterState>> = None;
+    let mut previous: Option<Arc<View>> = None;
     let mut leaving: Vec<(Instant, PeerInfo)> = Vec::new();
     loop {
         let Some((store, me)) = upgrade_both(&shared, &member) else { return };
         updates.mark_unchanged();
         if let Some(view) = store.shared.published.view() {
-            let current = &view.cluster;
-            let moved = before.as_ref().is_none_or(|b| {
+            let (current, before) = (&view.cluster, previous.as_ref().map(|view| &view.cluster));
+            let is_older =
+                |old: &&Arc<View>| old.cluster.control.generation < current.control.generation;
+            if let Some(old) = previous.as_ref().filter(is_older) {
+                me.follow_take_over(old, &view);
+            }
+            let moved = before.is_none_or(|b| {
                 b.membership_epoch != current.membership_epoch || b.planned != current.planned
             });
             if moved {
@@ -70,7 +76,7 @@ async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
             if let Some(reason) = eviction_reason(&me, current) {
                 me.evict(reason);
             }
-            before = Some(view.cluster.clone());
+            previous = Some(view);
         }
         drop((store, me));
         let next_disconnect = leaving.iter().map(|(until, _)| *until).min();

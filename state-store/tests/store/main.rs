@@ -8,6 +8,7 @@ mod data;
 mod history;
 mod lab;
 mod membership;
+mod pair;
 mod quic;
 mod recover;
 mod young;

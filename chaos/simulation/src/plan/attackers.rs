@@ -39,7 +39,7 @@ mod tests {
     fn adding_attacks_leaves_other_faults_of_plan_unchanged() {
         let (mut floods, mut forgers) = (0, 0);
         for seed in 1..=400 {
-            let (plan, base) = (Plan::from_seed(seed), Plan::without_attacks(seed));
+            let (plan, base) = (Plan::routed(seed), Plan::without_attacks(seed));
             let attackers = plan.faults[base.faults.len()..].to_vec();
             let faults = base.faults.clone();
             let scheduling = base.scheduling;

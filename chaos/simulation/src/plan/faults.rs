@@ -3,6 +3,7 @@
 use holdfast_schema::config::Scheduler;
 
 use super::Plan;
+use super::lan::{Interface, LinkFailure};
 use crate::rng::Rng;
 
 /// A fault to inject.
@@ -69,6 +70,16 @@ pub enum Fault {
     /// An attacker forges segments of clients' connections. The field is the interval between segments in microseconds.
     /// The attacker knows the addresses and ports of connections, but not their sequence numbers.
     Forge(u64),
+    /// A director's link to the LAN fails.
+    Link(u32, Interface, LinkFailure),
+    /// No host replies to the link checks on the first interface.
+    GatewayDown,
+    /// A director's MAC addresses change.
+    NewMac(u32),
+    /// All machines pause, together with their guards.
+    PauseAll,
+    /// An operator runs `holdfast cluster take-over` on this director of a pair.
+    TakeOver(u32),
 }
 
 /// The shared, ordered message streams between two directors. Heartbeats and requests do not use these streams, because

@@ -164,7 +164,7 @@ mod tests {
     fn seeds_cover_every_mode_with_all_supported_address_families() {
         let mut drawn: BTreeMap<String, u32> = BTreeMap::new();
         for seed in 1..=1_000 {
-            let (plan, base) = (Plan::from_seed(seed), Plan::without_attacks(seed));
+            let (plan, base) = (Plan::routed(seed), Plan::without_attacks(seed));
             assert_eq!(base.forwarding, Forwarding::default());
             assert_eq!(Plan::mild(seed).forwarding, Forwarding::default());
             let Forwarding { mode, clients, backends, .. } = plan.forwarding;

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     fn drawn() -> Vec<(u32, Fault)> {
-        let plans = (1..=600).map(Plan::from_seed);
+        let plans = (1..=600).map(Plan::routed);
         plans
             .flat_map(|plan| draw(&plan).into_iter().map(move |p| (plan.directors, p.fault)))
             .collect()

@@ -5,6 +5,7 @@ pub mod cluster;
 pub mod faults;
 pub mod forwarding;
 mod harsh;
+pub mod lan;
 mod schedule;
 pub mod scheduling;
 pub mod upgrade;
@@ -135,6 +136,8 @@ pub struct Plan {
     /// The cluster's initial format. If the format is not the newest, the directors start with the software release
     /// that introduced that format.
     pub format: Format,
+    /// The wiring, if the cluster uses LAN mode instead of BGP.
+    pub lan: Option<lan::Wiring>,
     /// Number of directors, including those that join later.
     pub directors: u32,
     /// Number of directors at the start.
@@ -194,6 +197,11 @@ pub struct Plan {
 impl Plan {
     /// The full plan of a seed.
     pub fn from_seed(seed: u64) -> Plan {
+        if seed.is_multiple_of(lan::ONE_IN) { Plan::lan(seed) } else { Plan::routed(seed) }
+    }
+
+    /// The plan of a seed with BGP.
+    pub fn routed(seed: u64) -> Plan {
         let mut plan = Plan::without_attacks(seed);
         plan.faults.extend(attackers::draw(&plan));
         // Releases before format 3 support only full NAT over IPv4.
@@ -202,7 +210,7 @@ impl Plan {
         plan.with_forwarding(forwarding).with_drawn_scheduling()
     }
 
-    /// Like `from_seed`, but with full NAT over IPv4, the default scheduling, and no SYN floods or forged segments.
+    /// Like `routed`, but with full NAT over IPv4, the default scheduling, and no SYN floods or forged segments.
     pub fn without_attacks(seed: u64) -> Plan {
         let plan = Plan::harsh(seed);
         let upgrades = upgrade::draw(&plan);
@@ -263,6 +271,7 @@ impl Plan {
             watch: None,
             mild: false,
             format: Format::NEWEST,
+            lan: None,
             directors,
             founding,
             fast_lane: true,

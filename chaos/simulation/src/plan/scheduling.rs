@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn seeds_cover_every_scheduler_in_every_mode() {
         let mut drawn = BTreeSet::new();
-        for plan in (1..=2_000).map(Plan::from_seed) {
+        for plan in (1..=2_000).map(Plan::routed) {
             let Scheduling { tcp, udp, persistence, .. } = plan.scheduling;
             for listener in [format!("tcp {tcp:?}"), format!("udp {udp:?}")] {
                 drawn.insert((

@@ -45,7 +45,15 @@ impl Calm {
                 | Fault::OneWay(..)
                 | Fault::CutLink(..)
                 | Fault::DegradedPeerNetwork { .. }
+                | Fault::Link(..)
+                | Fault::PauseAll
                 | Fault::StallStream(..) => network.push(whole),
+                // The other director restarts when it learns of the take-over.
+                Fault::TakeOver(id) => {
+                    let whole = planned.at_us..planned.at_us + 4 * SETTLE_US;
+                    unsettled.push(whole.clone());
+                    outages.push((3 - id, whole));
+                }
                 Fault::SlowDisk(..)
                 | Fault::StallDisk(_)
                 | Fault::DrainBackend(_)
@@ -53,6 +61,8 @@ impl Calm {
                     unsettled.push(whole);
                 }
                 Fault::DataLinkDown(_)
+                | Fault::GatewayDown
+                | Fault::NewMac(_)
                 | Fault::Rehash
                 | Fault::Loss(_)
                 | Fault::Drain(_)

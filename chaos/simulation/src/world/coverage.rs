@@ -162,11 +162,17 @@ pub enum CoveragePoint {
     BackendKeptAfterStart,
     /// A client with a live persistence entry got another backend, because its backend was drained.
     ClientReleased,
+    /// A director found that no host replies on its second interface.
+    SecondLinkSilent,
+    /// One director of a pair took over from the other.
+    PairTakeOver,
+    /// The revisions that a take-over had superseded were added to the history.
+    RevisionSuperseded,
 }
 
 impl CoveragePoint {
     /// All coverage points.
-    pub const ALL: [CoveragePoint; 72] = [
+    pub const ALL: [CoveragePoint; 75] = [
         CoveragePoint::MissFound,
         CoveragePoint::MissDenied,
         CoveragePoint::AuthorityWithheld,
@@ -239,6 +245,9 @@ impl CoveragePoint {
         CoveragePoint::BackendKept,
         CoveragePoint::BackendKeptAfterStart,
         CoveragePoint::ClientReleased,
+        CoveragePoint::SecondLinkSilent,
+        CoveragePoint::PairTakeOver,
+        CoveragePoint::RevisionSuperseded,
     ];
 
     /// Coverage points that a few hundred seeds may miss. Regression tests reach them.

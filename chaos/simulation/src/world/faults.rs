@@ -90,6 +90,16 @@ impl World {
             Fault::FullDisk(id) => self.fill_disk(id, true),
             Fault::FailedWrite(id) => self.fail_writes(id, true),
             Fault::Flood(_) | Fault::Forge(_) => self.set_attack(n, true),
+            Fault::Link(..) | Fault::GatewayDown | Fault::NewMac(_) => {
+                self.begin_lan_fault(n, planned.fault);
+            }
+            Fault::PauseAll => {
+                let now_us = self.queue.now_us();
+                let running = self.directors.iter_mut().filter(|d| d.is_running());
+                running.for_each(|director| director.frozen_since = Some(now_us));
+                self.lan.gaps_us.clear();
+            }
+            Fault::TakeOver(id) => self.take_over(id),
         }
         self.update_links();
         self.queue.at(planned.until_us, Event::FaultEnds(n));
@@ -97,8 +107,11 @@ impl World {
 
     /// Records the current time if `fault` is of a kind that keeps messages from reaching some directors.
     fn note_change(&mut self, fault: &Fault) {
-        use Fault::{CutLink, Freeze, OneWay, Partition};
-        if matches!(fault, Partition(_) | OneWay(..) | CutLink(..) | Freeze(_)) {
+        use Fault::{CutLink, Freeze, Link, OneWay, Partition, PauseAll};
+        if matches!(
+            fault,
+            Partition(_) | OneWay(..) | CutLink(..) | Freeze(_) | Link(..) | PauseAll
+        ) {
             self.changed_us = self.queue.now_us();
         }
     }
@@ -114,7 +127,10 @@ impl World {
                 }
             }
             Fault::Freeze(id) => self.thaw(id),
-            Fault::Partition(_) | Fault::OneWay(..) | Fault::CutLink(..) => {
+            Fault::PauseAll => (1..=self.plan.directors).for_each(|id| self.resume_with_others(id)),
+            Fault::GatewayDown => self.end_lan_fault(n),
+            Fault::Partition(_) | Fault::OneWay(..) | Fault::CutLink(..) | Fault::Link(..) => {
+                self.end_lan_fault(n);
                 self.note_cut_pair(&planned);
                 let freed = self.peers.restore(n as u64, self.queue.now_us());
                 self.schedule_arrivals(freed);
@@ -267,20 +283,33 @@ impl World {
         }
         self.turn_at(id, now_us);
         self.queue.after(0, Event::Work(id));
+        self.wake_lan_thread(id, 0);
     }
 
-    /// Submits an operator's command through any serving director.
+    fn resume_with_others(&mut self, id: u32) {
+        let now_us = self.queue.now_us();
+        let director = self.director(id);
+        let local_us = director.clock.local_us(now_us);
+        director.process.iter_mut().for_each(|process| process.resume_with_others(local_us));
+        self.oracle.parked.forget(id);
+        self.thaw(id);
+    }
+
+    /// Submits an operator's command through any serving director. On a LAN, it goes to every leader instead, so that
+    /// both sides of a split pair are changed.
     fn submit_command(&mut self, command: impl Fn(u64) -> ControlCommand) {
         let now_us = self.queue.now_us();
-        let mut running = self.directors.iter_mut().filter(|d| d.is_running());
-        let Some(director) = running.find(|d| d.process.as_ref().is_some_and(|p| p.is_serving()))
-        else {
-            return;
-        };
-        let local_us = director.clock.local_us(now_us);
-        if let Some(process) = &mut director.process {
-            let revision = process.cluster().revision;
-            process.submit_command(local_us, command(revision));
+        let is_lan = self.plan.lan.is_some();
+        for director in self.directors.iter_mut().filter(|d| d.is_running()) {
+            let local_us = director.clock.local_us(now_us);
+            let Some(process) = &mut director.process else { continue };
+            if if is_lan { process.store.leads_control() } else { process.is_serving() } {
+                let revision = process.cluster().revision;
+                process.submit_command(local_us, command(revision));
+                if !is_lan {
+                    return;
+                }
+            }
         }
     }
 

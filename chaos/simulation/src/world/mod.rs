@@ -5,12 +5,15 @@ mod calm;
 pub mod coverage;
 mod disk_faults;
 mod faults;
+mod holders;
 mod hosts;
+mod lan;
 mod lookup;
 pub mod losses;
 mod oracle;
 mod orphans;
 mod packets;
+mod pair;
 mod parked;
 mod paths;
 mod peers;
@@ -48,6 +51,7 @@ use calm::Calm;
 use coverage::{Coverage, CoveragePoint};
 use disk_faults::STORE_CHECK_US;
 use hosts::Hosts;
+use lan::Lan;
 use losses::{LossCounts, LossTracker};
 use oracle::Oracle;
 use paths::Paths;
@@ -94,6 +98,9 @@ enum Event {
     FaultEnds(usize),
     /// An attacker sends its next packet.
     Attack(usize),
+    /// A director's LAN thread runs, unless that step has been rescheduled.
+    LanStep(u32),
+    LanFrame(u32, lan::Frame),
 }
 
 /// The complete state of a simulation.
@@ -109,6 +116,7 @@ pub struct World {
     net: Rng,
     conditions: PacketConditions,
     router: Router,
+    lan: Lan,
     peers: Peers,
     directors: Vec<Director>,
     hosts: Hosts,
@@ -126,8 +134,9 @@ pub struct World {
     /// replicate their sessions before a planned change (a join, drain or undrain) moves traffic.
     flushing_us: BTreeMap<u32, u64>,
     /// The hash of the forwarding tables for each configuration revision and backend health version. The key also
-    /// includes whether the cluster has reached format 4, which hashes the same tables differently.
-    hashes: BTreeMap<(u64, u64, bool), u64>,
+    /// includes whether the cluster has reached format 4, which hashes the same tables differently, and the control
+    /// group's generation, because each generation numbers its own revisions.
+    hashes: BTreeMap<(u64, u64, bool, u32), u64>,
     /// Backends that are draining.
     draining: Vec<u32>,
     healed: bool,
@@ -199,6 +208,7 @@ impl World {
             net: Rng::new(seed, "packets"),
             conditions: plan.conditions,
             router: Router::new(plan.resilient, rng.draw()),
+            lan: Lan::default(),
             peers: Peers::new(seed, plan.peer_us),
             hosts: Hosts::new(&plan),
             directors,
@@ -319,6 +329,7 @@ impl World {
         self.record_event(None, TraceEvent::Started(id, incarnation));
         self.update_links();
         self.oracle.parked.forget(id);
+        self.start_lan_thread(id);
         self.turn_at(id, now_us);
     }
 
@@ -354,6 +365,8 @@ impl World {
             Event::Fault(n) => self.begin_fault(n),
             Event::FaultEnds(n) => self.end_fault(n),
             Event::Attack(n) => self.attack(n),
+            Event::LanStep(id) => self.step_lan_thread(id),
+            Event::LanFrame(id, frame) => self.receive_lan_frame(id, frame),
         }
         true
     }
@@ -500,8 +513,9 @@ impl World {
             self.check_readiness(id, stage);
         }
         if let Some((revision, health, hash)) = effects.tables {
-            let format = self.director(id).process.as_ref().map(|p| p.cluster().format);
-            let key = (revision, health, format >= Some(Format::FOURTH));
+            let cluster = self.director(id).process.as_ref().map(|p| p.cluster());
+            let hashes_anew = cluster.is_some_and(|c| c.format >= Format::FOURTH);
+            let key = (revision, health, hashes_anew, cluster.map_or(0, |c| c.control.generation));
             let first = *self.hashes.entry(key).or_insert(hash);
             if first != hash {
                 let description =
@@ -542,6 +556,7 @@ impl World {
         let metric = routes.get(&vip).copied();
         let stage = process.announcer.stage().clone();
         self.router.learn(id, routes);
+        self.wake_lan_thread(id, 0);
         self.check_announcement(id, metric, &stage);
         self.record_event(None, TraceEvent::Announces(id, metric));
     }
@@ -554,6 +569,7 @@ impl World {
             return;
         }
         self.router.forget(id);
+        self.send_farewell(id);
         self.record_event(None, TraceEvent::Announces(id, None));
     }
 }

@@ -6,6 +6,7 @@ use holdfast_director::core::DropReason;
 use holdfast_schema::session::ForwardingMode;
 
 use super::coverage::CoveragePoint;
+use super::lan::Direction;
 use super::rules::Rule;
 use super::trace::FlowId;
 use super::trace_event::{Location, PacketHeaders, TraceEvent};
@@ -87,6 +88,13 @@ impl World {
         }
         let hash = frame::flow_hash(&packet, self.router.hash_seed());
         let path = match mode {
+            _ if self.plan.lan.is_some() => {
+                let gateway = self.reply_next_hops[hash as usize % self.reply_next_hops.len()];
+                let is_routed = mode == ForwardingMode::Dnat && from_backend;
+                let receiver = self.lan.receiver(if is_routed { gateway } else { dst.ip() });
+                let interface = self.interface(from_backend);
+                receiver.filter(|id| self.lan.passes(*id, interface, Direction::In))
+            }
             ForwardingMode::Dnat if from_backend => {
                 self.router.path_via(&self.reply_next_hops, hash)
             }
@@ -222,7 +230,8 @@ impl World {
         if let Some(headers) = PacketHeaders::parse(&packet) {
             self.record_event(flow, TraceEvent::Released(id, headers));
         }
-        if self.is_data_link_down(id) {
+        let interface = self.interface(to_backend.is_some());
+        if self.is_data_link_down(id) || !self.lan.passes(id, interface, Direction::Out) {
             return;
         }
         match to_backend {

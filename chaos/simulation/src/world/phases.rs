@@ -100,6 +100,16 @@ impl World {
         if self.plan.format < Format::NEWEST && !self.await_newest_format() {
             return;
         }
+        if self.plan.lan.is_some() {
+            let until_us = self.queue.now_us() + CONVERGE_US;
+            if !self.run_until(until_us, |world| world.lan_disagreement().is_none()) {
+                return self.violate(
+                    Rule::OneHolder,
+                    self.lan_disagreement().unwrap_or_default(),
+                    None,
+                );
+            }
+        }
         // Clients finish on their own. A client that gets no response reports a timeout or a stall.
         let until_us = self.queue.now_us() + 2 * self.plan.stall_timeout_us();
         self.run_until(until_us, |world| world.hosts.all_closed());

@@ -32,6 +32,16 @@ impl Router {
         self.announced.remove(&director);
     }
 
+    /// A director's routes.
+    pub fn routes_of(&self, director: u32) -> BTreeMap<IpAddr, u32> {
+        self.announced.get(&director).cloned().unwrap_or_default()
+    }
+
+    /// Whether a director has a route for an address.
+    pub fn offers(&self, director: u32, address: IpAddr) -> bool {
+        self.announced.get(&director).is_some_and(|routes| routes.contains_key(&address))
+    }
+
     /// Changes the hash seed, which moves many flows to other directors.
     pub fn rehash(&mut self) {
         self.hash_seed = mix(self.hash_seed.wrapping_add(1));

@@ -38,6 +38,10 @@ pub enum Rule {
     Liveness,
     /// A director receives no message that its software release cannot read.
     Readable,
+    /// On a LAN, a single failure interrupts an address only briefly.
+    Gap,
+    /// When all faults have healed, a LAN has one holder for each address, and the directors have one configuration.
+    OneHolder,
     /// Rule 4: a director never panics. A panic would break all other rules too.
     NoPanic,
 }
@@ -76,6 +80,10 @@ impl fmt::Display for Rule {
             Rule::Liveness => "liveness: when faults have healed, everything converges",
             Rule::Readable => {
                 "mixed releases: a director receives only formats that its release can read"
+            }
+            Rule::Gap => "LAN: a single failure interrupts an address for at most 1.5 s",
+            Rule::OneHolder => {
+                "LAN: a healed network has one holder for each address, and one configuration"
             }
             Rule::NoPanic => "rule 4: a director never panics",
         })

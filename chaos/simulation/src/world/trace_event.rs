@@ -1,7 +1,7 @@
 //! Defines the events that are recorded in a run's trace.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use holdfast_director::core::DropReason;
 
@@ -100,6 +100,8 @@ pub enum TraceEvent {
     /// The router learned the metric of a director's route to the virtual IP (VIP). The metric is `None` if the
     /// director does not announce the VIP.
     Announces(u32, Option<u32>),
+    /// The hosts on the LAN now send the packets for an address to this director.
+    Receives(u32, IpAddr),
     /// A director entered a new stage of route announcement.
     Stage(u32, &'static str),
     /// A director noticed that its process had not run for a while.
@@ -142,6 +144,7 @@ impl fmt::Display for TraceEvent {
                 write!(f, "router: director {id} announces the VIP with metric {metric}")
             }
             TraceEvent::Announces(id, None) => write!(f, "router: director {id} announces no VIP"),
+            TraceEvent::Receives(id, address) => write!(f, "LAN: {address} is at director {id}"),
             TraceEvent::Stage(id, stage) => write!(f, "director {id} is {stage}"),
             TraceEvent::Stalled(id) => write!(f, "director {id} was stalled"),
             TraceEvent::Message(from, to, word) => write!(f, "director {from} to {to}: {word}"),

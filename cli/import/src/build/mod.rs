@@ -106,6 +106,19 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
     if model.lan.is_some() && spec.listeners.iter().all(|l| l.mode != ForwardingMode::FullNat) {
         spec.lips_per_director = 1;
     }
+    for (addresses, number) in model.lan.iter().flat_map(|lan| &lan.together).zip(1..) {
+        let addresses: std::collections::BTreeSet<_> = addresses.iter().collect();
+        let members: Vec<_> =
+            spec.listeners.iter_mut().filter(|l| addresses.contains(&l.vip)).collect();
+        // The VIPs of one server group move together by default.
+        if members.iter().any(|l| l.vip != members[0].vip)
+            && members.iter().any(|l| l.group != members[0].group)
+        {
+            members
+                .into_iter()
+                .for_each(|l| l.options.address_group = Some(format!("vrrp-{number}")));
+        }
+    }
     let mut repair = |spec: &mut ClusterSpec, closed: &mut Closed| {
         for _ in 0..REPAIR_ROUNDS {
             if !remove_invalid(context, spec, &origins, closed)? {

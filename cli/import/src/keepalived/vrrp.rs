@@ -1,6 +1,6 @@
 //! Maps keepalived's VRRP instances to LAN mode, in which directors answer ARP and neighbour solicitations.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 
 use holdfast_schema::config::is_unicast;
@@ -21,7 +21,7 @@ const INSTANCE: &[Explanation] = &[
     (
         "notify*",
         Class::LeftOut,
-        "directors run no scripts at a failover; use an alert (docs/alerts.md)",
+        "set `notify-program` in the node file; it receives other arguments (docs/monitoring.md)",
     ),
     (
         "track_script track_process track_file track_bfd",
@@ -32,6 +32,11 @@ const INSTANCE: &[Explanation] = &[
         "virtual_routes virtual_rules",
         Class::LeftOut,
         "all directors are active, so configure these permanently in the operating system",
+    ),
+    (
+        "preempt_delay",
+        Class::LeftOut,
+        "set `preferred-holder` to the master's director, and `return-after` to this delay (docs/lan.md)",
     ),
     ("use_vmac use_ipvlan", Class::Approximated, "each director answers with its own MAC address"),
 ];
@@ -65,7 +70,16 @@ fn is_plain_name(name: &str) -> bool {
 /// Reads the instances, and sets [`Model::lan`] if they have addresses. Call this after the virtual servers were read.
 pub fn read(context: &mut Context<'_>, statements: &[Statement], model: &mut Model) {
     let (mut all, mut first_instance) = (Vec::new(), None);
+    // The addresses of each instance, or of its sync group.
+    let mut together: BTreeMap<(&str, &str), Vec<IpAddr>> = BTreeMap::new();
+    let mut sync_groups = BTreeMap::new();
+    for sync_group in statements.iter().filter(|s| s.keyword() == "vrrp_sync_group") {
+        let members = sync_group.all("group").flat_map(|group| &group.children);
+        sync_groups
+            .extend(members.flat_map(|line| line.words_from(0)).map(|name| (name, sync_group)));
+    }
     for instance in statements.iter().filter(|s| s.keyword() == "vrrp_instance") {
+        let unit = sync_groups.get(instance.word(1)).copied().unwrap_or(instance);
         context.explain_known(&instance.children, INSTANCE);
         for block in instance.all("virtual_ipaddress virtual_ipaddress_excluded") {
             for statement in &block.children {
@@ -73,6 +87,7 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement], model: &mut Mod
                     context.explain(statement, Class::LeftOut, "is not a routable unicast address");
                     continue;
                 };
+                together.entry((unit.keyword(), unit.word(1))).or_default().push(address.address);
                 all.push(address);
                 first_instance.get_or_insert(instance);
             }
@@ -87,7 +102,7 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement], model: &mut Mod
     }
     context.explain(instance, Class::Network, reason + "` (docs/from-keepalived.md)");
     note_services(context, &all, &lan, model);
-    model.lan = Some(lan);
+    model.lan = Some(Lan { together: together.into_values().collect(), ..lan });
 }
 
 fn address_of(host: &Host) -> Option<IpAddr> {

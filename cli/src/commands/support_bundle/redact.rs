@@ -165,7 +165,7 @@ pub fn cluster_file(mut rest: &str) -> String {
     out + rest
 }
 
-/// Redacts a node file, which may be invalid. No key of a node file is secret, but comments and unknown keys may be.
+/// Redacts a node file, which may be invalid. `notify-url`, comments and unknown keys may be secret.
 pub fn node_file(file: &str) -> String {
     let mut out = String::new();
     for line in file.lines() {
@@ -174,7 +174,9 @@ pub fn node_file(file: &str) -> String {
             text.len() <= 40 && text.chars().all(|c| c.is_ascii_lowercase() || "-_[]".contains(c))
         };
         out += &match code.split_once('=').map(|(key, _)| key.trim()) {
-            Some(key) if NODE.key(key).or(ANNOUNCE.key(key)).is_some() => text(code),
+            Some(key) if key != "notify-url" && NODE.key(key).or(ANNOUNCE.key(key)).is_some() => {
+                text(code)
+            }
             Some(key) if is_word(key) => format!("{key} = {REDACTED}"),
             None if code.is_empty() || code.starts_with('[') && is_word(code) => code.to_owned(),
             _ => REDACTED.to_owned(),

@@ -64,7 +64,7 @@ impl EventFd {
 }
 
 /// Maximum number of sockets that one thread waits for.
-const MAX_SOCKETS: usize = 2;
+const MAX_SOCKETS: usize = 3;
 
 /// The events that ended a [`wait`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

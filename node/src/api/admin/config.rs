@@ -76,7 +76,7 @@ pub async fn check(
 ) -> Result<Json<ChangeResponse>, ApiError> {
     let (cluster, command) =
         prepare_submitted(&api, caller, SubmittedChange::read(request)?).await?;
-    let revision = dry_run(&cluster, command)?;
+    let revision = dry_run(&api.node.store.with_current_subnets(&cluster), command)?;
     Ok(Json(ChangeResponse {
         revision,
         message: "the cluster would accept this change".to_owned(),

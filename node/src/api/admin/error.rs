@@ -53,7 +53,8 @@ impl From<StoreError> for ApiError {
             StoreError::Join(_) => (ErrorCode::NotAllowed, ""),
             StoreError::Deadline { .. } => (
                 ErrorCode::Unavailable,
-                "a majority of the voters must be up; if they never come back: `holdfast cluster recover`",
+                "a majority of the voters must be up; if they never come back: `holdfast cluster recover`, or \
+                 `holdfast cluster take-over` in a cluster of two",
             ),
             StoreError::Peer { .. } | StoreError::Closed => (ErrorCode::Unavailable, ""),
             StoreError::Network { .. }

@@ -107,7 +107,7 @@ pub async fn roll_back(
         let command =
             config::prepare(&api, caller, &cluster, change, Cause::Rollback { to }).await?;
         match dry_run {
-            true => config::dry_run(&cluster, command),
+            true => config::dry_run(&api.node.store.with_current_subnets(&cluster), command),
             false => into_revision(api.node.store.control(command, COMMAND_TIMEOUT).await?),
         }
     };

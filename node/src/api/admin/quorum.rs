@@ -17,14 +17,32 @@ const GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Fails if no majority of the control group's voters is up.
 pub async fn require(node: &Node) -> Result<(), ApiError> {
     node.wait_until(GRACE_PERIOD, || check_majority(node).is_ok()).await;
-    check_majority(node).map_err(|reason| refusal(&reason))
+    check_majority(node).map_err(|reason| refusal(&reason, is_pair(node)))
 }
 
-fn refusal(reason: &str) -> ApiError {
+/// The remedy while the voting director of a pair is down.
+const PAIR_HINT: &str = "start the other director, or run `holdfast cluster take-over` on this one";
+
+/// The warning for a pair whose voting director is down.
+pub fn pair_warning(node: &Node) -> Option<String> {
+    (is_pair(node) && check_majority(node).is_err())
+        .then(|| format!("the configuration cannot be changed: {PAIR_HINT}"))
+}
+
+fn is_pair(node: &Node) -> bool {
+    node.cluster().is_some_and(|cluster| cluster.members.len() == 2)
+}
+
+fn refusal(reason: &str, is_pair: bool) -> ApiError {
     ApiError::new(
         ErrorCode::Unavailable,
         format!("nothing was changed: {reason}"),
-        "bring a majority of the voters up again; if they never come back: `holdfast cluster recover`",
+        match is_pair {
+            true => PAIR_HINT,
+            false => {
+                "bring a majority of the voters up again; if they never come back: `holdfast cluster recover`"
+            }
+        },
     )
 }
 
@@ -57,7 +75,7 @@ mod tests {
         assert!(require_majority([("d1", true)].into_iter()).is_ok());
         let reason =
             require_majority([("d1", true), ("d2", false), ("d3", false)].into_iter()).unwrap_err();
-        let error = refusal(&reason).0;
+        let error = refusal(&reason, false).0;
         assert_eq!(error.code.exit_code(), 5);
         assert_eq!(
             error.message,

@@ -7,6 +7,8 @@ use axum::Json;
 use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
 use holdfast_schema::admin::{ChangeResponse, ErrorCode, RecoverRequest, RecoveryPlan};
+use holdfast_state_store::StoreError;
+use holdfast_state_store::control::take_over;
 
 use super::cluster::body;
 use super::error::ApiError;
@@ -43,4 +45,24 @@ pub async fn recover(
         lost.join(", ")
     );
     Ok(Json(ChangeResponse { revision: api.node.cluster().map_or(0, |c| c.revision), message }))
+}
+
+/// `POST /v1/cluster/take-over`
+pub async fn take_over(State(api): State<Api>) -> Result<Json<ChangeResponse>, ApiError> {
+    let node = &api.node;
+    let (cluster, me) = node.cluster().zip(node.me()).ok_or(StoreError::NotMember)?;
+    let other = take_over::check(&cluster, me)?;
+    if api.lan.as_ref().is_some_and(|lan| lan.view().alive.contains(&other.id)) {
+        return Err(take_over::alive(other, "its heartbeats arrive on the LAN").into());
+    }
+    node.store.take_over().await?;
+    if !node.wait_until(ELECTION_TIMEOUT, || node.control_term().is_some()).await {
+        let message = "the control group was re-created, but has no leader yet";
+        return Err(ApiError::new(ErrorCode::Unavailable, message, "see `holdfast status`"));
+    }
+    let message = format!(
+        "director {} has taken over and accepts changes; {} rejoins by itself when it returns",
+        node.spec.id, other.name
+    );
+    Ok(Json(ChangeResponse { revision: node.cluster().map_or(0, |c| c.revision), message }))
 }

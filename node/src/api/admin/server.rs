@@ -40,6 +40,7 @@ pub fn router(api: Api) -> Router {
         .route("/v1/metrics", get(directors::metrics))
         .route("/v1/cluster/init", post(cluster::init))
         .route("/v1/cluster/format", put(cluster::hold_format))
+        .route("/v1/cluster/take-over", post(recovery::take_over))
         .route("/v1/cluster/recover", get(recovery::plan).post(recovery::recover))
         .route("/v1/cluster/backup", post(backup::back_up))
         .route(

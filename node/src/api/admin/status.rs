@@ -47,6 +47,10 @@ pub fn build_status(api: &Api) -> Status {
         }
     }
     warnings.extend(api.node.store.damage());
+    let data_dir = &api.node.spec.data_dir;
+    warnings.extend(crate::os::disk::Disk::of(data_dir).and_then(|disk| disk.warning(data_dir)));
+    warnings.extend(crate::cluster::take_over::warning(&api.node));
+    warnings.extend(super::quorum::pair_warning(&api.node));
     if let Some(bird) = &api.announcer.bird
         && let Err(error) = &*bird.latest()
     {
@@ -71,6 +75,9 @@ pub fn build_status(api: &Api) -> Status {
         }
         Phase::Member => eviction_reason
             .clone()
+            .or(api.node.store.offline_cause().map(|cause| {
+                format!("{cause}, so it serves its saved configuration without the other directors")
+            }))
             .map_or_else(|| announced.not_ready.clone(), |reason| vec![reason]),
     };
     let cluster = api.node.cluster().map(|cluster| {
@@ -165,7 +172,8 @@ fn cluster_status(api: &Api, cluster: &ClusterState, outages: Vec<Outage>) -> Cl
         .members
         .values()
         .map(|member| {
-            let reachable = peers.iter().find(|p| p.id == member.id).is_none_or(|p| p.up);
+            let reachable =
+                api.node.me() == Some(member.id) || peers.iter().any(|p| p.id == member.id && p.up);
             let up = !member.down && reachable;
             // The last summary of a director that is down is out of date.
             let summary = summaries.get(&member.id).filter(|_| up);

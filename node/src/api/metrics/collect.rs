@@ -109,6 +109,16 @@ fn own_counters(api: &Api, out: &mut Scrape) {
     out.count("holdfast_misses_pending", &[], get(&counters.misses_pending));
     out.count("holdfast_misses_total", &["overflow"], get(&counters.misses_overflow));
     out.count("holdfast_proposals_refused_total", &[], get(&counters.proposals_refused));
+    if let Some(disk) = crate::os::disk::Disk::of(&api.node.spec.data_dir) {
+        out.count(
+            "holdfast_disk_free_bytes",
+            &[],
+            if disk.is_read_only { 0 } else { disk.free_bytes },
+        );
+    }
+    for (result, count) in crate::api::notifications::RESULTS.into_iter().zip(&api.notifications) {
+        out.count("holdfast_notifications_total", &[result], get(count));
+    }
     out.count("holdfast_admin_requests_total", &[], get(&api.requests.received));
     out.count("holdfast_admin_under_way", &[], get(&api.requests.in_progress));
     out.count("holdfast_admin_busy_total", &[], get(&api.requests.busy));

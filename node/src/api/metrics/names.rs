@@ -19,6 +19,9 @@ definitions! {
     gauge "holdfast_local_problems" []
         "Number of problems on this machine. They prevent a director from becoming ready, but do not withdraw the \
          routes of a director that is already serving. `holdfast status` lists them.";
+    gauge "holdfast_disk_free_bytes" [] "Free space for the data directory; 0 if its file system is read-only.";
+    counter "holdfast_notifications_total" [result]
+        "Notifications for `notify-program` and `notify-url`: delivered, failed, or dropped because the queue was full.";
     gauge "holdfast_drained" []
         "Whether this director is drained or draining. Such a director is not expected to be ready.";
     gauge "holdfast_cluster_info" [cluster_id]

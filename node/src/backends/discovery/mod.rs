@@ -1,6 +1,7 @@
 //! Discovers backends from *sources*: DNS names, SRV records, etcd prefixes and files.
 //!
 //! The leader of the control group queries the sources and commits the results, so all directors use the same backends.
+//! Without a leader, each director follows its own results.
 //! A backend that its source no longer lists has *vanished*. It drains, and is removed when it has no sessions.
 //!
 //! `dns`, `etcd` and `file` query one source each, and `poll` repeats the queries. The core `recent` completes partial

@@ -1,5 +1,4 @@
-//! Runs discovery while this director leads the control group. A backend has *vanished* if its source no longer lists
-//! it.
+//! Runs discovery while this director leads the control group. Without any leader, each director runs it for itself.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,9 +23,13 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The time limit for a proposal.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The state of one term as leader.
+/// The time without a leader after which a director follows its own sources. It is longer than an election.
+const LEADERLESS: Duration = Duration::from_millis(2_500);
+
+/// The state of one term as leader, or of one period without a leader.
 struct Leader {
-    term: u64,
+    /// `None` without a leader.
+    term: Option<u64>,
     pollers: Pollers,
     /// The cluster state and the health version for which no change is left to propose.
     planned: Option<(Arc<ClusterState>, u64)>,
@@ -36,22 +39,31 @@ struct Leader {
     next_scan: Instant,
 }
 
-/// Queries the sources and proposes the resulting changes whenever this director is the leader.
+/// Queries the sources and applies the resulting changes, unless another director is the leader.
 pub async fn run(discovery: Arc<Discovery>) {
     let (node, mut leader) = (&discovery.node, None::<Leader>);
-    let mut changes = node.changes();
+    let (mut changes, mut alone_from) = (node.changes(), None);
     loop {
-        let cluster = node
-            .cluster()
-            .filter(|cluster| cluster.spec.groups.iter().any(|g| !g.discovery.is_empty()));
-        let Some((cluster, term)) =
-            cluster.and_then(|cluster| Some((cluster, node.control_term()?)))
+        let has_leader = node.store.groups().first().is_none_or(|control| control.leader.is_some());
+        alone_from = alone_from.or(Some(Instant::now() + LEADERLESS)).filter(|_| !has_leader);
+        let until_alone = alone_from.map(|at| at.saturating_duration_since(Instant::now()));
+        let term = node.control_term();
+        let is_active = term.is_some() || until_alone == Some(Duration::ZERO);
+        if leader
+            .take_if(|leader| leader.term != term || !is_active)
+            .is_some_and(|l| l.term.is_none())
+            && let Some(cluster) = node.cluster()
+        {
+            node.store.discover_locally(&cluster, None);
+        }
+        let has_sources =
+            |c: &Arc<ClusterState>| c.spec.groups.iter().any(|g| !g.discovery.is_empty());
+        let Some(cluster) = node.cluster().filter(|cluster| is_active && has_sources(cluster))
         else {
             leader = None;
-            changes.wait(None).await;
+            changes.wait(until_alone.filter(|_| !is_active)).await;
             continue;
         };
-        leader.take_if(|leader| leader.term != term);
         let leader = leader.get_or_insert_with(|| Leader::new(term));
         leader.step(&discovery, cluster).await;
         tokio::time::sleep(STEP_INTERVAL).await;
@@ -66,7 +78,7 @@ pub async fn run(discovery: Arc<Discovery>) {
 }
 
 impl Leader {
-    fn new(term: u64) -> Leader {
+    fn new(term: Option<u64>) -> Leader {
         let (vanished, idle_before) = Default::default();
         Leader {
             term,
@@ -83,14 +95,16 @@ impl Leader {
         let planned = self.planned.take().filter(|(planned, _)| Arc::ptr_eq(planned, &cluster));
         if planned.is_none() {
             self.pollers.configure(&cluster, &node.spec.discovery_dir);
-            self.vanished = sessions::vanished(&cluster);
+            // Only a leader removes backends, because that needs the sessions of all directors.
+            self.vanished = self.term.map(|_| sessions::vanished(&cluster)).unwrap_or_default();
             self.idle_before.retain(|id| self.vanished.contains(id));
         }
         let idle = self.scan(discovery, cluster.discovery.version).await;
-        let health = discovery.health.current();
+        let health = discovery.health.view_for(self.term.is_none());
         let health_version = health.version;
         let has_new_answers = self.pollers.take_changed();
         if has_new_answers
+            || self.term.is_none()
             || !idle.is_empty()
             || planned.is_none_or(|(_, version)| version != health_version)
         {
@@ -105,8 +119,13 @@ impl Leader {
                 })
             });
             let Ok(updates) = task.await else { return };
-            if !updates.is_empty() {
-                return propose(node, &cluster, updates).await;
+            match self.term {
+                _ if updates.is_empty() => {}
+                Some(_) => return propose(node, &cluster, updates).await,
+                None => {
+                    updates.iter().for_each(log);
+                    return node.store.discover_locally(&cluster, Some(&updates));
+                }
             }
         }
         self.planned = Some((cluster, health_version));

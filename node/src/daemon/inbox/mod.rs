@@ -13,7 +13,7 @@ use crate::api::admin::{directors, machines, peers, status};
 use crate::api::features::Api;
 use crate::backends::discovery::{self, Discovery};
 use crate::cluster::node::Failure;
-use crate::cluster::{recovery, summary};
+use crate::cluster::{recovery, summary, take_over};
 use crate::http::site_certificates::keys;
 use crate::routing::outages::watch as outages;
 use crate::traffic::inspect;
@@ -45,6 +45,9 @@ impl PeerCalls for Inbox {
                 if let Ok(request) = from_slice(&request) {
                     return encode(recovery::respond(&to.api.node, request).await?);
                 }
+                if let Ok(request) = from_slice(&request) {
+                    return take_over::respond(&to.api.node, request).await.and_then(encode);
+                }
                 // Scanning the session table takes milliseconds, so it must not run on a network task.
                 let task = tokio::task::spawn_blocking(move || to.respond(&request));
                 task.await.map_err(|error| error.to_string())?
@@ -63,6 +66,7 @@ impl PeerCalls for Inbox {
         } else if let Ok(message) = from_slice(&bytes) {
             api.persistence.receive(from, message);
         } else if let Ok(summary::Message::Summary(summary)) = from_slice(&bytes) {
+            api.node.store.report_connected(from, summary.incarnation, &summary.connected);
             if api.node.summaries.put(from, summary) {
                 api.node.notify();
             }

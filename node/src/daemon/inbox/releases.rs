@@ -67,6 +67,8 @@ fn messages() -> (Vec<Message>, summary::Message) {
         certificate_ends_s: None,
         lacks_storage_key: false,
         lan: false,
+        connected: Vec::new(),
+        stalled_ms: None,
     };
     let health = vec![
         Message::HealthReport(HealthReport { healthy: healthy.clone() }),
@@ -221,6 +223,7 @@ fn each_name_of_a_released_message_belongs_to_one_feature() {
         names::<keys::Request>(),
         names::<inspect::Request>(),
         names::<recovery::Request>(),
+        names::<crate::cluster::take_over::Request>(),
         names::<peers::Request>(),
     ];
     assert_eq!(

@@ -147,7 +147,7 @@ impl Hold {
     /// Withdraws the director. Returns the packet socket, because closing it takes milliseconds.
     fn release(self, page: &SharedPage) -> Option<Socket> {
         let Hold::Lan(interface, socket) = self else { return None };
-        let frame = page.farewell()?;
+        let Some(frame) = page.farewell() else { return Some(socket) };
         for _ in 0..FAREWELL_COPIES {
             // If the frames are lost, the other directors take over when the heartbeats are missing.
             let _ = interface.send(&socket, &frame);
@@ -195,13 +195,17 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
     let (reason, slot) = watch(page, pid_fd.as_fd(), &stdin, args.timeout_ms);
 
     // Release the routes first, then record the reason.
-    let _socket = hold.release(page);
+    let socket = hold.release(page);
     let now = mono_ns();
     page.reason.store(reason as u64, Ordering::Relaxed);
     page.detail.store(slot as u64, Ordering::Relaxed);
     page.released_ns.store(now, Ordering::Relaxed);
     page.state.store(GuardState::Released as u64, Ordering::Release);
     page.releases.fetch_add(1, Ordering::Release);
+    if let Some(socket) = &socket {
+        // This machine's own programs must now send to the new holders.
+        sys::take_down(socket, holdfast_director::xdp::local_link::KERNEL_END);
+    }
     match reason {
         ReleaseReason::Command => {}
         ReleaseReason::WorkerSilent => {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use holdfast_director::tables::Route;
+use holdfast_director::xdp::local_link::MAC;
 use holdfast_schema::prefix::Prefix;
 
 /// A data interface.
@@ -100,6 +101,8 @@ pub struct Routes {
     /// The prefix lengths in use.
     lengths: BTreeSet<u8>,
     own_addresses: BTreeSet<IpAddr>,
+    /// The MTU of the local link, if there is one.
+    pub local_mtu: Option<u16>,
 }
 
 impl Routes {
@@ -121,7 +124,12 @@ impl Routes {
                 }
             }
         }
-        Routes { lengths: best.keys().map(Prefix::length).collect(), best, own_addresses }
+        Routes {
+            lengths: best.keys().map(Prefix::length).collect(),
+            best,
+            own_addresses,
+            local_mtu: None,
+        }
     }
 
     /// The routes that contain a prefix, longest first.
@@ -187,10 +195,14 @@ pub fn compute(
     let gateways_towards =
         |prefix| routes.covering(prefix).filter_map(|route| routed.get(&route.prefix).copied());
     let mut table = BTreeMap::new();
-    // A worker thread can only send packets out of an interface. It cannot hand them to the local kernel. Packets for
-    // this machine's own addresses therefore go to the router, which sends them back.
+    // Without a local link, packets for this machine's own addresses go to the router, which sends them back.
+    let local =
+        routes.local_mtu.map(|mtu| Route::Neighbour(Hop { src_mac: MAC, dst_mac: MAC, mtu }));
     for own in routes.own_addresses.iter().copied().map(Prefix::host) {
-        table.insert(own, gateways_towards(own).next().map_or(Route::Unusable, Route::Gateway));
+        table.insert(
+            own,
+            local.or(gateways_towards(own).next().map(Route::Gateway)).unwrap_or(Route::Unusable),
+        );
     }
     let mut add_neighbour = |(index, ip): NeighbourKey,
                              mac: Option<[u8; 6]>,

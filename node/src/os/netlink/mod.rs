@@ -7,6 +7,7 @@
 
 pub mod cover;
 pub mod hops;
+mod local_link;
 pub mod resolver;
 pub mod routes;
 pub mod rules;
@@ -216,18 +217,6 @@ impl Netlink {
     pub async fn probe(&self, ifindex: u32, neighbour: IpAddr) -> Result<(), NetlinkError> {
         let probe = self.handle.neighbours().add(ifindex, neighbour).state(NeighbourState::Probe);
         probe.replace().execute().await.map_err(request_error(format!("probe {neighbour}")))
-    }
-
-    /// Adds or replaces a permanent neighbour entry.
-    pub async fn add_static_neighbour(
-        &self,
-        ifindex: u32,
-        neighbour: IpAddr,
-        mac: [u8; 6],
-    ) -> Result<(), NetlinkError> {
-        let entry = self.handle.neighbours().add(ifindex, neighbour).link_layer_address(&mac);
-        let entry = entry.state(NeighbourState::Permanent).replace();
-        entry.execute().await.map_err(request_error(format!("add neighbour {neighbour}")))
     }
 
     /// Removes a neighbour from the kernel's cache.

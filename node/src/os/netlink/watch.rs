@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
 use holdfast_director::tables::NeighbourRequests;
+use holdfast_director::xdp::local_link::WORKER_END;
+use holdfast_schema::prefix::Prefix;
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::packet_route::RouteNetlinkMessage;
@@ -49,6 +51,8 @@ pub struct Network {
     pub links: Vec<(String, Link)>,
     /// The next hops.
     pub hops: Hops,
+    /// The subnets and addresses of this machine; see [`Netlink::connected`].
+    pub connected: Vec<Prefix>,
     /// The handle for requesting neighbour resolution.
     pub demand: ResolutionRequests,
 }
@@ -146,6 +150,7 @@ impl Network {
 pub async fn start(
     netlink: Netlink,
     interfaces: Vec<String>,
+    has_local_link: bool,
     routing: Arc<Notify>,
 ) -> anyhow::Result<watch::Receiver<Arc<Network>>> {
     let (signal, workers) = UnixDatagram::pair()?;
@@ -155,8 +160,10 @@ pub async fn start(
     let mut watcher = Watcher {
         netlink,
         interfaces,
+        has_local_link,
         links: Vec::new(),
         routes: Routes::default(),
+        connected: Vec::new(),
         refresh: Instant::now(),
         last_macs: BTreeMap::new(),
         resolver: Resolver::new(Limits::for_table_size(neighbour_table_size())),
@@ -228,9 +235,11 @@ impl Change {
 struct Watcher {
     netlink: Netlink,
     interfaces: Vec<String>,
+    has_local_link: bool,
     /// The state of each interface in `interfaces`. Empty until the interfaces have been read.
     links: Vec<Link>,
     routes: Routes,
+    connected: Vec<Prefix>,
     /// The time of the next full read of the kernel's state.
     refresh: Instant,
     last_macs: BTreeMap<NeighbourKey, [u8; 6]>,
@@ -335,7 +344,7 @@ impl Watcher {
             }
         }
         let links = self.interfaces.iter().cloned().zip(self.links.iter().copied()).collect();
-        Ok(Network { links, hops, demand: self.demand.clone() })
+        Ok(Network { links, hops, connected: self.connected.clone(), demand: self.demand.clone() })
     }
 
     /// Reads interfaces and routes, and determines which backends are on-link.
@@ -354,7 +363,15 @@ impl Watcher {
         let own = all.iter().filter_map(KernelRoute::own_address).collect();
         let main = all.into_iter().filter(|route| route.table == MAIN_TABLE);
         let main: Vec<RouteEntry> = main.map(|route| route.entry).collect();
-        (self.links, self.routes) = (links, Routes::new(&main, own));
+        let mut routes = Routes::new(&main, own);
+        if self.has_local_link {
+            routes.local_mtu = self.netlink.link(WORKER_END).await.ok().map(|link| link.mtu as u16);
+        }
+        // Each address has a route.
+        if routes != self.routes {
+            self.connected = self.netlink.connected(&[]).await?;
+        }
+        (self.links, self.routes) = (links, routes);
         self.refresh = Instant::now() + until_next_tick(REFRESH_INTERVAL);
         let locate = |ip| self.routes.locate(&self.links, ip);
         let backends =
@@ -401,7 +418,7 @@ mod tests {
         let (routes, tracked) = (Routes::new(&entries, BTreeSet::new()), BTreeMap::new());
         let hops = hops::compute(&links, &routes, &neighbours, &tracked, &mut BTreeMap::new());
         let links = vec![("eth0".into(), links[0]), ("eth1".into(), links[1])];
-        Network { links, hops, demand: ResolutionRequests::default() }
+        Network { links, hops, connected: Vec::new(), demand: ResolutionRequests::default() }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use holdfast_schema::cluster::{ClusterState, ControlOutcome, DirectorId};
+use holdfast_schema::config::AddressGroup;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
@@ -63,6 +64,10 @@ struct Shell {
     last_desired: DesiredLevels,
     guard_error: Option<String>,
     guard_retry_ms: u64,
+    /// The address groups of a cluster state.
+    address_groups: Option<(Arc<ClusterState>, Vec<AddressGroup>)>,
+    /// The last time at which this director was out of service on the LAN.
+    unusable_ms: u64,
 }
 
 /// Converts BIRD's exported routes into announcement levels. Addresses that should not be announced are ignored.
@@ -110,6 +115,10 @@ pub async fn run(
     // Use a separate netlink socket, so that a route change does not wait for another task's netlink dump request.
     let with_bgp = node.spec.announce.as_ref().filter(|_| shared.lan.is_none());
     let announcements = with_bgp.map(|a| Netlink::open().map(|n| Announcements::new(n, a.table)));
+    let mut machine = Machine::new(mono_ms());
+    if node.store.offline_cause().is_some() {
+        machine.expect_no_leader();
+    }
     let mut shell = Shell {
         node: node.clone(),
         sole_director: SoleDirector::new(&shared),
@@ -117,7 +126,7 @@ pub async fn run(
         readiness,
         sessions,
         unserved: Unserved::default(),
-        machine: Machine::new(mono_ms()),
+        machine,
         flush: FlushJob::default(),
         input_builder: InputBuilder::default(),
         announcements: announcements.transpose()?,
@@ -126,6 +135,8 @@ pub async fn run(
         last_desired: DesiredLevels::default(),
         guard_error: None,
         guard_retry_ms: 0,
+        address_groups: None,
+        unusable_ms: mono_ms(),
     };
     let mut changes = node.changes();
     let mut exits = signal(SignalKind::child())?;
@@ -308,6 +319,21 @@ impl Shell {
             if let (Some(cluster), Some(me)) = (self.node.cluster(), self.node.me()) {
                 routes = desired.routes(&cluster, me, withheld);
                 lan.demote_without_lips(&mut routes, &cluster, me);
+                if !self.address_groups.as_ref().is_some_and(|(of, _)| Arc::ptr_eq(of, &cluster)) {
+                    self.address_groups = Some((cluster.clone(), cluster.spec.address_groups()));
+                }
+                let (view, now_ms) = (lan.view(), mono_ms());
+                if desired.vips != Level::Normal || !view.is_usable() {
+                    self.unusable_ms = now_ms;
+                }
+                let groups = self.address_groups.as_ref().map_or(&[][..], |(_, groups)| groups);
+                lan::preference::apply(
+                    &mut routes,
+                    groups,
+                    (&cluster, me),
+                    &view,
+                    now_ms - self.unusable_ms,
+                );
             }
             return lan.offer(routes);
         }

@@ -9,10 +9,17 @@ use holdfast_schema::cluster::MemberState;
 
 use crate::cluster::Node;
 use crate::os::bird::BirdWatch;
+use crate::os::clock::mono_ms;
 use crate::os::fd_store::FdStorage;
 use crate::os::guard::child::Guard;
 use crate::traffic::forward::ForwarderCell;
 use crate::traffic::lan::Lan;
+
+/// The time after a stall within which the other directors must report their own stalls.
+const PEERS_TIMEOUT_MS: u64 = 250;
+
+/// Another director's stall may be this much shorter. It cannot take anything over in that time.
+const STALL_TOLERANCE_MS: u64 = 150;
 
 /// The status that the announcer last published.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -52,6 +59,10 @@ pub struct Announcer {
     pub route_changes: AtomicU64,
     /// Set after a stall. The announcer must then repeat the steps of a join.
     pub(super) stalled: AtomicBool,
+    /// The end and the length of the last stall.
+    last_stall_ms: [AtomicU64; 2],
+    /// Whether the routes are kept for a moment after a stall, because the other directors may have stalled too.
+    awaits_peers: AtomicBool,
     status: ArcSwap<AnnouncerStatus>,
 }
 
@@ -64,6 +75,9 @@ impl Announcer {
         }
         if self.guard.as_ref().is_some_and(|guard| guard.has_released() || guard.is_frozen()) {
             self.node.notify();
+        }
+        if self.awaits_peers.load(Ordering::Relaxed) {
+            self.conclude_stall(now_ns / 1_000_000);
         }
     }
 
@@ -91,6 +105,8 @@ impl Announcer {
             stalls,
             route_changes,
             stalled,
+            last_stall_ms: Default::default(),
+            awaits_peers: false.into(),
             status,
         }
     }
@@ -139,7 +155,7 @@ impl Announcer {
     }
 
     /// Handles a stall. Unless this is the only director, the packets queued in the receive rings are discarded, because
-    /// other directors have taken over the connections to which those packets belong.
+    /// other directors may have taken over the connections to which those packets belong.
     pub fn handle_stall(&self, gap_ms: u64) {
         if self.guard.as_ref().is_some_and(|guard| guard.is_alone()) {
             self.stalls.fetch_add(1, Ordering::Relaxed);
@@ -152,12 +168,44 @@ impl Announcer {
         if let Some(forwarder) = self.forwarder.get() {
             forwarder.discard_rings();
         }
-        if let Some(guard) = &self.guard {
-            guard.release_stalled();
-        }
         self.stalls.fetch_add(1, Ordering::Relaxed);
-        self.stalled.store(true, Ordering::Release);
-        self.node.notify();
-        tracing::warn!(gap_ms, "this director was stalled; withdrawing its routes and rejoining");
+        self.last_stall_ms[0].store(mono_ms(), Ordering::Relaxed);
+        self.last_stall_ms[1].store(gap_ms, Ordering::Relaxed);
+        self.awaits_peers.store(true, Ordering::Relaxed);
+        self.node.record_change();
+    }
+
+    /// The length of a stall that has just ended.
+    pub fn recent_stall_ms(&self) -> Option<u64> {
+        let [end_ms, gap_ms] = self.last_stall_ms.each_ref().map(|ms| ms.load(Ordering::Relaxed));
+        (gap_ms > 0 && mono_ms() < end_ms + 2 * PEERS_TIMEOUT_MS).then_some(gap_ms)
+    }
+
+    /// Keeps the routes if no other director ran during the stall. Otherwise withdraws them.
+    fn conclude_stall(&self, now_ms: u64) {
+        let [end_ms, gap_ms] = self.last_stall_ms.each_ref().map(|ms| ms.load(Ordering::Relaxed));
+        let is_holding = self.guard.as_ref().is_none_or(|guard| guard.is_holding());
+        let start_ms = end_ms.saturating_sub(gap_ms);
+        if is_holding
+            && self.node.summaries.all_stalled(start_ms, gap_ms.saturating_sub(STALL_TOLERANCE_MS))
+        {
+            tracing::warn!(
+                gap_ms,
+                "this director was stalled; it keeps its routes because no other director ran"
+            );
+        } else if is_holding && now_ms < end_ms + PEERS_TIMEOUT_MS {
+            return;
+        } else {
+            if let Some(guard) = &self.guard {
+                guard.release_stalled();
+            }
+            self.stalled.store(true, Ordering::Release);
+            self.node.notify();
+            tracing::warn!(
+                gap_ms,
+                "this director was stalled; withdrawing its routes and rejoining"
+            );
+        }
+        self.awaits_peers.store(false, Ordering::Relaxed);
     }
 }

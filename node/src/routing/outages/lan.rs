@@ -8,11 +8,10 @@ use holdfast_schema::cluster::{ClusterState, DirectorId};
 
 use super::report::Finding;
 use crate::cluster::text::list;
-use crate::os::netlink::watch::Network;
+use crate::traffic::lan::Lan;
 use crate::traffic::lan::frames::mac_text;
 use crate::traffic::lan::report::{detachment, off_link};
 use crate::traffic::lan::view::View;
-use crate::traffic::lan::{Lan, Settings};
 
 /// The number of rounds of the outage checks after which missing heartbeats are reported.
 const UNHEARD_ROUNDS: u32 = 4;
@@ -29,12 +28,7 @@ pub struct Outages {
 
 impl Outages {
     /// Runs one round.
-    pub fn findings(
-        &mut self,
-        lan: Option<&Lan>,
-        network: &Network,
-        cluster: &ClusterState,
-    ) -> Vec<Finding> {
+    pub fn findings(&mut self, lan: Option<&Lan>, cluster: &ClusterState) -> Vec<Finding> {
         let mut findings = Vec::from_iter(mixed_modes(cluster));
         let Some((lan, settings)) = lan.and_then(|l| Some((l, l.settings()?))) else {
             return findings;
@@ -51,6 +45,15 @@ impl Outages {
         if let Some(cause) = detachment(lan) {
             add(
                 format!("holds no address: {cause}"),
+                "check the cable, the switch port and its VLAN",
+            );
+        } else if let Some(second) = settings.interfaces.get(1).filter(|_| view.second_link_silent)
+        {
+            add(
+                format!(
+                    "holds addresses only as a last resort: no gateway or backend replies on {}",
+                    second.name
+                ),
                 "check the cable, the switch port and its VLAN",
             );
         } else if !unheard.is_empty() {
@@ -73,13 +76,17 @@ impl Outages {
                 "choose VIPs and `lip-pool` from the subnet of `interface`, or correct the interface's address",
             );
         }
-        let backends = cluster.groups.values().flat_map(|group| group.backends.values());
-        let local = unreachable_local(&settings, network, backends.map(|b| b.spec.address.ip()));
-        if !local.is_empty() {
+        let preferred =
+            cluster.spec.listeners.iter().filter_map(|l| l.options.preferred_holder.as_deref());
+        let unknown: BTreeSet<&str> =
+            preferred.filter(|name| cluster.member_named(name).is_none()).collect();
+        if !unknown.is_empty() && cluster.members.len() > 1 {
             add(
-                format!("cannot reach the backend or proxy at {} on its own machine", list(&local)),
-                "add a default route through a gateway that sends packets back to the LAN, or move the program to \
-                 another machine",
+                format!(
+                    "`preferred-holder` names {}, which is not a director",
+                    list(&Vec::from_iter(unknown))
+                ),
+                "name a director that `holdfast status` lists",
             );
         }
         findings.extend(conflicts(&view));
@@ -120,19 +127,4 @@ fn conflicts(view: &View) -> Vec<Finding> {
         Finding::new(OutageKind::AddressConflict, message, remedy)
     };
     hosts.into_iter().take(MAX_FOREIGN_HOSTS).map(finding).collect()
-}
-
-/// The backends on this machine that the workers cannot reach, because no gateway sends their packets back.
-fn unreachable_local(
-    settings: &Settings,
-    network: &Network,
-    backends: impl Iterator<Item = IpAddr>,
-) -> Vec<IpAddr> {
-    let has_gateway =
-        |ip: IpAddr| network.hops.gateways.keys().any(|(_, g)| g.is_ipv4() == ip.is_ipv4());
-    let is_own = |ip: IpAddr| {
-        settings.interfaces.iter().any(|i| i.addresses.iter().any(|(own, _)| *own == ip))
-    };
-    let found: BTreeSet<IpAddr> = backends.filter(|ip| is_own(*ip) && !has_gateway(*ip)).collect();
-    found.into_iter().collect()
 }

@@ -159,7 +159,7 @@ impl Watch {
 
         let traffic = self.check_connections(&context, forwarder, &mut report);
         let network = node.network.borrow().clone();
-        report.findings.extend(self.lan.findings(outages.lan.as_deref(), &network, cluster));
+        report.findings.extend(self.lan.findings(outages.lan.as_deref(), cluster));
         // On a LAN, no router stands between the hosts and the directors.
         if outages.lan.is_none() {
             self.check_delivery(&context, &traffic, &mut report);

@@ -32,6 +32,8 @@ pub struct Address {
     unanswered: u8,
     probe_ms: u64,
     announced: usize,
+    /// Whether the hosts send to another MAC address until the next announcement.
+    urgent: bool,
     announce_ms: u64,
     defend_ms: u64,
     takes: u8,
@@ -73,7 +75,18 @@ impl Address {
     /// Begins to answer for the address.
     pub fn take(&mut self) {
         (self.held, self.takes) = (true, (self.takes + 1) % TAKES);
+        self.announce_now();
+    }
+
+    /// Announces a held address at once, regardless of the rate limit.
+    pub fn announce_now(&mut self) {
+        self.urgent = true;
         self.restart_announcements();
+    }
+
+    /// Whether the next announcement ignores the rate limit.
+    pub fn is_urgent(&self) -> bool {
+        self.urgent
     }
 
     fn restart_announcements(&mut self) {
@@ -147,7 +160,7 @@ impl Address {
             return false;
         }
         self.announce_ms = now_ms + ANNOUNCE_PAUSES_MS.get(self.announced).unwrap_or(&refresh_ms);
-        self.announced = self.announced.saturating_add(1);
+        (self.announced, self.urgent) = (self.announced.saturating_add(1), false);
         true
     }
 

@@ -1,8 +1,7 @@
-//! Maintains the kernel state that LAN mode needs: multicast memberships, and *detours* for this machine's own traffic.
+//! Maintains the kernel state that LAN mode needs: multicast memberships, and routes for this machine's own traffic.
 //!
 //! The kernel cannot resolve an address that its own machine holds, because the machine does not receive its own
-//! requests. A detour is a static neighbour entry that maps such an address to the gateway's MAC address. The gateway
-//! sends the packets back, and they reach the XDP program like any others.
+//! requests. Such an address is therefore routed through the local link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,17 +10,14 @@ use std::net::{IpAddr, Ipv6Addr};
 use socket2::{Domain, Socket, Type};
 
 use super::Settings;
-use super::frames::{Mac, solicited_node};
+use super::frames::solicited_node;
 use crate::os::clock::mono_ms;
-use crate::os::interface::Interface;
 use crate::os::netlink::Netlink;
-use crate::os::netlink::hops::NeighbourKey;
-use crate::os::netlink::watch::Network;
 
 /// The number of groups that one socket joins. The kernel limits the memory of a socket's options.
 const GROUPS_PER_SOCKET: usize = 128;
 
-/// The interval at which the detours are compared with the kernel's neighbour table.
+/// The interval at which the routes are added again, in case another program has removed them.
 const RECONCILE_MS: u64 = 5_000;
 
 /// The state that this daemon has installed.
@@ -30,14 +26,9 @@ pub struct Kernel {
     groups: BTreeSet<(u32, Ipv6Addr)>,
     /// The sockets whose memberships make the card and snooping switches deliver solicitations.
     members: Vec<Socket>,
-    detours: BTreeMap<NeighbourKey, Mac>,
+    /// The routed addresses, each with the source address of its route.
+    routes: BTreeMap<IpAddr, Option<IpAddr>>,
     reconcile_ms: u64,
-}
-
-/// The MAC address of the gateway through which a worker reaches this machine's own address on an interface.
-fn gateway_mac(network: &Network, interface: &Interface, address: IpAddr) -> Option<Mac> {
-    let hop = network.hops.route(interface.source_for(address)?).hop()?;
-    (hop.src_mac == interface.mac()).then_some(hop.dst_mac)
 }
 
 impl Kernel {
@@ -63,45 +54,26 @@ impl Kernel {
         }
     }
 
-    /// Installs detours for the held addresses, and removes all others, including those of a previous daemon.
-    pub async fn set_detours(
-        &mut self,
-        netlink: &Netlink,
-        settings: &Settings,
-        network: &Network,
-        held: Vec<IpAddr>,
-    ) {
-        let detour = |address| {
+    /// Routes exactly the held addresses through the local link.
+    pub async fn set_routes(&mut self, netlink: &Netlink, settings: &Settings, held: Vec<IpAddr>) {
+        let source = |address: IpAddr| {
             let interface = settings.interface_of(address)?;
-            Some(((interface.index(), address), gateway_mac(network, interface, address)?))
+            let own = interface
+                .addresses
+                .iter()
+                .map(|(own, _)| *own)
+                .find(|own| own.is_ipv4() == address.is_ipv4());
+            interface.source_for(address).or(own)
         };
-        let wanted: BTreeMap<NeighbourKey, Mac> = held.into_iter().filter_map(detour).collect();
-        if wanted == self.detours && mono_ms() < self.reconcile_ms {
+        let wanted: BTreeMap<_, _> =
+            held.into_iter().map(|address| (address, source(address))).collect();
+        if wanted == self.routes && (wanted.is_empty() || mono_ms() < self.reconcile_ms) {
             return;
         }
         self.reconcile_ms = mono_ms() + RECONCILE_MS;
-        let mut existing: BTreeMap<NeighbourKey, Mac> = BTreeMap::new();
-        for interface in &settings.interfaces {
-            let index = interface.index();
-            let entries = netlink.neighbours(index).await.unwrap_or_default();
-            let entries = entries.into_iter().filter(|(_, entry)| entry.is_static);
-            existing.extend(entries.filter_map(|(ip, entry)| Some(((index, ip), entry.mac?))));
+        if let Err(error) = netlink.set_local_routes(&self.routes, &wanted).await {
+            tracing::warn!(%error, "programs on this machine may not reach the addresses that it holds");
         }
-        existing.retain(|key, _| {
-            settings.config.addresses.contains_key(&key.1) || self.detours.contains_key(key)
-        });
-        let mut result = Ok(());
-        for (key, mac) in &wanted {
-            if existing.remove(key) != Some(*mac) {
-                result = result.and(netlink.add_static_neighbour(key.0, key.1, *mac).await);
-            }
-        }
-        for (index, address) in existing.into_keys() {
-            result = result.and(netlink.remove_neighbour(index, address).await);
-        }
-        if let Err(error) = result {
-            tracing::warn!(%error, "cannot update the neighbour entries of the held addresses");
-        }
-        self.detours = wanted;
+        self.routes = wanted;
     }
 }

@@ -12,10 +12,13 @@ pub mod assign;
 pub mod frames;
 pub mod heartbeat;
 pub mod kernel;
+pub mod linked;
 pub mod machine;
 pub mod peers;
+pub mod preference;
 pub mod report;
 pub mod responder;
+pub mod second_link;
 pub mod service;
 pub mod view;
 
@@ -48,14 +51,17 @@ pub struct Settings {
     pub key: Key,
     /// The data interfaces. Heartbeats use the first.
     pub interfaces: Vec<Interface>,
-    /// The hosts on the first interface whose replies show that the LAN works.
-    pub neighbours: Vec<IpAddr>,
+    /// For each interface, the hosts whose replies show that its link works.
+    pub neighbours: [Vec<IpAddr>; 2],
 }
 
 impl Settings {
-    /// The interface in whose subnet an address lies.
+    /// The interface on which an address is answered: the one in whose subnet it lies, or the first for a VIP with
+    /// `outside-subnet`.
     pub fn interface_of(&self, address: IpAddr) -> Option<&Interface> {
-        self.interfaces.iter().find(|interface| interface.source_for(address).is_some())
+        let on_link =
+            self.interfaces.iter().find(|interface| interface.source_for(address).is_some());
+        on_link.or(self.interfaces.first().filter(|_| self.config.addresses.contains_key(&address)))
     }
 }
 

@@ -146,6 +146,11 @@ impl Peers {
         self.alive().any(|(_, peer)| now_ms >= peer.confirmed_ms + OVERDUE_MS)
     }
 
+    /// Whether a live director's heartbeat is late, and nothing else has arrived from the LAN since it became late.
+    pub fn any_unexplained(&self, now_ms: u64, lan_ms: u64) -> bool {
+        self.alive().any(|(_, peer)| (lan_ms..=now_ms).contains(&(peer.confirmed_ms + OVERDUE_MS)))
+    }
+
     /// Whether pages of a live director's newest table are missing.
     pub fn any_incomplete(&self) -> bool {
         self.alive().any(|(_, peer)| !peer.pages.is_empty())

@@ -60,7 +60,7 @@ pub fn detachment(lan: &Lan) -> Option<String> {
         Attachment::Listening | Attachment::Attached => None,
         Attachment::NoCarrier => Some(format!("interface {} has no carrier", interfaces())),
         Attachment::Silent => Some(format!(
-            "nothing arrives on {} from another director, a gateway or a backend",
+            "no other director, gateway or backend replies on {}",
             node.spec.interface
         )),
     }
@@ -90,27 +90,13 @@ pub fn config_problems(lan: &Lan, cluster: &ClusterState, spec: &ClusterSpec) ->
     let is_connected =
         |ip: &IpAddr| me.is_some_and(|m| m.connected.iter().any(|p| p.contains(*ip)));
     let pools = spec.lip_pool.iter().map(|pool| pool.address());
-    let addresses: BTreeSet<IpAddr> = spec.listeners.iter().map(|l| l.vip).chain(pools).collect();
+    let vips = spec.listeners.iter().filter(|l| !l.options.outside_subnet).map(|l| l.vip);
+    let addresses: BTreeSet<IpAddr> = vips.chain(pools).collect();
     for address in off_link(&settings, addresses.into_iter().filter(is_connected)) {
         problems.push(format!(
             "{address} is not in a subnet of a data interface: choose a free address in the subnet of {}",
             node.spec.interface
         ));
-    }
-    let backends = spec.groups.iter().flat_map(|group| &group.backends);
-    let backends = backends.map(|backend| backend.address.ip());
-    // Packets from the other directors' machines need a gateway as well.
-    let local = |ip: &IpAddr| {
-        let host = holdfast_schema::prefix::Prefix::host(*ip);
-        cluster.members.values().any(|member| member.connected.contains(&host))
-    };
-    for ip in backends.filter(local).collect::<BTreeSet<_>>() {
-        if !network.hops.gateways.keys().any(|(_, gateway)| gateway.is_ipv4() == ip.is_ipv4()) {
-            problems.push(format!(
-                "backend {ip} is on a director's machine, which needs a gateway that sends packets back to the LAN: \
-                 add a default route on the directors, or move the backend"
-            ));
-        }
     }
     problems
 }

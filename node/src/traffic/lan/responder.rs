@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use holdfast_director::wire::ethernet::TYPE_IPV6;
 use holdfast_schema::admin::AddressKind;
@@ -19,7 +19,7 @@ use socket2::{SockFilter, Socket};
 use super::frames::{self, ADVERTISEMENT, ICMP_V6, Message, SOLICITATION, TYPE_ARP};
 use super::heartbeat::{self, Rejection};
 use super::machine::{Machine, Output};
-use super::view::{Attachment, View};
+use super::view::View;
 use super::{Event, Lan, Settings};
 use crate::cluster::Shutdown;
 use crate::os::clock::mono_ms;
@@ -107,13 +107,15 @@ struct Responder<'n> {
     page: &'static SharedPage,
     sockets: &'n Sockets,
     machine: Machine,
+    /// The term before the guard's first release.
+    first_term: u64,
     /// The term and the offers that the machine has.
     offered: (u64, Option<Arc<DesiredRoutes>>),
     /// The requests to answer, each with the time at which its answer stops waiting.
     requests: Vec<(Message, u64)>,
-    /// The host that was last received on the first interface.
-    last_host: Option<IpAddr>,
-    link_checks: usize,
+    /// The host that was last received on each interface.
+    last_hosts: [Option<IpAddr>; 2],
+    link_checks: [usize; 2],
 }
 
 /// Runs until the daemon stops.
@@ -126,10 +128,12 @@ pub fn run(lan: &Lan, page: &'static SharedPage, forwarder: &ForwarderCell, sock
         page,
         sockets,
         machine: Machine::default(),
+        // Without a writable disk, successive daemons have the same boot count. Their terms must still increase.
+        first_term: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
         offered: (0, None),
         requests: Vec::new(),
-        last_host: None,
-        link_checks: 0,
+        last_hosts: [None; 2],
+        link_checks: [0; 2],
     };
     let mut configured: Option<Arc<Settings>> = None;
     while !lan.node.has_begun(Shutdown::Stopping) {
@@ -159,7 +163,7 @@ pub fn run(lan: &Lan, page: &'static SharedPage, forwarder: &ForwarderCell, sock
 impl Responder<'_> {
     /// Passes new offers to the machine, and returns whether there were any. Without a guard there are no offers.
     fn update_offers(&mut self) -> bool {
-        let term = self.page.releases.load(Ordering::Acquire);
+        let term = self.first_term + self.page.releases.load(Ordering::Acquire);
         let guarded = self.page.guard_state() == GuardState::Holding
             && self.page.current_command() == Command::Hold;
         let offers = guarded.then(|| self.lan.offers.load_full());
@@ -180,7 +184,8 @@ impl Responder<'_> {
         if let Some(view) = self.machine.take_view() {
             self.publish(view);
         }
-        if matches!(self.lan.view.load().attachment, Attachment::NoCarrier | Attachment::Silent) {
+        let view = self.lan.view();
+        if view.is_detached() || view.second_link_silent {
             self.lan.detached_ms.store(now_ms, Ordering::Relaxed);
         }
         for output in outputs.into_iter().take_while(|_| mono_ms() < now_ms + STALE_MS) {
@@ -224,16 +229,19 @@ impl Responder<'_> {
     fn on_message(&mut self, settings: &Settings, index: usize, message: Message, now_ms: u64) {
         let (interface, addresses) = (&settings.interfaces[index], &settings.config.addresses);
         let on_link = |address: &IpAddr| interface.source_for(*address).is_some();
-        let message = Message { target: message.target.filter(on_link), ..message };
         self.machine.on_message(&message, index == 0, now_ms);
         if settings.config.macs.contains(&message.mac) {
             return;
         }
         let host = message.sender.filter(|host| on_link(host) && !addresses.contains_key(host));
-        if index == 0 && host.is_some() {
-            self.last_host = host;
-        }
-        let Some(target) = message.target.filter(|t| addresses.contains_key(t)) else { return };
+        self.last_hosts[index] = host.or(self.last_hosts[index]);
+        let is_here = |target: &IpAddr| {
+            settings.interface_of(*target).is_some_and(|on| on.link == interface.link)
+        };
+        let Some(target) = message.target.filter(|t| addresses.contains_key(t) && is_here(t))
+        else {
+            return;
+        };
         // Every director resolves the client now, so that it loses no packet if it takes the address over.
         if let Some((host, forwarder)) = host.zip(self.forwarder.get()) {
             let _ = forwarder.tables().next_hop(&host.into());
@@ -264,9 +272,7 @@ impl Responder<'_> {
 
     fn publish(&self, view: View) {
         let old = self.lan.view();
-        let holders = |view: &View| view.addresses.values().map(|a| a.holder).collect::<Vec<_>>();
-        // Sessions move with an address, so denials are not authoritative for a while.
-        if holders(&view) != holders(&old) || view.alive != old.alive {
+        if view.moves_sessions_since(&old) {
             self.lan.node.record_change();
         }
         if view != *old {
@@ -293,17 +299,28 @@ impl Responder<'_> {
                 let frame = frames::request(interface.mac(), None, address);
                 self.send(interface, &frame, Some(Event::Probed));
             }
-            Output::CheckLink { urgent } => {
-                let known = &settings.neighbours;
-                let count = if urgent { LINK_CHECK_HOSTS.min(known.len()) } else { 0 };
-                let next = (0..count).map(|n| known[(self.link_checks + n) % known.len()]);
-                for host in self.last_host.into_iter().chain(next) {
-                    let frame = frames::request(first.mac(), first.source_for(host), host);
-                    self.send(first, &frame, None);
-                }
-                self.link_checks = self.link_checks.wrapping_add(count);
-            }
+            Output::CheckLink { urgent } => self.check_link(settings, 0, urgent),
+            Output::CheckSecondLink { urgent } => self.check_link(settings, 1, urgent),
         }
+    }
+
+    fn check_link(&mut self, settings: &Settings, index: usize, urgent: bool) {
+        let (Some(interface), known) =
+            (settings.interfaces.get(index), &settings.neighbours[index])
+        else {
+            return;
+        };
+        let count = if urgent { LINK_CHECK_HOSTS.min(known.len()) } else { 0 };
+        let next = (0..count).map(|n| known[(self.link_checks[index] + n) % known.len()]);
+        let last = self.last_hosts[index];
+        for host in last.into_iter().chain(next.filter(|host| Some(*host) != last)) {
+            self.send(
+                interface,
+                &frames::request(interface.mac(), interface.source_for(host), host),
+                None,
+            );
+        }
+        self.link_checks[index] = self.link_checks[index].wrapping_add(count);
     }
 
     fn send(&self, interface: &Interface, frame: &[u8], event: Option<Event>) {

@@ -13,6 +13,7 @@ use holdfast_schema::prefix::Prefix;
 use super::frames::mac_text;
 use super::heartbeat::Key;
 use super::kernel::Kernel;
+use super::linked::Linked;
 use super::machine::Config;
 use super::view::View;
 use super::{Lan, Settings};
@@ -27,10 +28,6 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// The interval at which the interfaces are read even if the network watcher reports no change.
 const REFRESH_MS: u64 = 2_000;
-
-/// The time for which the store must have reached a director before addresses move to or from that director. After a
-/// partition, the two directors use this time to register and replicate the sessions that only one of them has.
-const LINKED_MS: u64 = 2_000;
 
 /// A longer `guard-timeout` shows that the machines pause, and extends the timeouts of the heartbeats by the difference.
 const USUAL_GUARD_TIMEOUT_MS: u32 = 150;
@@ -51,16 +48,24 @@ fn settings(
     let vips = cluster.vips().into_iter().map(|vip| (vip, AddressKind::Vip));
     let mut addresses: BTreeMap<IpAddr, AddressKind> =
         cluster.lips.keys().map(|lip| (*lip, AddressKind::Lip)).chain(vips).collect();
-    addresses.retain(|address, _| interfaces.iter().any(|i| i.source_for(*address).is_some()));
+    let outside = cluster.spec.listeners.iter().filter(|listener| listener.options.outside_subnet);
+    let outside: BTreeSet<IpAddr> = outside.map(|listener| listener.vip).collect();
+    addresses.retain(|ip, _| {
+        outside.contains(ip) || interfaces.iter().any(|i| i.source_for(*ip).is_some())
+    });
     let is_director =
         |ip: &IpAddr| cluster.members.values().any(|m| m.connected.contains(&Prefix::host(*ip)));
-    let gateways = network.hops.gateways.keys().filter(|(index, _)| *index == first.index());
-    let backends = cluster.groups.values().flat_map(|group| group.backends.values());
-    let backends = backends.map(|backend| backend.spec.address.ip());
-    let neighbours: Vec<IpAddr> = (gateways.map(|(_, gateway)| *gateway).chain(backends))
-        .filter(|ip| first.source_for(*ip).is_some() && !is_director(ip))
-        .take(MAX_NEIGHBOURS)
-        .collect();
+    let hosts_on = |interface: &Interface| -> Vec<IpAddr> {
+        let gateways =
+            network.hops.gateways.keys().filter(|(index, _)| *index == interface.index());
+        let backends = cluster.groups.values().flat_map(|group| group.backends.values());
+        let backends = backends.map(|backend| backend.spec.address.ip());
+        (gateways.map(|(_, gateway)| *gateway).chain(backends))
+            .filter(|ip| interface.source_for(*ip).is_some() && !is_director(ip))
+            .take(MAX_NEIGHBOURS)
+            .collect()
+    };
+    let neighbours = [hosts_on(first), interfaces.get(1).map(hosts_on).unwrap_or_default()];
     let config = Config {
         me,
         incarnation,
@@ -71,7 +76,8 @@ fn settings(
         has_quorum,
         addresses,
         carrier: network.links.iter().all(|(_, link)| link.up && link.carrier),
-        has_neighbours: !neighbours.is_empty(),
+        has_neighbours: !neighbours[0].is_empty(),
+        checks_second_link: !neighbours[1].is_empty(),
     };
     let key = Key::derive(&cluster.cluster_id, &cluster.bucket_key);
     Some(Settings { config, key, interfaces, neighbours })
@@ -82,17 +88,12 @@ pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
     let node = &lan.node;
     let (mut cluster_changed, mut network_changed) = (node.store.cluster(), node.network.clone());
     let (mut kernel, mut logged) = (Kernel::default(), lan.view());
-    let mut up_since_ms: BTreeMap<DirectorId, u64> = BTreeMap::new();
+    let mut linked = Linked::default();
     let (mut refresh_ms, mut last_contact) = (0, (BTreeSet::new(), false));
     while !node.has_begun(Shutdown::Withdrawing) {
         let now_ms = mono_ms();
         let up = node.store.peers().into_iter().filter(|peer| peer.up);
-        up_since_ms = up
-            .map(|peer| (peer.id, up_since_ms.get(&peer.id).copied().unwrap_or(now_ms)))
-            .collect();
-        let linked = up_since_ms.iter().filter(|(_, since)| now_ms >= **since + LINKED_MS);
-        let linked: BTreeSet<DirectorId> = linked.map(|(id, _)| *id).collect();
-        let contact = (linked, node.store.has_quorum());
+        let contact = (linked.observe(up.map(|peer| peer.id), now_ms), node.store.has_quorum());
         let network = network_changed.borrow_and_update().clone();
         if (now_ms >= refresh_ms || contact != last_contact)
             && let (Some(cluster), Some(me), incarnation @ 1..) =
@@ -121,7 +122,7 @@ pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
         if let Some(settings) = lan.settings() {
             let (view, me) = (lan.view(), settings.config.me);
             let held = view.held_by(me).collect();
-            kernel.set_detours(&netlink, &settings, &network, held).await;
+            kernel.set_routes(&netlink, &settings, held).await;
             if !Arc::ptr_eq(&view, &logged) {
                 log_changes(&lan, &logged, &view, me);
                 logged = view;
@@ -131,7 +132,7 @@ pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
             Ok(()) = cluster_changed.changed() => refresh_ms = 0,
             Ok(()) = network_changed.changed() => {
                 let new = network_changed.borrow().clone();
-                if new.links != network.links || !new.hops.gateways.keys().eq(network.hops.gateways.keys()) {
+                if new.links != network.links || new.connected != network.connected || !new.hops.gateways.keys().eq(network.hops.gateways.keys()) {
                     refresh_ms = 0;
                 }
             }
@@ -139,14 +140,18 @@ pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
         }
     }
     if let Some(settings) = lan.settings() {
-        let network = node.network.borrow().clone();
-        kernel.set_detours(&netlink, &settings, &network, Vec::new()).await;
+        kernel.set_routes(&netlink, &settings, Vec::new()).await;
     }
 }
 
 fn log_changes(lan: &Lan, old: &View, new: &View, me: DirectorId) {
     if old.attachment != new.attachment {
         tracing::info!(from = ?old.attachment, to = ?new.attachment, "connection to the LAN");
+    }
+    match (old.second_link_silent, new.second_link_silent) {
+        (false, true) => tracing::warn!("no host replies on the second interface"),
+        (true, false) => tracing::info!("the second interface works again"),
+        _ => {}
     }
     for director in old.alive.symmetric_difference(&new.alive) {
         match new.alive.contains(director) {

@@ -54,6 +54,8 @@ impl AddressView {
 pub struct View {
     /// The state of this director's connection.
     pub attachment: Attachment,
+    /// Whether no host on the second data interface replies.
+    pub second_link_silent: bool,
     /// The directors with which this director exchanges heartbeats.
     pub alive: BTreeSet<DirectorId>,
     /// The VIPs and LIPs that are on the LAN.
@@ -61,6 +63,22 @@ pub struct View {
 }
 
 impl View {
+    /// Whether this director can reach the hosts on all its data interfaces.
+    pub fn is_usable(&self) -> bool {
+        self.attachment == Attachment::Attached && !self.second_link_silent
+    }
+
+    /// Whether this director has lost the LAN.
+    pub fn is_detached(&self) -> bool {
+        matches!(self.attachment, Attachment::NoCarrier | Attachment::Silent)
+    }
+
+    /// Whether a holder or the set of live directors has changed. Denials are then not authoritative for a while.
+    pub fn moves_sessions_since(&self, old: &View) -> bool {
+        let holders = |view: &View| view.addresses.values().map(|a| a.holder).collect::<Vec<_>>();
+        holders(self) != holders(old) || self.alive != old.alive
+    }
+
     /// The LIPs for which a host outside the cluster answers.
     pub fn conflicting_lips(&self) -> BTreeSet<IpAddr> {
         let lips = self.addresses.iter().filter(|(_, view)| view.kind == AddressKind::Lip);

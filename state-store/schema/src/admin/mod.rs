@@ -9,6 +9,7 @@
 //! | `POST /v1/cluster/init` | [`InitRequest`] | [`ChangeResponse`] |
 //! | `PUT /v1/cluster/format` | [`HoldRequest`] | [`ChangeResponse`] |
 //! | `POST /v1/cluster/authority` | | [`ChangeResponse`] |
+//! | `POST /v1/cluster/take-over` | | [`ChangeResponse`] |
 //! | `GET /v1/cluster/recover` | | [`RecoveryPlan`] |
 //! | `POST /v1/cluster/recover` | [`RecoverRequest`] | [`ChangeResponse`] |
 //! | `POST /v1/cluster/backup` | [`BackupRequest`] | [`BackupResponse`] |

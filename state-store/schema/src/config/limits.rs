@@ -113,3 +113,6 @@ pub const RULES: usize = 1_000;
 pub const ALL_RULES: usize = 10_000;
 /// Maximum number of groups in a rule's `split`.
 pub const SPLIT_GROUPS: usize = 16;
+
+/// The range of `return-after`.
+pub const RETURN_AFTER_MS: RangeInclusive<u32> = 0..=86_400_000;

@@ -176,6 +176,18 @@ settings! {
         /// out. `reject`: the client receives a TCP reset or an ICMP port unreachable error.
         "no-backend" no_backend: NoBackend => Kind::OneOf(NoBackend::WORDS);
     }
+    since 6 {
+        /// In LAN mode, the director that holds the VIP whenever it can. See docs/lan.md.
+        "preferred-holder" preferred_holder: Option<String> => Kind::Name, absent("the VIPs are spread evenly");
+        /// How long the preferred holder must be in service before the VIP returns to it.
+        "return-after" return_after_ms: Option<u32> => Kind::Millis(limits::RETURN_AFTER_MS),
+            only(&[Only::With("preferred-holder")]), absent("`\"30s\"`");
+        /// In LAN mode, VIPs with the same address group have the same holder.
+        "address-group" address_group: Option<String> => Kind::Name,
+            absent("the VIPs of all listeners with this listener's `group`");
+        /// In LAN mode, whether the VIP may lie outside the directors' subnets. It is then answered on `interface`.
+        "outside-subnet" outside_subnet: bool => Kind::Bool;
+    }
     nested {
         /// The keys that proxies apply.
         #[serde(flatten)]

@@ -5,6 +5,7 @@
 //! docs/configuration.md are derived. [`mod@validate`] checks the rules that involve more than one key. The parsers do
 //! not stop at the first error: they report every error, each with its line and a hint.
 
+mod address_groups;
 mod backend;
 mod cluster_file;
 mod discovery;
@@ -40,6 +41,7 @@ mod value;
 mod values;
 mod write;
 
+pub use address_groups::AddressGroup;
 pub use backend::{BackendSpec, endpoint_text};
 pub use cluster_file::{CheckedCluster, check_cluster, parse_cluster, parse_rule};
 pub use discovery::{AddressFamily, DiscoverySpec, DiscoveryType, EtcdEndpoint};

@@ -53,6 +53,11 @@ pub struct NodeSpec {
     pub check_user: String,
     /// The folder with the password files of health checks.
     pub check_passwords: PathBuf,
+    /// The program in `check_programs` that receives notifications.
+    pub notify_program: Option<String>,
+    /// The URL that receives notifications. It may contain a secret.
+    #[serde(skip)]
+    pub notify_url: Option<String>,
     /// Route announcement settings. With `None` nothing is announced, which suits tests and trials.
     pub announce: Option<AnnounceSpec>,
     /// The guard withdraws the routes if the daemon sends no heartbeat for this many milliseconds.

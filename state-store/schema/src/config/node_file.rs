@@ -49,6 +49,26 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
         top.invalid("check-user", "cannot be \"root\"", hint);
     }
     let check_passwords = top.path("check-passwords");
+    let notify_program = top.name("notify-program");
+    if notify_program.is_some() && check_programs.is_none() {
+        top.invalid(
+            "notify-program",
+            "needs `check-programs`",
+            "name the folder that contains the program",
+        );
+    }
+    let notify_url = top.text("notify-url");
+    let is_url = |url: &str| {
+        let rest = url.strip_prefix("http://").or(url.strip_prefix("https://"));
+        let host = rest.and_then(|rest| rest.split(['/', '?']).next());
+        host.is_some_and(|host| !host.is_empty() && !host.contains('@'))
+            && url.bytes().all(|b| b.is_ascii_graphic())
+    };
+    if notify_url.as_deref().is_some_and(|url| !is_url(url)) {
+        let hint =
+            "write it like \"https://hooks.example.com/path\", without a user name or spaces";
+        top.invalid("notify-url", "is not an http or https URL", hint);
+    }
     let guard_timeout_ms = top.millis("guard-timeout");
     let udp_ask_ms = top.millis("udp-ask");
     let interfaces = [interface.as_deref(), second_interface.as_deref()];
@@ -74,6 +94,8 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
         check_programs,
         check_user: check_user?,
         check_passwords: check_passwords?,
+        notify_program,
+        notify_url,
         announce,
         guard_timeout_ms: guard_timeout_ms?,
         udp_ask_ms: udp_ask_ms?,

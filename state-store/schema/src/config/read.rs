@@ -410,6 +410,10 @@ impl<'r, 'd> Table<'r, 'd> {
         self.typed(name)
     }
 
+    pub(super) fn text(&self, name: &str) -> Option<String> {
+        self.typed(name)
+    }
+
     pub(super) fn boolean(&self, name: &str) -> Option<bool> {
         self.typed(name)
     }

@@ -86,7 +86,8 @@ fn rebuild() -> Rebuild {
             entries.iter().map(|e| codec::decode(e).unwrap()).collect();
         let lost = [2, 3].map(DirectorId);
         recover(&mut record, &entries, DirectorId(1), &lost, "test").map_err(|r| r.message)?;
-        Ok((record.cluster.control.generation, control_records(&record)))
+        let (generation, records) = (record.cluster.control.generation, control_records(&record));
+        Ok(crate::raft::Rebuilt { generation, records, learners: Vec::new() })
     })
 }
 

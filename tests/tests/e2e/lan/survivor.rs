@@ -38,10 +38,6 @@ fn learner_serves_alone_without_gateway() -> Result<()> {
     let served = |what: &str| eventually(what, TIMEOUT, || sources(&lab, &vip));
     let used = served("the listener serves")?;
 
-    let local = lab.text("/directors/1/addr")?;
-    let refusal = cluster.holdfast(&format!("backend add site local {local}:8081")).err();
-    ensure!(format!("{refusal:?}").contains("needs a gateway"), "{refusal:?}");
-
     // The second backend uses IPv6, so it can take an IPv4 LIP without any effect on its own connections.
     let lip = used.iter().find(|lip| lip.starts_with("10.")).context("no IPv4 LIP was used")?;
     let host = lab.text("/backends/1/netns")?;

@@ -3,6 +3,7 @@
 mod bgp;
 mod lan;
 mod machine;
+mod readme;
 
 use std::time::Duration;
 

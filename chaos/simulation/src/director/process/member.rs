@@ -7,6 +7,7 @@ use holdfast_node::cluster::summary::{SUMMARY_LIFETIME_MS, Summary};
 use holdfast_node::routing::announce::flush::{self, FlushQuery};
 use holdfast_node::routing::announce::machine::Stage;
 use holdfast_node::routing::announce::view;
+use holdfast_node::traffic::lan::view::View;
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
 use holdfast_schema::format::Format;
 use holdfast_state_store::liveness::{CommittedMember, Verdict};
@@ -21,6 +22,7 @@ const SUMMARY_INTERVAL_US: u64 = 500_000;
 const PLANNED_CHECK_INTERVAL_US: u64 = 1_000_000;
 const FORMAT_CHECK_INTERVAL_US: u64 = 1_000_000;
 const ANNOUNCE_INTERVAL_US: u64 = 20_000;
+const SILENT_MS: u64 = 1_000;
 
 impl Process {
     /// Applies the current membership. Returns whether the witnesses have changed for any young session that this
@@ -116,8 +118,11 @@ impl Process {
         }
         self.due.announce_us = now_us + ANNOUNCE_INTERVAL_US;
         let behind = self.tables.revision != self.cluster.revision;
-        let problems =
-            [behind.then_some("configuration"), self.is_copying().then_some("persistence")];
+        let problems = [
+            behind.then_some("configuration"),
+            self.is_copying().then_some("persistence"),
+            self.is_detached.then_some("LAN"),
+        ];
         let local_reasons = problems.into_iter().flatten().map(str::to_owned).collect();
         let counters = self.packets.counters();
         let summaries = |id: DirectorId| {
@@ -174,6 +179,27 @@ impl Process {
     /// service through the same steps as a joining director.
     pub fn on_routes_withdrawn(&mut self, now_us: u64) {
         self.announcer.on_withdrawn(now_us / 1_000, "the guard released the routes");
+    }
+
+    /// The other directors whose heartbeats arrive and that are not declared down.
+    pub fn reached_peers(&self, now_ms: u64) -> impl Iterator<Item = DirectorId> + use<'_> {
+        others(self.me, &self.cluster).into_iter().filter(move |id| {
+            self.liveness.last_heartbeat(now_ms, *id).is_some_and(|(age_ms, _)| age_ms < SILENT_MS)
+        })
+    }
+
+    /// Handles a new view of the LAN thread.
+    pub fn observe_lan(&mut self, now_ms: u64, old: &View, new: &View) {
+        self.is_detached = new.is_detached();
+        if new.moves_sessions_since(old) {
+            self.changed_ms = now_ms;
+        }
+    }
+
+    /// Continues after a pause of all directors, in which none can have taken over.
+    pub fn resume_with_others(&mut self, now_us: u64) {
+        self.last_turn_us = now_us;
+        self.packets.discard();
     }
 
     /// Whether the director is in service.

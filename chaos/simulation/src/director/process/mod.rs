@@ -178,6 +178,8 @@ pub struct Process {
     last_turn_us: u64,
     due: DueTimes,
     stage: &'static str,
+    /// Whether the director has lost the LAN.
+    is_detached: bool,
 }
 
 /// Builds a director's next hops. Every host is reached through the router, except backends on the directors' subnet.
@@ -276,6 +278,7 @@ impl Process {
             last_turn_us: now_us,
             due: DueTimes::default(),
             stage: "down",
+            is_detached: false,
             tables: Arc::new(tables),
             cluster,
             table,

@@ -5,6 +5,7 @@ mod barrier;
 mod commands;
 mod confirmations;
 mod disks;
+mod pair;
 mod stalls;
 mod status;
 mod store_message;
@@ -20,6 +21,7 @@ use holdfast_schema::cluster::{
 use holdfast_schema::session::{SessionChange, SessionSink};
 use holdfast_state_store::codec::disk::ShardGeneration;
 use holdfast_state_store::codec::wire::Address;
+use holdfast_state_store::control::take_over::Superseded;
 use holdfast_state_store::metrics::Metrics;
 use holdfast_state_store::simulation::{
     ControlMachine, Driver, DriverConfig, Feed, Group, GroupState, Input, Published, ReplicaKey,
@@ -88,6 +90,8 @@ pub struct SimStore {
     pub quiescent_wakes: u64,
     /// Number of heartbeats that were sent while the session groups were quiescent.
     pub quiescent_sessions: u64,
+    /// This director's revisions that a take-over has superseded, until the leader has archived them.
+    pub superseded: Vec<Superseded>,
     survey_state: SurveyState,
     stalls: Stalls,
     /// The driver that had a fatal error, if any, and the reason.
@@ -127,8 +131,10 @@ impl SimStore {
             shards: identity.generations.iter().map(shard_generation).collect(),
             ca_key: String::new(),
         });
-        let replica_key =
-            ReplicaKey { group: Address::CONTROL, generation: 1, replica: u64::from(me.0) };
+        let replica_key = stored_replica(&disks.control.database(), Address::CONTROL)
+            .ok()
+            .flatten()
+            .expect("the control group's replica is on the disk");
         let config = config("control", true, &metrics, seed);
         let load = {
             let published = published.clone();
@@ -176,6 +182,7 @@ impl SimStore {
             new_replica_ids: 0,
             quiescent_wakes: 0,
             quiescent_sessions: 0,
+            superseded: Vec::new(),
             survey_state: SurveyState::default(),
             stalls: Stalls::default(),
             failed: None,
@@ -458,6 +465,12 @@ impl SimStore {
         let Some(view) = self.published.view() else { return };
         if self.view.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, &view)) {
             return;
+        }
+        let generation = view.cluster.control.generation;
+        if let Some(old) =
+            self.view.take().filter(|old| old.cluster.control.generation < generation)
+        {
+            self.follow_take_over(&old, &view);
         }
         self.cluster = view.cluster.clone();
         {

@@ -56,9 +56,29 @@ impl Programs {
 
     /// Runs a target's program. Its process group is killed when the program exits or this future is dropped.
     pub async fn run(&self, target: &Target) -> Result<(), Failure> {
-        let path = self.find(target.health.check.program.as_deref().unwrap_or_default())?;
+        let port = Some(target.address.port()).filter(|port| *port != 0);
+        let variables = [
+            ("HOLDFAST_ADDRESS", target.address.ip().to_string()),
+            ("HOLDFAST_PORT", port.map(|port| port.to_string()).unwrap_or_default()),
+            ("HOLDFAST_BACKEND", target.name.to_string()),
+            ("HOLDFAST_GROUP", target.group.to_string()),
+        ];
+        let check = &target.health.check;
+        self.run_named(check.program.as_deref().unwrap_or_default(), &check.arguments, &variables)
+            .await
+    }
+
+    /// Like [`Programs::run`], for any program of the folder.
+    pub async fn run_named(
+        &self,
+        name: &str,
+        arguments: &[String],
+        variables: &[(&str, String)],
+    ) -> Result<(), Failure> {
+        let path = self.find(name)?;
         let failed = |error| Failure::of_local_io(&format!("run {}", path.display()), &error);
-        let (mut process, mut output, errors) = self.start(&path, target).map_err(failed)?;
+        let (mut process, mut output, errors) =
+            self.start(&path, arguments, variables).map_err(failed)?;
         let mut kept = Vec::new();
         let status = tokio::select! {
             status = process.wait() => status.map_err(failed)?,
@@ -94,22 +114,19 @@ impl Programs {
     fn start(
         &self,
         program: &Path,
-        target: &Target,
+        arguments: &[String],
+        variables: &[(&str, String)],
     ) -> io::Result<(Process, pipe::Receiver, pipe::Receiver)> {
         let ((output_writer, output), (error_writer, errors)) = (pipe::pipe()?, pipe::pipe()?);
-        let port = Some(target.address.port()).filter(|port| *port != 0);
         // Options such as `uid` and `pre_exec` must not be used here, because they make the standard library fork.
         let child = Command::new(&self.launcher)
             .arg0(launcher::NAME)
             .arg(&self.user)
             .arg(program)
-            .args(&target.health.check.arguments)
+            .args(arguments)
             .env_clear()
             .env("PATH", PATH)
-            .env("HOLDFAST_ADDRESS", target.address.ip().to_string())
-            .env("HOLDFAST_PORT", port.map(|port| port.to_string()).unwrap_or_default())
-            .env("HOLDFAST_BACKEND", &target.name)
-            .env("HOLDFAST_GROUP", &target.group)
+            .envs(variables.iter().cloned())
             .stdin(Stdio::null())
             .stdout(output_writer.into_blocking_fd()?)
             .stderr(error_writer.into_blocking_fd()?)

@@ -146,6 +146,7 @@ pub struct Machine {
     changed_ms: u64,
     quorum_since_ms: Option<u64>,
     quorum_lost_ms: Option<u64>,
+    leader_wait_ms: u64,
     cut_off: bool,
     last_desired: DesiredLevels,
     recent_requests: Vec<(ClusterRequest, u64)>,
@@ -166,12 +167,18 @@ impl Machine {
             changed_ms: now_ms,
             quorum_since_ms: None,
             quorum_lost_ms: Some(now_ms),
+            leader_wait_ms: LEADER_WAIT_MS,
             cut_off: false,
             last_desired: DesiredLevels::default(),
             recent_requests: Vec::new(),
             stale_change_id: None,
             not_ready_reasons: vec!["just started".to_owned()],
         }
+    }
+
+    /// Skips the wait for a leader, because this director's store is not running.
+    pub fn expect_no_leader(&mut self) {
+        self.leader_wait_ms = 0;
     }
 
     /// The current stage.
@@ -313,7 +320,7 @@ impl Machine {
             self.enter(Stage::Planning, inputs.now_ms);
         } else if let Some(lost) = self.quorum_lost_ms
             && inputs.local_problems.is_empty()
-            && inputs.now_ms >= lost.max(self.since_ms) + LEADER_WAIT_MS
+            && inputs.now_ms >= lost.max(self.since_ms) + self.leader_wait_ms
         {
             // No leader has appeared. All directors may be waiting for each other, so announce the routes of the last
             // known configuration at lowered preference.

@@ -5,7 +5,7 @@
 //! they hold in heartbeats, and each of them computes the same [assignment](super::assign). In a move between two live
 //! directors, the old holder answers until the new holder has taken the address.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
 use holdfast_schema::admin::AddressKind;
@@ -16,6 +16,7 @@ use super::assign::{Table, assign};
 use super::frames::{Mac, Message};
 use super::heartbeat::{Entry, Heartbeat, MAX_PAGES, PAGE_ENTRIES, Stamp};
 use super::peers::{DEAD_MS, Peers};
+use super::second_link::SecondLink;
 use super::view::{AddressView, Attachment, View};
 use crate::os::netlink::routes::DesiredRoutes;
 
@@ -49,6 +50,16 @@ const WATCH_MS: u64 = 5_000;
 /// The maximum number of probes and announcements in one step.
 const BURST: usize = 128;
 
+/// The maximum number of ARP frames in one second for announcements and probes. Switches with ARP inspection disable a
+/// port at more than 15, and link checks and answers need the rest.
+const ARP_RATE: usize = 10;
+
+/// The rate is limited only up to this number of IPv4 addresses. A takeover of more exceeds it with its first frames.
+const MAX_LIMITED_ADDRESSES: usize = 6;
+
+/// A director whose second link is silent adds this to its offers, which makes them worse than those of a drain.
+const METRIC_SILENT: u16 = 1_000;
+
 /// The inputs that change rarely.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Config {
@@ -72,6 +83,8 @@ pub struct Config {
     pub carrier: bool,
     /// Whether the LAN has a gateway or a backend. Only then does silence show that this director has lost the LAN.
     pub has_neighbours: bool,
+    /// Whether there is a second data interface with hosts that link checks can use.
+    pub checks_second_link: bool,
 }
 
 /// A frame to send.
@@ -88,6 +101,11 @@ pub enum Output {
         /// Whether a takeover or a release depends on the reply.
         urgent: bool,
     },
+    /// Send a request on the second data interface, and to further hosts if `urgent` is set.
+    CheckSecondLink {
+        /// Whether the previous request went unanswered.
+        urgent: bool,
+    },
 }
 
 /// The state machine of one director.
@@ -100,7 +118,7 @@ pub struct Machine {
     addresses: BTreeMap<IpAddr, Address>,
     attachment: Attachment,
     attached_ms: u64,
-    /// The last time at which anything was received from the LAN.
+    /// The last time at which a host or a director on the LAN showed that it receives this director's frames.
     lan_ms: Option<u64>,
     stepped_ms: u64,
     /// The live directors to and from which addresses may move.
@@ -116,6 +134,10 @@ pub struct Machine {
     heartbeat_ms: u64,
     link_check_ms: u64,
     addresses_due_ms: u64,
+    second_link: SecondLink,
+    second_link_silent: bool,
+    /// The times of the last second's ARP frames.
+    arp_frames: VecDeque<u64>,
 }
 
 impl Machine {
@@ -127,6 +149,9 @@ impl Machine {
         self.addresses.retain(|address, _| config.addresses.contains_key(address));
         for address in config.addresses.keys() {
             self.addresses.entry(*address).or_default();
+        }
+        if config.macs != self.config.macs {
+            self.addresses.values_mut().for_each(Address::announce_now);
         }
         self.peers.slack_ms = config.slack_ms;
         self.peers.retain(|id| config.others.contains(id));
@@ -151,8 +176,11 @@ impl Machine {
             return false;
         }
         let me = (self.config.me, self.config.incarnation);
+        let is_mutual = heartbeat.receives.contains(&me);
         let Some(effect) = self.peers.receive(heartbeat, me, now_ms) else { return false };
-        self.lan_ms = Some(now_ms);
+        if is_mutual {
+            self.lan_ms = Some(now_ms);
+        }
         self.dirty |= effect.changed;
         self.table_requested |= effect.needs_table;
         true
@@ -163,8 +191,12 @@ impl Machine {
         if self.config.macs.contains(&message.mac) {
             return;
         }
-        if first_interface {
-            self.lan_ms = Some(now_ms);
+        // Only a reply shows that the link carries frames in both directions.
+        if message.target.is_none() && !self.peers.has_mac(message.mac) {
+            match first_interface {
+                true => self.lan_ms = Some(now_ms),
+                false => self.second_link.on_reply(),
+            }
         }
         if let Some(address) = message.sender.and_then(|sender| self.addresses.get_mut(&sender))
             && !self.peers.has_mac(message.mac)
@@ -189,6 +221,13 @@ impl Machine {
     /// Advances the machine. Call this before answering any request.
     pub fn step(&mut self, now_ms: u64) -> Vec<Output> {
         self.track_attachment(now_ms);
+        let checks_second = self.config.checks_second_link && self.config.carrier;
+        let second_check = self.second_link.poll(now_ms).filter(|_| checks_second);
+        if !checks_second {
+            self.second_link.on_reply();
+        }
+        let is_silent = self.second_link.is_silent(self.config.slack_ms);
+        self.dirty |= std::mem::replace(&mut self.second_link_silent, is_silent) != is_silent;
         self.dirty |= self.peers.expire(now_ms, self.lan_ms.unwrap_or(0));
         let movable = self.peers.alive().filter(|(id, peer)| {
             self.config.linked.contains(id)
@@ -212,6 +251,7 @@ impl Machine {
         if self.config.carrier && !self.config.others.is_empty() {
             self.check_link(now_ms, &mut out);
         }
+        out.extend(second_check.map(|urgent| Output::CheckSecondLink { urgent }));
         out
     }
 
@@ -239,6 +279,10 @@ impl Machine {
         }
         let paused_ms = now_ms - std::mem::replace(&mut self.stepped_ms, now_ms);
         let stalled = paused_ms > STALL_MS + slack_ms && !alone;
+        if stalled {
+            // The LAN was not observed during the pause.
+            self.lan_ms = self.lan_ms.map(|at_ms| now_ms.min(at_ms + paused_ms));
+        }
         let attachment = match self.attachment {
             _ if !self.config.carrier => Attachment::NoCarrier,
             _ if self.lan_ms.is_none_or(|at| now_ms >= at + DETACHED_MS + slack_ms) => {
@@ -256,11 +300,9 @@ impl Machine {
         if attachment == self.attachment {
             return;
         }
-        if attachment != Attachment::Attached {
+        if matches!(attachment, Attachment::NoCarrier | Attachment::Silent) {
             // Other hosts may take the addresses while this director is away, so all are probed again.
             self.addresses.values_mut().for_each(Address::reset);
-        }
-        if matches!(attachment, Attachment::NoCarrier | Attachment::Silent) {
             self.peers.expire_all();
         }
         (self.attachment, self.dirty) = (attachment, true);
@@ -271,6 +313,9 @@ impl Machine {
         let entry = |((ip, kind), address): ((&IpAddr, &AddressKind), &Address)| {
             let offer = self.offers.get(ip).filter(|_| attached && address.is_usable());
             let offer = offer.map(|metric| u16::try_from(*metric).unwrap_or(u16::MAX));
+            let offer = offer.map(|metric| {
+                metric.saturating_add(u16::from(self.second_link_silent) * METRIC_SILENT)
+            });
             let (held, foreign) = (address.is_held(), address.foreign());
             (*ip, Entry { kind: *kind, offer, held, takes: address.takes(), foreign })
         };
@@ -309,13 +354,22 @@ impl Machine {
                 // justified only if the new holder is still part of the cluster.
                 let may_move_from = |id| {
                     let Config { linked, has_quorum, .. } = &self.config;
-                    self.movable.contains(id)
-                        && (linked.contains(id) || *has_quorum || entry.kind == AddressKind::Lip)
+                    let offer = others
+                        .iter()
+                        .find(|(other, _)| other == id)
+                        .and_then(|(_, t)| t.get(ip)?.offer);
+                    offer > Some(METRIC_SILENT)
+                        || self.movable.contains(id)
+                            && (linked.contains(id)
+                                || *has_quorum
+                                || entry.kind == AddressKind::Lip)
                 };
                 if !entry.held && informed && rivals.iter().all(may_move_from) {
                     address.take();
                 }
-            } else if wanted.is_some_and(|id| rivals.contains(&id) && self.movable.contains(&id)) {
+            } else if wanted.is_some_and(|id| {
+                rivals.contains(&id) && (self.movable.contains(&id) || self.second_link_silent)
+            }) {
                 address.release();
             }
             self.dirty |= address.is_held() != entry.held;
@@ -334,7 +388,12 @@ impl Machine {
             addresses.insert(*ip, view);
         }
         let alive = peers.alive().map(|(id, _)| id).collect();
-        self.view = Some(View { attachment: self.attachment, alive, addresses });
+        self.view = Some(View {
+            attachment: self.attachment,
+            second_link_silent: self.second_link_silent,
+            alive,
+            addresses,
+        });
         let table: Vec<_> = self.own_table().into_iter().take(MAX_PAGES * PAGE_ENTRIES).collect();
         if table != self.table {
             (self.table, self.version) = (table, self.version.wrapping_add(1));
@@ -344,20 +403,40 @@ impl Machine {
 
     fn poll_addresses(&mut self, now_ms: u64, out: &mut Vec<Output>) {
         let watch_ms = WATCH_MS.max(self.addresses.len() as u64 * WATCH_MS / 100);
-        for (ip, address) in &mut self.addresses {
-            if out.len() < BURST && address.poll_announcement(now_ms, 6 * watch_ms) {
-                out.push(Output::Announce(*ip));
-            }
-        }
-        for (ip, address) in &mut self.addresses {
-            let before = (address.is_usable(), address.foreign());
-            if out.len() < BURST && address.poll_probe(now_ms, watch_ms) {
-                out.push(Output::Probe(*ip));
+        let is_limited = self
+            .addresses
+            .keys()
+            .take_while(|ip| ip.is_ipv4())
+            .nth(MAX_LIMITED_ADDRESSES)
+            .is_none();
+        let frames = &mut self.arp_frames;
+        frames.retain(|at_ms| now_ms < at_ms + 1_000);
+        let mut postponed = false;
+        // Urgent announcements come first, then the probes, and then the repeated announcements.
+        for (probes, repeats) in [(false, false), (true, false), (false, true)] {
+            for (ip, address) in &mut self.addresses {
+                let cost = usize::from(is_limited && ip.is_ipv4()) * if probes { 1 } else { 2 };
+                if out.len() >= BURST || !(probes || repeats || address.is_urgent()) {
+                    continue;
+                }
+                if (probes || repeats) && cost > 0 && frames.len() + cost > ARP_RATE {
+                    postponed = true;
+                    continue;
+                }
+                let before = (address.is_usable(), address.foreign());
+                match probes {
+                    true if address.poll_probe(now_ms, watch_ms) => out.push(Output::Probe(*ip)),
+                    false if address.poll_announcement(now_ms, 6 * watch_ms) => {
+                        out.push(Output::Announce(*ip))
+                    }
+                    _ => continue,
+                }
                 self.dirty |= before != (address.is_usable(), address.foreign());
+                frames.extend(std::iter::repeat_n(now_ms, cost));
             }
         }
-        let due = self.addresses.values().map(Address::due_ms);
-        self.addresses_due_ms = due.min().unwrap_or(u64::MAX);
+        let due_ms = self.addresses.values().map(Address::due_ms).min().unwrap_or(u64::MAX);
+        self.addresses_due_ms = if postponed { due_ms.max(now_ms + URGENT_MS) } else { due_ms };
     }
 
     /// Sends the whole table if it is new or was requested, and otherwise one page in each interval.
@@ -396,7 +475,7 @@ impl Machine {
     /// Provokes a reply from the LAN, to distinguish the failure of another director from the loss of the LAN.
     fn check_link(&mut self, now_ms: u64, out: &mut Vec<Output>) {
         let silent_ms = self.lan_ms.map_or(u64::MAX, |at| now_ms.saturating_sub(at));
-        let overdue = self.peers.any_overdue(now_ms) && silent_ms >= URGENT_MS;
+        let overdue = self.peers.any_unexplained(now_ms, self.lan_ms.unwrap_or(0));
         let interval_ms = if silent_ms >= DETACHED_MS { LINK_CHECK_MS } else { URGENT_MS };
         if (overdue || silent_ms >= LINK_CHECK_MS) && now_ms >= self.link_check_ms + interval_ms {
             self.link_check_ms = now_ms;

@@ -28,6 +28,9 @@ struct Director {
     /// Directors exchange frames only within one segment. Segments 0 and 1 have a gateway.
     segment: u8,
     deaf: bool,
+    second_link_broken: bool,
+    /// The times of its ARP frames on the first interface.
+    arp_frames: Vec<u64>,
     inbox: Vec<(u64, Frame)>,
     due_ms: u64,
     view: View,
@@ -84,6 +87,7 @@ impl Lan {
             addresses: (0..self.vips).map(|n| (vip(n), AddressKind::Vip)).collect(),
             carrier: true,
             has_neighbours: true,
+            checks_second_link: true,
         };
         self.directors[n] = Director { segment: self.directors[n].segment, ..Director::default() };
         self.directors[n].machine.configure(config);
@@ -120,6 +124,13 @@ impl Lan {
     fn send(&mut self, from: usize, output: Output) {
         let claim =
             |mac, address| Frame::Message(Message { mac, sender: Some(address), target: None });
+        let frames = match output {
+            Output::Announce(_) => 2,
+            Output::Probe(_) => 1,
+            Output::CheckLink { urgent } => 1 + 2 * usize::from(urgent),
+            Output::Heartbeat(_) | Output::CheckSecondLink { .. } => 0,
+        };
+        self.directors[from].arp_frames.extend(std::iter::repeat_n(self.now_ms, frames));
         match output {
             Output::Heartbeat(heartbeat) => {
                 self.broadcast(from, || Frame::Heartbeat(heartbeat.clone()));
@@ -138,7 +149,11 @@ impl Lan {
             Output::CheckLink { .. } if self.directors[from].segment < 2 => {
                 self.deliver(from, claim(GATEWAY, vip(254)));
             }
-            Output::Probe(_) | Output::CheckLink { .. } => {}
+            Output::CheckSecondLink { .. } if !self.directors[from].second_link_broken => {
+                let reply = Message { mac: GATEWAY, sender: Some(vip(253)), target: None };
+                self.directors[from].machine.on_message(&reply, false, self.now_ms);
+            }
+            Output::Probe(_) | Output::CheckLink { .. } | Output::CheckSecondLink { .. } => {}
         }
     }
 
@@ -397,5 +412,61 @@ fn random_faults_end_with_one_announced_holder_each() {
             lan.announcements <= announcements + usize::from(lan.vips),
             "seed {seed}: flapping"
         );
+    }
+}
+
+#[test]
+fn new_mac_address_is_announced_at_once() {
+    let mut lan = Lan::settled(2, 2);
+    lan.caches.clear();
+    (0..2).for_each(|n| lan.reconfigure(n, |config| config.macs[1] = mac(n + 10)));
+    lan.run(URGENT_MS);
+    lan.assert_settled("after the change");
+}
+
+#[test]
+fn silent_second_link_moves_the_addresses_unless_all_are_silent() {
+    let mut lan = Lan::settled(2, 2);
+    // The directors may have lost their own connection with that link.
+    (0..2).for_each(|n| {
+        lan.reconfigure(n, |config| (config.linked, config.has_quorum) = Default::default())
+    });
+    lan.directors[0].second_link_broken = true;
+    lan.run(1_200);
+    assert_eq!(lan.all_holders(), [[1], [1]]);
+    assert!(lan.directors[0].view.second_link_silent && !lan.directors[1].view.second_link_silent);
+    lan.directors[1].second_link_broken = true;
+    lan.run(3_000);
+    assert_eq!(lan.all_holders(), [[1], [1]]);
+    lan.directors[0].second_link_broken = false;
+    lan.run(400);
+    assert_eq!(lan.all_holders(), [[0], [0]]);
+}
+
+#[test]
+fn addresses_are_held_again_soon_after_a_pause_of_all_directors() {
+    for pause_ms in [500, 5_000] {
+        let mut lan = Lan::settled(2, 2);
+        for (frozen, ms) in [(true, pause_ms), (false, LISTEN_MS + 2 * URGENT_MS)] {
+            lan.directors.iter_mut().for_each(|director| director.frozen = frozen);
+            lan.run(ms);
+        }
+        lan.assert_settled(&format!("after {pause_ms} ms"));
+    }
+}
+
+#[test]
+fn small_site_stays_below_the_rate_of_arp_inspection() {
+    for vips in 1..=MAX_LIMITED_ADDRESSES as u8 {
+        let mut lan = Lan::settled(2, vips);
+        for frozen in [true, false] {
+            lan.directors[0].frozen = frozen;
+            lan.run(20_000);
+        }
+        lan.assert_settled("after the return");
+        for director in &lan.directors {
+            let burst = director.arp_frames.windows(16).find(|times| times[15] < times[0] + 1_000);
+            assert_eq!(burst, None, "{vips} addresses");
+        }
     }
 }

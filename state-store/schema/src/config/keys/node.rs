@@ -130,6 +130,17 @@ pub static NODE: Section = Section {
              cluster's configuration can have them sent to any server. The cluster file cannot name a file outside it.",
         ).default("\"/etc/holdfast/passwords\""),
         Key::new(
+            "notify-program",
+            Kind::Name,
+            "The program in `check-programs` that runs when an address, a director or a backend changes its state. \
+             See docs/monitoring.md.",
+        ).absent("no program is run"),
+        Key::new(
+            "notify-url",
+            Kind::Text,
+            "The `http` or `https` URL to which these changes are posted as JSON.",
+        ).absent("nothing is posted"),
+        Key::new(
             "guard-timeout",
             Kind::Millis(limits::GUARD_TIMEOUT_MS),
             "How long the control loop or a worker may go without a heartbeat before the guard withdraws the routes. An \

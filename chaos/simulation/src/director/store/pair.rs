@@ -1,0 +1,39 @@
+//! Carries out take-overs in a pair, and follows those of the other director.
+
+use holdfast_state_store::codec::wire::Address;
+use holdfast_state_store::control::take_over::{self, Superseded};
+use holdfast_state_store::simulation::{Input, Rebuild, View, archiving, taking_over};
+use tokio::sync::oneshot;
+
+use super::{DriverKind, SimStore};
+
+impl SimStore {
+    /// Makes this director the only voter. Returns whether it succeeded.
+    pub fn take_over(&mut self, now_us: u64, unix_s: u64) -> bool {
+        self.recreate_control_group(now_us, taking_over(self.me, unix_s))
+    }
+
+    /// Adds the other director's superseded revisions to the history. Returns whether it succeeded.
+    pub fn archive(&mut self, now_us: u64, lost: Vec<Superseded>) -> bool {
+        self.recreate_control_group(now_us, archiving(self.me, lost))
+    }
+
+    fn recreate_control_group(&mut self, now_us: u64, rebuild: Rebuild) -> bool {
+        let (reply, mut answer) = oneshot::channel();
+        let input = Input::Recover(Address::CONTROL, rebuild, reply);
+        self.handle_input(DriverKind::Control, input, now_us);
+        self.poll(DriverKind::Control, now_us);
+        answer.try_recv() == Ok(Ok(()))
+    }
+
+    /// Handles the first state of a later generation.
+    pub(super) fn follow_take_over(&mut self, old: &View, new: &View) {
+        self.superseded.extend(take_over::superseded(&old.history, &new.history));
+        let (identity, known) = (self.disks.identity.borrow(), &new.cluster.members[&self.me]);
+        if self.start_recorded && known.incarnation < identity.incarnation {
+            let keeps_sessions = known.replica.0 == identity.replica;
+            let kind = if keeps_sessions { DriverKind::Control } else { DriverKind::Sessions };
+            self.failed.get_or_insert((kind, "the take-over has no record of this start".into()));
+        }
+    }
+}

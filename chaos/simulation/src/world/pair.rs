@@ -1,0 +1,39 @@
+//! Runs the operators' take-overs in a pair, and passes superseded revisions to the leader.
+
+use super::World;
+use super::coverage::CoveragePoint;
+use super::trace_event::TraceEvent;
+
+impl World {
+    /// Takes over on a director, unless the other director is visibly alive.
+    pub(super) fn take_over(&mut self, id: u32) {
+        let (now_us, other) = (self.queue.now_us(), 3 - id);
+        let responds = self.peers.is_connected(id, other) && self.director(other).is_running();
+        let is_alive =
+            responds || self.lan.threads.get(&id).is_some_and(|t| !t.view.alive.is_empty());
+        let director = self.director(id);
+        let (local_us, may) = (director.clock.local_us(now_us), director.is_running() && !is_alive);
+        let unix_s = (director.clock.unix_ms_at_zero() + local_us / 1_000) / 1_000;
+        if may && director.process.as_mut().is_some_and(|p| p.store.take_over(local_us, unix_s)) {
+            self.coverage.reach(CoveragePoint::PairTakeOver, 1);
+            self.record_event(None, TraceEvent::Stage(id, "the only voter"));
+        }
+    }
+
+    /// Lets the other director archive the superseded revisions of this one.
+    pub(super) fn archive_superseded(&mut self, id: u32) {
+        let lost = self.director(id).process.as_ref().map(|p| p.store.superseded.clone());
+        let Some(lost) = lost.filter(|lost| !lost.is_empty()) else { return };
+        let (now_us, is_connected) = (self.queue.now_us(), self.peers.is_connected(1, 2));
+        let mut leaders = self.directors.iter_mut().filter(|d| is_connected && d.is_running());
+        let is_archived = leaders.any(|director| {
+            let local_us = director.clock.local_us(now_us);
+            let leader = director.process.as_mut().filter(|p| p.store.leads_control());
+            leader.is_some_and(|leader| leader.store.archive(local_us, lost.clone()))
+        });
+        if let Some(process) = self.director(id).process.as_mut().filter(|_| is_archived) {
+            process.store.superseded.clear();
+            self.coverage.reach(CoveragePoint::RevisionSuperseded, 1);
+        }
+    }
+}

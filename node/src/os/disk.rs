@@ -1,0 +1,82 @@
+//! Examines the file system of the data directory.
+
+use std::path::Path;
+
+use nix::sys::statvfs::{FsFlags, statvfs};
+
+/// With less free space, the store does not start, because it would fail at one of its first writes.
+const MIN_FREE_BYTES: u64 = 8 << 20;
+
+/// With less free space, `holdfast status` warns.
+const LOW_FREE_BYTES: u64 = 512 << 20;
+
+/// The state of a file system.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Disk {
+    /// The space that this process can use. It is 0 if no file can be created.
+    pub free_bytes: u64,
+    /// Whether the file system is mounted read-only.
+    pub is_read_only: bool,
+}
+
+impl Disk {
+    /// Returns `None` if the path does not exist.
+    pub fn of(path: &Path) -> Option<Disk> {
+        let stat = statvfs(path).ok()?;
+        // Some file systems have no fixed number of inodes, and report 0.
+        let has_inodes = stat.files() == 0 || stat.files_available() > 0;
+        let free_bytes =
+            stat.blocks_available().saturating_mul(stat.fragment_size()) * u64::from(has_inodes);
+        Some(Disk { free_bytes, is_read_only: stat.flags().contains(FsFlags::ST_RDONLY) })
+    }
+
+    /// The reason why the store cannot run.
+    pub fn problem(self) -> Option<&'static str> {
+        match self {
+            Disk { is_read_only: true, .. } => Some("the disk is read-only"),
+            Disk { free_bytes: ..MIN_FREE_BYTES, .. } => Some("the disk is full"),
+            _ => None,
+        }
+    }
+
+    /// Whether a store that could not run can start now. The margin prevents a series of restarts.
+    pub fn has_recovered(self) -> bool {
+        !self.is_read_only && self.free_bytes >= 4 * MIN_FREE_BYTES
+    }
+
+    /// The warning about a disk that is nearly full, or unusable.
+    pub fn warning(self, path: &Path) -> Option<String> {
+        let low = || format!("the disk has only {} MiB free", self.free_bytes >> 20);
+        let state =
+            self.problem().map(str::to_owned).or((self.free_bytes < LOW_FREE_BYTES).then(low))?;
+        Some(format!(
+            "data directory {}: {state}; without space, a director can neither replicate nor change",
+            path.display()
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warning_precedes_the_problem_and_recovery_needs_a_margin() {
+        let disk = |mib: u64| Disk { free_bytes: mib << 20, is_read_only: false };
+        let state = |mib| {
+            (
+                disk(mib).problem(),
+                disk(mib).has_recovered(),
+                disk(mib).warning(Path::new("/d")).is_some(),
+            )
+        };
+        assert_eq!(state(7), (Some("the disk is full"), false, true));
+        assert_eq!(state(8), (None, false, true));
+        assert_eq!(state(511), (None, true, true));
+        assert_eq!(state(512), (None, true, false));
+        assert_eq!(
+            Disk { is_read_only: true, ..disk(512) }.problem(),
+            Some("the disk is read-only")
+        );
+    }
+}

@@ -1,0 +1,82 @@
+//! Creates the [local link](holdfast_director::xdp::local_link), and routes addresses through it.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use holdfast_director::xdp::local_link::{KERNEL_END, MAC, QUEUES, WORKER_END};
+use rtnetlink::packet_route::link::{
+    InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteScope};
+use rtnetlink::{LinkUnspec, RouteMessageBuilder};
+
+use super::{Netlink, NetlinkError, request_error};
+
+fn end(name: &str, mtu: u32, queues: u32) -> LinkMessage {
+    let mut link = LinkUnspec::new_with_name(name).address(MAC.to_vec()).mtu(mtu).build();
+    (link.header.flags, link.header.change_mask) = (LinkFlags::Noarp, LinkFlags::Noarp);
+    link.attributes
+        .extend([LinkAttribute::NumTxQueues(queues), LinkAttribute::NumRxQueues(queues)]);
+    link
+}
+
+impl Netlink {
+    /// Creates the link with the MTU of `interface`. A previous daemon's link is removed first, and its routes with it.
+    pub async fn create_local_link(&self, interface: &str) -> Result<(), NetlinkError> {
+        if let Ok(old) = self.link(KERNEL_END).await {
+            let removal = self.handle.link().del(old.index).execute();
+            removal.await.map_err(request_error(format!("remove {KERNEL_END}")))?;
+        }
+        let mtu = self.link(interface).await?.mtu;
+        let (mut pair, peer) =
+            (end(KERNEL_END, mtu, 1), InfoVeth::Peer(end(WORKER_END, mtu, QUEUES)));
+        let info = vec![LinkInfo::Kind(InfoKind::Veth), LinkInfo::Data(InfoData::Veth(peer))];
+        pair.attributes.push(LinkAttribute::LinkInfo(info));
+        let creation = self.handle.link().add(pair).execute();
+        creation.await.map_err(request_error(format!("create the veth pair {KERNEL_END}")))?;
+        self.bring_up(WORKER_END).await.and(self.bring_up(KERNEL_END).await).map(drop)
+    }
+
+    /// Returns the interface's index.
+    async fn bring_up(&self, name: &str) -> Result<u32, NetlinkError> {
+        let link = self.link(name).await?;
+        if !link.up {
+            let change =
+                self.handle.link().set(LinkUnspec::new_with_index(link.index).up().build());
+            change.execute().await.map_err(request_error(format!("bring up {name}")))?;
+        }
+        Ok(link.index)
+    }
+
+    /// Routes the addresses in `new` through the link, each with its source address, and removes the other routes of
+    /// `old`. The guard takes the link down when it releases, so this function brings it up again.
+    pub async fn set_local_routes(
+        &self,
+        old: &BTreeMap<IpAddr, Option<IpAddr>>,
+        new: &BTreeMap<IpAddr, Option<IpAddr>>,
+    ) -> Result<(), NetlinkError> {
+        let index = self.bring_up(KERNEL_END).await?;
+        let route = |(address, source): (&IpAddr, &Option<IpAddr>)| {
+            let mut route = match address {
+                IpAddr::V4(address) => RouteMessageBuilder::<std::net::Ipv4Addr>::new()
+                    .destination_prefix(*address, 32)
+                    .scope(RouteScope::Link)
+                    .build(),
+                IpAddr::V6(address) => RouteMessageBuilder::<std::net::Ipv6Addr>::new()
+                    .destination_prefix(*address, 128)
+                    .build(),
+            };
+            route.attributes.push(RouteAttribute::Oif(index));
+            route.attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
+            route
+        };
+        let mut result = Ok(());
+        for obsolete in old.iter().filter(|(address, source)| new.get(address) != Some(source)) {
+            result = result.and(self.delete_route(route(obsolete)).await);
+        }
+        for entry in new {
+            result = result.and(self.add_route(route(entry)).await);
+        }
+        result
+    }
+}

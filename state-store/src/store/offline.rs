@@ -1,0 +1,70 @@
+//! Stands in for the store of a member whose data directory cannot be written. Raft must not run without a disk, but the
+//! director can still forward with its last configuration. It then behaves like a director that has lost all its peers.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use holdfast_schema::cluster::DirectorId;
+
+use super::Store;
+use super::error::StoreError;
+use crate::storage::{Backend, Batch, Database, Rows, spare, storage_error};
+
+/// The identity of a director whose store is not running, and the cause.
+#[derive(Clone)]
+pub(super) struct Offline {
+    pub me: DirectorId,
+    /// The boot count that the next start with a working disk will record.
+    pub incarnation: u64,
+    location: String,
+    cause: String,
+}
+
+impl Offline {
+    /// Returns `None` unless the directory has the identity of the director with this name.
+    pub fn read(data_dir: &Path, name: &str, cause: &str) -> Option<Offline> {
+        let identity = spare::read(data_dir).filter(|identity| identity.name == name)?;
+        let (location, cause) = (data_dir.display().to_string(), cause.to_owned());
+        Some(Offline {
+            me: identity.director,
+            incarnation: identity.incarnation + 1,
+            location,
+            cause,
+        })
+    }
+
+    pub fn error(&self) -> StoreError {
+        storage_error(&self.location, &self.cause)
+    }
+
+    /// A database whose operations all fail.
+    pub fn database(&self) -> Database {
+        Database::with_backend(Arc::new(self.clone()))
+    }
+}
+
+impl Backend for Offline {
+    fn location(&self) -> String {
+        self.location.clone()
+    }
+
+    fn get(&self, _key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+        Err(self.error())
+    }
+
+    fn write(&self, _batch: &Batch, _sync: bool) -> Result<(), StoreError> {
+        Err(self.error())
+    }
+
+    fn range(&self, _from: &[u8], _to: &[u8]) -> Rows<'_> {
+        Box::new(std::iter::once(Err(self.error())))
+    }
+}
+
+impl Store {
+    /// The reason why the store is not running, if it was opened with
+    /// [`StoreConfig::unwritable`](super::types::StoreConfig::unwritable).
+    pub fn offline_cause(&self) -> Option<String> {
+        self.shared.offline.as_ref().map(|offline| offline.error().to_string())
+    }
+}

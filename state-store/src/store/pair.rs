@@ -1,0 +1,130 @@
+//! Makes the two directors of a pair equals, although only one of them votes: see [`crate::control::take_over`].
+
+use std::time::Duration;
+
+use holdfast_schema::cluster::{DirectorId, MemberState};
+
+use super::Store;
+use super::command::{is_running, unix_time};
+use super::error::StoreError;
+use super::member::Member;
+use super::published::View;
+use super::recovery::rebuild;
+use crate::codec::wire::Request;
+use crate::control::take_over::{self, Superseded, partner};
+use crate::raft::{Input, Rebuild};
+
+/// The time for which a starting director, or one that is to take over, tries to reach the other director.
+const CONTACT_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// The time within which a leader's heartbeat follows the first contact.
+const HEARTBEAT_DELAY: Duration = Duration::from_millis(300);
+
+/// The time limit for moving the votes at a shutdown.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Computes the generation in which `me` has taken over.
+pub fn taking_over(me: DirectorId, now_s: u64) -> Rebuild {
+    rebuild(move |record, _| {
+        take_over::take_over(record, me, now_s).map(|other| vec![other]).map_err(|r| r.message)
+    })
+}
+
+/// Computes the generation whose history has the superseded revisions.
+pub fn archiving(me: DirectorId, lost: Vec<Superseded>) -> Rebuild {
+    rebuild(move |record, history| {
+        let other = take_over::check(&record.cluster, me).map_err(|r| r.message)?.id;
+        // The automatic rollback restores the directly preceding revision.
+        if record.cluster.pending.is_some() {
+            return Err("a change awaits confirmation".to_owned());
+        }
+        take_over::archive(record, history, &lost);
+        record.cluster.control.first = record.cluster.control.replica(me);
+        Ok(vec![other])
+    })
+}
+
+impl Store {
+    /// Makes this director the only voter of every Raft group. Fails unless the cluster has two members and the other
+    /// one is silent.
+    pub async fn take_over(&self) -> Result<(), StoreError> {
+        let member = self.member()?;
+        let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
+        let other = take_over::check(&view.cluster, member.me).map_err(StoreError::Refused)?;
+        if self.responds(&member, other.id).await || is_running(&member, other.id, None) {
+            return Err(StoreError::Refused(take_over::alive(other, "it responds")));
+        }
+        self.recreate_control_group(&member, taking_over(member.me, unix_time().as_secs())).await
+    }
+
+    /// Removes and returns this director's revisions that the other director's take-over has superseded.
+    pub fn take_superseded(&self) -> Vec<Superseded> {
+        self.shared.member().map(|m| std::mem::take(&mut *m.superseded.lock())).unwrap_or_default()
+    }
+
+    /// Adds the other director's superseded revisions to the history. Fails unless this director leads a pair.
+    pub async fn archive(&self, lost: Vec<Superseded>) -> Result<(), StoreError> {
+        let member = self.member()?;
+        self.recreate_control_group(&member, archiving(member.me, lost)).await
+    }
+
+    async fn responds(&self, member: &Member, other: DirectorId) -> bool {
+        let contact = async {
+            while self.request(member, other, &Request::Applied, CONTACT_TIMEOUT).await.is_err() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(CONTACT_TIMEOUT, contact).await.is_ok()
+    }
+
+    /// Lets a starting director of a pair learn of a take-over, so that it does not record its start in a generation
+    /// that has ended.
+    pub(super) async fn meet_partner(&self, member: &Member) {
+        let view = self.shared.published.view();
+        let Some(other) = view.and_then(|view| Some(partner(&view.cluster, member.me)?.id)) else {
+            return;
+        };
+        if self.responds(member, other).await {
+            member.wait_until(HEARTBEAT_DELAY, || member.control_leader() == Some(other)).await;
+        }
+    }
+}
+
+impl Member {
+    /// Moves this director's votes to the other director of a pair, if that director is in service.
+    pub(super) async fn hand_over(&self, view: &View) {
+        let other =
+            partner(&view.cluster, self.me).filter(|m| m.state == MemberState::Active && !m.down);
+        if !other.is_some_and(|other| is_running(self, other.id, None)) || self.failure().is_some()
+        {
+            return;
+        }
+        let drivers = || self.sessions.get().into_iter().chain([&self.control]);
+        drivers().for_each(|groups| _ = groups.handle.send(Input::HandOver));
+        let votes = || {
+            drivers().flat_map(|groups| &groups.states).any(|state| {
+                state.replica_config().voter_sets().flatten().any(|voter| *voter == state.replica())
+            })
+        };
+        if !self.wait_until(HAND_OVER_TIMEOUT, || !votes()).await {
+            tracing::warn!("the other director has not taken this director's votes");
+        }
+    }
+
+    /// Handles the first state of a generation that another director began.
+    pub(super) fn follow_take_over(&self, old: &View, new: &View) {
+        self.superseded.lock().extend(take_over::superseded(&old.history, &new.history));
+        let Some(known) = new.cluster.members.get(&self.me) else { return };
+        if known.incarnation < self.incarnation
+            && self.was_announced_before(new.cluster.control.generation)
+        {
+            // The ended generation may also have assigned this director's replica ID.
+            if self.replica() != known.replica {
+                self.mark_sessions_damaged();
+            }
+            self.require_restart(
+                "the other director has taken over, and has no record of this start",
+            );
+        }
+    }
+}
