@@ -34,6 +34,8 @@ pub struct Address {
     announced: usize,
     /// Whether the hosts send to another MAC address until the next announcement.
     urgent: bool,
+    /// Whether a director has held the address since the last reset.
+    was_in_use: bool,
     announce_ms: u64,
     defend_ms: u64,
     takes: u8,
@@ -75,7 +77,10 @@ impl Address {
     /// Begins to answer for the address.
     pub fn take(&mut self) {
         (self.held, self.takes) = (true, (self.takes + 1) % TAKES);
-        self.announce_now();
+        // The first announcement of a new address may wait, because no traffic depends on it yet.
+        self.urgent = self.was_in_use;
+        self.was_in_use = true;
+        self.restart_announcements();
     }
 
     /// Announces a held address at once, regardless of the rate limit.
@@ -106,9 +111,12 @@ impl Address {
     /// Records the other directors' use of the address.
     pub fn set_claims(&mut self, claims: Vec<Claim>) {
         // Hosts may have the MAC address of a director that held the address, or that was out of contact.
-        if claims != self.claims && !claims.iter().any(|claim| claim.held) {
+        let is_claimed = claims.iter().any(|claim| claim.held);
+        if claims != self.claims && !is_claimed {
+            self.urgent |= self.held && self.is_contested();
             self.restart_announcements();
         }
+        self.was_in_use |= is_claimed;
         self.claims = claims;
         // The holder watches for conflicts. This director can then take over without a delay.
         if self.is_watched_by_rival() {
@@ -134,8 +142,12 @@ impl Address {
         (self.foreign, self.free) = (None, self.held);
     }
 
+    fn is_contested(&self) -> bool {
+        self.claims.iter().any(|claim| claim.held)
+    }
+
     fn is_watched_by_rival(&self) -> bool {
-        !self.held && self.claims.iter().any(|claim| claim.held)
+        !self.held && self.is_contested()
     }
 
     /// Returns whether a probe must be sent now. A free address is probed again after `watch_ms`.

@@ -53,7 +53,6 @@ mod tests {
     use std::net::IpAddr;
 
     use holdfast_schema::admin::AddressKind;
-    use holdfast_schema::cluster::Member;
 
     use super::*;
     use crate::os::netlink::routes::METRIC_BEST;
@@ -72,10 +71,7 @@ mod tests {
     /// The offers of d1, d2 and d3 for VIPs 1 to 5, while `holder` holds VIP 1.
     fn offers(groups: &[AddressGroup], holder: u32, serving_ms: u64) -> [Vec<u32>; 3] {
         let mut cluster = crate::cluster::fixture::cluster();
-        let first = cluster.members.values().next().unwrap().clone();
-        let member = |n| {
-            (DirectorId(n), Member { id: DirectorId(n), name: format!("d{n}"), ..first.clone() })
-        };
+        let member = |n| (DirectorId(n), crate::cluster::fixture::member(n, false));
         cluster.members = [1, 2, 3].map(member).into();
         let holder = Some(DirectorId(holder));
         let held = AddressView {
