@@ -9,6 +9,7 @@ use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
 use crate::lab::relay::Impairment;
 use crate::lab::{Families, Topology};
 use crate::scenario::failover::{Balancer, Fault};
+use crate::scenario::single_failures::Failure;
 use crate::scenario::steps::StepName;
 
 /// Runs Holdfast in network namespaces, injects faults under traffic, and reports which connections survived.
@@ -46,6 +47,10 @@ pub enum Action {
     ///
     /// Exit codes: 0 if Holdfast lost no connection and kept its limits, otherwise 1; 3 if a measurement failed.
     Failover(Failover),
+    /// Measure the single failures of two machines on a LAN, for Holdfast and for keepalived
+    ///
+    /// The exit codes are the same as for `failover`.
+    SingleFailures(SingleFailures),
     /// Summarize the reports of several runs: total surviving connections and worst stalls
     Summary {
         /// Reports written by `demo --report`
@@ -392,6 +397,28 @@ impl Failover {
             ..LabOptions::default()
         }
     }
+}
+
+/// `single-failures`.
+#[derive(Args, Debug)]
+pub struct SingleFailures {
+    /// The balancers to measure
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "holdfast,keepalived-conntrackd"
+    )]
+    pub balancers: Vec<Balancer>,
+    /// The failures to inject
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Failure::value_variants().to_vec())]
+    pub failures: Vec<Failure>,
+    /// The numbers of data interfaces
+    #[arg(long, value_delimiter = ',', default_value = "1,2", value_parser = clap::value_parser!(u8).range(1..=2))]
+    pub interfaces: Vec<u8>,
+    /// Directory of holdfastd, holdfast-guard and holdfast [default: the directory of this program]
+    #[arg(long)]
+    pub bin_dir: Option<PathBuf>,
 }
 
 /// The positive controls that disable a feature.

@@ -53,6 +53,8 @@ pub trait Transport: Send + Sync {
     ) -> BoxFuture<'static, Result<(), String>>;
     /// Sets the members. All other directors are disconnected.
     fn set_members(&self, members: &[PeerInfo]);
+    /// Dials a member at another address than the recorded one, until an attempt fails.
+    fn suggest_address(&self, _director: DirectorId, _address: std::net::SocketAddr) {}
     /// Sets the next director ID to be allocated. A peer that has a lower ID but is not a member must have been
     /// removed, so the transport notifies that peer of its removal. The value 0 disables the notification.
     fn set_next_director_id(&self, below: DirectorId);

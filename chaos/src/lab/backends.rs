@@ -2,7 +2,7 @@
 //! downloads. This module also generates the cluster configuration for these services.
 
 use std::fmt::Write as _;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
@@ -10,9 +10,9 @@ use holdfast_schema::flow::Protocol;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
-use super::modes;
 use super::plan::{Machine, Plan, VIPS};
 use super::spawn::{Priority, spawn};
+use super::{modes, second_lan};
 use crate::command::{DEFAULT_TIMEOUT, in_netns, run};
 use crate::scenario::wait::until;
 
@@ -79,13 +79,18 @@ pub async fn serve(plan: &Plan, machine: Machine) -> Result<()> {
     wait_until_listening(plan, machine, ECHO_PORT).await
 }
 
+/// The IPv4 address on which a backend's servers listen.
+fn address(plan: &Plan, machine: Machine) -> Ipv4Addr {
+    if plan.second_interface { second_lan::address(machine) } else { machine.addr() }
+}
+
 async fn start_lab_servers(plan: &Plan, machine: Machine) -> Result<()> {
     let exe = std::env::current_exe()
         .context("cannot determine the path of this program")?
         .display()
         .to_string();
     let (name, netns) = (machine.name(), plan.netns(machine));
-    let mut addresses: Vec<IpAddr> = vec![machine.addr().into(), machine.addr6().into()];
+    let mut addresses: Vec<IpAddr> = vec![address(plan, machine).into(), machine.addr6().into()];
     // A backend that is added after the lab has started serves only the full-NAT forwarding mode.
     if plan.modes && plan.backends().any(|b| b == machine) {
         addresses.extend(modes::addresses(plan.topology, machine));
@@ -99,7 +104,7 @@ async fn start_lab_servers(plan: &Plan, machine: Machine) -> Result<()> {
 }
 
 async fn start_nginx(plan: &Plan, machine: Machine, www: &str) -> Result<()> {
-    let (name, addr, addr6) = (machine.name(), machine.addr(), machine.addr6());
+    let (name, addr, addr6) = (machine.name(), address(plan, machine), machine.addr6());
     let dir = plan.dir().join(&name).join("nginx");
     std::fs::create_dir_all(&dir)?;
     let here = dir.display();
@@ -157,8 +162,7 @@ pub fn cluster_file(plan: &Plan) -> String {
             let at = SocketAddr::new(*vip, port);
             text += &listener(plan, &format!("{name}{suffix}"), name, at, protocol);
         }
-        let address =
-            |machine| SocketAddr::new(plan.families.backend_address(machine), backend_port);
+        let address = |machine| SocketAddr::new(plan.backend_address(machine), backend_port);
         text += &group(plan, name, protocol, address);
     }
     for service in modes::services().filter(|_| plan.modes) {

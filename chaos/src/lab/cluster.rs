@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::plan::{BACKENDS_PORT, DATA_INTERFACE, METRICS_PORT, Machine, PEER_PORT, Plan};
 use super::spawn::{Priority, alive, spawn};
-use super::{backends, clocks, describe, dnat_return, fd_store};
+use super::{backends, clocks, describe, dnat_return, fd_store, second_lan};
 use crate::admin;
 use crate::command::{DEFAULT_TIMEOUT, run_in, run_within};
 use crate::router::holders::{self, Holders};
@@ -68,10 +68,15 @@ pub async fn token(plan: &Plan, at: Machine, new_director: Machine) -> Result<St
 /// Installs the kernel rules that a director's daemon needs, starts the daemon and waits until it responds on its admin
 /// socket. Returns the daemon's PID.
 pub async fn start(plan: &Plan, machine: Machine, token: Option<&str>) -> Result<u32> {
+    std::fs::create_dir_all(plan.dir().join(machine.name()))?;
+    std::fs::write(plan.file(&machine.name(), "node.toml"), node_file(plan, machine))?;
+    launch(plan, machine, token).await
+}
+
+/// Like [`start`], but keeps the existing node file.
+pub async fn launch(plan: &Plan, machine: Machine, token: Option<&str>) -> Result<u32> {
     let (name, netns) = (machine.name(), plan.netns(machine));
-    std::fs::create_dir_all(plan.dir().join(&name))?;
     let config = plan.file(&name, "node.toml");
-    std::fs::write(&config, node_file(plan, machine))?;
     let (daemon, config) =
         (plan.daemon(machine).display().to_string(), config.display().to_string());
     run_in(&netns, &[&daemon, "--config", &config, "--install-rules"]).await?;
@@ -206,6 +211,9 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
     if plan.no_fast_lane {
         newer_keys += "fast-lane = false\n";
     }
+    if plan.second_interface {
+        newer_keys += &format!("second-interface = \"{}\"\n", second_lan::INTERFACE);
+    }
     if !plan.starts_with_early_release() {
         newer_keys += &format!("backends-address = \"{addr}:{BACKENDS_PORT}\"\n");
         newer_keys += &format!("discovery-dir = \"{}\"\n", path("discovery"));
@@ -259,6 +267,7 @@ mod tests {
             older: Default::default(),
             clocks: false,
             own_disk: None,
+            second_interface: false,
             owner: (1, 1),
             persistent: false,
             made_netns_mount: false,

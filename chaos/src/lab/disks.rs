@@ -28,10 +28,32 @@ pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
     // Disable extents to prevent preallocation. If the daemon could preallocate a few megabytes for a log, writes to
     // that log would keep succeeding for a long time after the disk became full.
     run(&["mkfs.ext4", "-q", "-F", "-m", "0", "-O", "^extent,^64bit", &image]).await?;
-    run(&["mount", "-o", "loop", &image, &dir]).await.context("mounting a disk")?;
+    mount(plan, machine).await?;
     // Remove `lost+found`, because the daemon considers a non-empty data directory to be in use.
     std::fs::remove_dir(Path::new(&dir).join("lost+found")).ok();
     Ok(())
+}
+
+async fn mount(plan: &Plan, machine: Machine) -> Result<()> {
+    let [image, dir] =
+        ["disk.img", "data"].map(|f| plan.file(&machine.name(), f).display().to_string());
+    let argv = ["mount", "-o", "loop,errors=remount-ro", &image, &dir];
+    run(&argv).await.context("mounting a disk").map(drop)
+}
+
+/// Makes a director's disk read-only, as the kernel does after an error of the file system.
+pub async fn abort(plan: &Plan, machine: Machine) -> Result<()> {
+    let dir = data_dir(plan, machine).display().to_string();
+    run(&["mount", "-o", "remount,abort", &dir]).await.map(drop)
+}
+
+/// Undoes [`abort`]. The director's daemon must not be running.
+pub async fn mount_again(plan: &Plan, machine: Machine) -> Result<()> {
+    let dir = data_dir(plan, machine);
+    run(&["umount", &dir.display().to_string()]).await?;
+    // Removing the mount point also detaches the copies of the mount in the other machines' mount namespaces.
+    std::fs::remove_dir(&dir).and_then(|()| std::fs::create_dir(&dir))?;
+    mount(plan, machine).await
 }
 
 /// Fills a director's disk completely. Returns the number of bytes written.

@@ -165,6 +165,7 @@ mod tests {
             older: Default::default(),
             clocks: false,
             own_disk: None,
+            second_interface: false,
             owner,
             persistent,
             made_netns_mount: false,

@@ -10,11 +10,17 @@ use super::backends::{DRIP_PORT, ECHO_PORT};
 use super::bridge::PREFIX_LENGTHS;
 use super::links::sysctl;
 use super::plan::{DATA_INTERFACE, Machine, Plan};
+use super::second_lan;
 use super::spawn::{Priority, spawn};
 use crate::command::run_in;
 
-/// The source address of packets to backends.
-const SOURCE: &str = "10.76.0.1";
+/// The source address of packets to backends, with its prefix length and its interface.
+fn source(plan: &Plan) -> (&'static str, u8, &'static str) {
+    match plan.second_interface {
+        true => ("10.96.0.1", second_lan::PREFIX_LENGTH, second_lan::INTERFACE),
+        false => ("10.76.0.1", PREFIX_LENGTHS.0, DATA_INTERFACE),
+    }
+}
 
 /// A configuration of keepalived and nftables.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,7 +54,7 @@ pub async fn start(plan: &Plan, vip: IpAddr, setup: Setup) -> Result<()> {
         }
         let (file, pid, vrrp_pid) =
             (path("keepalived.conf"), path("keepalived.pid"), path("vrrp.pid"));
-        std::fs::write(&file, keepalived_file(machine, vip, setup))?;
+        std::fs::write(&file, keepalived_file(plan, machine, vip, setup))?;
         let argv = ["keepalived", "-nlGP", "-f", &file, "-p", &pid, "-r", &vrrp_pid];
         // A high priority keeps a busy host from delaying the advertisements.
         spawn(&netns, &argv, Priority::High, &plan.file(&name, "keepalived.log"), &[]).await?;
@@ -56,22 +62,22 @@ pub async fn start(plan: &Plan, vip: IpAddr, setup: Setup) -> Result<()> {
     Ok(())
 }
 
-fn keepalived_file(machine: Machine, vip: IpAddr, setup: Setup) -> String {
+fn keepalived_file(plan: &Plan, machine: Machine, vip: IpAddr, setup: Setup) -> String {
     // Only version 3 has intervals below a second. A high priority shortens the backup's wait to three intervals.
     let version = if setup.advert_ms < 1_000 { 3 } else { 2 };
     let (priority, interval) = (251 - machine.number, f64::from(setup.advert_ms) / 1000.0);
-    let length = PREFIX_LENGTHS.0;
+    let (length, (source, source_length, interface)) = (PREFIX_LENGTHS.0, source(plan));
     format!(
         "vrrp_instance lab {{\n  version {version}\n  interface {DATA_INTERFACE}\n  virtual_router_id 1\n  \
          priority {priority}\n  advert_int {interval}\n  \
-         virtual_ipaddress {{\n    {vip}/{length}\n    {SOURCE}/{length}\n  }}\n}}\n"
+         virtual_ipaddress {{\n    {vip}/{length}\n    {source}/{source_length} dev {interface}\n  }}\n}}\n"
     )
 }
 
 fn rules(plan: &Plan, vip: IpAddr, setup: Setup) -> String {
-    let (count, mut backends) = (plan.backends, String::new());
+    let (count, mut backends, (source, ..)) = (plan.backends, String::new(), source(plan));
     for backend in plan.backends() {
-        write!(backends, "{} : {}, ", backend.number - 1, backend.addr()).ok();
+        write!(backends, "{} : {}, ", backend.number - 1, plan.backend_address(backend)).ok();
     }
     let choice = match setup.hashes {
         true => format!("jhash ip saddr . tcp sport mod {count} seed 1"),
@@ -80,7 +86,7 @@ fn rules(plan: &Plan, vip: IpAddr, setup: Setup) -> String {
     format!(
         "table ip balancer {{\nchain incoming {{\ntype nat hook prerouting priority dstnat\n\
          ip daddr {vip} tcp dport {{ {ECHO_PORT}, {DRIP_PORT} }} dnat to {choice} map {{ {backends}}}\n}}\n\
-         chain outgoing {{\ntype nat hook postrouting priority srcnat\nct status dnat snat to {SOURCE}\n}}\n}}"
+         chain outgoing {{\ntype nat hook postrouting priority srcnat\nct status dnat snat to {source}\n}}\n}}"
     )
 }
 

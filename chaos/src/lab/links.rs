@@ -146,24 +146,30 @@ pub async fn sysctl<'a>(netns: &str, settings: impl Iterator<Item = &'a &'a str>
 
 /// Drops every frame to and from a director, while the links stay up.
 pub async fn cut(plan: &Plan, machine: Machine) -> Result<()> {
-    let name = machine.name();
-    let chain = |direction: &str, hook: &str| {
+    cut_port(plan, &machine.name(), &["ingress", "egress"]).await
+}
+
+/// Drops the frames that pass these netfilter hooks of a link's far end. `ingress` sees the machine's own frames.
+pub async fn cut_port(plan: &Plan, port: &str, hooks: &[&str]) -> Result<()> {
+    let chain = |hook: &&str| {
         format!(
-            "add chain netdev cut-{name} {direction} {{ type filter hook {hook} \
-             device \"{name}\" priority -500; policy drop; }}\n"
+            "add chain netdev cut-{port} drop-{hook} {{ type filter hook {hook} \
+             device \"{port}\" priority -500; policy drop; }}\n"
         )
     };
-    let rules = format!(
-        "add table netdev cut-{name}\n{}{}",
-        chain("from-director", "ingress"),
-        chain("to-director", "egress")
-    );
+    let rules =
+        format!("add table netdev cut-{port}\n{}", String::from_iter(hooks.iter().map(chain)));
     run_in(&plan.switch(), &["nft", &rules]).await.map(|_| ())
 }
 
 /// Undoes [`cut`].
 pub async fn restore(plan: &Plan, machine: Machine) -> Result<()> {
-    let table = format!("cut-{}", machine.name());
+    restore_port(plan, &machine.name()).await
+}
+
+/// Undoes [`cut_port`].
+pub async fn restore_port(plan: &Plan, port: &str) -> Result<()> {
+    let table = format!("cut-{port}");
     run_in(&plan.switch(), &["nft", "delete", "table", "netdev", &table]).await.map(|_| ())
 }
 

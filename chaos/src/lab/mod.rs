@@ -21,6 +21,7 @@ pub mod plan;
 pub mod prometheus;
 pub mod proxies;
 pub mod relay;
+pub mod second_lan;
 pub mod shared_subnet;
 pub mod shell;
 pub mod site;
@@ -131,6 +132,7 @@ impl LabSpec {
                 .context("resolving the directory of the binaries")?,
             clocks: self.clocks,
             own_disk: self.own_disk,
+            second_interface: false,
             owner: (pid, spawn::start_time(pid).unwrap_or(0)),
             persistent: false,
             made_netns_mount: !down::netns_is_mounted(),
@@ -163,6 +165,9 @@ pub async fn create_infrastructure(plan: &Plan, progress: &dyn Fn(&str)) -> Resu
         links::attach(plan, machine).await?;
     }
     shared_subnet::create(plan).await?;
+    if plan.second_interface {
+        second_lan::create(plan).await?;
+    }
     if !plan.topology.is_lan() {
         progress("BIRD on the router and the directors");
         bird::start_router(plan).await?;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::families::Families;
 use super::modes::MODE_VARIANTS;
+use super::second_lan;
 use super::topology::Topology;
 
 /// The parent of each lab's directory, `hf-RUN`.
@@ -192,6 +193,9 @@ pub struct Plan {
     /// The number of the director, if any, whose data directory is a separate disk that a test can fill or freeze.
     #[serde(default)]
     pub own_disk: Option<u8>,
+    /// Whether the backends and the LIPs of a LAN are behind a second data interface.
+    #[serde(default)]
+    pub second_interface: bool,
     /// The PID and start time (clock ticks since boot) of the process that created the lab.
     pub owner: (u32, u64),
     /// Whether the lab is fully set up and is meant to outlive the process that created it.
@@ -287,8 +291,19 @@ impl Plan {
 
     /// The LIP pools.
     pub fn lip_pools(&self) -> Vec<&'static str> {
+        if self.second_interface {
+            return vec![second_lan::LIP_POOL];
+        }
         let count = if self.families == Families::Ipv4 { 1 } else { 2 };
         self.topology.lip_pools()[..count].to_vec()
+    }
+
+    /// The address at which the directors reach a backend.
+    pub fn backend_address(&self, machine: Machine) -> IpAddr {
+        match self.second_interface {
+            true => second_lan::address(machine).into(),
+            false => self.families.backend_address(machine),
+        }
     }
 
     /// The existing directors.

@@ -52,7 +52,7 @@ pub enum Balancer {
 }
 
 impl Balancer {
-    fn keepalived(self) -> Option<Setup> {
+    pub(super) fn keepalived(self) -> Option<Setup> {
         let tuned = Setup { advert_ms: TUNED_ADVERT_MS, hashes: false, conntrackd: false };
         match self {
             Balancer::Holdfast => None,
@@ -83,7 +83,7 @@ impl Fault {
     }
 }
 
-fn name(value: impl ValueEnum) -> String {
+pub(super) fn name(value: impl ValueEnum) -> String {
     value.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
@@ -127,7 +127,15 @@ impl Results {
 
 /// Runs the comparison and prints its table. Exits with 1 if Holdfast lost a connection or exceeded a limit.
 pub async fn compare(args: Failover) -> Result<ExitCode> {
-    let setups: Vec<Setup> = args.balancers.iter().filter_map(|b| b.keepalived()).collect();
+    in_labs(&args.balancers.clone(), async move |current| measure_all(&args, current).await).await
+}
+
+/// Runs measurements, and removes the lab that they leave in the cell. Exits with 1 if they return false.
+pub(super) async fn in_labs(
+    balancers: &[Balancer],
+    measure: impl AsyncFnOnce(&RefCell<Option<Plan>>) -> Result<bool> + 'static,
+) -> Result<ExitCode> {
+    let setups: Vec<Setup> = balancers.iter().filter_map(|b| b.keepalived()).collect();
     for (program, is_needed) in
         [("keepalived", !setups.is_empty()), ("conntrackd", setups.iter().any(|s| s.conntrackd))]
     {
@@ -142,7 +150,7 @@ pub async fn compare(args: Failover) -> Result<ExitCode> {
         let current = current.clone();
         async move {
             crate::check_requirements().await?;
-            measure_all(&args, &current).await
+            measure(&current).await
         }
     };
     let outcome = run_interruptible(work).await?;
@@ -244,7 +252,7 @@ async fn measure(
     Ok(())
 }
 
-async fn sole_holder(plan: &Plan, vip: IpAddr) -> Result<Machine> {
+pub(super) async fn sole_holder(plan: &Plan, vip: IpAddr) -> Result<Machine> {
     until("one machine answers for the VIP", DEFAULT_TIMEOUT, async || {
         let holders = holders::query(plan, &[vip]).await?.remove(&vip).unwrap_or_default();
         let holder = plan.directors().find(|d| holders.len() == 1 && holders.contains(&d.name()));
@@ -254,7 +262,7 @@ async fn sole_holder(plan: &Plan, vip: IpAddr) -> Result<Machine> {
 }
 
 /// Opens the connections, and waits until all of them have reached [`AGE_MS`].
-async fn open_traffic(plan: &Plan) -> Result<Clients> {
+pub(super) async fn open_traffic(plan: &Plan) -> Result<Clients> {
     let mut clients = Clients::start(&describe::describe(plan).await?.clients, plan)?;
     for (cohort, count) in COHORTS {
         clients.open(cohort, count, SPREAD_MS, None).await?;

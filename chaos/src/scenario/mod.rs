@@ -21,6 +21,7 @@ pub mod reproduce;
 pub mod run;
 pub mod sampler;
 pub mod series;
+pub mod single_failures;
 pub mod steps;
 pub mod summary;
 pub mod table;

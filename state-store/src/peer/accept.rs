@@ -219,6 +219,9 @@ async fn serve(shared: Arc<Shared>, entry: Entry) {
     if purpose == Purpose::Control {
         shared.liveness.lock().reconnected(peer);
         if let Ok(peer) = shared.peer(peer) {
+            if peer.link(TrafficClass::Control).connection().is_none() {
+                peer.suggest(connection.remote_address());
+            }
             peer.redial_now();
         }
     }

@@ -1,6 +1,7 @@
 //! Sends messages to other directors. For each peer and traffic class there is a *link*: a message queue, and a task
 //! that keeps the connection up.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -51,6 +52,8 @@ impl From<TrafficClass> for Purpose {
 /// A member and our two persistent connections to it.
 pub(super) struct Peer {
     pub(super) info: PeerInfo,
+    /// The address at which the member was seen, if it differs from the recorded one.
+    suggested: Mutex<Option<SocketAddr>>,
     links: [Arc<Link>; 2],
     tasks: [AbortHandle; 2],
 }
@@ -75,7 +78,12 @@ impl Peer {
         };
         let ((control, control_task), (log, log_task)) =
             (start(TrafficClass::Control), start(TrafficClass::Log));
-        Arc::new(Peer { info, links: [control, log], tasks: [control_task, log_task] })
+        Arc::new(Peer {
+            info,
+            suggested: Mutex::new(None),
+            links: [control, log],
+            tasks: [control_task, log_task],
+        })
     }
 
     pub(super) fn link(&self, class: TrafficClass) -> &Arc<Link> {
@@ -85,6 +93,14 @@ impl Peer {
     /// Dials at once. Called when the peer has connected to us, which shows that it is reachable.
     pub(super) fn redial_now(&self) {
         self.links.iter().for_each(|link| link.redial.notify_one());
+    }
+
+    /// Dials at this address until an attempt fails.
+    pub(super) fn suggest(&self, address: SocketAddr) {
+        let new = Some(address).filter(|address| *address != self.info.address);
+        if std::mem::replace(&mut *self.suggested.lock(), new) != new {
+            self.redial_now();
+        }
     }
 
     /// Closes both connections and stops dialling.
@@ -181,6 +197,8 @@ pub(super) async fn dial(
     info: &PeerInfo,
     purpose: Purpose,
 ) -> Result<Connection, Failure> {
+    let peer = shared.peer(info.id).ok();
+    let address = peer.as_ref().and_then(|peer| *peer.suggested.lock()).unwrap_or(info.address);
     let attempt = async {
         let other =
             |e: &dyn std::fmt::Display| Failure::new(HandshakeFailure::Other, e.to_string());
@@ -189,12 +207,11 @@ pub(super) async fn dial(
         let config = shared.tls.read().client(purpose, pinned).map_err(|e| other(&e))?;
         let name = director_name(info.id, shared.cluster);
         let endpoint = shared.endpoint().ok_or_else(|| other(&"this director is shutting down"))?;
-        let connecting =
-            endpoint.connect_with(config, info.address, &name).map_err(|e| other(&e))?;
+        let connecting = endpoint.connect_with(config, address, &name).map_err(|e| other(&e))?;
         let connection = connecting.await.map_err(|e| match refused.load(Ordering::Relaxed) {
             true => Failure::new(
                 HandshakeFailure::KeyNotPinned,
-                format!("the key at {} is not the one pinned for {}", info.address, info.name),
+                format!("the key at {address} is not the one pinned for {}", info.name),
             ),
             false => Failure::from_connection_error(&e),
         })?;
@@ -224,9 +241,13 @@ pub(super) async fn dial(
             }
         }
     };
-    timeout(ATTEMPT_TIMEOUT, attempt).await.unwrap_or_else(|_| {
+    let result = timeout(ATTEMPT_TIMEOUT, attempt).await.unwrap_or_else(|_| {
         Err(Failure::new(HandshakeFailure::Timeout, "the connection attempt timed out"))
-    })
+    });
+    if let Some(peer) = peer.filter(|_| result.is_err()) {
+        peer.suggested.lock().take_if(|suggested| *suggested == address);
+    }
+    result
 }
 
 /// Keeps one link up until its task is aborted.

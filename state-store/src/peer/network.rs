@@ -317,6 +317,14 @@ impl Network {
         add(&shared.metrics.revoked, removed + changed);
     }
 
+    /// Dials a member at this address until an attempt fails. Its new address cannot be committed while no majority
+    /// is connected.
+    pub fn suggest_address(&self, director: DirectorId, address: SocketAddr) {
+        if let Ok(peer) = self.shared.peer(director) {
+            peer.suggest(address);
+        }
+    }
+
     /// Declares that director IDs below `below` have been allocated. A peer that has such an ID but is not in the
     /// member list must have been removed, and is notified of its removal. If `below` is 0, no peer is notified.
     ///

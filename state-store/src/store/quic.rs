@@ -70,6 +70,10 @@ impl Transport for Network {
         Network::send(self, to, class, message);
     }
 
+    fn suggest_address(&self, director: DirectorId, address: SocketAddr) {
+        Network::suggest_address(self, director, address);
+    }
+
     fn send_periodic(&self, to: DirectorId, message: Bytes) {
         Network::send_periodic(self, to, message);
     }

@@ -62,6 +62,13 @@ impl Store {
         }
     }
 
+    /// Dials a member at this address until an attempt fails. The member must still present its pinned key.
+    pub fn suggest_address(&self, director: DirectorId, address: std::net::SocketAddr) {
+        if let Some(member) = self.shared.member() {
+            member.transport.suggest_address(director, address);
+        }
+    }
+
     /// The other members as this director sees them.
     pub fn peers(&self) -> Vec<PeerStatus> {
         let (Some(member), Some(view)) = (self.shared.member(), self.shared.published.view())

@@ -267,6 +267,7 @@ impl CoveragePoint {
         CoveragePoint::ResumedAfterIdleProbe,
         CoveragePoint::RetransmittedSynFound,
         CoveragePoint::ClientReleased,
+        CoveragePoint::RevisionSuperseded,
     ];
 
     /// Coverage points that barely one seed in ten thousand reaches. Regression tests must reach them.

@@ -169,6 +169,7 @@ impl World {
             me: DirectorId(id),
             incarnation: process.incarnation,
             macs: [mac; 2],
+            peer_address: None,
             slack_ms: 0,
             others: cluster.members.keys().copied().filter(|other| other.0 != id).collect(),
             linked: thread.linked.observe(process.reached_peers(now_ms), now_ms),
@@ -214,9 +215,9 @@ impl World {
             Output::Heartbeat(heartbeat) => {
                 self.broadcast(id, Interface::First, &Frame::Heartbeat(heartbeat));
             }
-            Output::Announce(address) | Output::Probe(address) => {
+            Output::Announce(address, _) | Output::Probe(address) => {
                 let interface = self.interface(address != self.plan.forwarding.tcp().ip());
-                let sender = Some(address).filter(|_| output == Output::Announce(address));
+                let sender = Some(address).filter(|_| output != Output::Probe(address));
                 let message = Message { mac, sender, target: Some(address) };
                 self.broadcast(id, interface, &Frame::Message(interface, message));
                 if sender.is_some()

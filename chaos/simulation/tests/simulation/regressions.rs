@@ -11,6 +11,7 @@
 
 use holdfast_schema::config::ClientAddress;
 use holdfast_simulation::plan::Fault::{self, Crash, Drain, Kill, Loss, Partition};
+use holdfast_simulation::plan::lan::{Interface, LinkFailure, Wiring};
 use holdfast_simulation::plan::{PacketConditions, Plan, Stream};
 use holdfast_simulation::run::{self, Outcome};
 use holdfast_simulation::world::coverage::CoveragePoint;
@@ -354,6 +355,24 @@ fn young_sessions_have_no_witness_while_the_log_stalls() {
         Plan { replicate_after_ms: 20_000, ..plan }
     })
     .reach(&[CoveragePoint::WitnessesStalled]);
+}
+
+/// The voter of a pair accepts a change while its link is down, and the other director takes over.
+#[test]
+fn take_over_supersedes_the_revision_of_the_isolated_voter() {
+    schedule(|seed| {
+        let lan = Some(Wiring { two_interfaces: false, shared_peer_link: true });
+        let mut plan = Plan { lan, ..Plan::scheduled(seed, 2, 30, 5_000..30_000) };
+        // Either director may be the voter at first, so the first take-over decides that.
+        for (isolated, ms) in [(2, 8_000), (1, 19_000)] {
+            plan = plan
+                .during(ms..ms + 6_000, Fault::Link(isolated, Interface::First, LinkFailure::Down))
+                .during(ms + 2_000..ms + 2_000, Fault::Reweight(0, 1 + isolated as u16))
+                .during(ms + 4_000..ms + 4_000, Fault::TakeOver(3 - isolated));
+        }
+        plan
+    })
+    .reach(&[CoveragePoint::RevisionSuperseded]);
 }
 
 /// No director announced the virtual IP for a whole idle timeout, so sessions expired. The simulation wrongly reported

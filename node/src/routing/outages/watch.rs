@@ -4,14 +4,16 @@
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use holdfast_director::counter_slots::PairTotals;
-use holdfast_schema::admin::{Announcement, LeadingDrop, Outage};
+use holdfast_schema::admin::{Announcement, LeadingDrop, Outage, OutageKind};
 use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, ListenerId, MemberState};
 use holdfast_schema::config::{BackendSpec, GroupSpec, HealthSpec, ListenerSpec};
 use holdfast_schema::flow::Protocol;
+use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -19,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::delivery::{Delivery, Probe, Targets, Traffic, family};
 use super::drops::{Drops, Sample};
 use super::redirects::Redirects;
-use super::report::{self, Merged, MtuAge, Report};
+use super::report::{self, Finding, Merged, MtuAge, Report};
 use super::sessions::Sessions;
 use super::socket::Prober;
 use super::unanswered::{Counts, Pair, Rule, Tracker};
@@ -130,6 +132,20 @@ struct Watch {
     logged: Vec<Outage>,
 }
 
+/// Reports a peer address that the machine no longer has.
+fn lost_peer_address(address: IpAddr, connected: &[Prefix]) -> Option<Finding> {
+    let is_link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+    let exists =
+        address.is_loopback() || is_link_local || connected.contains(&Prefix::host(address));
+    (!exists).then(|| {
+        Finding::new(
+            OutageKind::PeerAddress,
+            format!("this machine no longer has its `peer-address` {address}, so sessions are not replicated"),
+            "restore the address, or write the new one into the node file and restart the daemon",
+        )
+    })
+}
+
 /// This director's view of the cluster during one round.
 struct RoundContext<'a> {
     node: &'a Node,
@@ -160,6 +176,7 @@ impl Watch {
         let traffic = self.check_connections(&context, forwarder, &mut report);
         let network = node.network.borrow().clone();
         report.findings.extend(self.lan.findings(outages.lan.as_deref(), cluster));
+        report.findings.extend(lost_peer_address(node.spec.peer_address.ip(), &network.connected));
         // On a LAN, no router stands between the hosts and the directors.
         if outages.lan.is_none() {
             self.check_delivery(&context, &traffic, &mut report);

@@ -3,7 +3,7 @@
 
 use holdfast_schema::cluster::DirectorId;
 
-use super::frames::Mac;
+use super::frames::{Form, Mac};
 use super::heartbeat::TAKES;
 
 /// The number of unanswered probes after which an address is free.
@@ -166,14 +166,16 @@ impl Address {
         true
     }
 
-    /// Returns whether an announcement must be sent now. After the first few, it is repeated every `refresh_ms`.
-    pub fn poll_announcement(&mut self, now_ms: u64, refresh_ms: u64) -> bool {
+    /// Returns the form of the announcement that must be sent now, if any. The forms alternate. After the first few,
+    /// the announcement is repeated every `refresh_ms`.
+    pub fn poll_announcement(&mut self, now_ms: u64, refresh_ms: u64) -> Option<Form> {
         if !self.held || now_ms < self.announce_ms {
-            return false;
+            return None;
         }
+        let form = if self.announced.is_multiple_of(2) { Form::Request } else { Form::Reply };
         self.announce_ms = now_ms + ANNOUNCE_PAUSES_MS.get(self.announced).unwrap_or(&refresh_ms);
         (self.announced, self.urgent) = (self.announced.saturating_add(1), false);
-        true
+        Some(form)
     }
 
     /// The time of the next probe or announcement.

@@ -194,17 +194,23 @@ pub fn reply(own: Mac, address: IpAddr, is_router: bool, request: &Message) -> V
     }
 }
 
-/// Builds the frames that make all hosts update their caches for `address`.
-pub fn announcements(own: Mac, address: IpAddr, is_router: bool) -> Vec<Vec<u8>> {
-    match address {
-        // Some hosts accept only requests and others only replies. Linux exempts a gratuitous reply from `locktime`
-        // only if its two MAC addresses are equal.
-        IpAddr::V4(address) => vec![
-            arp(BROADCAST, ARP_REQUEST, (own, address), ([0; 6], address)),
-            arp(BROADCAST, ARP_REPLY, (own, address), (own, address)),
-        ],
-        IpAddr::V6(_) => {
-            vec![reply(own, address, is_router, &Message { mac: own, sender: None, target: None })]
+/// The form of a gratuitous ARP frame. Some hosts accept only requests, and others only replies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Form {
+    /// An ARP request, as RFC 5227 specifies.
+    Request,
+    /// An ARP reply.
+    Reply,
+}
+
+/// Builds a frame that makes hosts update their caches for `address`.
+pub fn announcement(own: Mac, address: IpAddr, form: Form, is_router: bool) -> Vec<u8> {
+    match (address, form) {
+        (IpAddr::V4(ip), Form::Request) => arp(BROADCAST, ARP_REQUEST, (own, ip), ([0; 6], ip)),
+        // Linux exempts a gratuitous reply from `locktime` only if its two MAC addresses are equal.
+        (IpAddr::V4(ip), Form::Reply) => arp(BROADCAST, ARP_REPLY, (own, ip), (own, ip)),
+        (IpAddr::V6(_), _) => {
+            reply(own, address, is_router, &Message { mac: own, sender: None, target: None })
         }
     }
 }
@@ -239,7 +245,7 @@ mod tests {
         for (_, vip) in families() {
             let probe = parse(&request(HOST, None, vip));
             assert_eq!(probe, Some(Message { mac: HOST, sender: None, target: Some(vip) }));
-            for frame in announcements(OWN, vip, true) {
+            for frame in [Form::Request, Form::Reply].map(|f| announcement(OWN, vip, f, true)) {
                 assert_eq!(frame[0] & 1, 1, "all hosts receive the frame");
                 let claim = Message { mac: OWN, sender: Some(vip), target: None };
                 assert_eq!(parse(&frame), Some(claim));

@@ -3,7 +3,7 @@
 //! A heartbeat is one Ethernet frame. It carries one *page* of the sender's table of addresses, so that the traffic
 //! does not grow with the number of addresses while nothing changes. All integers are big-endian.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use holdfast_schema::admin::AddressKind;
 use holdfast_schema::bucket::BucketKey;
@@ -81,6 +81,9 @@ pub struct Heartbeat {
     pub pages: u16,
     /// The page's entries.
     pub entries: Vec<(IpAddr, Entry)>,
+    /// The sender's peer address, so that directors find each other after all their addresses have changed. It follows
+    /// the tag and has a tag of its own, because release 0.3.0 ignores that part of a frame.
+    pub peer_address: Option<SocketAddr>,
 }
 
 impl Heartbeat {
@@ -152,10 +155,7 @@ impl Key {
             frame.extend((*incarnation as u32).to_be_bytes());
         }
         for (address, entry) in entries {
-            frame.extend(match address {
-                IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
-                IpAddr::V6(address) => address.octets(),
-            });
+            frame.extend(octets(*address));
             let is_vip = entry.kind == AddressKind::Vip;
             frame.push(
                 u8::from(is_vip) * IS_VIP + u8::from(entry.held) * IS_HELD + (entry.takes << 2),
@@ -163,8 +163,12 @@ impl Key {
             frame.extend(entry.offer.unwrap_or(0).to_be_bytes());
             frame.extend(entry.foreign.unwrap_or_default());
         }
-        let tag = hmac::sign(&self.secret, &frame);
-        frame.extend(tag.as_ref());
+        frame.extend(hmac::sign(&self.secret, &frame).as_ref());
+        if let Some(address) = heartbeat.peer_address {
+            frame.extend(octets(address.ip()));
+            frame.extend(address.port().to_be_bytes());
+            frame.extend(hmac::sign(&self.secret, &frame).as_ref());
+        }
         frame
     }
 
@@ -176,10 +180,21 @@ impl Key {
             return Err(Rejection::OtherCluster);
         }
         let heartbeat = source.and_then(|source| reader.heartbeat(source));
-        let signed = &frame[..frame.len() - reader.0.len()];
-        let tag = reader.take::<TAG_LEN>();
-        let authentic = tag.is_some_and(|tag| hmac::verify(&self.secret, signed, &tag).is_ok());
-        heartbeat.filter(|_| authentic).ok_or(Rejection::Invalid)
+        let is_signed = |reader: &mut Reader<'_>| {
+            let signed = &frame[..frame.len() - reader.0.len()];
+            let tag = reader.take::<TAG_LEN>();
+            tag.is_some_and(|tag| hmac::verify(&self.secret, signed, &tag).is_ok())
+        };
+        let heartbeat = heartbeat.filter(|_| is_signed(&mut reader)).ok_or(Rejection::Invalid)?;
+        let peer_address = reader.socket_address().filter(|_| is_signed(&mut reader));
+        Ok(Heartbeat { peer_address, ..heartbeat })
+    }
+}
+
+fn octets(address: IpAddr) -> [u8; 16] {
+    match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
+        IpAddr::V6(address) => address.octets(),
     }
 }
 
@@ -213,7 +228,13 @@ impl Reader<'_> {
             page,
             pages,
             entries,
+            peer_address: None,
         })
+    }
+
+    fn socket_address(&mut self) -> Option<SocketAddr> {
+        let address = Ipv6Addr::from(self.take::<16>()?).to_canonical();
+        Some((address, u16::from_be_bytes(self.take()?)).into())
     }
 
     fn director(&mut self) -> Option<(DirectorId, u64)> {
@@ -264,6 +285,7 @@ mod tests {
             page: 1,
             pages: 2,
             entries: (0..PAGE_ENTRIES as u8).map(entry).collect(),
+            peer_address: Some(([10, 0, 0, 1], 7400).into()),
         }
     }
 
@@ -278,11 +300,14 @@ mod tests {
     #[test]
     fn changed_or_truncated_frame_is_rejected() {
         let (key, frame) = (key("a"), key("a").seal(&full()));
+        let plain = Heartbeat { peer_address: None, ..full() };
         for at in 0..frame.len() {
             let mut changed = frame.clone();
             changed[at] ^= 1;
-            assert!(key.open(&changed).is_err(), "byte {at}");
-            assert!(key.open(&frame[..at]).is_err(), "length {at}");
+            // Damage after the first tag discards only the peer address.
+            let expected = Some(&plain).filter(|plain| at >= key.seal(plain).len());
+            assert_eq!(key.open(&changed).ok().as_ref(), expected, "byte {at}");
+            assert_eq!(key.open(&frame[..at]).ok().as_ref(), expected, "length {at}");
         }
     }
 

@@ -5,7 +5,7 @@
 //! counts as dead.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use holdfast_schema::cluster::DirectorId;
 
@@ -34,6 +34,8 @@ pub struct Peer {
     pub alive_since_ms: Option<u64>,
     /// The director's last complete table.
     pub table: Option<Table>,
+    /// The peer address in the director's last heartbeat.
+    pub address: Option<SocketAddr>,
     version: u32,
     /// The pages of a newer table that is still incomplete.
     pages: BTreeMap<u16, Vec<(IpAddr, Entry)>>,
@@ -106,6 +108,8 @@ impl Peers {
             }
             peer.confirmed_ms = now_ms;
             effect.needs_table |= heartbeat.wants_reply;
+            effect.changed |= peer.address != heartbeat.peer_address;
+            peer.address = heartbeat.peer_address;
             effect.changed |= peer.store(heartbeat);
         }
         Some(effect)

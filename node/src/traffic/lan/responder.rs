@@ -287,12 +287,11 @@ impl Responder<'_> {
             Output::Heartbeat(heartbeat) => {
                 self.send(first, &settings.key.seal(&heartbeat), Some(Event::HeartbeatSent));
             }
-            Output::Announce(address) => {
+            Output::Announce(address, form) => {
                 let Some(interface) = settings.interface_of(address) else { return };
                 let is_router = is_lip(settings, address);
-                for frame in frames::announcements(interface.mac(), address, is_router) {
-                    self.send(interface, &frame, Some(Event::Announced));
-                }
+                let frame = frames::announcement(interface.mac(), address, form, is_router);
+                self.send(interface, &frame, Some(Event::Announced));
             }
             Output::Probe(address) => {
                 let Some(interface) = settings.interface_of(address) else { return };

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use holdfast_schema::admin::AddressKind;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::config::NodeSpec;
 use holdfast_schema::prefix::Prefix;
 
 use super::frames::mac_text;
@@ -39,7 +40,7 @@ const MAX_NEIGHBOURS: usize = 64;
 fn settings(
     cluster: &ClusterState,
     (me, incarnation): (DirectorId, u64),
-    guard_timeout_ms: u32,
+    spec: &NodeSpec,
     network: &Network,
     interfaces: Vec<Interface>,
     (linked, has_quorum): (BTreeSet<DirectorId>, bool),
@@ -71,7 +72,8 @@ fn settings(
         incarnation,
         macs: [first.mac(), last.mac()],
         others: cluster.members.keys().copied().filter(|id| *id != me).collect(),
-        slack_ms: guard_timeout_ms.saturating_sub(USUAL_GUARD_TIMEOUT_MS).into(),
+        peer_address: Some(spec.peer_address),
+        slack_ms: spec.guard_timeout_ms.saturating_sub(USUAL_GUARD_TIMEOUT_MS).into(),
         linked,
         has_quorum,
         addresses,
@@ -105,14 +107,8 @@ pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
             let interfaces = node.spec.interfaces().map(Interface::read).collect::<Result<_, _>>();
             let interfaces = interfaces.ok().or_else(|| Some(old.as_ref()?.interfaces.clone()));
             let interfaces = interfaces.unwrap_or_default();
-            let new = settings(
-                &cluster,
-                (me, incarnation),
-                node.spec.guard_timeout_ms,
-                &network,
-                interfaces,
-                contact,
-            );
+            let new =
+                settings(&cluster, (me, incarnation), &node.spec, &network, interfaces, contact);
             if let Some(new) = new.filter(|new| old.as_deref() != Some(new)) {
                 kernel.join_groups(&new);
                 lan.settings.store(Some(Arc::new(new)));
@@ -121,6 +117,9 @@ pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
         }
         if let Some(settings) = lan.settings() {
             let (view, me) = (lan.view(), settings.config.me);
+            for (director, address) in &view.peer_addresses {
+                node.store.suggest_address(*director, *address);
+            }
             let held = view.held_by(me).collect();
             kernel.set_routes(&netlink, &settings, held).await;
             if !Arc::ptr_eq(&view, &logged) {

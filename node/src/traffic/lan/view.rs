@@ -1,7 +1,7 @@
 //! Defines the state that the LAN thread publishes to the rest of the daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use holdfast_schema::admin::{AddressKind, AddressState};
 use holdfast_schema::cluster::DirectorId;
@@ -58,6 +58,8 @@ pub struct View {
     pub second_link_silent: bool,
     /// The directors with which this director exchanges heartbeats.
     pub alive: BTreeSet<DirectorId>,
+    /// The peer addresses of the live directors whose stores do not reach all other live directors.
+    pub peer_addresses: BTreeMap<DirectorId, SocketAddr>,
     /// The VIPs and LIPs that are on the LAN.
     pub addresses: BTreeMap<IpAddr, AddressView>,
 }

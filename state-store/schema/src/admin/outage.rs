@@ -20,6 +20,7 @@ crate::labels! {
         BfdDown "bfd_down" "A BFD session is configured but is not up.";
         SourceFilter "source_filter" "A router drops packets whose source is another director's LIP.";
         Flood "flood" "Most of a director's traffic is a flood, which the director drops for a single reason.";
+        PeerAddress "peer_address" "A director's machine no longer has the address in `peer-address`.";
     }
 }
 

@@ -32,6 +32,18 @@ async fn peers_reconnect_after_a_restart_on_the_same_port() {
     assert!(first.network.metrics().reconnects.load(Ordering::Relaxed) > 0);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_suggested_address_connects_directors_that_both_moved() {
+    let ca = TestCa::new();
+    let nodes = [1, 2].map(|n| Node::start(ca.identity(n)));
+    let former = [(); 2].map(|()| std::net::UdpSocket::bind(LOOPBACK).unwrap());
+    let stale =
+        |n: usize| PeerInfo { address: former[n].local_addr().unwrap(), ..nodes[n].info.clone() };
+    nodes.iter().for_each(|node| node.network.set_members(&[stale(0), stale(1)]));
+    nodes[0].network.suggest_address(id(2), nodes[1].info.address);
+    all_connected(&[&nodes[0], &nodes[1]]).await;
+}
+
 /// A peer crashes without closing its connections and restarts immediately. The other director must detect the restart
 /// from the peer's first packet or from a QUIC stateless reset, without waiting for the idle timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

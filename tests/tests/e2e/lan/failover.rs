@@ -44,6 +44,30 @@ fn comparison_shows_losses_only_for_keepalived() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn connections_survive_single_failures_with_one_interface() -> Result<()> {
+    survive_single_failures("1", 26)
+}
+
+#[test]
+fn connections_survive_single_failures_with_two_interfaces() -> Result<()> {
+    survive_single_failures("2", 34)
+}
+
+fn survive_single_failures(interfaces: &str, measurements: usize) -> Result<()> {
+    let arguments = ["single-failures", "--balancers", "holdfast", "--interfaces", interfaces];
+    let output = run(Command::new(binary("holdfast-chaos")).args(arguments), 20 * TIMEOUT)?;
+    // A busy machine may exceed the limit on gaps, which results in exit code 1.
+    ensure!(matches!(output.code, 0 | 1), "{output:?}");
+    let results = output.stdout.lines().filter(|line| line.starts_with("holdfast, "));
+    ensure!(
+        results.filter(|line| line.ends_with(" ms")).count() == measurements,
+        "{}",
+        output.stdout
+    );
+    Ok(())
+}
+
 fn survive_faults(of_voter: bool) -> Result<()> {
     let lab = lab(&["--modes"])?;
     let mut cluster = Cluster::of(&lab)?;

@@ -6,14 +6,14 @@
 //! directors, the old holder answers until the new holder has taken the address.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use holdfast_schema::admin::AddressKind;
 use holdfast_schema::cluster::DirectorId;
 
 use super::address::{Address, Claim};
 use super::assign::{Table, assign};
-use super::frames::{Mac, Message};
+use super::frames::{Form, Mac, Message};
 use super::heartbeat::{Entry, Heartbeat, MAX_PAGES, PAGE_ENTRIES, Stamp};
 use super::peers::{DEAD_MS, Peers};
 use super::second_link::SecondLink;
@@ -51,10 +51,10 @@ const WATCH_MS: u64 = 5_000;
 const BURST: usize = 128;
 
 /// The maximum number of ARP frames in one second for announcements and probes. Switches with ARP inspection disable a
-/// port at more than 15, and link checks and answers need the rest.
-const ARP_RATE: usize = 10;
+/// port at more than 15, and the first frames of a takeover and the link checks need the rest.
+const ARP_RATE: usize = 8;
 
-/// The rate is limited only up to this number of IPv4 addresses. A takeover of more exceeds it with its first frames.
+/// The rate is limited only up to this number of IPv4 addresses. A takeover of more can exceed 15 frames at once.
 const MAX_LIMITED_ADDRESSES: usize = 6;
 
 /// A director whose second link is silent adds this to its offers, which makes them worse than those of a drain.
@@ -69,6 +69,8 @@ pub struct Config {
     pub incarnation: u64,
     /// The MAC addresses of this director's data interfaces.
     pub macs: [Mac; 2],
+    /// The address at which this director's store listens.
+    pub peer_address: Option<SocketAddr>,
     /// The time that is added to every timeout, for machines that pause.
     pub slack_ms: u64,
     /// The other members.
@@ -93,7 +95,7 @@ pub enum Output {
     /// Broadcast a heartbeat.
     Heartbeat(Heartbeat),
     /// Announce that this director holds the address.
-    Announce(IpAddr),
+    Announce(IpAddr, Form),
     /// Probe whether another host uses the address.
     Probe(IpAddr),
     /// Send a request to one known host, or to several if `urgent` is set.
@@ -392,6 +394,7 @@ impl Machine {
             attachment: self.attachment,
             second_link_silent: self.second_link_silent,
             alive,
+            peer_addresses: peers.alive().filter_map(|(id, p)| Some((id, p.address?))).collect(),
             addresses,
         });
         let table: Vec<_> = self.own_table().into_iter().take(MAX_PAGES * PAGE_ENTRIES).collect();
@@ -415,24 +418,24 @@ impl Machine {
         // Urgent announcements come first, then the probes, and then the repeated announcements.
         for (probes, repeats) in [(false, false), (true, false), (false, true)] {
             for (ip, address) in &mut self.addresses {
-                let cost = usize::from(is_limited && ip.is_ipv4()) * if probes { 1 } else { 2 };
+                let counts = is_limited && ip.is_ipv4();
                 if out.len() >= BURST || !(probes || repeats || address.is_urgent()) {
                     continue;
                 }
-                if (probes || repeats) && cost > 0 && frames.len() + cost > ARP_RATE {
+                if (probes || repeats) && counts && frames.len() >= ARP_RATE {
                     postponed = true;
                     continue;
                 }
                 let before = (address.is_usable(), address.foreign());
-                match probes {
-                    true if address.poll_probe(now_ms, watch_ms) => out.push(Output::Probe(*ip)),
-                    false if address.poll_announcement(now_ms, 6 * watch_ms) => {
-                        out.push(Output::Announce(*ip))
-                    }
-                    _ => continue,
-                }
+                let output = match probes {
+                    true => address.poll_probe(now_ms, watch_ms).then_some(Output::Probe(*ip)),
+                    false => address
+                        .poll_announcement(now_ms, 6 * watch_ms)
+                        .map(|form| Output::Announce(*ip, form)),
+                };
+                frames.extend(output.as_ref().filter(|_| counts).map(|_| now_ms));
+                out.extend(output);
                 self.dirty |= before != (address.is_usable(), address.foreign());
-                frames.extend(std::iter::repeat_n(now_ms, cost));
             }
         }
         let due_ms = self.addresses.values().map(Address::due_ms).min().unwrap_or(u64::MAX);
@@ -455,6 +458,7 @@ impl Machine {
         };
         self.heartbeat_ms = now_ms;
         let Config { me, incarnation, macs, .. } = self.config;
+        let is_unlinked = self.peers.alive().any(|(id, _)| !self.config.linked.contains(&id));
         for _ in 0..count {
             self.sequence += 1;
             let page = (self.sequence % pages as u64) as usize;
@@ -468,6 +472,7 @@ impl Machine {
                 page: page as u16,
                 pages: pages as u16,
                 entries: self.table.chunks(PAGE_ENTRIES).nth(page).unwrap_or_default().to_vec(),
+                peer_address: self.config.peer_address.filter(|_| is_unlinked),
             }));
         }
     }

@@ -88,6 +88,7 @@ impl Lan {
             carrier: true,
             has_neighbours: true,
             checks_second_link: true,
+            peer_address: Some((vip(200 + n as u8), 7400).into()),
         };
         self.directors[n] = Director { segment: self.directors[n].segment, ..Director::default() };
         self.directors[n].machine.configure(config);
@@ -125,8 +126,7 @@ impl Lan {
         let claim =
             |mac, address| Frame::Message(Message { mac, sender: Some(address), target: None });
         let frames = match output {
-            Output::Announce(_) => 2,
-            Output::Probe(_) => 1,
+            Output::Announce(..) | Output::Probe(_) => 1,
             Output::CheckLink { urgent } => 1 + 2 * usize::from(urgent),
             Output::Heartbeat(_) | Output::CheckSecondLink { .. } => 0,
         };
@@ -136,7 +136,7 @@ impl Lan {
                 self.broadcast(from, || Frame::Heartbeat(heartbeat.clone()));
                 self.directors[from].last_heartbeat = Some(heartbeat);
             }
-            Output::Announce(address) => {
+            Output::Announce(address, _) => {
                 self.broadcast(from, || claim(mac(from), address));
                 self.announcements += 1;
                 if self.directors[from].segment == 0 {
@@ -469,4 +469,14 @@ fn small_site_stays_below_the_rate_of_arp_inspection() {
             assert_eq!(burst, None, "{vips} addresses");
         }
     }
+}
+
+#[test]
+fn peer_address_is_published_while_the_store_lacks_the_director() {
+    let mut lan = Lan::settled(2, 2);
+    assert_eq!(lan.directors[0].last_heartbeat.as_ref().unwrap().peer_address, None);
+    let moved = (vip(99), 7400).into();
+    lan.reconfigure(0, |config| (config.linked, config.peer_address) = ([].into(), Some(moved)));
+    lan.run(500);
+    assert_eq!(lan.directors[1].view.peer_addresses, [(DirectorId(0), moved)].into());
 }

@@ -1,0 +1,129 @@
+//! Runs and observes the two machines of a pair, as their service manager and their operator do.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+
+use crate::admin;
+use crate::command::DEFAULT_TIMEOUT;
+use crate::lab::plan::{Machine, director};
+use crate::lab::{self, Plan, cluster, disks, keepalived, spawn};
+use crate::scenario::failover::{Balancer, sole_holder};
+use crate::scenario::wait::until;
+
+/// `RestartSec` of the daemon's unit.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// A lab with one balancer.
+pub struct Site {
+    /// The lab.
+    pub plan: Plan,
+    /// Whether the balancer is Holdfast.
+    pub is_holdfast: bool,
+    vip: IpAddr,
+}
+
+impl Site {
+    /// Creates the lab and starts the balancer.
+    pub async fn create(plan: Plan, balancer: Balancer) -> Result<Site> {
+        let vip = plan.vip_rotation(0)[0];
+        lab::create_infrastructure(&plan, &|_| ()).await?;
+        match balancer.keepalived() {
+            Some(setup) => keepalived::start(&plan, vip, setup).await?,
+            None => {
+                for machine in plan.directors() {
+                    disks::attach(&plan, machine).await?;
+                }
+                cluster::form(&plan, &|_| ()).await?;
+            }
+        }
+        sole_holder(&plan, vip).await?;
+        Ok(Site { plan, is_holdfast: balancer == Balancer::Holdfast, vip })
+    }
+
+    /// Waits until no machine reports an outage and one machine answers for the VIP. Returns that machine.
+    pub async fn wait_until_steady(&self) -> Result<Machine> {
+        if self.is_holdfast {
+            cluster::wait_until_settled(&self.plan, cluster::SETTLE_TIMEOUT).await?;
+            until("no outage is reported", DEFAULT_TIMEOUT, async || {
+                for machine in self.plan.directors() {
+                    let status = admin::status(&self.plan.admin_socket(machine)).await?;
+                    let outages =
+                        status.cluster.and_then(|cluster| cluster.outages).unwrap_or_default();
+                    ensure!(outages.is_empty(), "{outages:?}");
+                }
+                Ok(())
+            })
+            .await?;
+        }
+        sole_holder(&self.plan, self.vip).await
+    }
+
+    /// Waits until the status of the target and that of the other director contain these texts.
+    pub async fn wait_for_causes(&self, target: Machine, causes: [&str; 2]) -> Result<()> {
+        let machines = [target, director(3 - target.number)];
+        for (machine, cause) in machines.into_iter().zip(causes).filter(|_| self.is_holdfast) {
+            until(
+                &format!("the status of {} contains {cause:?}", machine.name()),
+                DEFAULT_TIMEOUT,
+                async || {
+                    let status = admin::status(&self.plan.admin_socket(machine)).await?;
+                    let unsettled =
+                        status.cluster.map(|cluster| cluster.unsettled).unwrap_or_default();
+                    let text = [status.not_ready, status.warnings, unsettled].concat().join("\n");
+                    if std::env::var_os("SHOW").is_some() {
+                        println!("   [{}] {}", machine.name(), text.replace('\n', "\n        "));
+                        return Ok(());
+                    }
+                    ensure!(text.contains(cause), "{text}");
+                    Ok(())
+                },
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Stops a daemon in an orderly way, if it is running.
+    pub async fn stop(&self, machine: Machine) -> Result<()> {
+        if let Ok(pid) = cluster::daemon_pid(&self.plan, machine).await {
+            spawn::signal(pid, Signal::SIGTERM)?;
+        }
+        until("the daemon and its guard have exited", DEFAULT_TIMEOUT, async || {
+            let left = spawn::processes(&self.plan.netns(machine)).await?;
+            ensure!(left.is_empty(), "{left:?}");
+            Ok(())
+        })
+        .await
+    }
+
+    /// Starts a daemon, and waits until it is ready.
+    pub async fn start(&self, machine: Machine) -> Result<()> {
+        cluster::launch(&self.plan, machine, None).await?;
+        until("the director is ready", DEFAULT_TIMEOUT, async || {
+            let status = admin::status(&self.plan.admin_socket(machine)).await?;
+            ensure!(status.not_ready.is_empty(), "{:?}", status.not_ready);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Runs `work`, and meanwhile starts the daemons that exit.
+    pub async fn restarting_daemons<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::pin!(work);
+        loop {
+            if let Ok(result) = tokio::time::timeout(RESTART_DELAY, &mut work).await {
+                return result;
+            }
+            for machine in self.plan.directors().filter(|_| self.is_holdfast) {
+                if cluster::daemon_pid(&self.plan, machine).await.is_err() {
+                    cluster::launch(&self.plan, machine, None)
+                        .await
+                        .context("restarting a daemon")?;
+                }
+            }
+        }
+    }
+}
