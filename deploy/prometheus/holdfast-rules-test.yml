@@ -297,6 +297,18 @@ tests:
           - { labels: '{alertname="HoldfastLanFault", severity="critical", instance="d1"}', value: 1 }
       - { expr: *firing, eval_time: 4m }
 
+  - name: HoldfastReplicationStopped
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_outages{job="holdfast", instance="d1", kind="storage"}', values: '0x8 1x3 0x8' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastReplicationStopped", severity="critical", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
+
   - name: HoldfastSourceFilter
     interval: 15s
     input_series:

@@ -343,6 +343,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use the LAN or an address on it, or exchanges no heartbeats with a running director; `holdfast status` gives the cause."
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastlanfault
+      - alert: HoldfastReplicationStopped
+        expr: holdfast_outages{kind=~"peer_address|storage"} > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} replicates no sessions, so a takeover would break connections; `holdfast status` gives the cause."
+          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastreplicationstopped
       - alert: HoldfastSourceFilter
         expr: holdfast_outages{kind="source_filter"} > 0
         labels:

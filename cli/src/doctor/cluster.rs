@@ -108,6 +108,7 @@ pub fn check(status: &Status, mode: Option<AnnounceMode>, report: &mut Report) {
             "vip_undelivered" | "lip_undelivered" => Check::Routes,
             "mtu" => Check::Mtu,
             "source_filter" => Check::ReversePath,
+            "peer_address" | "storage" => Check::Cluster,
             "lan" | "address_conflict" => Check::Lan,
             _ if outage.message.contains("transport_checksum") => Check::Offloads,
             _ => Check::Services,

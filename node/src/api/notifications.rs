@@ -182,7 +182,17 @@ pub async fn run(api: Api) {
         .filter_map(start)
         .collect();
     let (mut changes, mut old) = (api.node.changes(), States::new());
+    let mut reclaims = BTreeMap::new();
     while !queues.is_empty() && !api.node.has_begun(Shutdown::Stopping) {
+        // The other holder has reported `held` in the meantime, so a provider may route the address to that machine.
+        for (vip, view) in api.lan.as_ref().map(|lan| lan.view()).iter().flat_map(|v| &v.addresses)
+        {
+            if reclaims.insert(*vip, view.reclaims).is_some_and(|before| before != view.reclaims)
+                && view.holder == api.node.me()
+            {
+                old.remove(&(Subject::Address, vip.to_string()));
+            }
+        }
         let (new, time_s) =
             (states(&api), SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs()));
         for event in events(&old, &new, &spec.id, time_s) {

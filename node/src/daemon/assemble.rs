@@ -84,7 +84,7 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
         StoreConfig::new(spec.data_dir.clone(), spec.id.clone(), spec.peer_address, inbox.clone());
     config.connected = connected;
     // Without a saved configuration there is nothing to serve, and the store reports the disk's error.
-    let unwritable = Disk::of(&spec.data_dir)
+    let unwritable = Disk::tested(&spec.data_dir)
         .and_then(Disk::problem)
         .filter(|_| saved::read(&spec.data_dir).is_some());
     config.unwritable = unwritable.map(str::to_owned);

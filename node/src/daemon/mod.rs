@@ -80,7 +80,7 @@ async fn disk_recovered(node: &Node) {
         "the store cannot run; serving the saved configuration without the other directors"
     );
     // File systems do not report changes of their free space.
-    while !Disk::of(&node.spec.data_dir).is_some_and(Disk::has_recovered) {
+    while !Disk::tested(&node.spec.data_dir).is_some_and(Disk::has_recovered) {
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
 }

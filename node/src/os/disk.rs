@@ -1,5 +1,6 @@
 //! Examines the file system of the data directory.
 
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use nix::sys::statvfs::{FsFlags, statvfs};
@@ -28,6 +29,15 @@ impl Disk {
         let free_bytes =
             stat.blocks_available().saturating_mul(stat.fragment_size()) * u64::from(has_inodes);
         Some(Disk { free_bytes, is_read_only: stat.flags().contains(FsFlags::ST_RDONLY) })
+    }
+
+    /// Like [`Disk::of`], but also tries to create a file, which blocks on a stalled disk. After an error, ext4 refuses
+    /// writes although it still reports that it is writable.
+    pub fn tested(path: &Path) -> Option<Disk> {
+        let created = std::fs::File::options().write(true).custom_flags(libc::O_TMPFILE).open(path);
+        let refuses =
+            created.is_err_and(|e| matches!(e.raw_os_error(), Some(libc::EROFS | libc::EIO)));
+        Disk::of(path).map(|disk| Disk { is_read_only: disk.is_read_only || refuses, ..disk })
     }
 
     /// The reason why the store cannot run.

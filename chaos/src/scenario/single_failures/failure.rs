@@ -99,10 +99,12 @@ impl Failure {
             SecondDown => ["interface data1 has no carrier"; 2],
             SecondSilent | SecondSendOnly | SecondReceiveOnly => ["backend replies on data1"; 2],
             Gateway => ["10.64.0.1"; 2],
-            NewAddress => ["no longer has its `peer-address`", "is down"],
+            NewAddress => ["no longer has its `peer-address`", "is running on the LAN"],
             NewAddresses => ["no longer has its `peer-address`"; 2],
-            DiskFull | DiskFullAtStart => ["disk", ""],
-            DiskReadOnly | DiskReadOnlyAtStart => ["disk", ""],
+            DiskFull => ["No space left on device"; 2],
+            DiskReadOnly => ["Read-only file system"; 2],
+            DiskFullAtStart => ["the disk is full", "is running on the LAN"],
+            DiskReadOnlyAtStart => ["the disk is read-only", "is running on the LAN"],
             NewMac | NewSubnet | Pause | PauseAll => [""; 2],
         }
     }

@@ -1,5 +1,5 @@
 //! Measures the table of single failures of a pair on a LAN, for Holdfast and for keepalived. One lab and its
-//! connections go through all failures, each of which is repaired before the next.
+//! connections go through all failures, each of which is repaired before the next. A loss starts a new lab.
 
 mod failure;
 mod site;
@@ -76,12 +76,16 @@ async fn measure_all(args: &SingleFailures, current: &RefCell<Option<Plan>>) -> 
     for &balancer in &args.balancers {
         for &interfaces in &args.interfaces {
             let is_holdfast = balancer == Balancer::Holdfast;
-            let plan = crate::lab_spec(&options, is_holdfast)?.plan()?;
-            let plan = Plan { second_interface: interfaces == 2, ..plan };
-            current.replace(Some(plan.clone()));
+            let create = async || -> Result<(Site, Clients)> {
+                let plan = crate::lab_spec(&options, is_holdfast)?.plan()?;
+                let plan = Plan { second_interface: interfaces == 2, ..plan };
+                current.replace(Some(plan.clone()));
+                let site = Site::create(plan, balancer).await?;
+                let clients = open_traffic(&site.plan).await?;
+                Ok((site, clients))
+            };
             head.push(format!("{}, {interfaces}", name(balancer)));
-            let site = Site::create(plan, balancer).await?;
-            let mut clients = open_traffic(&site.plan).await?;
+            let (mut site, mut clients) = create().await?;
             for (&failure, row) in args.failures.iter().zip(&mut rows) {
                 let mut cells = Vec::new();
                 for &on_holder in failure.targets(&site) {
@@ -96,6 +100,13 @@ async fn measure_all(args: &SingleFailures, current: &RefCell<Option<Plan>>) -> 
                         || measured.lost == 0 && measured.gap_ms <= LIMIT_MS + failure.pause_ms();
                     cells.push(measured.cell() + if is_met { "" } else { " !" });
                     passed &= is_met;
+                    let (taken_ms, records) = clients.records().await?;
+                    // keepalived's conntrackd may not recover from a change of addresses.
+                    let is_spent = !is_holdfast && matches!(failure, Failure::NewAddress | Failure::NewAddresses);
+                    if is_spent || records.iter().any(|record| is_lost(record, taken_ms)) {
+                        down::remove(&site.plan.run).await?;
+                        (site, clients) = create().await?;
+                    }
                 }
                 row.push(if cells.is_empty() { "-".to_owned() } else { cells.join(" / ") });
             }
@@ -139,9 +150,6 @@ async fn measure(
     site.restarting_daemons(site.wait_until_steady()).await?;
     let mut records = exchange(clients, |_| true).await?;
     let end_ms = now_ms();
-    if records.iter().any(|record| is_lost(record, end_ms)) {
-        *clients = open_traffic(&site.plan).await?;
-    }
     records.retain(counts);
     Ok(Measured::of(&records, begin_ms, end_ms))
 }

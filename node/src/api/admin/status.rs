@@ -41,16 +41,12 @@ pub fn build_status(api: &Api) -> Status {
     if let Some((_, Some(reason))) = &mode {
         warnings.push(format!("XDP runs in SKB mode, which is slower: {reason}"));
     }
-    for group in api.node.store.groups() {
-        if let Some(cause) = &group.halted {
-            warnings.push(format!("the replica of {} has stopped: {cause}", group.name));
-        }
-    }
     warnings.extend(api.node.store.damage());
     let data_dir = &api.node.spec.data_dir;
     warnings.extend(crate::os::disk::Disk::of(data_dir).and_then(|disk| disk.warning(data_dir)));
     warnings.extend(crate::cluster::take_over::warning(&api.node));
     warnings.extend(super::quorum::pair_warning(&api.node));
+    warnings.extend(api.lan.iter().flat_map(|lan| lan::report::unreachable_directors(lan)));
     if let Some(bird) = &api.announcer.bird
         && let Err(error) = &*bird.latest()
     {

@@ -36,8 +36,8 @@ definitions! {
     gauge "holdfast_bfd_sessions" [state] "BIRD's BFD sessions by state: up, down.";
     gauge "holdfast_outages" [kind]
         "Outages that concern this director now: bgp_down, vip_undelivered, lip_undelivered, mtu, drops, \
-         listener_unanswered, bfd_down, source_filter, flood, lan, address_conflict. `holdfast status` gives cause \
-         and remedy.";
+         listener_unanswered, bfd_down, source_filter, flood, lan, address_conflict, peer_address, storage. \
+         `holdfast status` gives cause and remedy.";
     gauge "holdfast_listener_unanswered" [listener]
         "1 if connections through the listener get no answer from a healthy backend, on any director.";
     gauge "holdfast_lan_attached" [] "In LAN mode, 1 if the director receives from the LAN and may hold addresses.";

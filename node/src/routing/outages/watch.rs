@@ -177,6 +177,16 @@ impl Watch {
         let network = node.network.borrow().clone();
         report.findings.extend(self.lan.findings(outages.lan.as_deref(), cluster));
         report.findings.extend(lost_peer_address(node.spec.peer_address.ip(), &network.connected));
+        report.findings.extend(node.store.groups().into_iter().find_map(|g| g.halted).map(
+            |cause| {
+                let remedy = "free space on the disk, or repair it and restart the daemon";
+                Finding::new(
+                    OutageKind::Storage,
+                    format!("has stopped replicating: {cause}"),
+                    remedy,
+                )
+            },
+        ));
         // On a LAN, no router stands between the hosts and the directors.
         if outages.lan.is_none() {
             self.check_delivery(&context, &traffic, &mut report);

@@ -1,6 +1,8 @@
 //! Tracks one address on one director: probes for other hosts that use the address (RFC 5227, RFC 4862), and repeats
 //! the announcement after the director has taken it. This module does no I/O.
 
+use std::collections::BTreeMap;
+
 use holdfast_schema::cluster::DirectorId;
 
 use super::frames::{Form, Mac};
@@ -40,6 +42,11 @@ pub struct Address {
     defend_ms: u64,
     takes: u8,
     claims: Vec<Claim>,
+    /// The other directors' last known counts of takes.
+    rival_takes: BTreeMap<DirectorId, u8>,
+    /// Whether another director has taken the address while this director held it.
+    overtaken: bool,
+    reclaims: u8,
 }
 
 /// Another live director's use of an address.
@@ -74,6 +81,11 @@ impl Address {
         self.takes
     }
 
+    /// How often this director has remained the only holder after another director had taken the address too.
+    pub fn reclaims(&self) -> u8 {
+        self.reclaims
+    }
+
     /// Begins to answer for the address.
     pub fn take(&mut self) {
         (self.held, self.takes) = (true, (self.takes + 1) % TAKES);
@@ -100,7 +112,7 @@ impl Address {
 
     /// Stops answering for the address.
     pub fn release(&mut self) {
-        self.held = false;
+        (self.held, self.overtaken) = (false, false);
     }
 
     /// Releases the address, and requires new probes before it is used again.
@@ -115,6 +127,15 @@ impl Address {
         if claims != self.claims && !is_claimed {
             self.urgent |= self.held && self.is_contested();
             self.restart_announcements();
+        }
+        for claim in &claims {
+            let has_taken =
+                self.rival_takes.insert(claim.director, claim.takes) != Some(claim.takes);
+            self.overtaken |= has_taken && claim.takes != 0;
+        }
+        self.overtaken &= self.held;
+        if !is_claimed && std::mem::take(&mut self.overtaken) {
+            self.reclaims = self.reclaims.wrapping_add(1);
         }
         self.was_in_use |= is_claimed;
         self.claims = claims;

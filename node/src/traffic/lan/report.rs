@@ -66,6 +66,19 @@ pub fn detachment(lan: &Lan) -> Option<String> {
     }
 }
 
+/// Warns of the directors that count as down although their heartbeats arrive.
+pub fn unreachable_directors(lan: &Lan) -> Vec<String> {
+    let (view, peers) = (lan.view(), lan.node.store.peers());
+    let unreachable = peers.iter().filter(|peer| !peer.up && view.alive.contains(&peer.id));
+    let describe = |name: &str| {
+        format!(
+            "{name} is running on the LAN, but exchanges no sessions with this director: run `holdfast status` on \
+             both, and allow UDP between their peer addresses"
+        )
+    };
+    unreachable.map(|peer| describe(&peer.name)).collect()
+}
+
 /// Those of the addresses that no data interface has in its subnet.
 pub fn off_link(settings: &Settings, addresses: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
     addresses.filter(|address| settings.interface_of(*address).is_none()).collect()

@@ -35,6 +35,8 @@ pub struct AddressView {
     pub probing: bool,
     /// Whether a director has yet to take or release the address.
     pub moving: bool,
+    /// See [`Address::reclaims`](super::address::Address::reclaims).
+    pub reclaims: u8,
 }
 
 impl AddressView {

@@ -21,6 +21,7 @@ crate::labels! {
         SourceFilter "source_filter" "A router drops packets whose source is another director's LIP.";
         Flood "flood" "Most of a director's traffic is a flood, which the director drops for a single reason.";
         PeerAddress "peer_address" "A director's machine no longer has the address in `peer-address`.";
+        Storage "storage" "A director's replicas have stopped, usually because its disk is full or read-only.";
     }
 }
 

@@ -386,6 +386,7 @@ impl Machine {
                     && self.config.carrier
                     && !address.is_usable(),
                 moving: holders != wanted.as_slice(),
+                reclaims: address.reclaims(),
             };
             addresses.insert(*ip, view);
         }

@@ -480,3 +480,19 @@ fn peer_address_is_published_while_the_store_lacks_the_director() {
     lan.run(500);
     assert_eq!(lan.directors[1].view.peer_addresses, [(DirectorId(0), moved)].into());
 }
+
+#[test]
+fn holder_that_remains_after_a_pause_counts_a_reclaim() {
+    let mut lan = Lan::settled(2, 1);
+    lan.offer(1, 200);
+    lan.run(1_000);
+    let reclaims = |lan: &Lan| lan.directors[0].view.addresses[&vip(0)].reclaims;
+    let takes = |lan: &Lan| lan.directors[0].machine.addresses[&vip(0)].takes();
+    let before = reclaims(&lan) + takes(&lan);
+    for (frozen, holder) in [(true, 1), (false, 0)] {
+        lan.directors[0].frozen = frozen;
+        lan.run(3_000);
+        assert_eq!(lan.holders(0), [holder]);
+    }
+    assert_eq!(reclaims(&lan) + takes(&lan), before + 1, "either count causes a notification");
+}
