@@ -51,8 +51,11 @@ pub async fn abort(plan: &Plan, machine: Machine) -> Result<()> {
 pub async fn mount_again(plan: &Plan, machine: Machine) -> Result<()> {
     let dir = data_dir(plan, machine);
     run(&["umount", &dir.display().to_string()]).await?;
-    // Removing the mount point also detaches the copies of the mount in the other machines' mount namespaces.
-    std::fs::remove_dir(&dir).and_then(|()| std::fs::create_dir(&dir))?;
+    // The other machines' mount namespaces may keep the aborted file system, so a copy of its image is mounted.
+    let [image, copy] =
+        ["disk.img", "copy.img"].map(|f| plan.file(&machine.name(), f).display().to_string());
+    run(&["cp", "--sparse=always", &image, &copy]).await?;
+    std::fs::rename(copy, image)?;
     mount(plan, machine).await
 }
 

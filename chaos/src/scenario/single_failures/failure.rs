@@ -98,7 +98,7 @@ impl Failure {
             LinkSilent | LinkSendOnly | LinkReceiveOnly => ["backend replies on data0", "is down"],
             SecondDown => ["interface data1 has no carrier"; 2],
             SecondSilent | SecondSendOnly | SecondReceiveOnly => ["backend replies on data1"; 2],
-            Gateway => ["10.64.0.1"; 2],
+            Gateway => ["the gateway 10.64.0.1 does not answer"; 2],
             NewAddress => ["no longer has its `peer-address`", "is running on the LAN"],
             NewAddresses => ["no longer has its `peer-address`"; 2],
             DiskFull => ["No space left on device"; 2],

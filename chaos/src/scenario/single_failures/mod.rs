@@ -102,7 +102,8 @@ async fn measure_all(args: &SingleFailures, current: &RefCell<Option<Plan>>) -> 
                     passed &= is_met;
                     let (taken_ms, records) = clients.records().await?;
                     // keepalived's conntrackd may not recover from a change of addresses.
-                    let is_spent = !is_holdfast && matches!(failure, Failure::NewAddress | Failure::NewAddresses);
+                    let is_spent = !is_holdfast
+                        && matches!(failure, Failure::NewAddress | Failure::NewAddresses);
                     if is_spent || records.iter().any(|record| is_lost(record, taken_ms)) {
                         down::remove(&site.plan.run).await?;
                         (site, clients) = create().await?;

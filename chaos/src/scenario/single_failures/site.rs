@@ -73,10 +73,6 @@ impl Site {
                     let unsettled =
                         status.cluster.map(|cluster| cluster.unsettled).unwrap_or_default();
                     let text = [status.not_ready, status.warnings, unsettled].concat().join("\n");
-                    if std::env::var_os("SHOW").is_some() {
-                        println!("   [{}] {}", machine.name(), text.replace('\n', "\n        "));
-                        return Ok(());
-                    }
                     ensure!(text.contains(cause), "{text}");
                     Ok(())
                 },

@@ -45,7 +45,10 @@ pub fn build_status(api: &Api) -> Status {
     let data_dir = &api.node.spec.data_dir;
     warnings.extend(crate::os::disk::Disk::of(data_dir).and_then(|disk| disk.warning(data_dir)));
     warnings.extend(crate::cluster::take_over::warning(&api.node));
-    warnings.extend(super::quorum::pair_warning(&api.node));
+    // A director without the LAN must not be advised to take over.
+    if !api.lan.as_ref().is_some_and(|lan| lan.view().is_detached()) {
+        warnings.extend(super::quorum::pair_warning(&api.node));
+    }
     warnings.extend(api.lan.iter().flat_map(|lan| lan::report::unreachable_directors(lan)));
     if let Some(bird) = &api.announcer.bird
         && let Err(error) = &*bird.latest()

@@ -190,6 +190,11 @@ impl Watch {
         // On a LAN, no router stands between the hosts and the directors.
         if outages.lan.is_none() {
             self.check_delivery(&context, &traffic, &mut report);
+        } else if active {
+            let silent = network.hops.gateways.iter().filter(|(_, gateway)| !gateway.resolved);
+            report.warnings.extend(silent.map(|((_, ip), _)| {
+                format!("the gateway {ip} does not answer, so only hosts on the LAN are served")
+            }));
         }
         if let Ok(counters) = forwarder.counters() {
             self.drops.record(Sample::from_counters(&counters));

@@ -19,8 +19,9 @@ const OVERDUE_MS: u64 = 150;
 /// After this silence a director is dead.
 pub const DEAD_MS: u64 = 350;
 
-/// The time for which a silent director is still listed as received.
-const LISTED_MS: u64 = 700;
+/// The time for which a silent director is still listed as received. A director that can only send is declared dead
+/// after this time and [`DEAD_MS`].
+const LISTED_MS: u64 = 400;
 
 /// Another director.
 #[derive(Debug, Default)]

@@ -42,6 +42,10 @@ pub fn unsettled(lan: &Lan) -> Vec<String> {
         status.addresses.iter().filter(|a| a.state == state).map(|a| a.address).collect()
     };
     let view = lan.view();
+    if view.is_detached() {
+        // This director does not know which addresses the others hold.
+        return Vec::new();
+    }
     let moving = view.addresses.iter().filter(|(_, view)| view.moving && view.holder.is_some());
     let reasons = [
         ("checking that no other host uses", in_state(AddressState::Probing)),
@@ -55,7 +59,11 @@ pub fn unsettled(lan: &Lan) -> Vec<String> {
 /// The reason why this director cannot hold any address, if it has lost the LAN.
 pub fn detachment(lan: &Lan) -> Option<String> {
     let node = &lan.node;
-    let interfaces = || node.spec.interfaces().collect::<Vec<_>>().join(" or ");
+    let interfaces = || {
+        let network = node.network.borrow();
+        let down = network.links.iter().filter(|(_, link)| !link.up || !link.carrier);
+        down.map(|(name, _)| name.clone()).next().unwrap_or_else(|| node.spec.interface.clone())
+    };
     match lan.view().attachment {
         Attachment::Listening | Attachment::Attached => None,
         Attachment::NoCarrier => Some(format!("interface {} has no carrier", interfaces())),

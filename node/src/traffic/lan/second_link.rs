@@ -2,38 +2,48 @@
 //! Heartbeats use the first interface, so only replies to ARP requests or solicitations test the second. This module does
 //! no I/O.
 
-/// The interval between two checks.
+/// The interval between two checks while they are answered.
 const CHECK_MS: u64 = 200;
 
+/// The interval between two checks after an unanswered one, and once the link counts as silent.
+const RETRY_MS: u64 = 90;
+const SILENT_CHECK_MS: u64 = 400;
+
 /// The time without a reply after which the link counts as silent.
-const SILENT_MS: u64 = 4 * CHECK_MS + CHECK_MS / 2;
+const SILENT_MS: u64 = 4 * RETRY_MS;
 
 /// The state of the checks.
 #[derive(Debug, Default)]
 pub struct SecondLink {
     checked_ms: u64,
-    /// The time that has passed in checks without a reply. A pause of this director does not count.
-    unanswered_ms: u64,
+    /// The time that has passed in checks without a reply, if the last check has none. A pause of this director does
+    /// not count.
+    unanswered_ms: Option<u64>,
 }
 
 impl SecondLink {
     /// Records a reply.
     pub fn on_reply(&mut self) {
-        self.unanswered_ms = 0;
+        self.unanswered_ms = None;
     }
 
     /// If a check is due, returns whether the previous one went unanswered.
-    pub fn poll(&mut self, now_ms: u64) -> Option<bool> {
-        if now_ms < self.checked_ms + CHECK_MS {
+    pub fn poll(&mut self, now_ms: u64, slack_ms: u64) -> Option<bool> {
+        let interval_ms = match self.unanswered_ms {
+            None => CHECK_MS,
+            Some(_) if self.is_silent(slack_ms) => SILENT_CHECK_MS,
+            Some(_) => RETRY_MS,
+        };
+        if now_ms < self.checked_ms + interval_ms {
             return None;
         }
         self.checked_ms = now_ms;
-        self.unanswered_ms += CHECK_MS;
-        Some(self.unanswered_ms > CHECK_MS)
+        self.unanswered_ms = Some(self.unanswered_ms.map_or(0, |ms| ms + interval_ms));
+        Some(self.unanswered_ms > Some(0))
     }
 
     /// Whether no host replies.
     pub fn is_silent(&self, slack_ms: u64) -> bool {
-        self.unanswered_ms > SILENT_MS + slack_ms
+        self.unanswered_ms >= Some(SILENT_MS + slack_ms)
     }
 }

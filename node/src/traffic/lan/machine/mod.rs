@@ -224,7 +224,8 @@ impl Machine {
     pub fn step(&mut self, now_ms: u64) -> Vec<Output> {
         self.track_attachment(now_ms);
         let checks_second = self.config.checks_second_link && self.config.carrier;
-        let second_check = self.second_link.poll(now_ms).filter(|_| checks_second);
+        let second_check =
+            self.second_link.poll(now_ms, self.config.slack_ms).filter(|_| checks_second);
         if !checks_second {
             self.second_link.on_reply();
         }
@@ -244,7 +245,11 @@ impl Machine {
         // Announcements go first, so that the hosts have switched before the old holder releases an address.
         let mut out = Vec::new();
         if self.attachment == Attachment::Attached && now_ms >= self.addresses_due_ms {
-            self.poll_addresses(now_ms, &mut out);
+            // If this director has lost the LAN, an announcement would draw the hosts away from the new holder.
+            match self.peers.any_unexplained(now_ms, self.lan_ms.unwrap_or(0)) {
+                true => self.addresses_due_ms = now_ms + 10,
+                false => self.poll_addresses(now_ms, &mut out),
+            }
         }
         if self.config.carrier {
             // A sole director sends heartbeats too, so that `holdfast setup` does not create a second cluster beside it.

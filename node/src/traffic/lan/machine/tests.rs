@@ -496,3 +496,19 @@ fn holder_that_remains_after_a_pause_counts_a_reclaim() {
     }
     assert_eq!(reclaims(&lan) + takes(&lan), before + 1, "either count causes a notification");
 }
+
+#[test]
+fn director_that_can_only_send_loses_its_addresses_for_good() {
+    for delay_ms in (0..3_000).step_by(100) {
+        let mut lan = Lan::settled(2, 4);
+        // A new MAC address starts a series of announcements.
+        lan.directors[0].machine.addresses.values_mut().for_each(Address::announce_now);
+        lan.run(delay_ms);
+        lan.directors[0].deaf = true;
+        lan.run(800);
+        for _ in 0..20 {
+            assert!(lan.caches.values().all(|holder| *holder == 1), "{delay_ms}: {:?}", lan.caches);
+            lan.run(20);
+        }
+    }
+}
