@@ -138,7 +138,10 @@ pub async fn run(
             });
             if !built.as_ref().is_some_and(|(c, _)| Arc::ptr_eq(c, &cluster)) {
                 let backends = cluster.groups.values().flat_map(|group| group.backends.values());
-                demand.set_backends(backends.map(|backend| backend.spec.address.ip()).collect());
+                // No BGP session watches the gateway of a LAN, so it is probed like a backend.
+                let gateways = inputs.network.hops.gateways.keys().filter(|_| lan.is_some());
+                let backends = backends.map(|backend| backend.spec.address.ip());
+                demand.set_backends(backends.chain(gateways.map(|(_, ip)| *ip)).collect());
             }
             if !same {
                 if install(&node, &forwarder, &cluster, me, &inputs).await {

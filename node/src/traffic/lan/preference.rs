@@ -75,6 +75,7 @@ mod tests {
         cluster.members = [1, 2, 3].map(member).into();
         let holder = Some(DirectorId(holder));
         let held = AddressView {
+            reclaims: 0,
             kind: AddressKind::Vip,
             holder,
             foreign: None,
