@@ -344,7 +344,7 @@ groups:
           summary: "{{ $labels.instance }} cannot use the LAN or an address on it, or exchanges no heartbeats with a running director; `holdfast status` gives the cause."
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastlanfault
       - alert: HoldfastReplicationStopped
-        expr: holdfast_outages{kind=~"peer_address|storage"} > 0
+        expr: holdfast_outages{kind="peer_address"} > 0 or holdfast_outages{kind="storage"} > 0
         labels:
           severity: critical
         annotations:

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 
 use crate::admin;
@@ -97,13 +97,12 @@ impl Site {
 
     /// Starts a daemon, and waits until it is ready.
     pub async fn start(&self, machine: Machine) -> Result<()> {
-        cluster::launch(&self.plan, machine, None).await?;
-        until("the director is ready", DEFAULT_TIMEOUT, async || {
+        let ready = until("the director is ready", DEFAULT_TIMEOUT, async || {
             let status = admin::status(&self.plan.admin_socket(machine)).await?;
             ensure!(status.not_ready.is_empty(), "{:?}", status.not_ready);
             Ok(())
-        })
-        .await
+        });
+        self.restarting_daemons(ready).await
     }
 
     /// Runs `work`, and meanwhile starts the daemons that exit.
@@ -115,9 +114,8 @@ impl Site {
             }
             for machine in self.plan.directors().filter(|_| self.is_holdfast) {
                 if cluster::daemon_pid(&self.plan, machine).await.is_err() {
-                    cluster::launch(&self.plan, machine, None)
-                        .await
-                        .context("restarting a daemon")?;
+                    // A daemon that finds that its disk has lost writes exits once more.
+                    cluster::launch(&self.plan, machine, None).await.ok();
                 }
             }
         }

@@ -23,7 +23,7 @@ fn instance_becomes_setup_command() {
         .notes(1, Network, "run `holdfast setup --lan --interface eth0.7`")
         .notes(5, LeftOut, "no virtual server has this address")
         .notes(6, LeftOut, "not a routable")
-        .notes(8, LeftOut, "no scripts")
+        .notes(8, LeftOut, "set `notify-program`")
         .has("lip-pool = []; lips-per-director = 1");
     assert_eq!(result.lines_of(Placeholder), [0; 0]);
     imported(&file("eth0", "10.9.0.2", "DR")).notes(8, Network, "not a VRRP address");

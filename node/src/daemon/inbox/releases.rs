@@ -228,7 +228,7 @@ fn each_name_of_a_released_message_belongs_to_one_feature() {
     ];
     assert_eq!(
         sorted(&requests),
-        "bindings claim clear-bindings count drain flush idle-backends inspect live machine sessions standing status \
-         storage-keys store-storage-key traffic"
+        "archive bindings claim clear-bindings count drain flush idle-backends inspect live machine sessions standing \
+         status storage-keys store-storage-key traffic"
     );
 }

@@ -24,6 +24,10 @@ const ANNOUNCE_PAUSES_MS: [u64; 6] = [30, 70, 200, 800, 1_100, 3_000];
 /// The minimum time between two announcements that answer a foreign host's claim (RFC 5227, section 2.4).
 const DEFEND_INTERVAL_MS: u64 = 10_000;
 
+/// The number of announcements by a silent director that a new holder answers. The limit ends the contest between two
+/// directors that both count as silent.
+const CORRECTIONS: u8 = 3;
+
 /// The state of one address.
 #[derive(Clone, Debug, Default)]
 pub struct Address {
@@ -47,6 +51,7 @@ pub struct Address {
     /// Whether another director has taken the address while this director held it.
     overtaken: bool,
     reclaims: u8,
+    corrections: u8,
 }
 
 /// Another live director's use of an address.
@@ -91,7 +96,7 @@ impl Address {
         (self.held, self.takes) = (true, (self.takes + 1) % TAKES);
         // The first announcement of a new address may wait, because no traffic depends on it yet.
         self.urgent = self.was_in_use;
-        self.was_in_use = true;
+        (self.was_in_use, self.corrections) = (true, CORRECTIONS);
         self.restart_announcements();
     }
 
@@ -99,6 +104,14 @@ impl Address {
     pub fn announce_now(&mut self) {
         self.urgent = true;
         self.restart_announcements();
+    }
+
+    /// Handles an announcement by a director that counts as dead. One of its two links may still work.
+    pub fn on_silent_rival(&mut self) {
+        if self.held && self.corrections > 0 {
+            self.corrections -= 1;
+            self.announce_now();
+        }
     }
 
     /// Whether the next announcement ignores the rate limit.

@@ -170,6 +170,11 @@ impl Peers {
         recent.map(|(id, peer)| (*id, peer.stamp.incarnation)).collect()
     }
 
+    /// Whether a MAC address belongs to a live director.
+    pub fn has_live_mac(&self, mac: Mac) -> bool {
+        self.alive().any(|(_, peer)| peer.macs.contains(&mac))
+    }
+
     /// Whether a MAC address belongs to a director, dead or alive.
     pub fn has_mac(&self, mac: Mac) -> bool {
         self.all.values().any(|peer| peer.macs.contains(&mac))

@@ -144,9 +144,22 @@ fn crash_during_recovery_leaves_old_or_new_generation() {
     let (mut driver, _) = start(&disk);
     assert!(becomes_leader(&mut driver, &disk));
     assert!(driver.states()[0].progress().term > 4, "the term must keep increasing");
+}
+
+#[test]
+fn follower_of_a_leader_refuses_recovery() {
+    use protobuf::Message as _;
+    use raft::eraftpb::{Message, MessageType};
+    let disk = disk();
+    let (mut driver, _) = start(&disk);
+    let msg_type = MessageType::MsgHeartbeat;
+    let heartbeat = Message { msg_type, from: 2, to: ME, term: 9, ..Default::default() };
+    let address = Address { group: Address::CONTROL, generation: 1, from: 2, to: ME };
+    let message = RaftEnvelope { address, message: heartbeat.write_to_bytes().unwrap() };
+    driver.handle_input(Input::Raft(DirectorId(2), vec![message]), Duration::ZERO).unwrap();
     let (reply, mut answer) = oneshot::channel();
     driver
-        .handle_input(Input::Recover(Address::CONTROL, rebuild(), reply), Duration::from_secs(5))
+        .handle_input(Input::Recover(Address::CONTROL, rebuild(), reply), Duration::ZERO)
         .unwrap();
     assert!(answer.try_recv().unwrap().unwrap_err().contains("has a leader"));
 }

@@ -201,10 +201,13 @@ impl Machine {
             }
         }
         if let Some(address) = message.sender.and_then(|sender| self.addresses.get_mut(&sender))
-            && !self.peers.has_mac(message.mac)
+            && !self.peers.has_live_mac(message.mac)
         {
             let before = address.foreign();
-            address.on_foreign(message.mac, now_ms);
+            match self.peers.has_mac(message.mac) {
+                true => address.on_silent_rival(),
+                false => address.on_foreign(message.mac, now_ms),
+            }
             self.dirty |= address.foreign() != before;
             self.addresses_due_ms = self.addresses_due_ms.min(address.due_ms());
         }

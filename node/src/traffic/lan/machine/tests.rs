@@ -512,3 +512,14 @@ fn director_that_can_only_send_loses_its_addresses_for_good() {
         }
     }
 }
+
+#[test]
+fn announcement_of_a_silent_director_is_corrected_at_once() {
+    let mut lan = Lan::settled(2, 4);
+    let address = (0..4).map(vip).find(|address| lan.caches[address] == 0).unwrap();
+    lan.directors[0].frozen = true;
+    lan.run(600);
+    lan.send(0, Output::Announce(address, Form::Request));
+    lan.run(10);
+    assert_eq!(lan.caches[&address], 1);
+}
