@@ -86,14 +86,15 @@ fn states(api: &Api) -> States {
     states
 }
 
-/// The changes between two observations. A subject's first state is reported unless it is the ordinary one.
+/// The changes between two observations. A director's or backend's first state is reported unless it is the ordinary
+/// one. An address's first state is always reported, because a daemon that crashed could not report its release.
 fn events(old: &States, new: &States, director: &str, time_s: u64) -> Vec<Event> {
     let removed = old
         .keys()
         .filter(|key| key.0 == Subject::Address && !new.contains_key(key))
         .map(|key| (key, &false));
     let has_changed = |(key, state): &(&(Subject, String), &bool)| {
-        old.get(key).copied().unwrap_or(key.0 != Subject::Address) != **state
+        old.get(key).copied().or((key.0 != Subject::Address).then_some(true)) != Some(**state)
     };
     let event = |((subject, name), is_good): (&(Subject, String), &bool)| {
         let words = match subject {
@@ -169,6 +170,13 @@ async fn deliver(api: Api, target: String, is_program: bool, mut queue: mpsc::Re
     }
 }
 
+/// Warns of a `notify-program` that does not exist.
+pub fn warning(spec: &holdfast_schema::config::NodeSpec) -> Option<String> {
+    let path = spec.check_programs.as_ref()?.join(spec.notify_program.as_ref()?);
+    (!path.is_file())
+        .then(|| format!("`notify-program` cannot run, because {} is not a file", path.display()))
+}
+
 /// Runs until the daemon stops, if the node file names a receiver.
 pub async fn run(api: Api) {
     let spec = &api.node.spec;
@@ -222,7 +230,8 @@ mod tests {
         let ordinary =
             [(Subject::Address, false), (Subject::Director, true), (Subject::Backend, true)];
         let unusual = ordinary.map(|(subject, state)| (subject, !state));
-        assert!(texts(&[], &ordinary).is_empty() && texts(&unusual, &unusual).is_empty());
+        assert_eq!(texts(&[], &ordinary), ["d1: address x is released"]);
+        assert!(texts(&unusual, &unusual).is_empty());
         assert_eq!(
             texts(&[], &unusual),
             ["d1: address x is held", "d1: director x is down", "d1: backend x is unhealthy"]

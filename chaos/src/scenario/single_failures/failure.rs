@@ -91,7 +91,7 @@ impl Failure {
         if matches!(self, Pause | PauseAll) { PAUSE_MS } else { 0 }
     }
 
-    /// The texts that name the cause in the status of the target and of the other director.
+    /// The texts that name the cause in the status of the target and of the other director. `|` separates alternatives.
     pub(super) fn causes(self) -> [&'static str; 2] {
         match self {
             LinkDown => ["interface data0 has no carrier", "is down"],
@@ -101,8 +101,12 @@ impl Failure {
             Gateway => ["the gateway 10.64.0.1 does not answer"; 2],
             NewAddress => ["no longer has its `peer-address`", "is running on the LAN"],
             NewAddresses => ["no longer has its `peer-address`"; 2],
-            DiskFull => ["No space left on device"; 2],
-            DiskReadOnly => ["Read-only file system"; 2],
+            // The daemon may restart, and then serves without its store.
+            DiskFull => ["the disk is full", "No space left on device|is running on the LAN"],
+            DiskReadOnly => [
+                "Read-only file system|the disk is read-only",
+                "Read-only file system|is running on the LAN",
+            ],
             DiskFullAtStart => ["the disk is full", "is running on the LAN"],
             DiskReadOnlyAtStart => ["the disk is read-only", "is running on the LAN"],
             NewMac | NewSubnet | Pause | PauseAll => [""; 2],

@@ -73,7 +73,7 @@ impl Site {
                     let unsettled =
                         status.cluster.map(|cluster| cluster.unsettled).unwrap_or_default();
                     let text = [status.not_ready, status.warnings, unsettled].concat().join("\n");
-                    ensure!(text.contains(cause), "{text}");
+                    ensure!(cause.split('|').any(|cause| text.contains(cause)), "{text}");
                     Ok(())
                 },
             )

@@ -74,6 +74,7 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement], model: &mut Mod
     let mut together: BTreeMap<(&str, &str), Vec<IpAddr>> = BTreeMap::new();
     let mut sync_groups = BTreeMap::new();
     for sync_group in statements.iter().filter(|s| s.keyword() == "vrrp_sync_group") {
+        context.explain_known(&sync_group.children, INSTANCE);
         let members = sync_group.all("group").flat_map(|group| &group.children);
         sync_groups
             .extend(members.flat_map(|line| line.words_from(0)).map(|name| (name, sync_group)));
@@ -167,6 +168,19 @@ fn assign_roles<'s>(
 /// Writes notes for the VIPs that VRRP does not move, and for NAT services without a known gateway.
 fn note_services(context: &mut Context<'_>, all: &[Floating<'_>], lan: &Lan, model: &Model) {
     let floating: HashSet<IpAddr> = all.iter().map(|floating| floating.address).collect();
+    let is_host =
+        |f: &&Floating<'_>| values::prefix(f.statement.keyword()).is_none_or(|p| p.size() == 1);
+    let subnets: Vec<Prefix> =
+        all.iter().filter(|f| !is_host(f)).map(|f| f.subnet).take(64).collect();
+    for host in all.iter().filter(is_host).filter(|f| f.statement.keyword().ends_with("/32")) {
+        let mut of_family = subnets.iter().filter(|subnet| subnet.address().is_ipv4());
+        if of_family.clone().next().is_some()
+            && !of_family.any(|subnet| subnet.contains(host.address))
+        {
+            let reason = "if this address is outside the directors' subnet, set `outside-subnet = true` on its listeners";
+            context.note(&host.statement.origin(), Class::Network, reason);
+        }
+    }
     for service in &model.services {
         for front in &service.fronts {
             if address_of(&front.host).is_some_and(|vip| !floating.contains(&vip)) {

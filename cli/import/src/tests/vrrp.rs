@@ -62,3 +62,14 @@ fn further_lips_are_a_placeholder() {
         .notes(9, Network, "first address of `lip-pool`");
     assert_eq!(imported(&file("eth0", "10.9.0.1", "FNAT")).spec.lips_per_director, 2);
 }
+
+#[test]
+fn host_address_beside_a_subnet_and_sync_group_script_get_notes() {
+    let text = file("eth0", "10.9.0.1/24\n203.0.113.7/32", "DR");
+    imported(&text).notes(5, Network, "`outside-subnet = true`");
+    imported(&format!("vrrp_sync_group g {{\nnotify /bin/true\n}}\n{text}")).notes(
+        2,
+        LeftOut,
+        "`notify-program`",
+    );
+}

@@ -50,6 +50,8 @@ pub fn build_status(api: &Api) -> Status {
         warnings.extend(super::quorum::pair_warning(&api.node));
     }
     warnings.extend(api.lan.iter().flat_map(|lan| lan::report::unreachable_directors(lan)));
+    warnings.extend(api.node.cluster().and_then(|cluster| lan::report::unknown_holders(&cluster)));
+    warnings.extend(crate::api::notifications::warning(&api.node.spec));
     if let Some(bird) = &api.announcer.bird
         && let Err(error) = &*bird.latest()
     {

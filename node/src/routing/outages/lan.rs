@@ -1,6 +1,6 @@
 //! Finds the outages of LAN mode.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use holdfast_schema::admin::OutageKind;
@@ -74,19 +74,6 @@ impl Outages {
                     list(&outside)
                 ),
                 "choose VIPs and `lip-pool` from the subnet of `interface`, or correct the interface's address",
-            );
-        }
-        let preferred =
-            cluster.spec.listeners.iter().filter_map(|l| l.options.preferred_holder.as_deref());
-        let unknown: BTreeSet<&str> =
-            preferred.filter(|name| cluster.member_named(name).is_none()).collect();
-        if !unknown.is_empty() && cluster.members.len() > 1 {
-            add(
-                format!(
-                    "`preferred-holder` names {}, which is not a director",
-                    list(&Vec::from_iter(unknown))
-                ),
-                "name a director that `holdfast status` lists",
             );
         }
         findings.extend(conflicts(&view));

@@ -87,6 +87,20 @@ pub fn unreachable_directors(lan: &Lan) -> Vec<String> {
     unreachable.map(|peer| describe(&peer.name)).collect()
 }
 
+/// Warns of a `preferred-holder` that names no director, unless further directors have yet to join.
+pub fn unknown_holders(cluster: &ClusterState) -> Option<String> {
+    let preferred =
+        cluster.spec.listeners.iter().filter_map(|l| l.options.preferred_holder.as_deref());
+    let unknown: BTreeSet<&str> =
+        preferred.filter(|name| cluster.member_named(name).is_none()).collect();
+    (!unknown.is_empty() && cluster.members.len() > 1).then(|| {
+        format!(
+            "`preferred-holder` has no effect, because no director is called {}",
+            list(&Vec::from_iter(unknown))
+        )
+    })
+}
+
 /// Those of the addresses that no data interface has in its subnet.
 pub fn off_link(settings: &Settings, addresses: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
     addresses.filter(|address| settings.interface_of(*address).is_none()).collect()

@@ -164,11 +164,11 @@ fn setup_replaces_no_edited_file_unasked() -> Result<()> {
     assert_contains(&machine.expect(0, &write_files)?, "nothing to change");
     assert_eq!(snapshot(&machine)?, written);
 
-    machine.ok("sed -i 's/^workers.*/&\\nmax-sessions = 5000/' /etc/holdfast/node.toml")?;
+    machine.ok("sed -i 's/^workers.*/&\\nmax-young-sessions = 5000/' /etc/holdfast/node.toml")?;
     assert_contains(&machine.expect(0, &write_files)?, "nothing to change");
     assert_contains(
         &machine.expect(6, &format!("{write_files} --port 7500"))?,
-        "- max-sessions = 5000",
+        "- max-young-sessions = 5000",
     );
 
     let edited = snapshot(&machine)?;
