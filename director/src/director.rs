@@ -377,6 +377,11 @@ impl Director {
         self.sessions.tick(now_ns / 1_000_000);
     }
 
+    /// Call this when an interface has changed. The XDP program ignores frames for a new MAC address until then.
+    pub fn check_interfaces(&self) {
+        self.pool.check_interfaces();
+    }
+
     /// Discards the frames in the receive rings. Workers do so themselves when they notice that the process was paused
     /// for a long time. This method is for a caller that detects a pause that the workers missed.
     pub fn discard_rings(&self) {

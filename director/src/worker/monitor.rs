@@ -150,12 +150,17 @@ impl InterfaceMonitor {
         Ok(InterfaceMonitor { interface: name, port, fast_lane: monitored, observations, thread })
     }
 
+    /// Makes the thread read the interface's state at once.
+    pub(super) fn wake(&self) {
+        self.thread.thread().unpark();
+    }
+
     /// Wakes the thread when the fast lane has sent its first packets, because they are lost if the driver fails.
     pub(super) fn wake_at_first_packets(&self) {
         let forwards = &self.observations.forwards;
         if !forwards.load(Ordering::Relaxed) && self.fast_lane.sent_by(self.port) > 0 {
             forwards.store(true, Ordering::Relaxed);
-            self.thread.thread().unpark();
+            self.wake();
         }
     }
 

@@ -333,6 +333,11 @@ impl Pool {
         self.monitors.iter().for_each(InterfaceMonitor::wake_at_first_packets);
     }
 
+    /// Reads the interfaces' MAC addresses and queues at once, instead of within a second.
+    pub fn check_interfaces(&self) {
+        self.monitors.iter().for_each(InterfaceMonitor::wake);
+    }
+
     /// Replaces the destination addresses whose packets the XDP program passes to the workers.
     pub fn set_addresses(
         &self,

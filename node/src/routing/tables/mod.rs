@@ -133,6 +133,7 @@ pub async fn run(
             let same = built.as_ref().is_some_and(|(c, i)| {
                 Arc::ptr_eq(c, &cluster)
                     && i.conflicting_lips == inputs.conflicting_lips
+                    && i.network.links == inputs.network.links
                     && i.network.hops.table == inputs.network.hops.table
                     && (Arc::ptr_eq(&i.health, &inputs.health) || i.health == inputs.health)
             });
@@ -142,6 +143,9 @@ pub async fn run(
                 let gateways = inputs.network.hops.gateways.keys().filter(|_| lan.is_some());
                 let backends = backends.map(|backend| backend.spec.address.ip());
                 demand.set_backends(backends.chain(gateways.map(|(_, ip)| *ip)).collect());
+            }
+            if built.as_ref().is_some_and(|(_, old)| old.network.links != inputs.network.links) {
+                forwarder.get().inspect(|forwarder| forwarder.check_interfaces());
             }
             if !same {
                 if install(&node, &forwarder, &cluster, me, &inputs).await {

@@ -272,17 +272,22 @@ async fn challenges(order: &mut Order) -> anyhow::Result<BTreeMap<String, String
 
 /// Requests the validation of the challenges, and waits for its result.
 async fn validate(order: &mut Order) -> anyhow::Result<()> {
-    let mut authorizations = order.authorizations();
+    let (mut authorizations, mut requested) = (order.authorizations(), Ok(()));
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization.context("cannot read an authorization")?;
-        if authorization.status == AuthorizationStatus::Pending
+        if requested.is_ok()
+            && authorization.status == AuthorizationStatus::Pending
             && let Some(mut challenge) = authorization.challenge(ChallengeType::Http01)
             && challenge.status == ChallengeStatus::Pending
         {
-            challenge.set_ready().await.context("cannot request the validation")?;
+            // This also fails if the CA has already finished the validation, without success.
+            requested = challenge.set_ready().await.context("cannot request the validation");
         }
     }
-    let result = order.poll_ready(&POLLING).await;
+    let result = match requested {
+        Ok(()) => order.poll_ready(&POLLING).await.context("the validation did not succeed"),
+        Err(error) => Err(error),
+    };
     if matches!(result, Ok(OrderStatus::Ready)) {
         return Ok(());
     }
@@ -295,6 +300,6 @@ async fn validate(order: &mut Order) -> anyhow::Result<()> {
             bail!("the CA could not validate {}: {detail}", state.identifier());
         }
     }
-    result.context("the validation did not succeed")?;
+    result?;
     bail!("the CA has declared the order invalid")
 }
