@@ -121,11 +121,11 @@ impl Health {
     }
 
     /// Returns the current version, for building the forwarding tables. While there is
-    /// no leader, or no version has arrived since the start, this director's own results are used for backends that the
+    /// no leader, or the version is empty as after a start, this director's own results are used for backends that the
     /// current version does not list.
     pub fn view(&self, leaderless: bool) -> Arc<HealthVersion> {
         let mut version = self.current();
-        if leaderless || version.version == 0 {
+        if leaderless || version.healthy.is_empty() {
             let healthy = &mut Arc::make_mut(&mut version).healthy;
             for (id, local) in self.runner.local() {
                 if let Some(is_healthy) = local.healthy {

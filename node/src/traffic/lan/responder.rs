@@ -45,6 +45,9 @@ const STALE_MS: u64 = 250;
 const RESOLUTION_MS: u64 = 100;
 const RESOLUTION_POLL_MS: u64 = 2;
 
+/// The time after the first step in which a silent LAN is not an outage, because no reply has arrived yet.
+const FIRST_REPLY_MS: u64 = 1_000;
+
 /// The maximum number of waiting answers. Further requests are answered at once.
 const MAX_WAITING: usize = 64;
 
@@ -116,6 +119,7 @@ struct Responder<'n> {
     /// The host that was last received on each interface.
     last_hosts: [Option<IpAddr>; 2],
     link_checks: [usize; 2],
+    first_step_ms: Option<u64>,
 }
 
 /// Runs until the daemon stops.
@@ -134,6 +138,7 @@ pub fn run(lan: &Lan, page: &'static SharedPage, forwarder: &ForwarderCell, sock
         requests: Vec::new(),
         last_hosts: [None; 2],
         link_checks: [0; 2],
+        first_step_ms: None,
     };
     let mut configured: Option<Arc<Settings>> = None;
     while !lan.node.has_begun(Shutdown::Stopping) {
@@ -185,7 +190,8 @@ impl Responder<'_> {
             self.publish(view);
         }
         let view = self.lan.view();
-        if view.is_detached() || view.second_link_silent {
+        let has_waited = now_ms >= *self.first_step_ms.get_or_insert(now_ms) + FIRST_REPLY_MS;
+        if has_waited && (view.is_detached() || view.second_link_silent) {
             self.lan.detached_ms.store(now_ms, Ordering::Relaxed);
         }
         for output in outputs.into_iter().take_while(|_| mono_ms() < now_ms + STALE_MS) {
