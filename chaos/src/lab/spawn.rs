@@ -133,8 +133,17 @@ fn stat_fields(pid: u32) -> Option<Vec<String>> {
 /// Kills all processes in a namespace and waits until they have exited.
 pub async fn kill_all(netns: &str) -> Result<()> {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
+    // A process leaves its namespace with its main thread, but its sockets stay open until its last thread has exited.
+    let has_threads = |process: &Process| {
+        std::fs::read_dir(format!("/proc/{}/task", process.pid))
+            .is_ok_and(|tasks| tasks.count() > 1 || alive(process.pid))
+    };
+    let mut left = Vec::new();
     loop {
-        let left = processes(netns).await?;
+        left.retain(has_threads);
+        let found = processes(netns).await?;
+        left.retain(|process| !found.contains(process));
+        left.extend(found);
         if left.is_empty() {
             return Ok(());
         }

@@ -88,6 +88,7 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
         .and_then(Disk::problem)
         .filter(|_| saved::read(&spec.data_dir).is_some());
     config.unwritable = unwritable.map(str::to_owned);
+    config.failure_marker = Some(spec.admin_socket.with_extension("disk-failed"));
     config.on_peer_thread = use_worker_priority;
     config.limits.young_sessions = spec.max_young_sessions as usize;
     let store = Store::open(config)

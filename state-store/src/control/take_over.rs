@@ -61,8 +61,10 @@ pub fn alive(other: &Member, evidence: &str) -> Refusal {
             "nothing was changed: director {} is running, because {evidence}",
             other.name
         ),
-        hint: "repair the connection between the directors' peer addresses, or stop that daemon"
-            .to_owned(),
+        hint:
+            "no take-over is needed while both directors run; if changes are refused, repair the \
+               connection between their peer addresses, or stop that daemon"
+                .to_owned(),
     }
 }
 

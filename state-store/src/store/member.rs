@@ -491,7 +491,10 @@ impl Member {
         let mut identity = self.identity.lock();
         if !identity.damaged {
             identity.damaged = true;
-            if let Err(e) = identity::write(&self.control_db, &identity) {
+            let marker = self.deps.config.failure_marker.as_ref();
+            if let Err(e) = identity::write(&self.control_db, &identity)
+                && marker.is_none_or(|path| std::fs::write(path, e.to_string()).is_err())
+            {
                 tracing::error!(%e, "failed to mark this director's session database as damaged");
             }
         }

@@ -99,7 +99,8 @@ impl Store {
         let boot_id = storage::identity::boot_id()?;
         let durable = shared.config.fsync == super::types::Fsync::Always;
         // If the control log is lost, the sessions on the same disk are not trusted either.
-        identity.damaged |= lost;
+        let marker = shared.config.failure_marker.as_ref().filter(|path| path.exists());
+        identity.damaged |= lost || marker.is_some();
         let mut end = identity::begin_run(&mut identity, &boot_id, durable);
         if lost {
             damage::create_empty_replica(&shared.control_db, &identity)?;
@@ -118,6 +119,9 @@ impl Store {
             // between.
             identity::write(&shared.control_db, &identity)?;
             Database::destroy(&sessions)?;
+            if let Some(Err(e)) = marker.map(std::fs::remove_file) {
+                tracing::warn!(%e, "cannot remove the marker of the failed write");
+            }
         } else {
             identity::write(&shared.control_db, &identity)?;
         }

@@ -77,6 +77,27 @@ fn starting(store: &Store) -> (Arc<Member>, Groups) {
     (member, groups)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failure_marker_discards_the_sessions_once() {
+    let (dir, mut store) = waiting().await;
+    store.init_cluster(SHARDS).await.unwrap();
+    let marker = dir.path().join("disk-failed");
+    let config =
+        StoreConfig { failure_marker: Some(marker.clone()), ..store.shared.config.clone() };
+    let witness = Member::sessions_path(&config.data_dir).join("witness");
+    for has_failed in [false, true, false] {
+        wait_until("caught up", || store.caught_up().is_ok()).await;
+        store.shutdown().await;
+        std::fs::write(&witness, "").unwrap();
+        if has_failed {
+            std::fs::write(&marker, "").unwrap();
+        }
+        store = Store::open_with(config.clone(), Arc::new(MemoryNetwork::new())).await.unwrap();
+        assert_eq!((witness.exists(), marker.exists()), (!has_failed, false));
+    }
+    store.shutdown().await;
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Attach,

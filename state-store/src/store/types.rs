@@ -31,6 +31,9 @@ pub struct StoreConfig {
     pub on_peer_thread: fn(),
     /// The reason why the data directory cannot be written. A member's store then only reports its identity.
     pub unwritable: Option<String>,
+    /// A file outside the data directory that lasts until the machine restarts. It records a failed write that the
+    /// disk itself cannot record, because a file system that is mounted again has lost its unsynced writes.
+    pub failure_marker: Option<PathBuf>,
 }
 
 impl StoreConfig {
@@ -51,6 +54,7 @@ impl StoreConfig {
             limits: Limits::default(),
             on_peer_thread: || {},
             unwritable: None,
+            failure_marker: None,
         }
     }
 }

@@ -61,12 +61,13 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
     let is_url = |url: &str| {
         let rest = url.strip_prefix("http://").or(url.strip_prefix("https://"));
         let host = rest.and_then(|rest| rest.split(['/', '?']).next());
+        let port = host.and_then(|host| host.rsplit(']').next()?.split_once(':'));
         host.is_some_and(|host| !host.is_empty() && !host.contains('@'))
+            && port.is_none_or(|(_, port)| port.parse::<std::num::NonZeroU16>().is_ok())
             && url.bytes().all(|b| b.is_ascii_graphic())
     };
     if notify_url.as_deref().is_some_and(|url| !is_url(url)) {
-        let hint =
-            "write it like \"https://hooks.example.com/path\", without a user name or spaces";
+        let hint = "write it like \"https://hooks.example.com/path\", with a valid port and without a user name or spaces";
         top.invalid("notify-url", "is not an http or https URL", hint);
     }
     let guard_timeout_ms = top.millis("guard-timeout");

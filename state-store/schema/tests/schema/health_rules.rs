@@ -116,3 +116,14 @@ fn check_user_is_never_root() {
     let errors = parse_node(&format!("{node}check-user = \"root\"\n"), "n.toml").unwrap_err();
     assert!(errors.to_string().starts_with("n.toml:5:14: `check-user`"), "{errors}");
 }
+
+#[test]
+fn notify_url_needs_a_valid_port() {
+    let node =
+        "kind = \"node\"\nid = \"d1\"\npeer-address = \"10.0.0.1:7000\"\ninterface = \"eth0\"\n";
+    for (host, is_valid) in [("[::1]", true), ("[::1]:80", true), ("a:99999", false), ("a:", false)]
+    {
+        let file = format!("{node}notify-url = \"http://{host}/a:b\"\n");
+        assert_eq!(parse_node(&file, "n.toml").is_ok(), is_valid, "{host}");
+    }
+}

@@ -55,14 +55,16 @@ fn directors_serve_on_a_lan_and_doctor_finds_their_faults() -> Result<()> {
     wait_until_faultless(&d2)?;
     assert_contains(&d2.expect(0, "holdfast doctor")?, "directors answer for 5 of 5");
 
+    d2.ok("ip rule del iif eth1")?;
+    wait_for_faults(&d2, "", &["warning routes: the rule that keeps the kernel away"])?;
     d1.ok("printf '\\x2c\\x01' | dd of=/run/clock conv=notrunc; ip link set eth1 mtu 1400")?;
-    d2.ok("ethtool -K eth1 rxvlan on; ethtool -L eth1 rx 2; ip rule del iif eth1")?;
+    // A change of the queues interrupts the carrier, after which the director may not be ready.
+    d2.ok("ethtool -K eth1 rxvlan on; ethtool -L eth1 rx 2")?;
     let expected = [
         "warning clocks: the clock of d1 is 300 s ahead",
         "problem mtu: directors differ in MTU",
         "warning offloads: eth1 strips VLAN tags",
         "problem queues: eth1: receive queues 2, workers 1",
-        "warning routes: the rule that keeps the kernel away",
     ];
     wait_for_faults(&d2, "", &expected)?;
     d2.expect(5, "holdfast doctor")?;
