@@ -32,6 +32,7 @@ pub mod format;
 pub mod join_token;
 mod labels;
 mod layout;
+pub mod pattern;
 pub mod persistence;
 pub mod prefix;
 pub mod proxy;
