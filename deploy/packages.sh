@@ -52,6 +52,7 @@ test|iperf3|iperf3|streams through the load balancer in the tests
 test|openssh-client|ssh|keeps an SSH session open across a crash in the tests
 test|openssh-server|/usr/sbin/sshd|is the SSH server in the tests
 test|pebble|pebble|is the ACME CA in the tests
+test|bind9|named|receives the DNS updates of ACME in the tests
 test|prometheus|promtool|scrapes the directors and checks the alert rules in the tests
 test|tshark|tshark|reads captures in the tests
 test|valgrind|valgrind|counts instructions in the benchmarks
