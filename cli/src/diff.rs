@@ -235,6 +235,9 @@ fn group(g: &GroupSpec) -> String {
 /// Summarises a health check, for example as `http :8080 /healthz every 2s within 1s, rise 2 fall 3`.
 pub fn health(health: &HealthSpec) -> String {
     let check = &health.check;
+    if let Some(backend) = &check.track {
+        return format!("track {}", backend.escape_debug());
+    }
     let mut text = check.kind.word().to_owned();
     if check.kind == CheckType::None {
         return text;

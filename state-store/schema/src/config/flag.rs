@@ -2,8 +2,9 @@
 
 use toml::de::DeValue;
 
-use super::keys::{Key, Kind, RULE};
+use super::keys::{HEALTH, Key, Kind, RULE};
 use super::numbers::joined;
+use super::read::read_inline;
 use super::values::{ValueError, check_name, parse_address, parse_endpoint, parse_socket};
 use super::{NumberSet, Setting, Settings, Value, format_millis, parse_rule};
 use crate::prefix::Prefix;
@@ -53,6 +54,11 @@ impl Key {
             // The flag of a rule is repeated, so its argument is one item of the key's value.
             Kind::Tables(section) if std::ptr::eq(*section, &RULE) => {
                 return Ok(Value::Table(parse_rule(text)?.to_fields("")));
+            }
+            Kind::Tables(_) if !self.is_nested() => {
+                let list =
+                    if text.starts_with('[') { text.to_owned() } else { format!("[{text}]") };
+                read_inline(&format!("steps = {list}"), &HEALTH, |table| table.steps())?
             }
             Kind::Table(_) | Kind::Tables(_) | Kind::Overrides(_) => {
                 return Err("it is a table".to_owned());

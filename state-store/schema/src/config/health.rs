@@ -9,7 +9,7 @@ use super::keys::{Kind, Only, Section};
 use super::settings::{nested_table, section, settings};
 use super::value::keywords;
 use super::values::{ValueError, problem};
-use super::{Fields, ListenerSpec, NumberSet, Settings, limits};
+use super::{Fields, Keys, ListenerSpec, NumberSet, Settings, limits};
 use crate::flow::Protocol;
 
 /// The keys of a group's `health` table.
@@ -21,6 +21,15 @@ pub static HEALTH: Section = Section {
     unsupported: &[],
 };
 
+/// The keys of one item of a health check's `steps`.
+pub static STEP: Section = Section {
+    title: "steps = [{ ... }]",
+    intro: "One step of a health check. A step that sends nothing examines the same reply as the step before it.",
+    parts: &[CheckStep::KEYS],
+    unsupported: &[],
+};
+
+const REPLIES: Only = Only::Is("type", &["tcp", "udp", "http", "https"]);
 const HTTP: Only = Only::Is("type", &["http", "https"]);
 const RAW: Only = Only::Is("type", &["tcp", "udp"]);
 const DATABASES: Only = Only::Is("type", &["redis", "mysql", "postgresql"]);
@@ -90,7 +99,7 @@ settings! {
         "send-hex" send_hex: Option<String> => Kind::Text, only(&[RAW]), absent("`send` applies");
         /// The text that the reply, or the body of an HTTP response, must contain.
         "expect" expect: Option<String> => Kind::Text, absent("the reply is not examined"),
-            only(&[Only::Is("type", &["tcp", "udp", "http", "https"]), Only::Without("expect-hex")]);
+            only(&[REPLIES, Only::Without("expect-hex")]);
         /// The bytes that the reply must contain, as hexadecimal digits.
         "expect-hex" expect_hex: Option<String> => Kind::Text, only(&[RAW]), absent("`expect` applies");
         /// The MD5 or SHA-256 digest of the response's body, as hexadecimal digits.
@@ -125,6 +134,67 @@ settings! {
         "writable" writable: bool => Kind::Bool, only(&[DATABASES]);
         /// Whether the check must switch to TLS within the server's protocol. The backend's certificate is not verified.
         "starttls" starttls: bool => Kind::Bool, only(&[Only::Is("type", &["mysql", "postgresql", "smtp"])]);
+        /// A regular expression that must match in the reply, or in the body of an HTTP response.
+        "expect-regex" expect_regex: Option<String> => Kind::Text, only(&[REPLIES]);
+        /// The text that the reply, or the body of an HTTP response, must not contain.
+        "reject" reject: Option<String> => Kind::Text, only(&[REPLIES]);
+        /// A regular expression that must not match in the reply, or in the body of an HTTP response.
+        "reject-regex" reject_regex: Option<String> => Kind::Text, only(&[REPLIES]);
+        /// The steps of a dialogue, as a list of tables. They follow the check's own `send` and `expect`. In an HTTP
+        /// check, they send nothing and all examine the body.
+        "steps" steps: Vec<CheckStep> => Kind::Tables(&STEP), only(&[Only::Is("type", &["tcp", "http", "https"])]),
+            absent("none");
+        /// The backend, as `GROUP/BACKEND`, whose check replaces this check. The table then has no other keys, not even
+        /// `type`.
+        "track" track: Option<String> => Kind::Text, absent("the backend has its own check");
+    }
+}
+
+settings! {
+    /// A request of a health check, and the conditions that its reply must all meet.
+    pub struct CheckStep {}
+    since 6 {
+        /// The text to send.
+        "send" send: Option<String> => Kind::Text, only(&[Only::Without("send-hex")]);
+        /// The bytes to send, as hexadecimal digits.
+        "send-hex" send_hex: Option<String> => Kind::Text;
+        /// The text that the reply must contain.
+        "expect" expect: Option<String> => Kind::Text, only(&[Only::Without("expect-hex")]);
+        /// The bytes that the reply must contain, as hexadecimal digits.
+        "expect-hex" expect_hex: Option<String> => Kind::Text;
+        /// A regular expression that must match in the reply.
+        "expect-regex" expect_regex: Option<String> => Kind::Text;
+        /// The text that the reply must not contain.
+        "reject" reject: Option<String> => Kind::Text;
+        /// A regular expression that must not match in the reply.
+        "reject-regex" reject_regex: Option<String> => Kind::Text;
+    }
+    other {
+        /// See [`Settings::unknown`].
+        #[serde(skip)]
+        unknown: Fields,
+    }
+}
+
+impl Settings for CheckStep {
+    section!(STEP);
+
+    fn conflict(&self, key: &str) -> Option<ValueError> {
+        super::health_rules::step_value(key, self.get(key)?.as_text()?)
+    }
+}
+
+nested_table!(CheckStep);
+
+impl CheckStep {
+    /// The bytes of `send` or `send-hex`.
+    pub fn bytes_to_send(&self) -> Option<Vec<u8>> {
+        bytes_of(&self.send, &self.send_hex)
+    }
+
+    /// The bytes of `expect` or `expect-hex`.
+    pub fn expected_bytes(&self) -> Option<Vec<u8>> {
+        bytes_of(&self.expect, &self.expect_hex)
     }
 }
 
@@ -136,6 +206,14 @@ impl Settings for HealthSpec {
     section!(HEALTH);
 
     fn complete(&mut self, given: &dyn Fn(&str) -> bool) {
+        // `track` replaces an inherited check, and `type` replaces an inherited `track`.
+        if given("track") && self.check.track.is_some() {
+            for key in HEALTH.keys().filter(|key| !given(key.name)) {
+                self.set(key.name, None);
+            }
+        } else if given("type") {
+            self.check.track = None;
+        }
         if given("interval") && !given("timeout") {
             self.timeout_ms = self.timeout_ms.min(self.interval_ms);
         }
@@ -144,6 +222,10 @@ impl Settings for HealthSpec {
     fn conflict(&self, key: &str) -> Option<ValueError> {
         let check = &self.check;
         match (key, check.kind) {
+            _ if check.track.is_some() && key != "track" => Some(problem(
+                "has no effect with `track`",
+                "omit it, or set it in the check of the tracked backend",
+            )),
             ("user", CheckType::Redis) if check.password_file.is_none() => Some(problem(
                 "has no effect with type = \"redis\" without `password-file`",
                 "omit it, or set `password-file`",
@@ -163,6 +245,9 @@ impl Settings for HealthSpec {
 nested_table!(HealthSpec);
 
 impl HealthCheck {
+    /// The maximum number of `track` keys that lead from a backend to a check.
+    pub const MAX_TRACK_DEPTH: usize = 8;
+
     /// A check of this type, with defaults for all other settings.
     pub fn new(kind: CheckType) -> HealthCheck {
         HealthCheck { kind, ..Default::default() }
@@ -182,6 +267,12 @@ impl HealthCheck {
     /// The bytes of `expect` or `expect-hex`.
     pub fn expected_bytes(&self) -> Option<Vec<u8>> {
         bytes_of(&self.expect, &self.expect_hex)
+    }
+
+    /// The step that the check's own keys form. It precedes `steps`, and may be empty.
+    pub fn own_step(&self) -> CheckStep {
+        let field = |key: &str| Some((key.to_owned(), self.get(key)?));
+        CheckStep::from_fields(STEP.keys().filter_map(|key| field(key.name)).collect())
     }
 
     /// The bytes of `digest`.

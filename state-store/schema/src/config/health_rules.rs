@@ -5,10 +5,17 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 use super::forwarding::is_unicast;
-use super::health::{decode_hex, implied_check_port};
+use super::health::{CheckStep, STEP, decode_hex, implied_check_port};
 use super::validate::{Location, Validator};
 use super::values::{ValueError, problem};
-use super::{CheckType, HealthCheck, ListenerSpec};
+use super::{
+    BackendSpec, CheckType, ClusterSpec, GroupSpec, HealthCheck, Keys, ListenerSpec, Setting,
+    Settings, Value,
+};
+use crate::pattern;
+
+/// The maximum number of steps in a check.
+const MAX_STEPS: usize = 32;
 
 /// The length of an MD5 digest and of a SHA-256 digest, in bytes.
 const DIGEST_BYTES: [usize; 2] = [16, 32];
@@ -32,6 +39,58 @@ impl Validator<'_> {
         }
     }
 
+    /// Checks patterns and steps where they are written, so that an inherited pattern is compiled only once.
+    pub(super) fn check_patterns_and_steps(&mut self) {
+        for (index, group) in self.spec.groups.iter().enumerate() {
+            let name = &group.name;
+            for key in ["expect-regex", "reject-regex", "steps"] {
+                if let Some(error) = group.health.get(key).and_then(|v| pattern_error(key, &v)) {
+                    let message = format!("health `{key}` of group \"{name}\" {}", error.message);
+                    self.add(Location::Group(index, key), message, error.hint);
+                }
+                for (position, backend) in group.backends.iter().enumerate() {
+                    if let Some(error) = backend.health.get(key).and_then(|v| pattern_error(key, v))
+                    {
+                        let item = format!("backend \"{name}/{}\"", backend.name);
+                        let message = format!("health `{key}` of {item} {}", error.message);
+                        self.add(Location::Backend(index, position, "health"), message, error.hint);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Checks that every `track` leads to a declared backend that has its own check.
+    pub(super) fn check_tracking(&mut self) {
+        let spec = self.spec;
+        if tracked_groups(spec).is_empty() {
+            return;
+        }
+        let backends = spec.groups.iter().flat_map(|g| g.backends.iter().map(move |b| (g, b)));
+        let links = backends.map(|(g, b)| (format!("{}/{}", g.name, b.name), g.tracked_by(b)));
+        let links: HashMap<String, Option<&str>> = links.collect();
+        let mut check = |track: &str, item: String, location| {
+            if let Some(error) = track_error(&links, track) {
+                self.add(
+                    location,
+                    format!("health `track` of {item} {}", error.message),
+                    error.hint,
+                );
+            }
+        };
+        for (index, group) in spec.groups.iter().enumerate() {
+            if let Some(track) = &group.health.check.track {
+                check(track, format!("group \"{}\"", group.name), Location::Group(index, "track"));
+            }
+            for (position, backend) in group.backends.iter().enumerate() {
+                if let Some(Value::Text(track)) = backend.health.get("track") {
+                    let item = format!("backend \"{}/{}\"", group.name, backend.name);
+                    check(track, item, Location::Backend(index, position, "health"));
+                }
+            }
+        }
+    }
+
     /// Warns about checks whose port or address is doubtful. Each group gets at most one warning.
     pub(super) fn warn_about_check_targets(&mut self) {
         let spec = self.spec;
@@ -48,6 +107,9 @@ impl Validator<'_> {
             for (position, backend) in group.backends.iter().enumerate() {
                 let overridden = (!backend.health.is_empty()).then(|| group.health_of(backend));
                 let check = &overridden.as_ref().unwrap_or(&group.health).check;
+                if check.track.is_some() {
+                    continue;
+                }
                 let own_port = Some(backend.address.port()).filter(|port| *port != 0);
                 let ports = check.kind.protocol().map(|protocol| match check.port.or(own_port) {
                     Some(port) => Some(port..=port),
@@ -90,6 +152,93 @@ impl Validator<'_> {
     }
 }
 
+impl GroupSpec {
+    /// The backend, as `GROUP/BACKEND`, whose check one of this group's backends follows.
+    pub fn tracked_by<'s>(&'s self, backend: &'s BackendSpec) -> Option<&'s str> {
+        match backend.health.get("track") {
+            Some(track) => track.as_text(),
+            None if backend.health.contains_key("type") => None,
+            None => self.health.check.track.as_deref(),
+        }
+    }
+}
+
+/// The groups that a `track` names.
+pub(super) fn tracked_groups(spec: &ClusterSpec) -> HashSet<&str> {
+    let tracks = spec.groups.iter().flat_map(|group| {
+        let of_backends = group.backends.iter().filter_map(|backend| group.tracked_by(backend));
+        of_backends.chain(group.health.check.track.as_deref())
+    });
+    tracks.filter_map(|track| track.split('/').next()).collect()
+}
+
+/// `links` maps each declared backend to the backend that it tracks.
+fn track_error(links: &HashMap<String, Option<&str>>, track: &str) -> Option<ValueError> {
+    if !links.contains_key(track) {
+        let hint = "write \"GROUP/BACKEND\" with the name of a [[group.backend]], or omit `track`";
+        return quoted(track, "is not a declared backend", hint);
+    }
+    let hint = "track a backend that has its own check";
+    let mut chain = vec![track];
+    while let Some(next) = *links.get(*chain.last()?)? {
+        if chain.contains(&next) {
+            let cycle = format!("{} -> {next}", chain.join(" -> "));
+            return Some(problem(format!("leads to a cycle: {}", cycle.escape_debug()), hint));
+        }
+        if chain.len() == HealthCheck::MAX_TRACK_DEPTH {
+            return Some(problem(
+                format!("leads through more than {} backends", chain.len()),
+                hint,
+            ));
+        }
+        chain.push(next);
+    }
+    None
+}
+
+/// Checks the number of steps, their keys and the types of their values.
+pub(super) fn check_step_list(steps: &[Value]) -> Result<(), ValueError> {
+    if steps.len() > MAX_STEPS {
+        let message = format!("has {} steps; the limit is {MAX_STEPS}", steps.len());
+        return Err(problem(message, "use a check of type `program` for a longer dialogue"));
+    }
+    for (number, step) in (1..).zip(steps) {
+        let invalid = || {
+            let message = format!("has no valid keys in step {number}");
+            problem(message, "write a step as { send = \"...\", expect = \"...\" }")
+        };
+        let fields = match step {
+            Value::Table(fields) if !fields.is_empty() => fields,
+            _ => return Err(invalid()),
+        };
+        for (name, value) in fields {
+            STEP.key(name).ok_or_else(invalid)?.check(value)?;
+        }
+    }
+    Ok(())
+}
+
+/// The first error in a pattern or in a list of steps.
+fn pattern_error(key: &str, value: &Value) -> Option<ValueError> {
+    if let Value::Text(text) = value {
+        return step_value(key, text);
+    }
+    (1..=MAX_STEPS).zip(Vec::<CheckStep>::from_value(value)?).find_map(|(number, step)| {
+        let mut given = STEP.keys().filter(|key| step.get(key.name).is_some());
+        let (key, error) = given.find_map(|key| Some((key.name, step.objection(key)?)))?;
+        Some(problem(format!("is invalid: `{key}` of step {number} {}", error.message), error.hint))
+    })
+}
+
+/// The error in the value of a step's key.
+pub(super) fn step_value(key: &str, text: &str) -> Option<ValueError> {
+    not_empty(text).or_else(|| match key {
+        "send-hex" | "expect-hex" => hex(text),
+        "expect-regex" | "reject-regex" => pattern::compile(text).err(),
+        _ => None,
+    })
+}
+
 /// Whether all values of a check are valid.
 pub(super) fn is_valid(check: &HealthCheck) -> bool {
     errors(check).is_empty()
@@ -106,6 +255,7 @@ fn errors(check: &HealthCheck) -> Vec<(&'static str, ValueError)> {
     text("send-hex", &check.send_hex, hex);
     text("expect", &check.expect, not_empty);
     text("expect-hex", &check.expect_hex, hex);
+    text("reject", &check.reject, not_empty);
     text("digest", &check.digest, digest);
     text("service", &check.service, single_line);
     text("user", &check.user, |user| not_empty(user).or_else(|| single_line(user)));
@@ -117,6 +267,17 @@ fn errors(check: &HealthCheck) -> Vec<(&'static str, ValueError)> {
     {
         let message = "is \"HEAD\", whose response has no body to compare";
         errors.push(("method", problem(message, "use \"GET\", or omit `expect` and `digest`")));
+    }
+    let conditions = [&check.expect_regex, &check.reject, &check.reject_regex];
+    if check.method.as_deref() == Some("HEAD")
+        && (conditions.iter().any(|text| text.is_some()) || !check.steps.is_empty())
+    {
+        let message = "is \"HEAD\", whose response has no body to examine";
+        errors.push(("method", problem(message, "use \"GET\"")));
+    }
+    if check.kind != CheckType::Tcp && check.steps.iter().any(|s| s.bytes_to_send().is_some()) {
+        let message = format!("cannot send data with type = \"{}\"", check.kind.word());
+        errors.push(("steps", problem(message, "use type = \"tcp\", or set `steps = []`")));
     }
     if check.kind == CheckType::Program && check.program.is_none() {
         let hint = "set `program` to a file name in the folder that the node file's `check-programs` names";

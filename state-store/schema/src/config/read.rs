@@ -12,6 +12,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::error::{ConfigError, ConfigErrors, Source};
+use super::health::CheckStep;
 use super::keys::{self, Key, Kind, Presence};
 use super::text::{Lookalike, lookalike, unquoted_range};
 use super::values::{ValueError, list, problem, string, type_name};
@@ -448,6 +449,7 @@ impl<'r, 'd> Table<'r, 'd> {
                     let texts = all.into_iter().map(|(prefix, _)| Value::text(prefix.unmapped()));
                     Value::List(texts.collect())
                 }),
+                Kind::Tables(_) => Some(self.steps()),
                 Kind::Overrides(_) => {
                     self.table(key.name).map(|table| Value::Table(table.fields()))
                 }
@@ -459,6 +461,14 @@ impl<'r, 'd> Table<'r, 'd> {
             fields.extend(value.map(|value| (key.name.to_owned(), value)));
         }
         fields
+    }
+
+    /// Reads the `steps` of a health check.
+    pub(super) fn steps(&self) -> Value {
+        let steps = self.tables("steps");
+        Value::List(
+            steps.iter().filter_map(|step| step.settings::<CheckStep>().to_value()).collect(),
+        )
     }
 
     /// Reads all keys of the table, except nested tables. After an error, the affected key has its default value.
@@ -595,7 +605,8 @@ impl<'r, 'd> Table<'r, 'd> {
         let Some(value) = self.table.get(name) else { return Vec::new() };
         let Some(items) = value.get_ref().as_array() else {
             let message = format!("must be a list of tables, not {}", type_name(value.get_ref()));
-            self.invalid(name, &message, format!("write {} with double brackets", section.title));
+            let brackets = if name == "steps" { "" } else { " with double brackets" };
+            self.invalid(name, &message, format!("write {}{brackets}", section.title));
             return Vec::new();
         };
         if items.len() > MAX_TABLES {

@@ -42,6 +42,7 @@ pub fn markdown() -> String {
     print_settings::<SplitSpec>(&mut out);
     print_settings::<GroupSpec>(&mut out);
     print_settings::<HealthSpec>(&mut out);
+    print_settings::<super::health::CheckStep>(&mut out);
     print_settings::<BackendSpec>(&mut out);
     print_settings::<DiscoverySpec>(&mut out);
     out

@@ -109,6 +109,8 @@ pub fn validate_for(spec: &ClusterSpec, format: Format) -> Vec<SpecError> {
     validator.check_groups();
     if format >= Format::FOURTH {
         validator.check_newer_keys();
+        validator.check_patterns_and_steps();
+        validator.check_tracking();
     }
     validator.errors
 }
@@ -118,6 +120,7 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
     let mut validator = Validator { spec, format: Format::NEWEST, errors: Vec::new() };
     validator.check_list_families();
     validator.check_passive_ftp();
+    let tracked = super::health_rules::tracked_groups(spec);
     let only_udp = only_udp(spec);
     for (index, group) in spec.groups.iter().enumerate() {
         let name = &group.name;
@@ -137,7 +140,7 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
                 "new sessions of its listeners are dropped",
             );
         }
-        if !only_udp.contains_key(name.as_str()) {
+        if !only_udp.contains_key(name.as_str()) && !tracked.contains(name.as_str()) {
             let message = format!("no listener uses group \"{name}\"");
             validator.add(
                 Location::Group(index, "name"),
@@ -145,6 +148,7 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
                 "use it in a listener, or remove it",
             );
         } else if (group.health.check.kind, group.health.check.port) == (CheckType::Tcp, None)
+            && group.health.check.track.is_none()
             && only_udp.get(name.as_str()) == Some(&true)
         {
             let message = format!(

@@ -273,6 +273,9 @@ impl Key {
                 "shorten it",
             )),
             (Kind::Texts, Value::List(items)) => items.iter().try_for_each(|item| self.check(item)),
+            (Kind::Tables(_), Value::List(steps)) if !self.is_nested() => {
+                super::health_rules::check_step_list(steps)
+            }
             (Kind::Integer(range), Value::Number(number)) if !range.contains(number) => {
                 Err(problem(format!("is {number}; it must be {}", expected_integer(range)), ""))
             }
