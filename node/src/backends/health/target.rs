@@ -12,6 +12,7 @@ use holdfast_schema::config::{
 };
 use holdfast_schema::flow::Protocol;
 
+use super::check::Dialogue;
 use super::proxy::{self, HeaderPolicy, Version};
 use super::reach::{self, Service, SinglePorts};
 
@@ -28,6 +29,8 @@ pub struct Target {
     pub address: SocketAddr,
     /// The group's check with the backend's overrides.
     pub health: Arc<HealthSpec>,
+    /// The compiled form of the requests and conditions in `health`.
+    pub dialogue: Dialogue,
     /// Whether the check begins with a PROXY header.
     pub header: HeaderPolicy,
     /// The VIPs and ports of the direct-server-return listeners that use the backend.
@@ -43,6 +46,7 @@ impl Target {
             backend: address,
             address,
             health: Arc::new(health),
+            dialogue: Dialogue::default(),
             header: HeaderPolicy::Never,
             services: Arc::default(),
         }
@@ -89,6 +93,7 @@ impl<'c> Listeners<'c> {
             name,
             group,
             health: Arc::new(group.spec.health.clone()),
+            dialogue: Dialogue::default(),
             listeners: self.by_group.get(name).map_or(&[], Vec::as_slice),
             single_ports: &self.single_ports,
             implied_ports: HashMap::new(),
@@ -103,6 +108,7 @@ pub struct GroupTargets<'g> {
     name: &'g str,
     group: &'g Group,
     health: Arc<HealthSpec>,
+    dialogue: Dialogue,
     listeners: &'g [&'g ListenerSpec],
     single_ports: &'g SinglePorts,
     implied_ports: HashMap<Protocol, u16>,
@@ -111,14 +117,14 @@ pub struct GroupTargets<'g> {
 }
 
 impl GroupTargets<'_> {
-    /// The target of one of the group's backends, or `None` if the backend is not checked.
+    /// The target of one of the group's backends, or `None` if the backend has no check of its own.
     pub fn target(&mut self, backend: &BackendSpec) -> Option<Target> {
-        let health = match backend.health.is_empty() {
-            true => self.health.clone(),
-            false => Arc::new(self.group.spec.health_of(backend)),
+        let (health, dialogue) = match backend.health.is_empty() {
+            true => (self.health.clone(), self.dialogue.clone()),
+            false => (Arc::new(self.group.spec.health_of(backend)), Dialogue::default()),
         };
         let check = &health.check;
-        if check.kind == CheckType::None {
+        if check.kind == CheckType::None || check.track.is_some() {
             return None;
         }
         let own_port = Some(backend.address.port()).filter(|port| *port != 0);
@@ -144,6 +150,7 @@ impl GroupTargets<'_> {
             header,
             services: services.clone(),
             health,
+            dialogue,
         })
     }
 

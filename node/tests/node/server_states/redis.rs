@@ -81,3 +81,24 @@ fn password_in_redis_error_is_not_shown() {
         site.expect(LOGIN, "-ERR unknown command").await;
     });
 }
+
+#[test]
+fn dialogue_passes_only_the_redis_primary() {
+    with_site("tcp", 6379, async |site| {
+        let _server = start(site, "");
+        let steps = |password: &str, negation: &str| {
+            format!(
+                r#"[[group.health.steps]], send = "AUTH '{password}'\r\n", expect = '+OK', reject-regex = '^-'
+                [[group.health.steps]], send = "INFO\r\n", expect-regex = '(?mR)^role:master$', {negation}
+                [[group.health.steps]], send = "QUIT\r\n", expect = '+OK'"#
+            )
+        };
+        let primary = steps(PASSWORD, "reject = 'role:slave'");
+        site.expect(&primary, "").await;
+        site.expect(&steps("other", ""), "step 1: the reply contains a match for '^-'").await;
+        call(site, "REPLICAOF 127.0.0.1 1");
+        site.expect(&primary, "step 2: the reply contains \"role:slave\"").await;
+        let hasty = format!("{HASTY}, {}", steps(PASSWORD, ""));
+        site.expect(&hasty, "step 2: no expected answer within 100 ms; received").await;
+    });
+}

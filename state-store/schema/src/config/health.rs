@@ -259,11 +259,6 @@ impl HealthCheck {
         names_user || self.password_file.is_some() || self.writable
     }
 
-    /// The bytes of `send` or `send-hex`. They are empty if neither key is set.
-    pub fn bytes_to_send(&self) -> Vec<u8> {
-        bytes_of(&self.send, &self.send_hex).unwrap_or_default()
-    }
-
     /// The bytes of `expect` or `expect-hex`.
     pub fn expected_bytes(&self) -> Option<Vec<u8>> {
         bytes_of(&self.expect, &self.expect_hex)
@@ -273,6 +268,12 @@ impl HealthCheck {
     pub fn own_step(&self) -> CheckStep {
         let field = |key: &str| Some((key.to_owned(), self.get(key)?));
         CheckStep::from_fields(STEP.keys().filter_map(|key| field(key.name)).collect())
+    }
+
+    /// Whether an HTTP check has conditions that are applied to the complete body.
+    pub fn needs_whole_body(&self) -> bool {
+        let conditions = [&self.expect_regex, &self.reject, &self.reject_regex];
+        conditions.iter().any(|text| text.is_some()) || !self.steps.is_empty()
     }
 
     /// The bytes of `digest`.

@@ -268,10 +268,7 @@ fn errors(check: &HealthCheck) -> Vec<(&'static str, ValueError)> {
         let message = "is \"HEAD\", whose response has no body to compare";
         errors.push(("method", problem(message, "use \"GET\", or omit `expect` and `digest`")));
     }
-    let conditions = [&check.expect_regex, &check.reject, &check.reject_regex];
-    if check.method.as_deref() == Some("HEAD")
-        && (conditions.iter().any(|text| text.is_some()) || !check.steps.is_empty())
-    {
+    if check.method.as_deref() == Some("HEAD") && check.needs_whole_body() {
         let message = "is \"HEAD\", whose response has no body to examine";
         errors.push(("method", problem(message, "use \"GET\"")));
     }

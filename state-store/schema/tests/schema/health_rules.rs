@@ -1,6 +1,8 @@
 //! Tests the errors and warnings about health checks.
 
-use holdfast_schema::config::{ConfigError, Settings, check_cluster, parse_node};
+use holdfast_schema::config::{
+    ClusterSpec, ConfigError, Settings, Value, check_cluster, parse_cluster, parse_node, validate,
+};
 
 /// A cluster file with the group's `health` on line 9, and the backend's `address` on line 12.
 fn file(ports: &str, health: &str, backend: &str) -> String {
@@ -39,6 +41,20 @@ fn invalid_values_get_line_cause_and_remedy() {
         (r#"type = "redis", password-file = "/etc/shadow""#, "a name has"),
         (r#"type = "redis", user = "probe""#, "without `password-file`"),
         (r#"type = "smtp", tls = true, starttls = true"#, "cannot be combined with `tls`"),
+        ("type = 'http', expect-regex = 'a(?!b)'", "look-around"),
+        (r"type = 'udp', reject-regex = '(a)\1'", "backreferences"),
+        ("type = 'tcp', expect-regex = '(a{999}){999}'", "too large"),
+        ("type = 'tcp', reject = ''", "is empty"),
+        ("type = 'http', method = 'HEAD', reject = 'a'", "has no body"),
+        ("type = 'tcp', steps = [{ expect-regex = '+OK' }]", "invalid regular expression"),
+        ("type = 'tcp', steps = [{ send = 'a', send-hex = '00' }]", "cannot be combined"),
+        ("type = 'tcp', steps = [{ send = 'a', expcet = 'b' }]", "unknown key `expcet`"),
+        ("type = 'tcp', steps = [{ send = 'a' }, {}]", "no valid keys in step 2"),
+        ("type = 'tcp', steps = ['PING']", "must be a list of tables"),
+        ("type = 'http', steps = [{ send = 'a' }]", "cannot send data"),
+        ("track = 'default/b2'", "is not a declared backend"),
+        ("track = 'b1'", "is not a declared backend"),
+        ("track = 'default/b1'", "cycle: default/b1 -> default/b1"),
         (r#"type = "program""#, "is missing"),
         (r#"type = "program", program = "../sh""#, "a name has"),
         (r#"type = "program", program = "a", arguments = ["\u0000"]"#, "contains a NUL"),
@@ -66,7 +82,7 @@ fn group_error_is_not_repeated_for_overrides() {
 fn hexadecimal_values_are_decoded() {
     let text = file("port = 80", r#"type = "tcp", send-hex = "0D 0a ff", expect = "é""#, "");
     let check = &check_cluster(&text, "c.toml").unwrap().spec.groups[0].health.check;
-    assert_eq!(check.bytes_to_send(), b"\r\n\xff");
+    assert_eq!(check.own_step().bytes_to_send().unwrap(), b"\r\n\xff");
     assert_eq!(check.expected_bytes().unwrap(), "é".as_bytes());
 }
 
@@ -126,4 +142,50 @@ fn notify_url_needs_a_valid_port() {
         let file = format!("{node}notify-url = \"http://{host}/a:b\"\n");
         assert_eq!(parse_node(&file, "n.toml").is_ok(), is_valid, "{host}");
     }
+}
+
+#[test]
+fn steps_and_tracking_survive_file_api_and_encoding() {
+    let text = file("port = 80", "track = 'db/b'", "")
+        + r#"[[group]]
+        name = 'db'
+        health = { type = 'tcp', fall = 9, steps = [{ send = "a\r\n", expect-regex = '\d' }] }
+        backend = [{ name = 'a', address = '10.0.0.1:1', health = { steps = [{ reject = 'x' }] } },
+                   { name = 'b', address = '10.0.0.1:2', health = { track = 'db/a' } }]"#;
+    let checked = check_cluster(&text, "c.toml").unwrap();
+    assert!(checked.warnings.is_empty(), "{:?}", checked.warnings);
+    let mut spec = checked.spec;
+    assert_eq!(parse_cluster(&spec.to_toml(), "written.toml").unwrap(), spec);
+    let json = serde_json::to_string(&spec).unwrap();
+    assert_eq!(serde_json::from_str::<ClusterSpec>(&json).unwrap(), spec);
+    let config = bincode::config::standard();
+    let bytes = bincode::encode_to_vec(&spec, config).unwrap();
+    assert_eq!(bincode::decode_from_slice::<ClusterSpec, _>(&bytes, config).unwrap().0, spec);
+    assert!(spec.groups.iter().all(|group| group.health.key_level() == 6));
+    let combined = only_error(&text.replace("'db/a'", "'db/a', rise = 1"));
+    assert!(combined.message.contains("has no effect with `track`"), "{combined:?}");
+
+    // The admin API does not use the file's parser.
+    spec.groups[1].health.check.steps[0].expect_regex = Some("(".into());
+    spec.groups[1].backends[0].health.insert("steps".into(), Value::List(vec![Value::Number(1)]));
+    let errors = format!("{:?}", validate(&spec));
+    assert!(
+        errors.contains("`expect-regex` of step 1") && errors.contains("no valid keys"),
+        "{errors}"
+    );
+}
+
+#[test]
+fn chain_of_tracking_has_a_limit() {
+    let chain = |last: usize| {
+        let link = |n| {
+            format!(
+                "[[group.backend]]\nname = 'b{n}'\naddress = '10.0.0.{n}'\nhealth.track = 'default/b{}'\n",
+                n - 1
+            )
+        };
+        file("port = 80", "type = 'tcp'", &(2..=last).map(link).collect::<String>())
+    };
+    parse_cluster(&chain(9), "c.toml").unwrap();
+    assert!(only_error(&chain(10)).message.contains("more than 8 backends"));
 }

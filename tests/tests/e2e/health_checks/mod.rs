@@ -20,12 +20,18 @@ use self::servers::{Machine, create_databases};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The name, the backend's address and the check of each group. `ADDR` stands for the backend machine.
-const GROUPS: [(&str, &str, &str); 15] = [
+const GROUPS: [(&str, &str, &str); 17] = [
     (
         "https",
         "ADDR:8443",
         "type = 'https', path = '/up', digest = '5d41402abc4b2a76b9719d911017c592'",
     ),
+    (
+        "page",
+        "ADDR:8443",
+        "type = 'https', path = '/up', expect-regex = '^[a-z]+', reject = 'changed'",
+    ),
+    ("tracking", "ADDR:9", "type = 'tcp'"),
     ("proxied", "ADDR", "type = 'https', path = '/up', method = 'HEAD', status = '200-204'"),
     ("redis", "ADDR:6379", "type = 'redis'"),
     ("redis-password", "ADDR:6380", "type = 'redis', password-file = 'redis'"),
@@ -162,6 +168,13 @@ fn real_servers_pass_and_fail_their_checks() -> Result<()> {
     assert_eq!((metric("holdfast_uncheckable_backends ")?, metric("holdfast_ready ")?), (1, 1));
     script(&programs.join("later"), "#!/bin/sh\n")?;
 
+    expect(Some(false), &[("tracking", "Connection refused")])?;
+    lab.holdfast(&director, &["backend", "set", "tracking", "b", "--track", "exchange/b"])?.ok()?;
+    let steps = r#"{ send = "PING\r\n", expect = "PONG" }"#;
+    lab.holdfast(&director, &["group", "set", "exchange", "--steps", steps])?.ok()?;
+    let removal = lab.holdfast(&director, &["backend", "remove", "exchange", "b"])?;
+    ensure!(removal.ok().is_err_and(|error| error.to_string().contains("not a declared backend")));
+
     // MariaDB must not block the director, although no login succeeds.
     expect(Some(false), &[("mysql-login", "Access denied for user 'probe'")])?;
     eventually("MariaDB refuses many logins", TIMEOUT, || {
@@ -195,6 +208,8 @@ fn real_servers_pass_and_fail_their_checks() -> Result<()> {
             ("redis", "MASTERDOWN"),
             ("redis-password", "Connection refused"),
             ("exchange", "slave"),
+            ("tracking", "tracks exchange/b: "),
+            ("page", "the body contains \"changed\""),
             ("postgresql", "the database system is shutting down"),
             ("mysql", "MySQL error 1129"),
             ("dns", "Connection refused"),

@@ -50,6 +50,19 @@ pub(super) struct Progress {
     pub(super) in_login: bool,
     /// The reason why this check can miss a fault.
     pub(super) warning: Option<&'static str>,
+    /// The position of the current step in the key `steps`, from 1, or else 0.
+    pub(super) step: usize,
+}
+
+impl Progress {
+    /// A failure of the backend that names the current step.
+    pub(super) fn failure(&self, reason: String) -> Failure {
+        Failure::Backend(if self.step == 0 {
+            reason
+        } else {
+            format!("step {}: {reason}", self.step)
+        })
+    }
 }
 
 /// Opens the connection of one attempt, and owns it so that the connection outlasts a failed exchange.
@@ -171,7 +184,6 @@ impl Connection {
         &mut self,
         mut parse: impl FnMut(&[u8]) -> Option<usize>,
     ) -> Result<Vec<u8>, Failure> {
-        let mut chunk = [0u8; 2048];
         loop {
             if let Some(length) = parse(&self.received).filter(|n| *n <= self.received.len()) {
                 self.progress().unparsed = None;
@@ -185,14 +197,17 @@ impl Connection {
             if !self.received.is_empty() {
                 self.progress().unparsed = Some(self.quote(&self.received));
             }
-            let count = self.read(&mut chunk).await.map_err(|e| Failure::of_io("receive", &e))?;
+            // All available bytes are read at once, so that rejected text is found even after the expected text.
+            let mut chunk = Vec::with_capacity(MAX_REPLY_BYTES - self.received.len());
+            let count =
+                self.read_buf(&mut chunk).await.map_err(|e| Failure::of_io("receive", &e))?;
             if count == 0 {
                 return Err(Failure::Backend(match self.received.as_slice() {
                     [] => "the connection was closed before a response arrived".to_owned(),
                     received => format!("the connection was closed after {}", self.quote(received)),
                 }));
             }
-            self.received.extend_from_slice(&chunk[..count]);
+            self.received.extend_from_slice(&chunk);
         }
     }
 

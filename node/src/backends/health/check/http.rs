@@ -13,6 +13,7 @@ use hyper_util::rt::TokioIo;
 
 use super::body::BodyCheck;
 use super::connection::{Ending, drive};
+use super::dialogue::Exchange;
 use super::{Connection, USER_AGENT};
 use crate::backends::health::failure::Failure;
 use crate::backends::health::response::{self, Status};
@@ -24,7 +25,11 @@ const MAX_HEAD_BYTES: usize = 64 * 1024;
 /// The maximum number of headers in such a response.
 const MAX_HEADERS: usize = 256;
 
-pub(super) async fn check(connection: &mut Connection, target: &Target) -> Result<(), Failure> {
+pub(super) async fn check(
+    connection: &mut Connection,
+    target: &Target,
+    exchange: &Exchange,
+) -> Result<(), Failure> {
     // The request has `Connection: close`. Some servers abort a response if the client closes its direction first.
     connection.ending = Ending::Command(b"");
     let check = &target.health.check;
@@ -38,7 +43,7 @@ pub(super) async fn check(connection: &mut Connection, target: &Target) -> Resul
     if matches!(method, "POST" | "PUT" | "PATCH") {
         headers.push(("Content-Length", "0"));
     }
-    match BodyCheck::new(check) {
+    match BodyCheck::new(check, exchange) {
         None => check_status_line(connection, check, method, &headers).await,
         Some(body) => check_response(connection, check, method, &headers, body).await,
     }
@@ -71,7 +76,7 @@ async fn check_response(
     check: &HealthCheck,
     method: &str,
     headers: &[(&str, &str)],
-    mut body_check: BodyCheck,
+    mut body_check: BodyCheck<'_>,
 ) -> Result<(), Failure> {
     let request = http::Request::builder().method(method).uri(&check.path);
     let request = headers.iter().fold(request, |request, (name, v)| request.header(*name, *v));

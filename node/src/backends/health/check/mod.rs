@@ -3,6 +3,7 @@
 mod body;
 mod checker;
 mod connection;
+mod dialogue;
 mod grpc;
 mod http;
 mod icmp;
@@ -21,6 +22,7 @@ use holdfast_schema::config::CheckType;
 pub use self::checker::{CheckOutcome, Checker, LocalSettings};
 pub(super) use self::connection::drive;
 use self::connection::{Connection, Dialer, Progress};
+pub use self::dialogue::Dialogue;
 use super::failure::Failure;
 use super::program::Programs;
 use super::target::Target;
@@ -38,11 +40,14 @@ async fn exchange(
     programs: &Programs,
 ) -> Result<(), Failure> {
     let check = &target.health.check;
+    let exchanges = target.dialogue.exchanges(check)?;
     match check.kind {
         CheckType::None => Ok(()),
-        CheckType::Tcp => tcp::check(dialer.connect().await?, check).await,
-        CheckType::Http | CheckType::Https => http::check(dialer.connect().await?, target).await,
-        CheckType::Udp => udp::check(target.address, check).await,
+        CheckType::Tcp => tcp::check(dialer.connect().await?, exchanges).await,
+        CheckType::Http | CheckType::Https => {
+            http::check(dialer.connect().await?, target, &exchanges[0]).await
+        }
+        CheckType::Udp => udp::check(target.address, &exchanges[0]).await,
         CheckType::Icmp => icmp::check(target.address.ip()).await,
         CheckType::Grpc => grpc::check(dialer.connect().await?, target, password).await,
         CheckType::Redis => redis::check(dialer.connect().await?, check, password).await,
@@ -62,10 +67,10 @@ fn keeps_abandoned_slots(kind: CheckType) -> bool {
 /// The result of a check that has not ended within its timeout.
 fn timeout_result(target: &Target, progress: &Progress) -> Result<(), Failure> {
     let (check, millis) = (&target.health.check, target.timeout().as_millis());
-    Err(Failure::Backend(match (check.kind, &progress.unparsed) {
+    Err(progress.failure(match (check.kind, &progress.unparsed) {
         _ if progress.passes_if_late => return Ok(()),
         // Many UDP servers do not reply, so the absence of an error is a success.
-        (CheckType::Udp, _) if check.expected_bytes().is_none() => return Ok(()),
+        (CheckType::Udp, _) if !target.dialogue.exchanges(check)?[0].needs_reply() => return Ok(()),
         (CheckType::Program, _) => format!("the program did not end within {millis} ms"),
         (_, None) => format!("no answer within {millis} ms"),
         (_, Some(start)) => format!("no expected answer within {millis} ms; received {start}"),

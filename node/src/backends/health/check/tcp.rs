@@ -1,17 +1,36 @@
 //! Checks that a TCP server accepts a connection and, optionally, that it replies as expected.
 
-use holdfast_schema::config::HealthCheck;
+use super::Connection;
+use super::dialogue::Exchange;
+use crate::backends::health::failure::{Failure, quote};
 
-use super::{Connection, contains};
-use crate::backends::health::failure::Failure;
-
-pub(super) async fn check(connection: &mut Connection, check: &HealthCheck) -> Result<(), Failure> {
-    let request = check.bytes_to_send();
-    if !request.is_empty() {
-        connection.send(&request).await?;
-    }
-    if let Some(expected) = check.expected_bytes() {
-        connection.receive(|reply| contains(reply, &expected).then_some(reply.len())).await?;
+pub(super) async fn check(
+    connection: &mut Connection,
+    exchanges: &[Exchange],
+) -> Result<(), Failure> {
+    for exchange in exchanges {
+        connection.progress().step = exchange.step;
+        match perform(connection, exchange).await {
+            Err(Failure::Backend(reason)) => return Err(connection.progress().failure(reason)),
+            other => other?,
+        }
     }
     Ok(())
+}
+
+async fn perform(connection: &mut Connection, exchange: &Exchange) -> Result<(), Failure> {
+    if !exchange.request.is_empty() {
+        connection.send(&exchange.request).await?;
+    }
+    if !exchange.needs_reply() {
+        return Ok(());
+    }
+    let reply =
+        connection.receive(|start| exchange.is_decided_by(start).then_some(start.len())).await?;
+    match exchange.mismatch(&reply) {
+        Some(mismatch) => {
+            Err(Failure::Backend(format!("the reply {mismatch}; received {}", quote(&reply))))
+        }
+        None => Ok(()),
+    }
 }

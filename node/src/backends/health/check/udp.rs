@@ -3,32 +3,31 @@
 use std::io;
 use std::net::SocketAddr;
 
-use holdfast_schema::config::HealthCheck;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
 
-use super::contains;
+use super::dialogue::Exchange;
 use crate::backends::health::failure::{Failure, quote};
 
 /// The maximum number of bytes of a reply that are examined.
 const MAX_REPLY_BYTES: usize = 16 * 1024;
 
-pub(super) async fn check(address: SocketAddr, check: &HealthCheck) -> Result<(), Failure> {
+pub(super) async fn check(address: SocketAddr, exchange: &Exchange) -> Result<(), Failure> {
     let socket = open(address).map_err(|e| Failure::of_local_io("open a UDP socket", &e))?;
     let mut reply = vec![0; MAX_REPLY_BYTES];
-    let exchange = async {
+    let round_trip = async {
         socket.connect(address).await?;
-        socket.send(&check.bytes_to_send()).await?;
+        socket.send(&exchange.request).await?;
         socket.recv(&mut reply).await
     };
-    let length = exchange.await.map_err(|e| Failure::of_io(&format!("send to {address}"), &e))?;
+    let length = round_trip.await.map_err(|e| Failure::of_io(&format!("send to {address}"), &e))?;
     let reply = &reply[..length];
-    match check.expected_bytes() {
-        Some(expected) if !contains(reply, &expected) => {
-            Err(Failure::Backend(format!("unexpected reply {}", quote(reply))))
+    match exchange.mismatch(reply) {
+        Some(mismatch) => {
+            Err(Failure::Backend(format!("unexpected reply {}, which {mismatch}", quote(reply))))
         }
-        _ => Ok(()),
+        None => Ok(()),
     }
 }
 

@@ -7,6 +7,7 @@
 mod state;
 #[cfg(test)]
 mod tests;
+mod tracking;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 
 use self::state::BackendState;
 pub use self::state::LocalHealth;
+use self::tracking::Tracked;
 use super::aggregate::HealthReport;
 use super::check::{CheckOutcome, Checker, LocalSettings, drive};
 use super::failure::Failure;
@@ -65,6 +67,8 @@ struct Counts {
 /// Runs this director's health checks and stores their results.
 pub struct Runner {
     backends: Mutex<BTreeMap<BackendId, BackendState>>,
+    /// The backends that follow another backend's check. They have no entry in `backends`, which is locked first.
+    tracking: Mutex<BTreeMap<BackendId, Tracked>>,
     groups: Mutex<BTreeMap<String, Arc<GroupPace>>>,
     /// Limits the total number of concurrent checks, because each check needs a file descriptor.
     permits: Semaphore,
@@ -94,6 +98,7 @@ impl Runner {
     pub fn new(descriptors: usize) -> Arc<Runner> {
         Arc::new(Runner {
             backends: Mutex::default(),
+            tracking: Mutex::default(),
             groups: Mutex::default(),
             permits: Semaphore::new(descriptors.clamp(1, Semaphore::MAX_PERMITS)),
             generation: AtomicU64::new(0),
@@ -125,6 +130,8 @@ impl Runner {
     /// once, and gets no task. Must be called within a tokio runtime.
     pub fn configure(self: &Arc<Self>, cluster: &ClusterState) {
         let mut targets = self.plan(cluster);
+        let tracking = tracking::resolve(cluster);
+        targets.retain(|id, _| !tracking.contains_key(id));
         let mut backends = self.backends.lock();
         backends.retain(|id, _| targets.contains_key(id));
         targets.retain(|id, planned| {
@@ -132,7 +139,8 @@ impl Runner {
             backends.get(id).is_none_or(|state| state.target() != target)
         });
         let spread_ms = pace::first_checks_ms(targets.values().flatten().count());
-        let mut changed = false;
+        let mut changed = *self.tracking.lock() != tracking;
+        *self.tracking.lock() = tracking;
         for (id, planned) in targets {
             let state = backends.entry(id).or_default();
             let before = state.healthy();
@@ -318,7 +326,11 @@ impl Runner {
     /// This director's own result for every backend that it checks.
     pub fn local(&self) -> BTreeMap<BackendId, LocalHealth> {
         let backends = self.backends.lock();
-        backends.iter().map(|(id, state)| (*id, state.local())).collect()
+        let tracking = self.tracking.lock();
+        let inherited = tracking.iter().filter_map(|(id, tracked)| {
+            Some((*id, tracked.inherit(backends.get(&tracked.id)?.local())))
+        });
+        backends.iter().map(|(id, state)| (*id, state.local())).chain(inherited).collect()
     }
 
     /// The health report for the other directors.
@@ -327,7 +339,10 @@ impl Runner {
         let mut cached = self.report.lock();
         if cached.0 != generation {
             let backends = self.backends.lock();
-            let results = backends.iter().filter_map(|(id, c)| Some((*id, c.healthy()?)));
+            let tracking = self.tracking.lock();
+            let inherited = tracking.iter().filter_map(|(id, t)| Some((id, backends.get(&t.id)?)));
+            let results =
+                backends.iter().chain(inherited).filter_map(|(id, c)| Some((*id, c.healthy()?)));
             let report = HealthReport { healthy: results.collect() };
             // An unchanged report keeps its allocation, so that it is not encoded again.
             let same = report == *cached.1;

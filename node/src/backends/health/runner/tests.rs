@@ -272,3 +272,34 @@ async fn missing_password_file_withdraws_report_unless_backend_is_dead() {
     std::fs::write(folder.path().join("absent"), "a").unwrap();
     eventually("the whole check runs", || runner.uncheckable() == 0).await;
 }
+
+#[tokio::test]
+async fn tracking_backends_share_one_result_from_the_start() {
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = server.local_addr().unwrap();
+    let mut others = group(BackendId(2), 2, address, 60_000);
+    others.spec.health.check.track = Some("web/b0".into());
+    let chained = &mut others.backends.get_mut("b1").unwrap().spec;
+    chained.health.insert("track".into(), Value::text("others/b0"));
+    let mut cluster = cluster();
+    cluster.groups =
+        [("web".into(), group(WEB, 1, address, 60_000)), ("others".into(), others)].into();
+    let runner = Runner::new(8);
+    let reported = || Vec::from_iter(runner.report().healthy.values().copied());
+    runner.configure(&cluster);
+    assert_eq!((reported(), runner.unchecked()), (vec![], 1));
+
+    let (mut stream, _) = server.accept().await.unwrap();
+    stream.write_all(b"HTTP/1.1 503 -\r\n\r\n").await.unwrap();
+    eventually("all backends fail", || reported() == [false; 3]).await;
+    runner.configure(&cluster);
+    let reason = runner.local()[&BackendId(3)].reason.clone();
+    assert_eq!(reason.as_deref(), Some("tracks web/b0: HTTP status 503"));
+
+    // A replaced backend has a new ID.
+    let mut replaced = group(BackendId(9), 1, address, 60_000);
+    replaced.spec.health.check.kind = CheckType::None;
+    cluster.groups.insert("web".into(), replaced);
+    runner.configure(&cluster);
+    assert_eq!(reported(), [true; 3]);
+}

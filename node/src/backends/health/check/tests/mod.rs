@@ -1,6 +1,7 @@
 //! Tests the checks against scripted servers on the loopback interface. The crate's integration tests and
 //! the lab tests use real servers.
 
+mod dialogue;
 mod grpc;
 mod http;
 mod mysql;
