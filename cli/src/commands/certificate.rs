@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::Read;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
@@ -10,13 +11,14 @@ use holdfast_schema::admin::{
     Blob, CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
     CertificateSource, MAX_CERTIFICATE_FILE_BYTES, StoredCertificate,
 };
+use holdfast_schema::cluster::{DNS_KEY_LEVEL, DnsSettings};
 use hyper::Method;
 
 use super::Context;
 use crate::args::Force;
 use crate::failure::Failure;
 use crate::table::Table;
-use crate::values;
+use crate::{edit, values};
 
 /// The directory of Let's Encrypt.
 const DEFAULT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
@@ -49,6 +51,7 @@ pub enum CertificateCommand {
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("source").required(true).args(["chain", "ca", "acme"])))]
+#[command(group(ArgGroup::new("dns").args(["dns_key", "dns_program"]).conflicts_with_all(["chain", "ca"])))]
 pub struct CertificateArgs {
     /// The name by which the configuration refers to the certificate
     #[arg(value_parser = values::name)]
@@ -62,7 +65,8 @@ pub struct CertificateArgs {
     /// A PEM file with CA certificates, for `client-ca` or `backend-ca`
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Obtain and renew a certificate for these host names, separated by commas; needs an `http` listener on port 80
+    /// Obtain and renew a certificate for these host names, separated by commas; needs an `http` listener on port 80,
+    /// --dns-key or --dns-program
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     acme: Vec<String>,
     /// Agree to the terms of service of the ACME CA
@@ -77,10 +81,36 @@ pub struct CertificateArgs {
     /// A PEM file with the CA that has signed the directory's own certificate, if the directors' systems do not trust it
     #[arg(long, value_name = "FILE", conflicts_with_all = ["chain", "ca"])]
     directory_ca: Option<PathBuf>,
+    /// Validate the names through DNS, with updates that this TSIG key signs; the file is the output of tsig-keygen
+    #[arg(long, value_name = "FILE", requires = "dns_server")]
+    dns_key: Option<PathBuf>,
+    /// Validate the names through DNS, with this program from the directors' folder of check programs
+    #[arg(long, value_name = "NAME", value_parser = values::name)]
+    dns_program: Option<String>,
+    /// The name server that receives the updates, and that is queried before the directors' resolvers
+    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = values::endpoint, requires = "dns")]
+    dns_server: Option<SocketAddr>,
+    /// Wait this long for the DNS records to spread, instead of querying the zone's name servers
+    #[arg(long, value_name = "DURATION", value_parser = values::time, requires = "dns")]
+    dns_wait: Option<u32>,
+}
+
+impl CertificateArgs {
+    fn uses_dns(&self) -> bool {
+        self.dns_key.is_some() || self.dns_program.is_some()
+    }
 }
 
 pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), Failure> {
     let client = &context.client;
+    // An earlier release would ignore the DNS settings, and use HTTP-01.
+    if let CertificateCommand::Add(args) | CertificateCommand::Replace { args, .. } = &command
+        && args.uses_dns()
+        && edit::current(client).await?.value.key_level < Some(DNS_KEY_LEVEL)
+    {
+        let hint = "upgrade all directors first; nothing was changed";
+        return Err(Failure::precondition("this director does not support DNS-01", hint));
+    }
     let response = match command {
         CertificateCommand::List => {
             let response = client.get::<CertificateList>("/v1/certificates").await?;
@@ -104,6 +134,12 @@ pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), F
 
 fn source(args: CertificateArgs) -> Result<CertificateSource, Failure> {
     let optional = |path: Option<PathBuf>| path.as_deref().map(read).transpose();
+    let dns = args.uses_dns().then_some(DnsSettings {
+        server: args.dns_server,
+        key: optional(args.dns_key)?,
+        program: args.dns_program,
+        wait_ms: args.dns_wait,
+    });
     Ok(match (args.chain, args.ca) {
         (Some(chain), _) => {
             // A pipe can be read only once.
@@ -117,6 +153,7 @@ fn source(args: CertificateArgs) -> Result<CertificateSource, Failure> {
             directory: args.directory,
             directory_ca: optional(args.directory_ca)?,
             contact: args.contact,
+            dns,
         },
     })
 }

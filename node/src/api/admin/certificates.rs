@@ -4,19 +4,19 @@ use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use holdfast_schema::admin::{
-    CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
+    Blob, CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
     CertificateSource, ErrorCode,
 };
 use holdfast_schema::cluster::{
     AcmeCertificate, AcmeSettings, CertificateChange, CertificateContent, ControlCommand,
-    KeyedChain,
+    DNS_KEY_LEVEL, DnsSettings, KeyedChain, Sealed,
 };
 use holdfast_schema::config::check_name;
 use holdfast_state_store::control::objection;
 
 use super::cluster::body;
 use super::error::ApiError;
-use super::quorum;
+use super::{key_support, quorum};
 use crate::api::features::Api;
 use crate::cluster::Node;
 use crate::http::site_certificates::inspect::{self, Problem};
@@ -125,23 +125,46 @@ async fn prepare(
             }
             Ok((CertificateContent::Authority(chain), summary))
         }
-        CertificateSource::Acme { hosts, agree_terms, directory, directory_ca, contact } => {
+        CertificateSource::Acme { hosts, agree_terms, directory, directory_ca, contact, dns } => {
+            let dns = match dns {
+                Some(dns) => Some(prepare_dns(node, dns).await?),
+                None => None,
+            };
             let roots = directory_ca
                 .map(|file| inspect::authority(&file.0, "the directory's CA file", now_s()));
             let directory_ca = roots.transpose()?.map(|(chain, _)| chain.pem);
-            let settings = AcmeSettings { hosts, directory, directory_ca, contact };
+            let settings = AcmeSettings { hosts, directory, directory_ca, contact, dns };
             let settings = acme::request::validate(settings, agree_terms)?;
             let mut summary = format!(
                 "{} will be ordered from {}",
                 abridged(&settings.hosts),
                 settings.directory
             );
-            if let Some(obstacle) = acme::obstacle(node, &*applied(node)?) {
+            if settings.dns.is_none()
+                && let Some(obstacle) = acme::obstacle(node, &*applied(node)?)
+            {
                 summary += &format!("; the order waits, because {obstacle}");
             }
             Ok((CertificateContent::Acme(Box::new(AcmeCertificate::requested(settings))), summary))
         }
     }
+}
+
+/// Validates the settings of DNS-01, and seals their key.
+async fn prepare_dns(node: &Node, dns: DnsSettings<Blob>) -> Result<DnsSettings<Sealed>, ApiError> {
+    let cluster = applied(node)?;
+    let mut members = cluster.members.values();
+    if let Some(older) = members.find(|m| key_support::level(node, &cluster, m) < DNS_KEY_LEVEL) {
+        let message = format!("DNS-01 is not supported by director {}", older.name);
+        let hint = "upgrade or start that director; nothing was changed";
+        return Err(ApiError::new(ErrorCode::Precondition, message, hint));
+    }
+    let DnsSettings { server, key, program, wait_ms } = acme::request::validate_dns(dns)?;
+    let key = match key {
+        Some(file) => Some(keys::for_sealing(node).await?.seal(acme::dns::TSIG_KEY, &file)),
+        None => None,
+    };
+    Ok(DnsSettings { server, key, program, wait_ms })
 }
 
 /// Lists the first few names.

@@ -11,23 +11,27 @@ use crate::backends::proxy_reports::Registry;
 use crate::cluster::Node;
 use crate::cluster::format::unsupported_key;
 
+/// The key level of a member.
+pub(super) fn level(node: &Node, cluster: &ClusterState, member: &Member) -> u16 {
+    match node.summaries.get(member.id) {
+        _ if node.me() == Some(member.id) => KEY_LEVEL,
+        Some(summary) => summary.key_level.unwrap_or(summary.reads.0),
+        // A member that does not report supports at least the keys of the cluster's format.
+        None => cluster.format.0,
+    }
+}
+
 /// Fails unless every member supports every key of `spec`.
 pub(super) fn require(
     node: &Node,
     cluster: &ClusterState,
     spec: &ClusterSpec,
 ) -> Result<(), ApiError> {
-    let level = |member: &Member| match node.summaries.get(member.id) {
-        _ if node.me() == Some(member.id) => KEY_LEVEL,
-        Some(summary) => summary.key_level.unwrap_or(summary.reads.0),
-        // A member that does not report supports at least the keys of the cluster's format.
-        None => cluster.format.0,
-    };
     // This director cannot send keys that it does not know to a client, so the client's change would erase them.
     let problem = unsupported_key(&cluster.spec)
         .map(|problem| format!("director {}: {problem}", node.spec.id));
     let members: Vec<(&str, u16)> =
-        cluster.members.values().map(|m| (m.name.as_str(), level(m))).collect();
+        cluster.members.values().map(|m| (m.name.as_str(), level(node, cluster, m))).collect();
     match problem.or_else(|| unsupported(spec, &members)) {
         Some(message) => {
             let hint = "upgrade or start the directors that are named; nothing was changed";

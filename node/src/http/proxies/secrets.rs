@@ -33,7 +33,8 @@ pub fn fill(
             config.certificates.insert(name.to_owned(), ProxyCertificate { chain, key });
         }
     }
-    let orders = stored.items.values().filter_map(|item| item.content.acme()?.order.as_ref());
+    let managed = stored.items.values().filter_map(|item| item.content.acme());
+    let orders = managed.filter(|acme| acme.settings.dns.is_none()).flat_map(|acme| &acme.order);
     config.challenges = orders.flat_map(|order| order.challenges.clone()).collect();
     Ok(())
 }

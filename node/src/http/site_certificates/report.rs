@@ -22,7 +22,7 @@ pub struct Circumstances {
     pub now_s: i64,
     /// The storage keys that this director lacks.
     pub missing_keys: Vec<StorageKeyId>,
-    /// The reason why no ACME order can begin.
+    /// The reason why no ACME order with HTTP-01 can begin.
     pub obstacle: Option<&'static str>,
 }
 
@@ -93,6 +93,7 @@ fn describe(
         acme: acme.map(|acme| AcmeStatus {
             directory: acme.settings.directory.clone(),
             contact: acme.settings.contact.clone(),
+            dns: acme.settings.dns.is_some(),
             order_in_progress: acme.order.is_some(),
             next_attempt_in_s: (acme.next_attempt_s - at.now_s).max(0).unsigned_abs(),
             failures: acme.failures,
@@ -117,13 +118,16 @@ fn problems(name: &str, content: &CertificateContent, at: &Circumstances) -> Vec
         problems
             .push(format!("this director cannot decrypt the private key of certificate {name}"));
     }
+    if content.dns_key().is_some_and(|sealed| at.missing_keys.contains(&sealed.key)) {
+        problems.push(format!("this director cannot decrypt the TSIG key of certificate {name}"));
+    }
     problems.extend(content.acme().and_then(|acme| acme_problem(name, acme, at)));
     problems
 }
 
 fn acme_problem(name: &str, acme: &AcmeCertificate, at: &Circumstances) -> Option<String> {
     let due = acme.next_attempt_s <= at.now_s;
-    if let Some(obstacle) = at.obstacle.filter(|_| due) {
+    if let Some(obstacle) = at.obstacle.filter(|_| due && acme.settings.dns.is_none()) {
         return Some(format!("certificate {name} cannot be ordered: {obstacle}"));
     }
     let next = if due {

@@ -1,7 +1,8 @@
 //! Tests what proxies receive, what operators see, and when certificates are ordered.
 
 use holdfast_schema::cluster::{
-    AcmeCertificate, AcmeOrder, AcmeSettings, Certificate, CertificateContent, Chain, KeyedChain,
+    AcmeCertificate, AcmeOrder, AcmeSettings, Certificate, CertificateContent, Chain, DnsSettings,
+    KeyedChain,
 };
 use holdfast_schema::proxy::ProxyConfig;
 use holdfast_state_store::keyring::{Keyring, StorageKey};
@@ -28,7 +29,13 @@ pub(super) fn keyed(key: &StorageKey, days: i64) -> KeyedChain {
 
 fn settings(host: &str) -> AcmeSettings {
     let directory = "https://ca.test/dir".to_owned();
-    AcmeSettings { hosts: vec![host.into()], directory, directory_ca: None, contact: None }
+    AcmeSettings {
+        hosts: vec![host.into()],
+        directory,
+        directory_ca: None,
+        contact: None,
+        dns: None,
+    }
 }
 
 pub(super) fn acme(edit: impl FnOnce(&mut AcmeCertificate)) -> CertificateContent {
@@ -175,13 +182,13 @@ fn order_in_progress_precedes_due_attempts() {
     let at =
         |time_s| acme(|acme| (acme.issued, acme.next_attempt_s) = (Some(keyed(&key, 9)), time_s));
     let waiting = cluster([("a", at(20)), ("b", at(10))]).certificates;
-    assert_eq!(schedule::due(&waiting, &[], 9), None);
-    assert_eq!(schedule::due(&waiting, &[], 30), Some("b"));
-    assert_eq!(schedule::due(&waiting, &[key.id()], 9), Some("b"), "its key is lost");
+    assert_eq!(schedule::due(&waiting, &[], 9, true), None);
+    assert_eq!(schedule::due(&waiting, &[], 30, true), Some("b"));
+    assert_eq!(schedule::due(&waiting, &[key.id()], 9, true), Some("b"), "its key is lost");
     let ordered = acme(|acme| (acme.order, acme.next_attempt_s) = (order(&key), 50));
     let busy = cluster([("a", at(10)), ("b", ordered)]).certificates;
-    assert_eq!(schedule::due(&busy, &[], 50), Some("b"));
-    assert_eq!(schedule::due(&busy, &[], 49), Some("a"), "a kept order waits for its retry");
+    assert_eq!(schedule::due(&busy, &[], 50, true), Some("b"));
+    assert_eq!(schedule::due(&busy, &[], 49, true), Some("a"), "a kept order waits for its retry");
 }
 
 #[test]
@@ -206,4 +213,26 @@ fn acme_request_is_normalized_or_refused() {
         assert!(message.contains(expected), "{message}");
     }
     assert!(request::validate(plain(), false).unwrap_err().hint.contains("--agree-terms"));
+}
+
+fn dns_settings(host: &str, key: &StorageKey) -> AcmeSettings {
+    let (server, key) = ("192.0.2.1:53".parse().ok(), Some(key.seal(acme::dns::TSIG_KEY, "file")));
+    AcmeSettings {
+        dns: Some(DnsSettings { server, key, program: None, wait_ms: None }),
+        ..settings(host)
+    }
+}
+
+#[test]
+fn dns_order_needs_its_key_but_no_listener() {
+    let key = StorageKey::generate();
+    let valid = request::validate(dns_settings("*.A.test.", &key), true).unwrap();
+    assert_eq!(valid.hosts, ["*.a.test"]);
+    for host in ["*", "*.*.a.test", "w*.a.test", "*.192.0.2.1"] {
+        assert!(request::validate(dns_settings(host, &key), true).is_err(), "{host}");
+    }
+    let stored =
+        cluster([("a", acme(|_| ())), ("b", acme(|acme| acme.settings = valid))]).certificates;
+    assert_eq!(schedule::due(&stored, &[], 0, false), Some("b"));
+    assert_eq!(stored.storage_keys(), [key.id()]);
 }

@@ -1,6 +1,7 @@
 //! Runs the checks against real servers that are starting, full, read-only or shutting down, or that demand a password
 //! or TLS. Each test has a network namespace that exists as long as the test's thread. The tests need root.
 
+mod bind;
 mod grpc;
 mod mariadb;
 mod postgresql;

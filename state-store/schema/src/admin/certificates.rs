@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Blob;
+use crate::cluster::DnsSettings;
 
 /// The maximum size of a file with certificates or a key, in bytes.
 pub const MAX_CERTIFICATE_FILE_BYTES: usize = 256 << 10;
@@ -61,6 +62,9 @@ pub enum CertificateSource {
         /// The email address of the account.
         #[serde(default)]
         contact: Option<String>,
+        /// The settings of the DNS-01 challenge. Without them, HTTP-01 is used.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        dns: Option<DnsSettings<Blob>>,
     },
 }
 
@@ -117,6 +121,9 @@ pub struct AcmeStatus {
     pub directory: String,
     /// The email address of the account.
     pub contact: Option<String>,
+    /// Whether the names are validated with DNS-01 instead of HTTP-01.
+    #[serde(default)]
+    pub dns: bool,
     /// Whether the CA has accepted an order that is not finished yet.
     #[serde(default)]
     pub order_in_progress: bool,

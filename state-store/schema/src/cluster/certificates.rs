@@ -3,7 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::SocketAddr;
 
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -98,7 +102,7 @@ impl AcmeCertificate {
 }
 
 /// The names to certify, and the CA to order from.
-#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AcmeSettings {
     /// The DNS names.
     pub hosts: Vec<String>,
@@ -108,7 +112,59 @@ pub struct AcmeSettings {
     pub directory_ca: Option<String>,
     /// The email address of the account.
     pub contact: Option<String>,
+    /// The settings of the DNS-01 challenge. Without them, HTTP-01 is used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns: Option<DnsSettings<Sealed>>,
 }
+
+/// The key level of the first release that supports [`DnsSettings`].
+pub const DNS_KEY_LEVEL: u16 = 6;
+
+/// How the TXT records of the DNS-01 challenge are published. Exactly one of `key` and `program` is set. `K` is the
+/// form of the key file, which is plain in a request and sealed in the state.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DnsSettings<K> {
+    /// The name server that is queried first, and that receives the updates if `key` is set.
+    pub server: Option<SocketAddr>,
+    /// The file with the TSIG key that signs the updates.
+    pub key: Option<K>,
+    /// The name of a program in the folder of the check programs.
+    pub program: Option<String>,
+    /// A fixed delay before the validation, in milliseconds. Without it, the zone's name servers are queried.
+    pub wait_ms: Option<u32>,
+}
+
+/// Begins a line before the PEM text of `directory_ca` that holds the [`DnsSettings`] as JSON. Releases without DNS-01
+/// can thus read the state, and they store that field unchanged and never show it.
+const DNS_MARKER: &str = "dns-01 ";
+
+impl Encode for AcmeSettings {
+    fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
+        let mut text = self.directory_ca.clone();
+        if let Some(dns) = &self.dns {
+            let json =
+                serde_json::to_string(dns).map_err(|e| EncodeError::OtherString(e.to_string()))?;
+            text = Some(format!("{DNS_MARKER}{json}\n{}", text.unwrap_or_default()));
+        }
+        (&self.hosts, &self.directory, text, &self.contact).encode(to)
+    }
+}
+
+impl<Context> Decode<Context> for AcmeSettings {
+    fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
+        let (hosts, directory, directory_ca, contact) = Decode::decode(from)?;
+        let mut settings = AcmeSettings { hosts, directory, directory_ca, contact, dns: None };
+        let marked = settings.directory_ca.as_ref().and_then(|text| text.strip_prefix(DNS_MARKER));
+        if let Some((json, pem)) = marked.and_then(|text| text.split_once('\n')) {
+            settings.dns =
+                serde_json::from_str(json).map_err(|e| DecodeError::OtherString(e.to_string()))?;
+            settings.directory_ca = (!pem.is_empty()).then(|| pem.to_owned());
+        }
+        Ok(settings)
+    }
+}
+
+bincode::impl_borrow_decode!(AcmeSettings);
 
 impl AcmeSettings {
     /// The name of the account. Certificates with the same directory and contact share an account.
@@ -124,7 +180,7 @@ pub struct AcmeOrder {
     pub url: String,
     /// The private key of the ordered certificate, in PEM form.
     pub key: Sealed,
-    /// The key authorizations of the HTTP-01 challenges, by token.
+    /// The key authorizations of the HTTP-01 challenges, by token. With DNS-01, the validated domains by TXT value.
     pub challenges: BTreeMap<String, String>,
 }
 
@@ -244,6 +300,11 @@ impl CertificateContent {
         }
     }
 
+    /// The TSIG key, if the certificate is obtained with DNS updates.
+    pub fn dns_key(&self) -> Option<&Sealed> {
+        self.acme()?.settings.dns.as_ref()?.key.as_ref()
+    }
+
     /// The ACME state, if the certificate is obtained with ACME.
     pub fn acme(&self) -> Option<&AcmeCertificate> {
         match self {
@@ -260,6 +321,7 @@ impl Certificates {
         let chains = contents().filter_map(|content| Some(&content.keyed_chain()?.key));
         let orders = contents().filter_map(|content| Some(&content.acme()?.order.as_ref()?.key));
         let secrets = chains.chain(orders).chain(self.accounts.values()).chain(&self.proxy_secret);
+        let secrets = secrets.chain(contents().filter_map(CertificateContent::dns_key));
         let mut keys: Vec<StorageKeyId> = secrets.map(|sealed| sealed.key).collect();
         keys.sort_unstable();
         keys.dedup();
@@ -309,4 +371,31 @@ pub fn certificate_uses(spec: &ClusterSpec) -> Vec<CertificateUse<'_>> {
         }
     }
     uses
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn convert<T: Decode<()>>(value: &impl Encode) -> T {
+        let config = bincode::config::standard();
+        let bytes = bincode::encode_to_vec(value, config).unwrap();
+        let (decoded, length) = bincode::decode_from_slice(&bytes, config).unwrap();
+        assert_eq!(length, bytes.len());
+        decoded
+    }
+
+    #[test]
+    fn dns_settings_survive_an_earlier_release() {
+        for directory_ca in [None, Some("first\nsecond\n".to_owned())] {
+            let key =
+                Some(Sealed { key: StorageKeyId(u64::MAX), nonce: [1; 12], ciphertext: vec![2] });
+            let server = "[2001:db8::1]:53".parse().ok();
+            let dns = Some(DnsSettings { server, key, program: None, wait_ms: Some(1) });
+            let (hosts, directory) = (vec!["*.a.test".into()], "url".into());
+            let settings = AcmeSettings { hosts, directory, directory_ca, contact: None, dns };
+            let earlier: (Vec<String>, String, Option<String>, Option<String>) = convert(&settings);
+            assert_eq!(convert::<AcmeSettings>(&earlier), settings);
+        }
+    }
 }

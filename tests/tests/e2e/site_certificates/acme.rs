@@ -33,7 +33,7 @@ pub(super) struct Pebble {
 impl Pebble {
     /// Starts a CA for which `site.test` and its subdomains resolve to `vip`.
     pub fn start(lab: &Lab, vip: &str, lifetime_s: u32) -> Result<Pebble> {
-        let (netns, address) = (lab.text("/clients/0/netns")?, CLIENT);
+        let netns = lab.text("/clients/0/netns")?;
         let mut dnsmasq = lab.command_in(&netns, "dnsmasq");
         dnsmasq.args([
             "--keep-in-foreground",
@@ -52,7 +52,12 @@ impl Pebble {
         let mut dnsmasq =
             Background::start(dnsmasq.arg(format!("--host-record=site.test,www.site.test,{vip}")))?;
         dnsmasq.wait_for_line(TIMEOUT, |line| line.contains("started").then_some(()))?;
+        Pebble::with_name_server(lab, dnsmasq, lifetime_s)
+    }
 
+    /// Starts a CA that uses the name server on the client's loopback interface.
+    pub fn with_name_server(lab: &Lab, server: Background, lifetime_s: u32) -> Result<Pebble> {
+        let (netns, address) = (lab.text("/clients/0/netns")?, CLIENT);
         let own = Files::create(lab, "pebble", address)?;
         let [config, log, root] =
             ["pebble.json", "pebble.log", "root.pem"].map(|n| lab.dir().join(n));
@@ -78,7 +83,7 @@ impl Pebble {
             "--directory https://{address}:14000/dir --directory-ca {}",
             own.chain.display()
         );
-        Ok(Pebble { options, root, own, log, _processes: [dnsmasq, pebble] })
+        Ok(Pebble { options, root, own, log, _processes: [server, pebble] })
     }
 
     /// The number of lines in the log that contain this text.

@@ -1,6 +1,7 @@
 //! Tests the certificates of listeners through real proxies: their replacement, their storage key, a backup, and ACME.
 
 mod acme;
+mod dns;
 mod renewal_info;
 
 use std::collections::BTreeSet;

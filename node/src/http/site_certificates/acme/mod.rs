@@ -1,8 +1,9 @@
-//! Obtains and renews certificates with ACME and its HTTP-01 challenge (RFC 8555). Only the control group's leader
-//! contacts the CA, and it works on one order at a time. The proxies answer the challenges.
+//! Obtains and renews certificates with ACME (RFC 8555). Only the control group's leader contacts the CA, and it works
+//! on one order at a time. The proxies answer HTTP-01 challenges, and [`dns`] publishes DNS-01 challenges.
 
 mod advice;
 mod client;
+pub mod dns;
 mod order;
 pub mod request;
 pub(super) mod schedule;
@@ -27,7 +28,7 @@ use crate::os::clock::TICK;
 /// The port to which CAs send their validation requests.
 const HTTP_PORT: u16 = 80;
 
-/// The time limit for one attempt.
+/// The time limit for one attempt, without the time that DNS records may need.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The maximum length of a recorded error, in characters.
@@ -66,9 +67,8 @@ pub async fn run(node: Arc<Node>, proxies: Arc<Proxies>) {
             continue;
         };
         let lost = keys::fetch(&node, &cluster).await;
-        if let Some(name) = schedule::due(&cluster.certificates, &lost, now_s())
-            && obstacle(&node, &cluster).is_none()
-        {
+        let serves_http = obstacle(&node, &cluster).is_none();
+        if let Some(name) = schedule::due(&cluster.certificates, &lost, now_s(), serves_http) {
             attempt(&node, &proxies, &cluster, name).await;
         } else {
             queries.advance(&node, &cluster.certificates).await;
@@ -84,10 +84,13 @@ async fn attempt(node: &Node, proxies: &Proxies, cluster: &ClusterState, name: &
     let Some(state) = item.content.acme() else { return };
     let mut attempt = Attempt::new(node, name, state, item.changed);
     tracing::info!(certificate = name, directory = state.settings.directory, "ordering with ACME");
+    let limit = ATTEMPT_TIMEOUT + dns::time_limit(&state.settings);
     let result = tokio::select! {
-        result = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt.obtain(proxies)) => result,
-        () = superseded(node, name, item.configured) => return,
+        result = tokio::time::timeout(limit, attempt.obtain(proxies)) => Some(result),
+        () = superseded(node, name, item.configured) => None,
     };
+    attempt.withdraw_records().await;
+    let Some(result) = result else { return };
     let (error, keep) = match result {
         Ok(Ok(())) => {
             return tracing::info!(certificate = name, "obtained a certificate with ACME");
@@ -96,7 +99,7 @@ async fn attempt(node: &Node, proxies: &Proxies, cluster: &ClusterState, name: &
             return tracing::warn!(certificate = name, %error, "the ACME order was interrupted");
         }
         Ok(Err(error)) => (printable(&format!("{error:#}"), MAX_ERROR_CHARS), keeps_order(&error)),
-        Err(_) => (format!("the order took longer than {} s", ATTEMPT_TIMEOUT.as_secs()), true),
+        Err(_) => (format!("the order took longer than {} s", limit.as_secs()), true),
     };
     tracing::warn!(certificate = name, error, "cannot obtain a certificate with ACME");
     let retry_at_s = schedule::retry_at(now_s(), state.failures.saturating_add(1));

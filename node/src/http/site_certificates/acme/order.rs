@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use holdfast_schema::cluster::{
-    AcmeCertificate, AcmeOrder, AcmeStep, CertificateChange, KeyedChain, Sealed,
+    AcmeCertificate, AcmeOrder, AcmeSettings, AcmeStep, CertificateChange, KeyedChain, Sealed,
 };
 use holdfast_state_store::StoreError;
 use instant_acme::{
@@ -17,6 +17,7 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::time::Instant;
 
 use super::client::CaClient;
+use super::dns::Publisher;
 use super::request::MAX_URL_LEN;
 use super::{advice, schedule};
 use crate::cluster::Node;
@@ -51,12 +52,17 @@ pub struct Attempt<'n> {
     pub order: Option<AcmeOrder>,
     /// The client of the CA, once it has been created.
     pub client: Option<CaClient>,
+    /// The publisher of DNS-01 challenges, once it has been created.
+    publisher: Option<Publisher>,
+    /// The DNS-01 challenges that this or an earlier leader may have published.
+    published: BTreeMap<String, String>,
 }
 
 impl<'n> Attempt<'n> {
     /// Begins with the replicated state of a certificate.
     pub fn new(node: &'n Node, name: &'n str, state: &'n AcmeCertificate, changed: u64) -> Self {
-        Attempt { node, name, state, changed, order: state.order.clone(), client: None }
+        let (order, published) = (state.order.clone(), BTreeMap::new());
+        Attempt { node, name, state, changed, order, client: None, publisher: None, published }
     }
 
     /// Replicates a step. It is refused if an operator or another leader has changed the certificate.
@@ -69,16 +75,24 @@ impl<'n> Attempt<'n> {
 
     /// Obtains the certificate and stores it.
     pub async fn obtain(&mut self, proxies: &Proxies) -> anyhow::Result<()> {
+        if let Some(settings) = &self.state.settings.dns {
+            self.publisher = Some(Publisher::of(self.node, settings).await?);
+            self.published = self.order.iter().flat_map(|order| order.challenges.clone()).collect();
+        }
         let client = self.client.insert(CaClient::of(&self.state.settings).await?).clone();
         let account = self.stored_account(&client).await?;
         let (mut order, key) = match self.stored_order(account.as_ref()).await? {
             Some(resumed) => resumed,
-            None => self.place_order(&client, account).await?,
+            None => {
+                self.withdraw_records().await;
+                self.place_order(&client, account).await?
+            }
         };
         if order.state().status == OrderStatus::Pending {
-            self.wait_for_proxies(proxies).await?;
-            validate(&mut order).await?;
+            self.answer_challenges(&mut order, proxies).await?;
         }
+        // The records are removed while the order is stored, so that a new leader can complete the removal.
+        self.withdraw_records().await;
         if order.state().status == OrderStatus::Ready {
             let mut params = CertificateParams::new(self.state.settings.hosts.clone())?;
             params.distinguished_name = DistinguishedName::new();
@@ -97,6 +111,35 @@ impl<'n> Attempt<'n> {
         let key = self.order.as_ref().context("the order was not recorded")?.key.clone();
         let issued = KeyedChain { chain, key };
         Ok(self.record(AcmeStep::Issued { issued, renew_at_s }).await?)
+    }
+
+    /// Makes the challenges available to the CA, and has them validated.
+    async fn answer_challenges(
+        &mut self,
+        order: &mut Order,
+        proxies: &Proxies,
+    ) -> anyhow::Result<()> {
+        let (Some(publisher), Some(stored)) = (&self.publisher, &self.order) else {
+            self.wait_for_proxies(proxies).await?;
+            return validate(order, ChallengeType::Http01).await;
+        };
+        self.published = stored.challenges.clone();
+        let records = publisher.publish(&self.published).await?;
+        // The CA may see records that this director cannot see, so the validation is requested in either case.
+        let spread = publisher.wait_until_served(&records).await;
+        let result = validate(order, ChallengeType::Dns01).await;
+        match spread {
+            Ok(()) => result,
+            Err(cause) => result.context(format!("{cause:#}")),
+        }
+    }
+
+    /// Removes the TXT records of DNS-01, unless another leader may need them for the same order.
+    pub async fn withdraw_records(&mut self) {
+        if let (Some(publisher), Some(_)) = (&self.publisher, self.node.control_term()) {
+            publisher.withdraw(&self.published).await;
+            self.published.clear();
+        }
     }
 
     async fn seal(&self, purpose: &str, secret: &str) -> Result<Sealed, StoreError> {
@@ -180,7 +223,7 @@ impl<'n> Attempt<'n> {
         let is_bounded = order.url().len() <= MAX_URL_LEN
             && order.state().authorizations.len() <= identifiers.len();
         ensure!(is_bounded, "the CA's order is malformed");
-        let challenges = challenges(&mut order).await?;
+        let challenges = challenges(&mut order, &self.state.settings).await?;
         let key = KeyPair::generate()?.serialize_pem();
         let (url, sealed) = (order.url().to_owned(), self.seal(PRIVATE_KEY, &key).await?);
         let stored = AcmeOrder { url, key: sealed, challenges };
@@ -248,13 +291,26 @@ fn is_unknown_account(error: &Error) -> bool {
     kind == Some("accountDoesNotExist") || (kind == Some("unauthorized") && deactivated)
 }
 
-/// Returns the key authorizations of an order's pending challenges, by token.
-async fn challenges(order: &mut Order) -> anyhow::Result<BTreeMap<String, String>> {
+/// Returns an order's pending challenges in the form of [`AcmeOrder::challenges`].
+async fn challenges(
+    order: &mut Order,
+    settings: &AcmeSettings,
+) -> anyhow::Result<BTreeMap<String, String>> {
     let mut challenges = BTreeMap::new();
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization.context("cannot read an authorization")?;
         if authorization.status != AuthorizationStatus::Pending {
+            continue;
+        }
+        if settings.dns.is_some() {
+            let host = authorization.identifier().to_string();
+            let domain = host.trim_start_matches("*.");
+            let is_ordered = settings.hosts.iter().any(|h| h.trim_start_matches("*.") == domain);
+            ensure!(is_ordered, "the CA requests the validation of a name that was not ordered");
+            let challenge = authorization.challenge(ChallengeType::Dns01);
+            let challenge = challenge.context("the CA does not offer the DNS-01 challenge")?;
+            challenges.insert(challenge.key_authorization().dns_value(), domain.to_owned());
             continue;
         }
         let challenge = authorization.challenge(ChallengeType::Http01);
@@ -271,13 +327,13 @@ async fn challenges(order: &mut Order) -> anyhow::Result<BTreeMap<String, String
 }
 
 /// Requests the validation of the challenges, and waits for its result.
-async fn validate(order: &mut Order) -> anyhow::Result<()> {
+async fn validate(order: &mut Order, kind: ChallengeType) -> anyhow::Result<()> {
     let (mut authorizations, mut requested) = (order.authorizations(), Ok(()));
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization.context("cannot read an authorization")?;
         if requested.is_ok()
             && authorization.status == AuthorizationStatus::Pending
-            && let Some(mut challenge) = authorization.challenge(ChallengeType::Http01)
+            && let Some(mut challenge) = authorization.challenge(kind.clone())
             && challenge.status == ChallengeStatus::Pending
         {
             // This also fails if the CA has already finished the validation, without success.

@@ -2,9 +2,12 @@
 
 use std::net::IpAddr;
 
-use holdfast_schema::cluster::AcmeSettings;
+use holdfast_schema::admin::Blob;
+use holdfast_schema::cluster::{AcmeSettings, DnsSettings};
+use holdfast_schema::config::{TextError, check_name, decode};
 use http::Uri;
 
+use super::dns;
 use crate::cluster::text::printable;
 use crate::http::site_certificates::inspect::Problem;
 
@@ -13,6 +16,9 @@ const MAX_HOSTS: usize = 100;
 
 /// The maximum length of a URL, in bytes.
 pub const MAX_URL_LEN: usize = 1_024;
+
+/// The longest fixed delay for DNS records. No other order proceeds during the delay.
+const MAX_WAIT_MS: u32 = 3_600_000;
 
 /// Checks the settings, and converts the host names to their canonical form.
 pub fn validate(mut settings: AcmeSettings, agree_terms: bool) -> Result<AcmeSettings, Problem> {
@@ -23,7 +29,7 @@ pub fn validate(mut settings: AcmeSettings, agree_terms: bool) -> Result<AcmeSet
     }
     let mut hosts = Vec::new();
     for given in &settings.hosts {
-        let host = host(given)?;
+        let host = host(given, settings.dns.is_some())?;
         if !hosts.contains(&host) {
             hosts.push(host);
         }
@@ -47,6 +53,31 @@ pub fn validate(mut settings: AcmeSettings, agree_terms: bool) -> Result<AcmeSet
     Ok(settings)
 }
 
+/// Checks the settings of DNS-01, decodes the key file, and adds the default port.
+pub fn validate_dns(given: DnsSettings<Blob>) -> Result<DnsSettings<String>, Problem> {
+    let DnsSettings { mut server, key, program, wait_ms } = given;
+    match (&key, &program) {
+        (Some(_), None) if server.is_some() => {}
+        (None, Some(name)) => check_name(name).map_err(|fault| {
+            Problem::new(format!("the DNS program {fault}"), "give a file name in `check-programs`")
+        })?,
+        _ => {
+            let hint = "give --dns-server and --dns-key, or --dns-program";
+            return Err(Problem::new("DNS-01 needs either a server and a key, or a program", hint));
+        }
+    }
+    if wait_ms > Some(MAX_WAIT_MS) {
+        return Err(Problem::new("the wait for DNS records exceeds an hour", "shorten --dns-wait"));
+    }
+    if let Some(server) = server.as_mut().filter(|server| server.port() == 0) {
+        server.set_port(dns::PORT);
+    }
+    let key = key.map(|file| decode(file.0)).transpose();
+    let key = key.map_err(|error| Problem::new(error.in_file("the TSIG key"), TextError::HINT))?;
+    key.as_deref().map(dns::key_file::parse).transpose()?;
+    Ok(DnsSettings { server, key, program, wait_ms })
+}
+
 fn is_dns_name(name: &str) -> bool {
     let is_label = |label: &str| {
         (1..=63).contains(&label.len())
@@ -57,19 +88,22 @@ fn is_dns_name(name: &str) -> bool {
     name.len() <= 253 && name.split('.').all(is_label)
 }
 
-fn host(given: &str) -> Result<String, Problem> {
+fn host(given: &str, uses_dns: bool) -> Result<String, Problem> {
     let host = given.trim();
     let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
-    let (fault, hint) = if host.starts_with("*.") {
+    let domain = host.strip_prefix("*.").unwrap_or(&host);
+    let (fault, hint) = if host.starts_with("*.") && !uses_dns {
         (
             "a wildcard, which HTTP-01 cannot validate",
-            "list each name, or upload a wildcard certificate",
+            "add --dns-server and --dns-key, or --dns-program",
         )
-    } else if host.parse::<IpAddr>().is_ok() {
+    } else if domain.contains('*') {
+        ("not a valid wildcard", "only the whole first label can be `*`, as in *.example.com")
+    } else if domain.parse::<IpAddr>().is_ok() {
         ("an IP address", "use a DNS name that resolves to it")
     } else if !host.is_ascii() {
         ("not ASCII", "write an international name in its form with `xn--`")
-    } else if !is_dns_name(&host) {
+    } else if !is_dns_name(domain) {
         ("not a host name", "write it without a scheme, port or path, for example www.example.com")
     } else {
         return Ok(host);

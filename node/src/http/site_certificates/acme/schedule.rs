@@ -51,10 +51,15 @@ pub fn query_delay(retry_after_s: Option<i64>, has_begun: bool) -> i64 {
 
 /// The name of the certificate to work on now. Of those that are due, one with an order comes first, and then
 /// the one that has been due longest. A certificate whose storage key is `lost` is due at once, unless its last
-/// attempt has failed.
-pub fn due<'c>(stored: &'c Certificates, lost: &[StorageKeyId], now_s: i64) -> Option<&'c str> {
+/// attempt has failed. Certificates that use HTTP-01 are skipped unless the cluster `serves_http`.
+pub fn due<'c>(
+    stored: &'c Certificates,
+    lost: &[StorageKeyId],
+    now_s: i64,
+    serves_http: bool,
+) -> Option<&'c str> {
     let due = stored.items.iter().filter_map(|(name, item)| {
-        let acme = item.content.acme()?;
+        let acme = item.content.acme().filter(|acme| serves_http || acme.settings.dns.is_some())?;
         let unreadable = acme.issued.as_ref().is_some_and(|keyed| lost.contains(&keyed.key.key));
         let is_due = acme.next_attempt_s <= now_s || (unreadable && acme.failures == 0);
         is_due.then_some((acme.order.is_none(), acme.next_attempt_s, name))

@@ -39,6 +39,7 @@ pub(crate) fn settings() -> AcmeSettings {
         directory: "directory".into(),
         directory_ca: Some("root".into()),
         contact: Some("contact".into()),
+        dns: None,
     }
 }
 
