@@ -143,7 +143,7 @@ impl ListenerSpec {
         if !self.protocol.is_proxied() {
             return self.clone();
         }
-        let options = ListenerOptions {
+        let mut options = ListenerOptions {
             client_address: ClientAddress::ProxyV2,
             // A proxy that is stopping refuses new connections before its health check fails.
             retries: 3,
@@ -153,6 +153,13 @@ impl ListenerSpec {
             http: Default::default(),
             ..self.options.clone()
         };
+        let http = &self.options.http;
+        // Only the proxies know the clients behind a trusted proxy, so they apply the lists.
+        if !http.trusted_proxies.is_empty() {
+            options.allow =
+                if http.trusted_only { http.trusted_proxies.clone() } else { Default::default() };
+            options.deny = Default::default();
+        }
         // The directors must not end a silent connection that a rule still permits.
         let rules = self.options.http.rules.iter();
         let of_rules = rules.flat_map(|rule| rule.idle_timeout_ms.max(rule.response_timeout_ms));

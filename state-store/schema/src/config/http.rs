@@ -5,13 +5,14 @@ use serde::{Deserialize, Serialize};
 use super::keys::{Kind, Only, Section};
 use super::settings::{nested_table, section, settings};
 use super::value::keywords;
-use super::{Fields, Settings, ValueError, http_rules, limits};
+use super::{Fields, RequestOptions, Setting, Settings, Template, ValueError, http_rules, limits};
+use crate::prefix::PrefixList;
 
 /// The default of `idle-timeout` for the listeners that proxies serve, in milliseconds.
 pub const PROXIED_IDLE_TIMEOUT_MS: u32 = 300_000;
 
 const HTTP: Only = Only::Is("protocol", &["http", "https"]);
-const HTTPS: Only = Only::Is("protocol", &["https"]);
+const TLS: Only = Only::Is("protocol", &["https", "tls"]);
 const PROXIED: Only = Only::Is("protocol", &["http", "https", "tls"]);
 const FORWARDS: &[Only] = &[Only::Without("redirect"), Only::Without("status")];
 
@@ -20,7 +21,7 @@ pub static RULE: Section = Section {
     title: "[[listener.rule]]",
     intro: "A rule of the preceding `http`, `https` or `tls` listener. The first rule that matches a request decides. A \
             rule has one action: `group`, `split`, `redirect` or `status`.",
-    parts: &[RuleSpec::KEYS],
+    parts: &[RuleSpec::KEYS, RequestOptions::KEYS],
     unsupported: &[],
 };
 
@@ -40,9 +41,10 @@ settings! {
     since 5 {
         /// The names of the certificates to present. The client's server name selects one; the first is the default.
         /// `holdfast certificate add` stores a certificate.
-        "certificates" certificates: Vec<String> => Kind::Texts, or_single(), only(&[HTTPS]), absent("an error");
+        "certificates" certificates: Vec<String> => Kind::Texts, or_single(), only(&[TLS]),
+            absent("an error with `https`; `tls` passes the connection through");
         /// The name of the stored CA that must have signed each client's certificate.
-        "client-ca" client_ca: Option<String> => Kind::Name, only(&[HTTPS]), absent("clients need no certificate");
+        "client-ca" client_ca: Option<String> => Kind::Name, only(&[TLS]), absent("clients need no certificate");
         /// The target of a redirect for the requests that match no rule. It has the same form as in a rule.
         "redirect" redirect: Option<String> => Kind::Text, only(&[HTTP]), absent("these requests go to `group`");
         /// How a cookie keeps a client on its backend. `insert`: the proxy sets a cookie of its own. `application`: the
@@ -87,9 +89,54 @@ settings! {
         /// `group`. A listener without either answers them with 404, or closes a `tls` connection.
         "rule" rules: Vec<RuleSpec> => Kind::Tables(&RULE), only(&[PROXIED]), absent("no rules");
     }
+    since 6 {
+        /// The addresses of the proxies in front of this listener, such as a CDN, that may name the real client. See
+        /// docs/http-access.md.
+        "trusted-proxies" trusted_proxies: PrefixList => Kind::Prefixes, only(&[PROXIED]), absent("none");
+        /// The header in which trusted proxies name the client. `"PROXY"` stands for the PROXY protocol.
+        "trusted-header" trusted_header: Option<String> => Kind::Text, only(&[Only::With("trusted-proxies")]),
+            absent("`\"X-Forwarded-For\"`");
+        /// Whether directors drop all packets that do not come from a trusted proxy.
+        "trusted-only" trusted_only: bool => Kind::Bool, only(&[Only::With("trusted-proxies")]);
+        /// Whether variables such as `{client}` are replaced in the headers that the listener and its rules set.
+        "header-variables" header_variables: bool => Kind::Bool, only(&[HTTP]);
+        /// The `SameSite` attribute of an inserted cookie. `none` also adds `Secure`, which browsers require.
+        "cookie-same-site" cookie_same_site: Option<SameSite> => Kind::OneOf(SameSite::WORDS),
+            only(&[Only::With("cookie"), Only::Is("cookie", &["insert"])]), absent("no attribute");
+        /// The application protocols that clients can negotiate in the handshake, such as `"mqtt"`.
+        "alpn" alpn: Vec<String> => Kind::Texts, or_single(),
+            only(&[Only::Is("protocol", &["tls"]), Only::With("certificates")]), absent("none is negotiated");
+    }
+    nested {
+        /// The keys that rules can override.
+        #[serde(flatten)]
+        request: RequestOptions
+    }
 }
 
 impl HttpOptions {
+    /// The request options of the listener and of each rule.
+    pub fn request_options(&self) -> impl Iterator<Item = &RequestOptions> {
+        std::iter::once(&self.request).chain(self.rules.iter().map(|rule| &rule.request))
+    }
+
+    /// The groups that `forward-auth` names, on the listener or in its rules.
+    pub fn authentication_groups(&self) -> impl Iterator<Item = &str> {
+        self.request_options().filter_map(|options| options.forward_auth.as_deref())
+    }
+
+    /// Whether trusted proxies name the client in a header of the PROXY protocol.
+    pub fn trusts_proxy_protocol(&self) -> bool {
+        self.trusted_header.as_ref().is_some_and(|name| name.eq_ignore_ascii_case("proxy"))
+    }
+
+    /// The key level that the variables in the redirects need.
+    pub(super) fn redirect_level(&self) -> u16 {
+        let targets = self.redirect.iter().chain(self.rules.iter().flat_map(|rule| &rule.redirect));
+        let parts = targets.flat_map(|target| Template::parse(target).unwrap_or_default().parts);
+        parts.map(|(_, variable)| variable.since()).max().unwrap_or(1)
+    }
+
     /// The effective `header-timeout`.
     pub fn header_timeout_ms(&self) -> u32 {
         self.header_timeout_ms.unwrap_or(10_000)
@@ -130,8 +177,7 @@ settings! {
         /// The groups that share the requests by weight.
         "split" split: Vec<SplitSpec> => Kind::Tables(&SPLIT), only(&[Only::Without("group")]), absent("no split");
         /// The target of a redirect. `"https"` stands for the same host, path and query over HTTPS. Any other value is
-        /// a URL or an absolute path, in which `{host}`, `{path}` and `{query}` stand for those parts of the request.
-        /// `{host}` has no port, and `{query}` includes the `?`.
+        /// a URL or an absolute path, with variables such as `{host}`, `{path}` and `{query}`. See docs/http-rules.md.
         "redirect" redirect: Option<String> => Kind::Text, only(&[Only::Without("group"), Only::Without("split")]),
             absent("no redirect");
         /// The status of the redirect, or else of a fixed response.
@@ -163,6 +209,37 @@ settings! {
         /// The time in which a backend must begin its response to the rule's requests.
         "response-timeout" response_timeout_ms: Option<u32> => Kind::Millis(limits::HTTP_TIMEOUT_MS), only(FORWARDS),
             absent("the listener's `response-timeout` if it has one, and otherwise the rule's `idle-timeout`");
+        /// The time in which a connection to a backend of the rule must be open.
+        "connect-timeout" connect_timeout_ms: Option<u32> => Kind::Millis(limits::HTTP_TIMEOUT_MS), only(FORWARDS),
+            absent("the listener's value");
+        /// A regular expression that must match a part of the path.
+        "path-regex" path_regex: Option<String> => Kind::Text, only(&[Only::Without("path")]), absent("every path");
+        /// The methods that the rule matches.
+        "method" methods: Vec<String> => Kind::Texts, or_single(), absent("every method");
+        /// Conditions on headers, which must all hold: `"Name"`, `"Name: value"` or `"Name ~ regex"`. A leading `!`
+        /// negates a condition.
+        "header" headers: Vec<String> => Kind::Texts, or_single(), absent("none");
+        /// Conditions on cookies, as for `header`, but with `"name=value"`.
+        "cookie" cookies: Vec<String> => Kind::Texts, or_single(), absent("none");
+        /// Conditions on the parameters of the query, as for `cookie`.
+        "query" query: Vec<String> => Kind::Texts, or_single(), absent("none");
+        /// The clients that the rule matches. The requests of other clients go on to the next rule.
+        "client" clients: PrefixList => Kind::Prefixes, absent("every client");
+        /// The clients that may send the rule's requests. Others receive status 403. The longest prefix of `allow` and
+        /// `deny` decides, and the listener's lists apply too.
+        "allow" allow: PrefixList => Kind::Prefixes, absent("all clients that are not denied");
+        /// The clients whose requests receive status 403.
+        "deny" deny: PrefixList => Kind::Prefixes, absent("no client is denied");
+        /// Whether the rule is exempt from the listener's `basic-auth` and `forward-auth`.
+        "public" public: bool => Kind::Bool;
+        /// The text that replaces the matched prefix of the path. `"/"` removes the prefix. Redirects and cookie paths
+        /// in the response are changed back.
+        "rewrite" rewrite: Option<String> => Kind::Text, only(FORWARDS), absent("the path is not changed");
+    }
+    nested {
+        /// The keys that override those of the listener.
+        #[serde(flatten)]
+        request: RequestOptions
     }
     other {
         /// See [`Settings::unknown`].
@@ -192,6 +269,14 @@ impl RuleSpec {
     /// The groups that the rule names.
     pub fn groups(&self) -> impl Iterator<Item = &str> {
         self.group.iter().chain(self.split.iter().map(|share| &share.group)).map(String::as_str)
+    }
+
+    /// Whether the rule has conditions other than a host and a literal path.
+    pub fn has_further_conditions(&self) -> bool {
+        let lists = [&self.methods, &self.headers, &self.cookies, &self.query];
+        self.path_regex.is_some()
+            || !self.clients.is_empty()
+            || lists.iter().any(|list| !list.is_empty())
     }
 
     /// Whether the rule has an action. Otherwise its requests go to the listener's group.
@@ -232,6 +317,18 @@ pub enum CookieMode {
     Insert,
     /// The proxy marks the value of the application's cookie.
     Application,
+}
+
+/// The values of a cookie's `SameSite` attribute.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SameSite {
+    /// Browsers send the cookie only with requests from the same site.
+    Strict,
+    /// Browsers also send it when the user follows a link.
+    Lax,
+    /// Browsers send it with every request.
+    None,
 }
 
 /// The destinations of an access log.
@@ -280,6 +377,7 @@ pub enum BackendSni {
 }
 
 keywords!(BackendSni { Host = "host", None = "none", });
+keywords!(SameSite { Strict = "strict", Lax = "lax", None = "none", });
 keywords!(CookieMode { Insert = "insert", Application = "application", });
 keywords!(AccessLog { Off = "off", Journal = "journal", Files = "files", });
 keywords!(LogFormat { Json = "json", Combined = "combined", });

@@ -6,16 +6,30 @@ use super::keys::{LISTENER, SPLIT};
 use super::validate::{Location, Validator};
 use super::values::{ValueError, problem};
 use super::{
-    ClientAddress, CookieMode, Keys, ListenerProtocol, ListenerSpec, RuleSpec, Settings, Value,
-    closest, http_syntax, limits, split_header,
+    ClientAddress, CookieMode, Keys, ListenerProtocol, ListenerSpec, RequestOptions, RuleSpec,
+    Settings, Value, closest, http_syntax, limits, split_header,
 };
+use crate::prefix::PrefixList;
 use crate::session::ForwardingMode;
 
 /// The statuses whose `Location` a client follows (RFC 9110 section 15.4).
 const REDIRECT_STATUSES: [u16; 5] = [301, 302, 303, 307, 308];
 
 /// The keys that a rule of a `tls` listener can have.
-const TLS_RULE_KEYS: [&str; 4] = ["name", "host", "group", "split"];
+const TLS_RULE_KEYS: [&str; 9] = [
+    "name",
+    "host",
+    "client",
+    "allow",
+    "deny",
+    "group",
+    "split",
+    "connect-timeout",
+    "idle-timeout",
+];
+
+/// The maximum number of prefixes in `trusted-proxies`, and in each list of a rule.
+const PROXY_LIST_PREFIXES: usize = 10_000;
 
 /// The maximum number of unknown groups that get a suggestion. Each is compared with every group.
 const MAX_SUGGESTIONS: usize = 100;
@@ -23,6 +37,7 @@ const MAX_SUGGESTIONS: usize = 100;
 /// The reason why a listener that proxies serve cannot have a key, or this value of the key.
 pub(super) fn listener_conflict(listener: &ListenerSpec, key: &str) -> Option<ValueError> {
     let (protocol, is_tls) = (listener.protocol, listener.protocol == ListenerProtocol::Tls);
+    let http = &listener.options.http;
     let no_effect = |hint| problem(format!("has no effect with protocol = \"{protocol}\""), hint);
     Some(match key {
         "mode" if listener.mode != ForwardingMode::FullNat => problem(
@@ -46,7 +61,44 @@ pub(super) fn listener_conflict(listener: &ListenerSpec, key: &str) -> Option<Va
         "client-address" if listener.options.client_address == ClientAddress::Toa => {
             problem("cannot be \"toa\" with protocol = \"tls\"", "use \"proxy-v2\" or \"proxy-v1\"")
         }
-        _ => return http_syntax::check(listener, key),
+        "client-ca" if is_tls && http.certificates.is_empty() => problem(
+            "has no effect without `certificates`",
+            "omit it, or set `certificates` to terminate TLS",
+        ),
+        "trusted-proxies" if is_tls && !http.trusts_proxy_protocol() => problem(
+            "needs the PROXY protocol with protocol = \"tls\"",
+            "set trusted-header = \"PROXY\"",
+        ),
+        "trusted-proxies" => return long_list(&http.trusted_proxies),
+        // A rule's key of this name has another syntax.
+        "cookie" => return None,
+        _ => return request_conflict(listener, key).or_else(|| http_syntax::check(listener, key)),
+    })
+}
+
+/// The reason why a listener cannot have a key of [`RequestOptions`].
+pub(super) fn request_conflict(listener: &ListenerSpec, key: &str) -> Option<ValueError> {
+    let protocol = listener.protocol;
+    if matches!(protocol, ListenerProtocol::Http | ListenerProtocol::Https) {
+        return rate_conflict(&listener.options.http.request, key);
+    }
+    RequestOptions::KEYS.iter().any(|known| known.name == key).then(|| {
+        let hint = "omit it; it applies to protocol `http`, `https`";
+        problem(format!("has no effect with protocol = \"{protocol}\""), hint)
+    })
+}
+
+fn rate_conflict(options: &RequestOptions, key: &str) -> Option<ValueError> {
+    let is_unlimited = options.rate().is_none_or(|(count, _)| count == 0);
+    (matches!(key, "request-burst" | "rate-header") && is_unlimited).then(|| {
+        problem("has no effect without a rate", "omit it, or set `requests-per-second` beside it")
+    })
+}
+
+fn long_list(list: &PrefixList) -> Option<ValueError> {
+    (list.len() > PROXY_LIST_PREFIXES).then(|| {
+        let message = format!("has {} prefixes; the limit is {PROXY_LIST_PREFIXES}", list.len());
+        problem(message, "merge neighbouring prefixes")
     })
 }
 
@@ -69,7 +121,32 @@ pub(super) fn rule_conflict(rule: &RuleSpec, key: &str) -> Option<ValueError> {
         ("body", Some(status @ (204 | 205 | 304)), _) => {
             problem(format!("cannot be sent with status {status}"), "omit it, or use status 200")
         }
-        _ => return http_syntax::check(rule, key),
+        ("rewrite", ..) if rule.path_start.as_ref().is_some_and(|start| !start.ends_with('/')) => {
+            problem(
+                "cannot replace a part of a segment",
+                "use `path-prefix` instead of `path-start`",
+            )
+        }
+        ("rewrite", ..)
+            if rule.path_regex.is_some()
+                && rule.path_prefix.is_none()
+                && rule.path_start.is_none() =>
+        {
+            problem(
+                "cannot replace the match of `path-regex`",
+                "name the replaced text in `path-prefix`",
+            )
+        }
+        ("client", ..) => return long_list(&rule.clients),
+        ("allow", ..) => return long_list(&rule.allow),
+        ("deny", ..) => {
+            let allowed: HashSet<_> = rule.allow.iter().collect();
+            let Some(both) = rule.deny.iter().find(|prefix| allowed.contains(prefix)) else {
+                return long_list(&rule.deny);
+            };
+            problem(format!("has {both}, which is also in `allow`"), "remove it from one list")
+        }
+        _ => return rate_conflict(&rule.request, key).or_else(|| http_syntax::check(rule, key)),
     })
 }
 
@@ -101,6 +178,7 @@ impl Validator<'_> {
                 continue;
             }
             self.check_proxied_keys(index, listener);
+            self.check_dependencies(index, listener);
             let mut labels = HashSet::new();
             for (position, rule) in listener.options.http.rules.iter().enumerate() {
                 let location = |key| Location::Rule(index, position, key);

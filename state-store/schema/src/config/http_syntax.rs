@@ -5,7 +5,8 @@ use std::collections::HashSet;
 use std::net::Ipv6Addr;
 
 use super::values::{ValueError, check_name, problem};
-use super::{Keys, Value};
+use super::{ErrorPage, FieldCondition, FieldTest, Keys, Template, Value, Variable, parse_size};
+use crate::pattern;
 
 /// The headers that describe a message's framing or a single connection (RFC 9110 section 7.6.1).
 const RESERVED_HEADERS: [&str; 9] = [
@@ -37,7 +38,19 @@ pub(super) fn check(settings: &impl Keys, key: &str) -> Option<ValueError> {
         "host" => host_pattern,
         "backend-server-name" => server_name,
         "path" | "path-prefix" | "path-start" => path,
-        "redirect" => redirect,
+        "redirect" | "forward-auth-login" => redirect,
+        "rewrite" => rewrite,
+        "forward-auth-path" => authentication_path,
+        "path-regex" => |_| None,
+        "method" => method,
+        "header" => header_condition,
+        "cookie" | "query" => pair_condition,
+        "max-body" => size,
+        "error-page" => error_page,
+        "basic-auth-realm" => realm,
+        "alpn" => alpn,
+        "rate-header" => removed_header,
+        "trusted-header" | "forward-auth-headers" => removed_request_header,
         "cookie-name" => cookie_name,
         "content-type" => content_type,
         "certificates" => certificate,
@@ -59,13 +72,29 @@ pub(super) fn check(settings: &impl Keys, key: &str) -> Option<ValueError> {
             )),
             _ => (!seen.insert(text)).then_some(("is listed twice", "remove one")),
         };
+        if let Some(error) = embedded_error(key, text) {
+            return Some(error);
+        }
         let (cause, hint) = fault(text).or_else(repeated)?;
         let shown: String = text.chars().take(QUOTED_CHARS).collect();
         Some(problem(format!("has \"{}\", which {cause}", shown.escape_debug()), hint))
     })
 }
 
-fn texts(settings: &impl Keys, key: &str) -> Vec<String> {
+/// The error in the variables or the regular expression of a value.
+fn embedded_error(key: &str, text: &str) -> Option<ValueError> {
+    let test = match key {
+        "redirect" | "forward-auth-login" | "rewrite" => return Template::parse(text).err(),
+        "path-regex" => FieldTest::Matches(text),
+        "header" => FieldCondition::parse(text, ':').test,
+        "cookie" | "query" => FieldCondition::parse(text, '=').test,
+        _ => return None,
+    };
+    let FieldTest::Matches(pattern) = test else { return None };
+    pattern::compile(pattern).err()
+}
+
+pub(super) fn texts(settings: &impl Keys, key: &str) -> Vec<String> {
     match settings.get(key) {
         Some(Value::List(items)) => {
             items.iter().filter_map(Value::as_text).map(Into::into).collect()
@@ -136,7 +165,10 @@ fn url_characters(text: &str) -> Option<Fault> {
 
 fn path(text: &str) -> Option<Fault> {
     Some(if !text.starts_with('/') {
-        ("does not begin with `/`", "for example \"/api\"; regular expressions are not supported")
+        (
+            "does not begin with `/`",
+            "for example \"/api\"; a regular expression belongs in `path-regex`",
+        )
     } else if text.contains(['?', '#']) {
         ("contains a query or a fragment", "omit it; rules compare only the path")
     } else if text.contains('*') {
@@ -149,9 +181,9 @@ fn path(text: &str) -> Option<Fault> {
 }
 
 fn redirect(text: &str) -> Option<Fault> {
-    let authority = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    let literal =
-        ["{host}", "{path}", "{query}"].iter().fold(text.to_owned(), |t, p| t.replace(p, "x"));
+    let authority =
+        ["https://", "http://", "{scheme}://"].iter().find_map(|start| text.strip_prefix(start));
+    let literal = Template::parse(text).ok()?.expand(|out, _| out.push('x'));
     let host = authority.and_then(|rest| rest.split(['/', '?', '#']).next());
     let host = host.and_then(|host| host.split("{path}").next()?.split("{query}").next());
     Some(if text == "https" {
@@ -167,13 +199,88 @@ fn redirect(text: &str) -> Option<Fault> {
         // Browsers take the first segment of such a target as a host, which the client could then choose.
         ("yields a target that begins with `//`", "write a URL; `{path}` begins with `/`")
     } else if literal.contains(['{', '}', '$']) {
-        (
-            "has an unknown placeholder",
-            "the placeholders are {host}, {path} and {query}; write a dollar sign as %24",
-        )
+        ("has an unknown placeholder", "variables have the form {host}; write a dollar sign as %24")
     } else {
         return url_characters(text);
     })
+}
+
+fn rewrite(text: &str) -> Option<Fault> {
+    let template = Template::parse(text).ok()?;
+    let literal = template.expand(|out, _| out.push('x'));
+    Some(if !text.starts_with('/') {
+        ("does not begin with `/`", "for example \"/v2\"; \"/\" removes the prefix")
+    } else if template
+        .variables()
+        .any(|v| matches!(v, Variable::Path | Variable::Query | Variable::Url))
+        || literal.contains(['$', '?', '#', '*', '\\'])
+    {
+        (
+            "is not a path prefix",
+            "write only the new prefix; the rest of the path and the query are kept",
+        )
+    } else if literal.contains(['{', '}', '<', '>', '`']) {
+        ("has a character that a path cannot contain", "percent-encode the character")
+    } else {
+        return path(&literal);
+    })
+}
+
+fn authentication_path(text: &str) -> Option<Fault> {
+    if !text.starts_with('/') || text.contains(['{', '}', '#', '<', '>', '`', '"']) {
+        return Some((
+            "is not a path",
+            "for example \"/oauth2/auth\"; the servers are those of the group",
+        ));
+    }
+    url_characters(text)
+}
+
+fn method(text: &str) -> Option<Fault> {
+    let is_valid =
+        !text.is_empty() && text.bytes().all(|b| b.is_ascii_uppercase() || b"-_".contains(&b));
+    (!is_valid).then_some(("is not a method", "write each method in capitals: [\"GET\", \"HEAD\"]"))
+}
+
+fn header_condition(text: &str) -> Option<Fault> {
+    let name = FieldCondition::parse(text, ':').name;
+    if name.eq_ignore_ascii_case("host") {
+        return Some(("HTTP/2 requests do not have", "use the key `host`"));
+    }
+    let hint = "write \"Name\", \"Name: value\" or \"Name ~ regex\"; a leading `!` negates";
+    (!is_token(name) || name.contains('!'))
+        .then_some(("is not a condition", hint))
+        .or(header_value(text))
+}
+
+fn pair_condition(text: &str) -> Option<Fault> {
+    let name = FieldCondition::parse(text, '=').name;
+    let hint = "write \"name\", \"name=value\" or \"name ~ regex\"; a leading `!` negates";
+    (name.is_empty() || name.contains([' ', '!', '?', '&', ';']))
+        .then_some(("is not a condition", hint))
+}
+
+fn size(text: &str) -> Option<Fault> {
+    let hint = "write a whole number with a unit, such as \"512KiB\" or \"10MB\", or \"unlimited\"";
+    parse_size(text).is_none().then_some(("is not a size", hint))
+}
+
+fn error_page(text: &str) -> Option<Fault> {
+    ErrorPage::parse(text).is_none().then_some((
+        "is not \"STATUSES: FILE\"",
+        "for example \"502-504: sorry.html\": statuses from 400 to 599, and a .html, .json, .txt or .xml file without its folder",
+    ))
+}
+
+fn realm(text: &str) -> Option<Fault> {
+    let fault = ("contains a quotation mark or a backslash", "omit the character");
+    text.contains(['"', '\\']).then_some(fault).or(header_value(text))
+}
+
+fn alpn(text: &str) -> Option<Fault> {
+    let is_valid = (1..=255).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
+    (!is_valid)
+        .then_some(("is not the name of a protocol", "for example \"mqtt\" or \"postgresql\""))
 }
 
 fn cookie_name(text: &str) -> Option<Fault> {
@@ -220,7 +327,8 @@ fn header_line(line: &str) -> Option<Fault> {
         ));
     };
     let is_authority = |b: u8| b.is_ascii_alphanumeric() || b"-._:[]".contains(&b);
-    if name.eq_ignore_ascii_case("host") && (value.is_empty() || !value.bytes().all(is_authority)) {
+    let host = value.replace("{host}", "x").replace("{port}", "1");
+    if name.eq_ignore_ascii_case("host") && (host.is_empty() || !host.bytes().all(is_authority)) {
         return Some(("does not name a host", "for example \"Host: app.example.com\""));
     }
     header_name(name).or_else(|| header_value(value))

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::http_rules::rule_text;
 use super::validate::{Location, Validator};
-use super::{Keys, ListenerProtocol, ListenerSpec, RuleSpec, limits};
+use super::{Keys, ListenerProtocol, ListenerSpec, RuleSpec, Variable, limits};
 
 /// The paths that a rule matches.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -53,17 +53,19 @@ pub fn shadowed_rules(rules: &[RuleSpec]) -> Vec<(usize, usize)> {
         if let Some(matches) = hosts.iter().map(first_match).collect::<Option<Vec<usize>>>() {
             shadowed.push((position, matches[0]));
         }
-        for host in hosts {
+        for host in hosts.into_iter().filter(|_| !rule.has_further_conditions()) {
             earlier.entry(host).or_default().entry(paths).or_insert(position);
         }
     }
     shadowed
 }
 
-fn has_variable(line: &str) -> bool {
+/// Whether a header that the listener sets has a variable that is not replaced.
+fn has_literal_variable(line: &str, replaces: bool) -> bool {
     let begins_name = |rest: &str| rest.starts_with(|c: char| c.is_ascii_lowercase() || c == '{');
     line.split('$').skip(1).any(begins_name)
-        || ["%[", "{host}", "{path}", "{query}"].into_iter().any(|mark| line.contains(mark))
+        || line.contains("%[")
+        || !replaces && Variable::WORDS.iter().any(|name| line.contains(&format!("{{{name}}}")))
 }
 
 impl Validator<'_> {
@@ -79,6 +81,7 @@ impl Validator<'_> {
             if listener.protocol.is_proxied() {
                 self.warn_about_shadowed_rules(index, listener);
                 self.warn_about_variables(index, listener);
+                self.warn_about_trusted_proxies(index, listener);
             }
             if matches!(listener.protocol, ListenerProtocol::Http | ListenerProtocol::Https) {
                 http_groups.extend(listener.groups());
@@ -128,16 +131,39 @@ impl Validator<'_> {
             for (key, lines) in
                 [("set-request-headers", request), ("set-response-headers", response)]
             {
-                if let Some(line) = lines.iter().find(|line| has_variable(line)) {
+                if let Some(line) =
+                    lines.iter().find(|line| has_literal_variable(line, http.header_variables))
+                {
                     let message = format!(
-                        "listener \"{}\" sends \"{}\" literally, because header values have no variables",
+                        "listener \"{}\" sends \"{}\" literally",
                         listener.name,
                         line.escape_debug()
                     );
-                    let hint = "backends receive the client's address, scheme and host in X-Forwarded-For, -Proto and -Host";
+                    let hint = "variables have the form {client}, and need header-variables = true on the listener";
                     self.add(location.with_key(key), message, hint);
                 }
             }
+        }
+    }
+
+    fn warn_about_trusted_proxies(&mut self, index: usize, listener: &ListenerSpec) {
+        let (options, trusted) = (&listener.options, &listener.options.http.trusted_proxies);
+        let mut add = |cause: &str, hint: &str| {
+            let message = format!("listener \"{}\" {cause}", listener.name);
+            self.add(Location::Listener(index, "trusted-proxies"), message, hint);
+        };
+        if trusted.iter().any(|prefix| prefix.length() == 0) {
+            add("lets every client forge its address", "list only the addresses of your proxies");
+        }
+        if trusted.first().is_some_and(|prefix| options.allow.contains(prefix)) {
+            let hint = "to accept connections only from the trusted proxies, set trusted-only = true instead";
+            add("has a trusted proxy in `allow`, but that list applies to the real clients", hint);
+        }
+        let per_client =
+            options.max_connections_per_client.or(options.max_new_connections_per_client);
+        if !trusted.is_empty() && per_client.is_some() {
+            let hint = "limit the real clients with `requests-per-second`";
+            add("counts each trusted proxy as one client in its connection limits", hint);
         }
     }
 

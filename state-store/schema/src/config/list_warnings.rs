@@ -21,7 +21,11 @@ impl Validator<'_> {
     pub(super) fn check_list_families(&mut self) {
         for (index, listener) in self.spec.listeners.iter().enumerate() {
             let (allow, is_v4) = (&listener.options.allow, listener.vip.is_ipv4());
-            if allow.is_empty() || allow.iter().any(|prefix| prefix.address().is_ipv4() == is_v4) {
+            // Behind a trusted proxy, clients can have either family.
+            if allow.is_empty()
+                || !listener.options.http.trusted_proxies.is_empty()
+                || allow.iter().any(|prefix| prefix.address().is_ipv4() == is_v4)
+            {
                 continue;
             }
             let (name, family) = (&listener.name, if is_v4 { "IPv4" } else { "IPv6" });

@@ -29,7 +29,12 @@ const OVER_TCP: Only = Only::Is("protocol", &["tcp", "http", "https", "tls"]);
 pub static LISTENER: Section = Section {
     title: "[[listener]]",
     intro: "The VIP, ports and protocol that clients connect to, and how their traffic is handled.",
-    parts: &[ListenerSpec::KEYS, ListenerOptions::KEYS, HttpOptions::KEYS],
+    parts: &[
+        ListenerSpec::KEYS,
+        ListenerOptions::KEYS,
+        HttpOptions::KEYS,
+        super::RequestOptions::KEYS,
+    ],
     unsupported: &[
         Unsupported { name: "toa", hint: CLIENT_ADDRESS_HINT },
         Unsupported { name: "uoa", hint: CLIENT_ADDRESS_HINT },
@@ -52,7 +57,7 @@ settings! {
         /// The port that clients connect to. For several ports, set `ports` instead.
         "port" port: u16 = 0 => Kind::Integer(limits::PORT), required(), only(&[Only::Without("ports")]);
         /// The protocol. Directors forward `tcp` and `udp` to the backends, and the others to the proxies. With `https`
-        /// a proxy terminates TLS; with `tls` it only reads the server name. See docs/http.md.
+        /// a proxy terminates TLS; with `tls` it relays the connection, and decrypts it only with `certificates`. See docs/http.md.
         "protocol" protocol: ListenerProtocol = ListenerProtocol::Tcp => Kind::OneOf(ListenerProtocol::WORDS);
         /// The server group whose backends receive the sessions. A listener that has `redirect` or rules has no group
         /// unless it names one.
@@ -239,7 +244,7 @@ impl Settings for ListenerSpec {
                 )
             }
             _ if self.protocol.is_proxied() => return http_rules::listener_conflict(self, key),
-            _ => return None,
+            _ => return http_rules::request_conflict(self, key),
         };
         Some(ValueError { message: message.to_owned(), hint: hint.to_owned() })
     }
@@ -282,6 +287,7 @@ impl ListenerSpec {
     /// The names of all groups that the listener and its rules use, each once.
     pub fn groups(&self) -> Vec<&str> {
         let of_rules = self.options.http.rules.iter().flat_map(|rule| rule.groups());
+        let of_rules = of_rules.chain(self.options.http.authentication_groups());
         let mut seen = HashSet::new();
         self.default_group().into_iter().chain(of_rules).filter(|name| seen.insert(*name)).collect()
     }

@@ -19,8 +19,12 @@ mod group;
 mod health;
 mod health_rules;
 mod http;
+mod http_condition;
+mod http_dependencies;
+mod http_request;
 mod http_rules;
 mod http_syntax;
+mod http_template;
 mod http_warnings;
 pub mod keys;
 pub mod limits;
@@ -52,9 +56,12 @@ pub use group::{GroupKind, GroupSpec};
 pub use health::{CheckProxyHeader, CheckType, HealthCheck, HealthSpec, implied_check_port};
 pub use http::{
     AccessLog, BackendProtocol, BackendSni, CookieMode, HttpOptions, LogFormat,
-    PROXIED_IDLE_TIMEOUT_MS, RuleSpec, SplitSpec,
+    PROXIED_IDLE_TIMEOUT_MS, RuleSpec, SameSite, SplitSpec,
 };
+pub use http_condition::{FieldCondition, FieldTest};
+pub use http_request::{ErrorPage, RequestOptions, parse_size};
 pub use http_syntax::split_header;
+pub use http_template::{Template, Variable};
 pub use http_warnings::shadowed_rules;
 pub use listener::{
     ClientAddress, DEFAULT_GROUP, ListenerOptions, ListenerProtocol, ListenerSpec, NewUdp,

@@ -36,7 +36,22 @@ impl ClusterSpec {
     pub fn keys_above(&self, level: u16) -> Vec<UsedKey> {
         let mut used = Vec::new();
         for listener in &self.listeners {
-            collect_above(listener, level, || format!("listener \"{}\"", listener.name), &mut used);
+            let (http, item) =
+                (&listener.options.http, || format!("listener \"{}\"", listener.name));
+            collect_above(listener, level, item, &mut used);
+            // These keys are older than some of their uses.
+            let decrypts =
+                listener.protocol == super::ListenerProtocol::Tls && !http.certificates.is_empty();
+            for (key, since) in [
+                ("certificates", if decrypts { 6 } else { 1 }),
+                ("redirect", http.redirect_level()),
+            ] {
+                used.extend((since > level.max(1)).then(|| UsedKey {
+                    key: key.into(),
+                    item: item(),
+                    since,
+                }));
+            }
         }
         for group in &self.groups {
             let name = &group.name;
