@@ -26,6 +26,8 @@ part_balancers() {
 part_http() {
     echo "== HTTP: CPU time for a request and memory of idle connections, beside nginx and haproxy, alternating, medians of 5"
     "$EXAMPLES/http_bench"
+    echo "== HTTP: 1,000 rules against one rule"
+    "$EXAMPLES/http_bench" --rules 1000 --only http --idle 0
 }
 
 part_core() {

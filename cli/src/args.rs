@@ -107,7 +107,8 @@ pub enum Command {
     /// Show where a client's connections went or would go, and why
     ///
     /// Shows the listener, its lists and limits, persistence, the eligible backends, the session on each director, next
-    /// hops and the client's recent drops. It also works after a connection has closed. See docs/explain.md.
+    /// hops and the client's recent drops. It also works after a connection has closed. For a URL, it shows the rule,
+    /// the rewritten request and the backend. See docs/explain.md.
     Explain(crate::commands::explain::ExplainArgs),
     /// Capture packets on the directors, before and after translation, in a file for Wireshark
     ///

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use holdfast_schema::admin::CertificateList;
 use holdfast_schema::cluster::{Coverage, name_list};
-use holdfast_schema::config::{ClusterSpec, ListenerProtocol, ListenerSpec};
+use holdfast_schema::config::{ClusterSpec, ListenerSpec};
 
 use crate::client::Client;
 use crate::output::Output;
@@ -19,7 +19,7 @@ pub async fn notes(
 ) -> Vec<String> {
     let previous: HashMap<&str, &ListenerSpec> =
         old.listeners.iter().map(|listener| (listener.name.as_str(), listener)).collect();
-    let https = new.listeners.iter().filter(|l| l.protocol == ListenerProtocol::Https);
+    let https = new.listeners.iter().filter(|l| !l.options.http.certificates.is_empty());
     let mut pairs: Vec<_> = https.map(|l| (previous.get(l.name.as_str()).copied(), l)).collect();
     pairs.retain(|(before, after)| unchanged || *before != Some(*after));
     if pairs.is_empty() {

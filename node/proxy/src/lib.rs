@@ -16,11 +16,14 @@
 pub mod access_log;
 mod connection;
 mod delegate;
+mod files;
 mod http2;
 mod inbound;
 mod limits;
 pub mod metrics;
+mod passwords;
 mod pool;
+mod rates;
 mod request;
 mod routing;
 mod server;
@@ -28,4 +31,4 @@ mod timer;
 pub mod tls;
 
 pub use limits::Limits;
-pub use server::{Load, Options, Server};
+pub use server::{Handle, Load, Options, Server};

@@ -1,6 +1,7 @@
 //! Implements `holdfast explain`, which shows where a client's connections go and why.
 
 mod details;
+mod request;
 mod verdict;
 
 use std::net::IpAddr;
@@ -19,21 +20,53 @@ const WIDTH: usize = 100;
 
 #[derive(Args, Debug)]
 pub struct ExplainArgs {
-    /// The client's address as the directors see it; without a port, all its recent connections are shown
-    #[arg(value_name = "CLIENT[:PORT]")]
-    client: Endpoint,
+    /// The client's address as the directors see it; without a port, all its recent connections are shown. Or the URL of an HTTP request
+    #[arg(value_name = "CLIENT[:PORT]|URL", value_parser = subject)]
+    client: Subject,
     /// The address and port that the client connects to; may be omitted if only one listener fits
     #[arg(value_name = "VIP:PORT")]
     vip: Option<Endpoint>,
     /// The transport protocol [default: tcp, unless only a UDP listener fits]
     #[arg(long, value_parser = ["tcp", "udp"])]
     protocol: Option<String>,
+    #[command(flatten)]
+    request: request::RequestArgs,
+}
+
+#[derive(Clone, Debug)]
+enum Subject {
+    Client(Endpoint),
+    Url(String),
+}
+
+fn subject(text: &str) -> Result<Subject, String> {
+    if text.contains("://") {
+        return Ok(Subject::Url(text.to_owned()));
+    }
+    text.parse()
+        .map(Subject::Client)
+        .map_err(|error| format!("{error}; a URL begins with http:// or https://"))
 }
 
 pub async fn run(context: &Context, args: ExplainArgs) -> Result<(), Failure> {
+    let client = match args.client {
+        Subject::Url(url) if args.protocol.is_none() => {
+            return request::run(context, url, args.vip, args.request).await;
+        }
+        Subject::Url(_) => {
+            return Err(Failure::usage("--protocol does not apply to a URL", "omit it"));
+        }
+        Subject::Client(client) if args.request == Default::default() => client,
+        Subject::Client(_) => {
+            return Err(Failure::usage(
+                "--method, --header and --from need a URL",
+                "give a URL instead of the client",
+            ));
+        }
+    };
     let protocol =
         args.protocol.map(|word| if word == "udp" { Protocol::Udp } else { Protocol::Tcp });
-    let query = ExplainQuery { client: args.client, vip: args.vip, protocol };
+    let query = ExplainQuery { client, vip: args.vip, protocol };
     let path = format!("/v1/explain?{}", query.to_query_string());
     let response = context.client.get::<Explanation>(&path).await?;
     let vip = match context.output.is_json() {

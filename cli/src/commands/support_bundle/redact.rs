@@ -11,24 +11,30 @@ use serde_json::Value;
 const REDACTED: &str = "[redacted]";
 
 /// The keys of a cluster file whose values are free text, but cannot be secret.
-const PUBLIC_TEXT_KEYS: [&str; 18] = [
+const PUBLIC_TEXT_KEYS: [&str; 24] = [
+    "alpn",
     "backend-server-name",
     "ca-file",
     "certificate-file",
     "certificates",
     "content-type",
     "cookie-name",
+    "error-page",
     "file",
+    "forward-auth-headers",
     "host",
     "key-file",
+    "max-body",
     "method",
     "path-prefix",
     "path-start",
     "prefix",
+    "rate-header",
     "remove-request-headers",
     "remove-response-headers",
     "resolvers",
     "service",
+    "trusted-header",
     "user",
 ];
 

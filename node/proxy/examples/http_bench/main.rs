@@ -36,6 +36,9 @@ struct Options {
     /// Another build of holdfast-proxy to measure in the same rounds.
     #[arg(long, value_name = "PROGRAM")]
     other: Option<PathBuf>,
+    /// Gives Holdfast this many rules, of which the last matches, and also measures it with only that rule.
+    #[arg(long, conflicts_with = "other", value_parser = clap::value_parser!(u16).range(2..=1_000))]
+    rules: Option<u16>,
 }
 
 /// The median, the minimum and the maximum.
@@ -88,8 +91,9 @@ impl Run {
                 let [ratio, low, high] =
                     summary(own.iter().zip(other).map(|(own, other)| own.0 / other.0));
                 println!(
-                    "{:<12} Holdfast against the other build: {ratio:.2} ({low:.2} to {high:.2})",
-                    format!("{case:?}")
+                    "{:<12} Holdfast against {}: {ratio:.2} ({low:.2} to {high:.2})",
+                    format!("{case:?}"),
+                    servers[3].name
                 );
             }
             for (server, rounds) in servers.iter().zip(&results) {
@@ -141,9 +145,11 @@ fn main() -> Result<()> {
         None => std::env::current_exe()?.with_file_name(".."),
     };
     // The first proxy is the baseline.
-    let own = Proxy::Holdfast("Holdfast", directory.join("holdfast-proxy"));
+    let program = directory.join("holdfast-proxy");
+    let own = Proxy::Holdfast("Holdfast", program.clone(), options.rules.unwrap_or(0));
     let mut proxies = vec![Proxy::Nginx, Proxy::Haproxy, own];
-    proxies.extend(options.other.clone().map(|program| Proxy::Holdfast("other", program)));
+    proxies.extend(options.other.clone().map(|program| Proxy::Holdfast("other", program, 0)));
+    proxies.extend(options.rules.map(|_| Proxy::Holdfast("one rule", program, 1)));
     let run = Run { options, bench, client, runtime, proxies };
     run.cpu_time()?;
     run.memory()

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::config::{ListenerProtocol, ListenerSpec};
+use holdfast_schema::config::{ListenerProtocol, ListenerSpec, RuleSpec, parse_rule};
 use holdfast_schema::proxy::{ProxyBackend, ProxyCertificate, ProxyConfig, ProxyGroup, Secret};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -28,8 +28,8 @@ pub const LARGE_BYTES: usize = 1 << 20;
 pub enum Proxy {
     Nginx,
     Haproxy,
-    /// The name in the results, and the program.
-    Holdfast(&'static str, PathBuf),
+    /// The name in the results, the program, and the number of rules.
+    Holdfast(&'static str, PathBuf, u16),
 }
 
 /// The ports of a proxy on 127.0.0.1.
@@ -79,6 +79,22 @@ pub struct Bench {
     backends: u32,
     _backend: Option<Server>,
     directory: TempDir,
+}
+
+/// Rule 0 matches all requests of the benchmark. The others match none, and use every kind of condition in turn.
+fn rule(number: u16) -> Result<RuleSpec> {
+    let text = match number % 8 {
+        _ if number == 0 => format!("host = '{HOST}', path-start = '/'"),
+        0 => format!("host = 'site{number}.test'"),
+        1 => format!("host = '*.site{number}.test', path-prefix = '/api'"),
+        2 => format!("host = '{HOST}', path-prefix = '/app{number}'"),
+        3 => format!("path-regex = '^/shop{number}/[0-9]+$'"),
+        4 => format!("header = 'X-Tenant: {number}'"),
+        5 => format!("cookie = 'group={number}'"),
+        6 => format!("method = 'GET', query = 'version={number}'"),
+        _ => format!("client = ['10.{}.{}.0/24']", number / 256, number % 256),
+    };
+    parse_rule(&text).map_err(anyhow::Error::msg)
 }
 
 fn free_ports<const N: usize>() -> Result<[u16; N]> {
@@ -220,8 +236,8 @@ impl Bench {
                 command.args(["haproxy", "-db", "-f", &file]);
                 self.spawn("haproxy", command, ports)
             }
-            Proxy::Holdfast(name, program) => {
-                self.start_holdfast(name, program, command, [http, https])
+            Proxy::Holdfast(name, program, rules) => {
+                self.start_holdfast(name, program, *rules, command, [http, https])
             }
         }
     }
@@ -231,12 +247,13 @@ impl Bench {
         &self,
         name: &'static str,
         program: &Path,
+        rules: u16,
         mut command: Command,
         [port, status_port]: [u16; 2],
     ) -> Result<Server> {
         let common = ["--user", "nobody", "--state-dir", &self.path(&format!("{port}.state"))];
         let cluster = Cluster::start(1)?;
-        cluster.configure(&self.holdfast_config()?);
+        cluster.configure(&self.holdfast_config(rules)?);
         let mut enrol = Command::new(program);
         enrol.args(common).args(["enrol", "--token", &cluster.token().encode()]);
         enrol.args([
@@ -259,11 +276,13 @@ impl Bench {
         Ok(server)
     }
 
-    fn holdfast_config(&self) -> Result<ProxyConfig> {
-        let plain = ListenerSpec::new("plain", VIP.into(), 80, ListenerProtocol::Http, "web");
+    fn holdfast_config(&self, rules: u16) -> Result<ProxyConfig> {
+        let mut plain = ListenerSpec::new("plain", VIP.into(), 80, ListenerProtocol::Http, "web");
         let mut secure =
             ListenerSpec::new("secure", VIP.into(), 443, ListenerProtocol::Https, "web");
         secure.options.http.certificates = vec!["site".to_owned()];
+        plain.options.http.rules = (0..rules).rev().map(rule).collect::<Result<_>>()?;
+        secure.options.http.rules.clone_from(&plain.options.http.rules);
         let backend = |number| ProxyBackend {
             id: BackendId(number),
             name: format!("b{number}"),

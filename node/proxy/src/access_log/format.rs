@@ -85,7 +85,8 @@ impl Line<'_> {
         self.raw(",\"referer\":").text(entry.referer, MAX_HEADER_BYTES);
         self.raw(",\"user_agent\":").text(entry.user_agent, MAX_HEADER_BYTES);
         self.raw(",\"error\":").text(entry.error.as_bytes(), MAX_NAME_BYTES);
-        self.raw(",\"error_detail\":").text(entry.error_detail, MAX_DETAIL_BYTES).raw("}\n");
+        self.raw(",\"error_detail\":").text(entry.error_detail, MAX_DETAIL_BYTES);
+        self.raw(",\"request_id\":").text(entry.request_id.as_bytes(), MAX_NAME_BYTES).raw("}\n");
     }
 
     /// Writes the fields of the combined log format, followed by the fields that only Holdfast logs.
@@ -110,7 +111,8 @@ impl Line<'_> {
         self.raw(" backend_status=").optional(entry.backend_status, Self::number);
         self.raw(" request_length=").number(entry.request_length);
         self.raw(" error=").escaped(entry.error.as_bytes(), MAX_NAME_BYTES);
-        self.raw(" error_detail=").text(entry.error_detail, MAX_DETAIL_BYTES).raw("\n");
+        self.raw(" error_detail=").text(entry.error_detail, MAX_DETAIL_BYTES);
+        self.raw(" request_id=").escaped(entry.request_id.as_bytes(), MAX_NAME_BYTES).raw("\n");
     }
 
     fn raw(&mut self, text: &str) -> &mut Self {

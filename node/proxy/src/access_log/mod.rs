@@ -65,6 +65,8 @@ pub struct Entry<'a> {
     pub error: &'a str,
     /// The cause of a backend's failure, or the start of a request that could not be parsed.
     pub error_detail: &'a [u8],
+    /// The value of `{request-id}`, if the request has used that variable.
+    pub request_id: &'a str,
 }
 
 impl Entry<'_> {
@@ -89,6 +91,7 @@ impl Entry<'_> {
             user_agent: b"",
             error: "",
             error_detail: b"",
+            request_id: "",
         }
     }
 }

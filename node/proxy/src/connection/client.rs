@@ -16,10 +16,10 @@ use super::scan::Scanner;
 use crate::limits::{RESET_BURST, RESETS_PER_SECOND};
 use crate::metrics::{OpenConnection, Refusal};
 use crate::pool::Pool;
-use crate::request::Exchange;
-use crate::routing::{Listener, Report, Timeouts};
+use crate::request::{self, Exchange};
+use crate::routing::{Listener, Origin, Report, Timeouts};
 use crate::server::Worker;
-use crate::tls::ClientPolicy;
+use crate::tls::{ClientCertificate, ClientPolicy};
 
 /// The number of backends that a connection with a private pool remembers.
 const BOUND_BACKENDS: usize = 16;
@@ -75,6 +75,7 @@ pub(crate) struct Client {
 pub(crate) struct TlsSession {
     pub policy: ClientPolicy,
     pub server_name: Option<Box<str>>,
+    pub certificate: Option<Rc<ClientCertificate>>,
 }
 
 impl Client {
@@ -88,12 +89,11 @@ impl Client {
     ) -> Client {
         let report = listener.default.report.clone();
         let now = Instant::now();
-        let forwarded_for = HeaderValue::try_from(address.ip().to_string());
         Client {
             worker,
             address,
             front,
-            forwarded_for: forwarded_for.expect("an IP address consists of visible characters"),
+            forwarded_for: request::address(address.ip()),
             tls: None,
             excess,
             timeouts: Cell::new(listener.timeouts),
@@ -126,6 +126,12 @@ impl Client {
         let listener = listener.filter(|listener| listener.protocol == self.protocol)?;
         self.timeouts.set(listener.timeouts);
         Some(listener)
+    }
+
+    /// The sender of this connection's requests, unless a trusted header names another.
+    pub fn origin(&self) -> Origin {
+        let certificate = self.tls.as_ref().and_then(|tls| tls.certificate.clone());
+        Origin { certificate, ..Origin::new(self.address, self.front.port(), self.tls.is_some()) }
     }
 
     pub fn is_http2(&self) -> bool {

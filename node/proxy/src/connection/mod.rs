@@ -1,6 +1,7 @@
 //! Serves a connection from a director: the PROXY header, the TLS handshake, and then the listener's protocol.
 
 mod client;
+mod handshake;
 mod http1;
 mod http2;
 mod passthrough;
@@ -20,7 +21,6 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
 pub(crate) use self::client::Client;
-use self::client::TlsSession;
 pub(crate) use self::scan::Head;
 use self::socket::{Rewind, Socket, Transport};
 use crate::limits::PROXY_HEADER_TIME;
@@ -63,30 +63,48 @@ async fn open(
     let metrics = &worker.shared.metrics;
     stream.set_nodelay(true).ok()?;
     let mut stream = Rewind::new(stream);
-    let (address, front) = match timeout(PROXY_HEADER_TIME, proxy_header::read(&mut stream)).await {
-        Ok(Ok(addresses)) => addresses?,
-        Ok(Err(proxy_header::Invalid)) | Err(_) => {
-            metrics.refused(Refusal::ProxyHeader);
-            return None;
-        }
-    };
+    let (mut address, front) =
+        match timeout(PROXY_HEADER_TIME, proxy_header::read(&mut stream)).await {
+            Ok(Ok(addresses)) => addresses?,
+            Ok(Err(proxy_header::Invalid)) | Err(_) => {
+                metrics.refused(Refusal::ProxyHeader);
+                return None;
+            }
+        };
     let Some(listener) = worker.shared.routing.load().listener(front) else {
         metrics.refused(Refusal::UnknownListener);
         return None;
     };
+    let deadline = Instant::now() + listener.timeouts.header;
+    if listener.trust.as_ref().is_some_and(|trust| trust.expects_proxy_header(address.ip())) {
+        let Ok(Ok(source)) = timeout_at(deadline, proxy_header::read_trusted(&mut stream)).await
+        else {
+            listener.default.report.listener.refused(Refusal::ProxyHeader);
+            return None;
+        };
+        address = source.unwrap_or(address);
+    }
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     let mut client = Client::new(worker.clone(), &listener, address, front, excess, waker);
-    let deadline = Instant::now() + listener.timeouts.header;
 
     let (stream, is_http2) = match listener.protocol {
+        ListenerProtocol::Tls if excess => {
+            client.refused(Refusal::ConnectionLimit);
+            return None;
+        }
+        ListenerProtocol::Tls if listener.terminates_tls => {
+            // The handshake reports a failure or a timeout of this step.
+            let _ = timeout_at(deadline, handshake::answer_postgresql(&mut stream)).await;
+            let stream = handshake::accept(stream, &listener, &mut client, deadline).await?;
+            return Some(Box::pin(passthrough::serve_decrypted(
+                Transport::Tls(stream),
+                Rc::new(client),
+            )));
+        }
         ListenerProtocol::Tls => {
             return Some(Box::pin(passthrough::serve(stream, Rc::new(client), deadline)));
         }
         ListenerProtocol::Https => {
-            let Some(tls) = &listener.tls else {
-                client.refused(Refusal::NoCertificate);
-                return None;
-            };
             if stream.unread.is_empty() {
                 // The handshake below reports a failure or a timeout of this read.
                 let _ = timeout_at(deadline, stream.fill()).await;
@@ -96,26 +114,12 @@ async fn open(
                 let socket = Socket::new(stream.map(Transport::Plain), Rc::new(client));
                 return Some(Box::pin(http1::refuse(socket, Failure::NotTls)));
             }
-            let handshake = Box::pin(tls.accept(stream, &listener.default.report.listener));
-            let Ok(stream) = timeout_at(deadline, handshake).await else {
-                client.refused(Refusal::HeaderTimeout);
-                return None;
-            };
-            let stream = Box::new(stream.ok()?);
-            let (_, session) = stream.get_ref();
-            let is_http2 = session.alpn_protocol() == Some(b"h2");
-            let server_name = session.server_name().map(Box::from);
-            client.tls = Some(TlsSession { policy: tls.client_policy(), server_name });
-            client.idle_since.set(Instant::now());
+            let stream = handshake::accept(stream, &listener, &mut client, deadline).await?;
+            let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
             (Rewind::new(Transport::Tls(stream)), is_http2)
         }
         _ => {
-            let sniff = async {
-                while stream.unread.len() < PREFACE.len() && PREFACE.starts_with(&stream.unread) {
-                    stream.fill().await.ok().filter(|count| *count > 0)?;
-                }
-                Some(stream.unread.starts_with(PREFACE))
-            };
+            let sniff = stream.begins_with(PREFACE);
             match timeout_at(deadline, until_grace_ends(&client, sniff)).await {
                 Ok(is_http2) => (stream.map(Transport::Plain), is_http2??),
                 Err(_) => {

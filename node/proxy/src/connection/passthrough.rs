@@ -1,4 +1,4 @@
-//! Serves a `tls` listener, which routes by the server name and relays the connection without decrypting it.
+//! Serves a `tls` listener, which routes by the server name and relays the connection.
 
 use std::rc::Rc;
 
@@ -6,12 +6,12 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
-use super::socket::Rewind;
+use super::socket::{Rewind, Transport};
 use super::{Client, proxy_header, relay};
 use crate::metrics::Refusal;
 use crate::pool::{self, Destination, Watched};
 use crate::request::{Exchange, Failure, Summary};
-use crate::routing::{Action, Listener, Presented, Rule};
+use crate::routing::{Action, Listener, Presented, Rule, Subject};
 use crate::tls;
 
 /// The status under which a relayed connection is counted and logged.
@@ -23,16 +23,19 @@ pub(super) async fn serve(mut stream: Rewind<TcpStream>, client: Rc<Client>, dea
     }
 }
 
+pub(super) async fn serve_decrypted(stream: Transport, client: Rc<Client>) {
+    let name = client.tls.as_ref().and_then(|tls| tls.server_name.as_deref()).unwrap_or_default();
+    if let Some((backend, exchange)) = Box::pin(route(&client, name)).await {
+        relay::run(stream, backend, &exchange).await;
+    }
+}
+
 /// Connects to the backend, and puts the client's handshake back into `stream`.
 async fn open(
     stream: &mut Rewind<TcpStream>,
     client: &Rc<Client>,
     deadline: Instant,
 ) -> Option<(Watched, Rc<Exchange>)> {
-    if client.excess {
-        client.refused(Refusal::ConnectionLimit);
-        return None;
-    }
     let mut hello = std::mem::take(&mut stream.unread).to_vec();
     let name = match timeout_at(deadline, tls::read_server_name(stream, &mut hello)).await {
         Ok(Ok(name)) => name.unwrap_or_default(),
@@ -46,13 +49,22 @@ async fn open(
         }
     };
     stream.unread = hello.into();
+    route(client, &name).await
+}
+
+async fn route(client: &Rc<Client>, name: &str) -> Option<(Watched, Rc<Exchange>)> {
     let Some(listener) = client.listener() else {
         client.refused(Refusal::UnknownListener);
         return None;
     };
-    let rule = listener.rule(listener.find_rule(name.trim_end_matches('.'), "/")?);
-    let summary = rule.report.log.as_ref().map(|_| Summary::of_relay(&name));
-    let exchange = Exchange::begin(client, &rule.report, summary, 0);
+    let rule = listener.rule(listener.find_rule(&Subject::new(
+        name.trim_end_matches('.'),
+        client.address.ip(),
+        None,
+    ))?);
+    let summary = rule.report.log.as_ref().map(|_| Summary::of_relay(name));
+    let exchange = Exchange::begin(client, client.origin(), &rule.report, summary, 0);
+    exchange.idle_timeout.set(rule.idle_timeout);
     match connect(&listener, rule, &exchange).await {
         Ok(backend) => {
             exchange.answer(RELAYED);
@@ -72,6 +84,13 @@ async fn connect(
 ) -> Result<Watched, Failure> {
     let client = &exchange.client;
     exchange.check_limit()?;
+    if rule
+        .restrictions
+        .as_ref()
+        .is_some_and(|restrictions| !restrictions.admits(client.address.ip()))
+    {
+        return Err(Failure::Denied);
+    }
     let Action::Forward(target) = &rule.action else { return Err(Failure::NotFound) };
     let selection = target.select(listener, client.address, &Presented::default(), &[]);
     let mut selection = selection.ok_or(Failure::NoBackend)?;
@@ -81,7 +100,7 @@ async fn connect(
     loop {
         let address = listener.address_of(&lease, client.front);
         exchange.begin_attempt(address);
-        let timeout = listener.timeouts.connect;
+        let timeout = rule.connect_timeout;
         let to = Destination { group: None, backend: &lease, address, host: None, timeout };
         let opened =
             pool::connect_tcp(to).await.map_err(|unopened| exchange.explain(unopened.cause));

@@ -1,6 +1,6 @@
-//! Reads the PROXY header from a director, and builds one for a backend.
+//! Reads the PROXY header from a director or a trusted proxy, and builds one for a backend.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use bytes::Buf;
 use holdfast_schema::config::ClientAddress;
@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 
 use super::socket::Rewind;
 
-/// The error for a connection that does not begin with a PROXY v2 header for TCP.
+/// The error for a connection that does not begin with the expected PROXY header.
 pub(super) struct Invalid;
 
 /// Returns the client's address and its destination, or `None` if the connection ends without data.
@@ -43,12 +43,70 @@ pub(super) async fn read(
     }
 }
 
+/// The longest header of version 1, which is one line.
+const LINE_BYTES: usize = 107;
+
+/// Reads a trusted proxy's header of either version, and returns its source. A health check has none.
+pub(super) async fn read_trusted(
+    stream: &mut Rewind<TcpStream>,
+) -> Result<Option<SocketAddr>, Invalid> {
+    let is_text = stream.begins_with(b"PROXY ").await.ok_or(Invalid)?;
+    let (length, source): (_, Option<(IpAddr, u16)>) = loop {
+        let bytes = &stream.unread[..];
+        if !is_text {
+            match Header::try_from(bytes) {
+                Ok(header) => {
+                    break (
+                        header.len(),
+                        match (header.command, header.addresses) {
+                            (Command::Proxy, Addresses::IPv4(ip)) => {
+                                Some((ip.source_address.into(), ip.source_port))
+                            }
+                            (Command::Proxy, Addresses::IPv6(ip)) => {
+                                Some((ip.source_address.into(), ip.source_port))
+                            }
+                            _ => None,
+                        },
+                    );
+                }
+                Err(error) if error.is_incomplete() => {}
+                Err(_) => return Err(Invalid),
+            }
+        } else if let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
+            break (
+                end + 1,
+                match ppp::v1::Header::try_from(&bytes[..=end]).map_err(|_| Invalid)?.addresses {
+                    ppp::v1::Addresses::Tcp4(ip) => {
+                        Some((ip.source_address.into(), ip.source_port))
+                    }
+                    ppp::v1::Addresses::Tcp6(ip) => {
+                        Some((ip.source_address.into(), ip.source_port))
+                    }
+                    ppp::v1::Addresses::Unknown => None,
+                },
+            );
+        } else if bytes.len() >= LINE_BYTES {
+            return Err(Invalid);
+        }
+        stream.fill().await.ok().filter(|count| *count > 0).ok_or(Invalid)?;
+    };
+    stream.unread.advance(length);
+    Ok(source.map(|(address, port)| (address.to_canonical(), port).into()))
+}
+
 /// Builds the PROXY header that precedes a client's data. The header is empty if `method` does not use one.
 pub(super) fn build(
     method: ClientAddress,
     client: SocketAddr,
     front: SocketAddr,
 ) -> std::io::Result<Vec<u8>> {
+    // A header has one family, but the client of a trusted proxy can have another family than the VIP.
+    let [client, front] = [client, front].map(|socket| match socket.ip() {
+        IpAddr::V4(ip) if client.is_ipv6() || front.is_ipv6() => {
+            (ip.to_ipv6_mapped(), socket.port()).into()
+        }
+        _ => socket,
+    });
     match method {
         ClientAddress::ProxyV1 => {
             Ok(ppp::v1::Addresses::from((client, front)).to_string().into_bytes())

@@ -38,6 +38,14 @@ impl<S: AsyncRead + Unpin> Rewind<S> {
         Rewind { unread: self.unread, inner: wrap(self.inner) }
     }
 
+    /// Reads ahead until it is known whether the stream begins with `start`. Returns `None` if the stream ends first.
+    pub async fn begins_with(&mut self, start: &[u8]) -> Option<bool> {
+        while self.unread.len() < start.len() && start.starts_with(&self.unread) {
+            self.fill().await.ok().filter(|count| *count > 0)?;
+        }
+        Some(self.unread.starts_with(start))
+    }
+
     /// Reads ahead, and returns the number of new bytes. No buffer is held while the stream is idle.
     pub async fn fill(&mut self) -> io::Result<usize> {
         poll_fn(|cx| {

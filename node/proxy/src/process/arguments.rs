@@ -71,6 +71,9 @@ pub struct RunOptions {
     /// The directory for the files of access logs.
     #[arg(long, value_name = "DIR", default_value = "/var/log/holdfast-proxy")]
     pub log_dir: PathBuf,
+    /// The directory with password files and error pages.
+    #[arg(long, value_name = "DIR", default_value = "/etc/holdfast-proxy")]
+    pub files_dir: PathBuf,
     /// How long connections may remain open after a stop or an upgrade.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
     pub drain_timeout: Duration,

@@ -16,7 +16,11 @@ use super::supervisor::{Parts, Signals, Supervisor};
 use super::upgrade::Predecessor;
 
 fn server_options(options: &RunOptions) -> Result<Options> {
-    let mut server = Options { log_dir: options.log_dir.clone(), ..Options::default() };
+    let mut server = Options {
+        log_dir: options.log_dir.clone(),
+        files_dir: options.files_dir.clone(),
+        ..Options::default()
+    };
     server.threads = options.threads.map_or(server.threads, usize::from);
     let [connections, requests] =
         [options.max_connections, options.max_requests].map(|limit| limit.map(|n| n as usize));
@@ -69,7 +73,7 @@ pub fn run(options: &RunOptions, state_dir: &Path) -> Result<()> {
         let parts = Parts {
             state_dir: state_dir.to_owned(),
             drain_timeout: options.drain_timeout,
-            feed: Feed::new(credentials, state),
+            feed: Feed::new(credentials, state, server.handle()),
             identity,
             file,
             server,

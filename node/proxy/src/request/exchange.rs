@@ -9,21 +9,29 @@ use std::time::Duration;
 
 use http::header::{HOST, REFERER, USER_AGENT};
 use http::request::Parts;
+use http::{HeaderName, HeaderValue};
 use hyper::upgrade::Upgraded;
 use tokio::time::Instant;
 
 use super::upload::Source;
-use super::{Abort, Failure};
+use super::{Abort, Failure, headers};
 use crate::access_log::{self, Entry};
 use crate::connection::Client;
 use crate::metrics::BackendFailure;
-use crate::routing::{Backend, Lease, Report};
+use crate::routing::{Backend, Lease, Origin, Report};
 
 /// The status in logs and metrics for a request that its client has abandoned before the response.
 const CLIENT_LEFT: u16 = 499;
 
+type Fields = Vec<(HeaderName, HeaderValue)>;
+
 pub(crate) struct Exchange {
     pub client: Rc<Client>,
+    pub origin: Origin,
+    /// The fields that an authentication server has supplied for the backend.
+    pub(super) request_fields: RefCell<Fields>,
+    /// The fields that the client receives with any response.
+    pub(super) response_fields: RefCell<Fields>,
     pub(super) source: RefCell<Source>,
     report: Arc<Report>,
     summary: Option<Box<Summary>>,
@@ -87,6 +95,7 @@ impl Summary {
 impl Exchange {
     pub fn begin(
         client: &Rc<Client>,
+        origin: Origin,
         report: &Arc<Report>,
         summary: Option<Box<Summary>>,
         header_bytes: usize,
@@ -96,6 +105,9 @@ impl Exchange {
         client.begin_request();
         Rc::new(Exchange {
             client: client.clone(),
+            origin,
+            request_fields: RefCell::default(),
+            response_fields: RefCell::default(),
             source: RefCell::default(),
             report: report.clone(),
             summary,
@@ -121,9 +133,28 @@ impl Exchange {
     pub fn record_unparsed(client: &Rc<Client>, failure: Failure, detail: &[u8]) {
         let listener = client.listener();
         let report = listener.as_ref().map_or(&client.report, |listener| &listener.default.report);
-        let exchange = Exchange::begin(client, report, Some(Box::default()), 0);
+        let exchange = Exchange::begin(client, client.origin(), report, Some(Box::default()), 0);
         exchange.explain(detail);
         exchange.fail(failure);
+    }
+
+    pub(super) fn forwarded_for(&self) -> HeaderValue {
+        match self.origin.client.ip() {
+            peer if peer == self.client.address.ip() => self.client.forwarded_for.clone(),
+            other => headers::address(other),
+        }
+    }
+
+    pub(super) fn add_response_field(&self, name: HeaderName, value: HeaderValue) {
+        self.response_fields.borrow_mut().push((name, value));
+    }
+
+    /// Records an authentication server's approval. That server does not count as the request's backend.
+    pub(super) fn approve(&self, fields: Fields) {
+        self.request_fields.replace(fields);
+        self.attempt.take();
+        self.backend_response.take();
+        self.touch();
     }
 
     pub fn check_limit(&self) -> Result<(), Failure> {
@@ -131,7 +162,8 @@ impl Exchange {
     }
 
     pub fn begin_attempt(&self, backend: SocketAddr) {
-        let start = if self.attempt.get().is_some() { Instant::now() } else { self.started };
+        let start = if self.attempt.get().is_some() { Instant::now() } else { self.progress.get() };
+        self.backend_response.take();
         self.attempt.set(Some((backend, start)));
     }
 
@@ -257,7 +289,8 @@ impl Drop for Exchange {
                 _ => self.abort(Abort::Client),
             }
             log.write(&Entry {
-                client: self.client.address,
+                client: self.origin.client,
+                request_id: self.origin.request_id.get().map_or("", |id| id),
                 listener: self.client.front,
                 rule: &self.report.rule,
                 backend: self.attempt.get().map(|(address, _)| address),

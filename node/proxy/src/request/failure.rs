@@ -60,6 +60,11 @@ failures! {
     BadFraming = "bad_framing": BAD_REQUEST, Some(BadRequest), true, "The length of the request body is ambiguous.";
     BadBody = "bad_body": BAD_REQUEST, Some(BadRequest), true, "The request body is malformed or incomplete.";
     AmbiguousPath = "ambiguous_path": BAD_REQUEST, Some(BadRequest), false, "The path is ambiguous. Send it in normalized form.";
+    Unauthenticated = "unauthenticated": UNAUTHORIZED, Some(Unauthenticated), false, "The request needs a valid user and password.";
+    Denied = "denied": FORBIDDEN, Some(Denied), false, "The client's address is not allowed.";
+    BodyTooLarge = "body_too_large": PAYLOAD_TOO_LARGE, Some(BodyTooLarge), false, "The request body is too large.";
+    RateLimited = "rate_limited": TOO_MANY_REQUESTS, Some(RateLimited), false, "The client has sent too many requests.";
+    AuthUnavailable = "auth_unavailable": SERVICE_UNAVAILABLE, Some(AuthUnavailable), false, "Authentication is unavailable.";
     NotFound = "not_found": NOT_FOUND, None, false, "No rule matches the request.";
     HeaderTimeout = "header_timeout": REQUEST_TIMEOUT, Some(HeaderTimeout), true, "The request header did not arrive in time.";
     BodyTimeout = "body_timeout": REQUEST_TIMEOUT, Some(Stalled), false, "The request body did not arrive in time.";

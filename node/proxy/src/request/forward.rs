@@ -16,7 +16,8 @@ use super::validate::{self, Valid};
 use super::{Download, Exchange, Failure, gzip, headers, retry, upgrade};
 use crate::inbound::Inbound;
 use crate::metrics::BackendFailure;
-use crate::routing::{Group, Listener, Rule, Target};
+use crate::pool::Link;
+use crate::routing::{Group, Lease, Listener, Presented, Rule, Target, Variables};
 
 pub(super) async fn forward(
     listener: &Listener,
@@ -28,60 +29,40 @@ pub(super) async fn forward(
 ) -> Result<Response<Download>, Failure> {
     let client = &exchange.client;
     let accepts_gzip = listener.gzip && gzip::is_accepted(&request.headers);
-    headers::prepare_request(&mut request.headers, valid, client);
-    // Join the `Cookie` fields, because `Cookie::take` searches only one field.
-    if request.version == Version::HTTP_2 || listener.cookie.is_some() {
-        headers::join_cookies(&mut request.headers);
+    headers::prepare_request(
+        &mut request.headers,
+        valid,
+        &exchange.origin,
+        exchange.forwarded_for(),
+    );
+    let variables = valid.variables(&exchange.origin);
+    let cookie = edit(listener, rule, request, variables)?;
+    for (name, value) in exchange.request_fields.take() {
+        request.headers.append(name, value);
     }
-    let cookie = listener.cookie.as_ref().map(|cookie| cookie.take(&mut request.headers));
-    let cookie = cookie.unwrap_or_default();
-    rule.request_edits.remove_edited(&mut request.headers);
-    rule.request_edits.apply(&mut request.headers);
     let has_credentials = headers::authenticates_connection(&request.headers);
     if has_credentials {
         client.make_private();
     }
-    let selection = target.select(listener, client.address, &cookie, &client.bound_backends());
+    let selection =
+        target.select(listener, exchange.origin.client, &cookie, &client.bound_backends());
     let mut selection = selection.ok_or(Failure::NoBackend)?;
     address_to(selection.group, request, valid, client.is_private())?;
 
-    let (response, mut link, lease) =
-        retry::send(listener, rule, &mut selection, request, valid, exchange).await?;
-    let (mut head, mut body) = response.into_parts();
-    let offered = valid.upgrade.as_ref().filter(|_| head.status == StatusCode::SWITCHING_PROTOCOLS);
-    let protocol = offered.and_then(|offered| upgrade::selected(&head.headers, offered));
-    if !validate::response(&mut head.headers)
-        || head.status.is_informational() && protocol.is_none()
-    {
-        let cause = "the response has ambiguous framing or an unrequested upgrade";
-        lease.failed(BackendFailure::Response, cause);
-        exchange.explain(cause);
-        return Err(Failure::BackendFailed);
-    }
-    exchange.backend_responded(&lease, head.status.as_u16());
-    if headers::challenges_connection(head.status, &head.headers) {
-        client.make_private();
-    }
+    let sent = retry::send(listener, rule, &mut selection, request, valid, exchange).await?;
+    let Reply { mut head, body, mut link, lease, reusable, protocol } =
+        Reply::accept(sent, request, valid, exchange)?;
     if has_credentials {
         link.set_had_credentials();
     }
-    client.bind_if_private(lease.spec.id);
-    link.announced_timeout = headers::keep_alive_timeout(&head.headers);
-    // Do not reuse an HTTP/1.0 connection: hyper would send the next request as HTTP/1.0 and omit a chunked body.
-    let mut reusable = std::mem::replace(&mut head.version, Version::HTTP_11) != Version::HTTP_10;
-    if head.status == StatusCode::NO_CONTENT {
-        // HTTP/2 clients reject a 204 response with a length. The backend may also still send the announced body.
-        let length = head.headers.remove(CONTENT_LENGTH);
-        reusable &= length.is_none_or(|length| length == "0")
-            && !head.headers.contains_key(TRANSFER_ENCODING);
+    if let Some(rewrite) = &rule.rewrite {
+        let address = listener.address_of(&lease, client.front);
+        let host = retry::host_name(request).unwrap_or_default();
+        let (socket, with_port) = (address.to_string(), format!("{host}:{}", address.port()));
+        let ip = socket.rsplit_once(':').map_or("", |(ip, _)| ip);
+        rewrite.restore(&mut head.headers, variables, &[&socket, ip, host, &with_port]);
     }
-    if request.method == Method::HEAD
-        || matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
-    {
-        body = Inbound::Empty;
-    }
-    headers::prepare_response(&mut head.headers);
-    rule.response_edits.apply(&mut head.headers);
+    rule.response_edits.apply(&mut head.headers, variables);
     if let Some(settings) = &listener.cookie {
         settings.set(&mut head.headers, &cookie, selection.group, &lease);
     }
@@ -92,8 +73,7 @@ pub(super) async fn forward(
         upgrade::mark(&mut head.headers, protocol);
         return Box::pin(async move {
             let _link = link;
-            let backend =
-                timeout(listener.timeouts.connect, upgraded).await.ok().and_then(Result::ok);
+            let backend = timeout(rule.connect_timeout, upgraded).await.ok().and_then(Result::ok);
             // Fail if the request body is incomplete, because its remainder would arrive in the new protocol.
             let backend = backend.filter(|_| exchange.has_whole_request());
             exchange.set_tunnel(backend.ok_or(Failure::BackendFailed)?);
@@ -115,8 +95,87 @@ pub(super) async fn forward(
     Ok(Response::from_parts(head, body))
 }
 
+/// Applies the rule's edits and its rewrite, and takes the persistence cookie out of the request.
+pub(super) fn edit(
+    listener: &Listener,
+    rule: &Rule,
+    request: &mut Parts,
+    variables: Variables,
+) -> Result<Presented, Failure> {
+    // Join the `Cookie` fields, because `Cookie::take` searches only one field.
+    if request.version == Version::HTTP_2 || listener.cookie.is_some() {
+        headers::join_cookies(&mut request.headers);
+    }
+    let cookie = listener.cookie.as_ref().map(|cookie| cookie.take(&mut request.headers));
+    let cookie = cookie.unwrap_or_default();
+    rule.request_edits.remove_edited(&mut request.headers);
+    rule.request_edits.apply(&mut request.headers, variables);
+    if let Some(rewrite) = &rule.rewrite {
+        request.uri = rewrite.target(variables).ok_or(Failure::AmbiguousPath)?;
+    }
+    Ok(cookie)
+}
+
+/// A backend's valid response, without hop-by-hop fields.
+pub(super) struct Reply {
+    pub head: http::response::Parts,
+    pub body: Inbound,
+    pub link: Link,
+    pub lease: Lease,
+    /// Whether the connection can carry another request after this body.
+    pub reusable: bool,
+    /// The protocol to which the backend has switched.
+    protocol: Option<HeaderValue>,
+}
+
+impl Reply {
+    #[inline(always)]
+    pub fn accept(
+        (response, mut link, lease): (Response<Inbound>, Link, Lease),
+        request: &Parts,
+        valid: &Valid,
+        exchange: &Exchange,
+    ) -> Result<Reply, Failure> {
+        let client = &exchange.client;
+        let (mut head, mut body) = response.into_parts();
+        let offered =
+            valid.upgrade.as_ref().filter(|_| head.status == StatusCode::SWITCHING_PROTOCOLS);
+        let protocol = offered.and_then(|offered| upgrade::selected(&head.headers, offered));
+        if !validate::response(&mut head.headers)
+            || head.status.is_informational() && protocol.is_none()
+        {
+            let cause = "the response has ambiguous framing or an unrequested upgrade";
+            lease.failed(BackendFailure::Response, cause);
+            exchange.explain(cause);
+            return Err(Failure::BackendFailed);
+        }
+        exchange.backend_responded(&lease, head.status.as_u16());
+        if headers::challenges_connection(head.status, &head.headers) {
+            client.make_private();
+        }
+        client.bind_if_private(lease.spec.id);
+        link.announced_timeout = headers::keep_alive_timeout(&head.headers);
+        // Do not reuse an HTTP/1.0 connection: hyper would send the next request as HTTP/1.0 and omit a chunked body.
+        let mut reusable =
+            std::mem::replace(&mut head.version, Version::HTTP_11) != Version::HTTP_10;
+        if head.status == StatusCode::NO_CONTENT {
+            // HTTP/2 clients reject a 204 response with a length. The backend may also still send the announced body.
+            let length = head.headers.remove(CONTENT_LENGTH);
+            reusable &= length.is_none_or(|length| length == "0")
+                && !head.headers.contains_key(TRANSFER_ENCODING);
+        }
+        if request.method == Method::HEAD
+            || matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
+        {
+            body = Inbound::Empty;
+        }
+        headers::prepare_response(&mut head.headers);
+        Ok(Reply { head, body, link, lease, reusable, protocol })
+    }
+}
+
 /// Converts the request's version, target and header fields to the group's protocol.
-fn address_to(
+pub(super) fn address_to(
     group: &Group,
     request: &mut Parts,
     valid: &Valid,

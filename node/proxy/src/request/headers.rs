@@ -1,5 +1,6 @@
 //! Reads and removes hop-by-hop fields, and sets the fields that describe the client.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use http::header::{
@@ -9,7 +10,7 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::validate::Valid;
-use crate::connection::Client;
+use crate::routing::Origin;
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -29,8 +30,18 @@ pub(crate) fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> 
     items(headers, name).any(|item| item.eq_ignore_ascii_case(token.as_bytes()))
 }
 
+pub(crate) fn address(address: IpAddr) -> HeaderValue {
+    HeaderValue::try_from(address.to_string())
+        .expect("an IP address consists of visible characters")
+}
+
 /// Rewrites a client's header fields for the backend.
-pub(super) fn prepare_request(headers: &mut HeaderMap, valid: &Valid, client: &Client) {
+pub(super) fn prepare_request(
+    headers: &mut HeaderMap,
+    valid: &Valid,
+    origin: &Origin,
+    client: HeaderValue,
+) {
     let accepts_trailers = has_token(headers, &TE, "trailers");
     remove_connection_options(headers);
     remove_where(headers, |name| {
@@ -39,12 +50,12 @@ pub(super) fn prepare_request(headers: &mut HeaderMap, valid: &Valid, client: &C
     if accepts_trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
-    let scheme = match client.tls {
-        Some(_) => const { HeaderValue::from_static("https") },
-        None => const { HeaderValue::from_static("http") },
+    let scheme = match origin.is_secure {
+        true => const { HeaderValue::from_static("https") },
+        false => const { HeaderValue::from_static("http") },
     };
     headers.insert(HOST, valid.host.clone());
-    headers.insert(FORWARDED_FOR, client.forwarded_for.clone());
+    headers.insert(FORWARDED_FOR, client);
     headers.insert(FORWARDED_PROTO, scheme);
     headers.insert(FORWARDED_HOST, valid.host.clone());
 }
@@ -119,7 +130,7 @@ fn remove_connection_options(headers: &mut HeaderMap) {
     }
 }
 
-fn remove_where(headers: &mut HeaderMap, unwanted: impl Fn(&HeaderName) -> bool) {
+pub(super) fn remove_where(headers: &mut HeaderMap, unwanted: impl Fn(&HeaderName) -> bool) {
     let names: Vec<HeaderName> = headers.keys().filter(|name| unwanted(name)).cloned().collect();
     for name in names {
         headers.remove(name);

@@ -1,11 +1,15 @@
 //! Handles one request, whatever its HTTP version: validates it, finds its rule, and produces the response.
 
+mod admit;
 mod download;
 mod exchange;
+mod explain;
 mod failure;
 mod forward;
+mod forward_auth;
 mod gzip;
 mod headers;
+mod local;
 mod retry;
 mod upgrade;
 mod upload;
@@ -14,23 +18,20 @@ mod validate;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use http::request::Parts;
-use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Body;
 
 pub(crate) use self::download::Download;
 pub(crate) use self::exchange::{Exchange, Summary};
+pub(crate) use self::explain::explain;
 pub(crate) use self::failure::{Abort, Failure};
-pub(crate) use self::headers::{has_token, is_grpc};
+pub(crate) use self::headers::{address, has_token, is_grpc};
 pub(crate) use self::upload::Upload;
 use self::validate::Valid;
 use crate::connection::{Client, Head};
 use crate::inbound::Inbound;
-use crate::routing::{Action, Listener, Rule, RuleIndex};
-
-const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+use crate::routing::{Action, Listener, Origin, Rule, RuleIndex, Subject};
 
 /// Begins a request, and returns its exchange and the future of its response.
 pub(crate) fn handle(
@@ -40,17 +41,21 @@ pub(crate) fn handle(
 ) -> (Rc<Exchange>, impl Future<Output = Response<Download>> + use<>) {
     let (mut parts, body) = request.into_parts();
     let listener = client.listener();
+    let mut origin = client.origin();
+    if let Some(trust) = listener.as_ref().and_then(|listener| listener.trust.as_ref()) {
+        trust.resolve(&mut origin, &parts.headers);
+    }
     let header_bytes = validate::header_bytes(&parts);
     let routed = listener.as_deref().ok_or(Failure::ListenerRemoved).and_then(|listener| {
         let valid =
             validate::request(&parts, head, header_bytes, body.is_end_stream(), client.front)?;
-        let index = route(client, listener, &parts, &valid)?;
+        let index = route(client, &origin, listener, &parts, &valid)?;
         Ok((valid, index))
     });
     let index = routed.as_ref().map_or(RuleIndex::DEFAULT, |(_, index)| *index);
     let report = listener.as_ref().map_or(&client.report, |listener| &listener.rule(index).report);
     let summary = report.log.as_ref().map(|_| Summary::of_request(&parts));
-    let exchange = Exchange::begin(client, report, summary, header_bytes);
+    let exchange = Exchange::begin(client, origin, report, summary, header_bytes);
     exchange.source.borrow_mut().attach(body);
     if let Some(listener) = &listener {
         exchange.idle_timeout.set(listener.rule(index).idle_timeout);
@@ -67,13 +72,18 @@ pub(crate) fn handle(
             (Ok(_), None) => Err(Failure::ListenerRemoved),
             (Err(failure), _) => Err(*failure),
         };
-        let response = result.unwrap_or_else(|failure| {
-            exchange.fail(failure);
-            let body = Bytes::from_static(failure.message().as_bytes());
-            let mut response = local(failure.status(), TEXT, body, &parts, &exchange);
-            rule.inspect(|rule| rule.response_edits.apply(response.headers_mut()));
-            response
+        let mut response = result.unwrap_or_else(|failure| {
+            local::error(
+                failure,
+                rule,
+                &parts,
+                routed.as_ref().ok().map(|(valid, _)| valid),
+                &exchange,
+            )
         });
+        for (name, value) in exchange.response_fields.take() {
+            response.headers_mut().append(name, value);
+        }
         exchange.answer(response.status().as_u16());
         response
     };
@@ -83,6 +93,7 @@ pub(crate) fn handle(
 /// Checks that the connection may carry the request, and finds the rule.
 fn route(
     client: &Client,
+    origin: &Origin,
     listener: &Listener,
     parts: &Parts,
     valid: &Valid,
@@ -106,7 +117,9 @@ fn route(
     if listener.challenge(path).is_some() {
         return Ok(RuleIndex::DEFAULT);
     }
-    listener.find_rule(valid.host_name(), path).ok_or(Failure::AmbiguousPath)
+    listener
+        .find_rule(&Subject::new(valid.host_name(), origin.client.ip(), Some(parts)))
+        .ok_or(Failure::AmbiguousPath)
 }
 
 async fn act(
@@ -118,7 +131,27 @@ async fn act(
 ) -> Result<Response<Download>, Failure> {
     if let Some(answer) = listener.challenge(parts.uri.path()) {
         let content_type = HeaderValue::from_static("application/octet-stream");
-        return Ok(local(StatusCode::OK, content_type, answer.to_owned().into(), parts, exchange));
+        return Ok(local::response(
+            StatusCode::OK,
+            content_type,
+            answer.to_owned().into(),
+            parts,
+            exchange,
+        ));
+    }
+    if let Some(restrictions) = &rule.restrictions {
+        admit::check_limits(restrictions, &parts.headers, exchange)?;
+        // The checks are boxed, so that they do not enlarge the future of every request.
+        if let Some(auth) = &restrictions.basic {
+            Box::pin(admit::check_password(auth, &parts.headers, exchange)).await?;
+        }
+        if let Some(auth) = &restrictions.forward
+            && let Some(mut refusal) =
+                Box::pin(forward_auth::check(auth, listener, rule, parts, valid, exchange)).await?
+        {
+            rule.response_edits.apply(refusal.headers_mut(), valid.variables(&exchange.origin));
+            return Ok(refusal);
+        }
     }
     let mut response = match &rule.action {
         Action::Forward(target) => {
@@ -126,39 +159,12 @@ async fn act(
         }
         Action::NotFound => return Err(Failure::NotFound),
         Action::Respond { status, content_type, body } => {
-            local(*status, content_type.clone(), body.clone(), parts, exchange)
+            let page = rule.error_page(*status).filter(|_| body.is_empty());
+            let (content_type, body) = page.unwrap_or_else(|| (content_type.clone(), body.clone()));
+            local::response(*status, content_type, body, parts, exchange)
         }
-        Action::Redirect(redirect) => {
-            let location =
-                redirect.location(valid.host_name(), &parts.uri).ok_or(Failure::BadTarget)?;
-            let mut response =
-                local(redirect.status(&parts.method), TEXT, Bytes::new(), parts, exchange);
-            response.headers_mut().insert(LOCATION, location);
-            response
-        }
+        Action::Redirect(redirect) => local::redirect(redirect, parts, valid, exchange)?,
     };
-    rule.response_edits.apply(response.headers_mut());
+    rule.response_edits.apply(response.headers_mut(), valid.variables(&exchange.origin));
     Ok(response)
-}
-
-/// Builds a response that the proxy generates itself.
-fn local(
-    status: StatusCode,
-    content_type: HeaderValue,
-    body: Bytes,
-    request: &Parts,
-    exchange: &Rc<Exchange>,
-) -> Response<Download> {
-    let has_content = !matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
-    let length = body.len();
-    let sent = if has_content && request.method != Method::HEAD { body } else { Bytes::new() };
-    let mut response = Response::new(Download::fixed(sent, exchange.clone()));
-    *response.status_mut() = status;
-    if has_content {
-        response.headers_mut().insert(CONTENT_LENGTH, length.into());
-        if length > 0 {
-            response.headers_mut().insert(CONTENT_TYPE, content_type);
-        }
-    }
-    response
 }

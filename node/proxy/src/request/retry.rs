@@ -59,7 +59,7 @@ pub(super) async fn send(
     loop {
         let address = listener.address_of(&lease, exchange.client.front);
         exchange.begin_attempt(address);
-        let timeout = listener.timeouts.connect;
+        let timeout = rule.connect_timeout;
         let to = Destination { group: Some(group), backend: &lease, address, host, timeout };
         // Whether a new connection to the same backend is worth trying if the group has no other backend.
         let mut may_reconnect = false;
@@ -70,7 +70,22 @@ pub(super) async fn send(
             }
             Ok(mut link) => {
                 let broken = match attempt(&mut link, request, valid, exchange, rule).await {
-                    Ok(response) => return Ok((response, link, lease)),
+                    Ok(response) => {
+                        let status = response.status().as_u16();
+                        if rule.retry_status.as_ref().is_some_and(|listed| listed.contains(status))
+                            && idempotent
+                            && exchange.source.borrow().is_replayable()
+                        {
+                            selection.exclude(&lease);
+                            if let Ok(other) = selection.lease() {
+                                exchange.backend_responded(&lease, status);
+                                rule.report.listener.retried();
+                                (lease, reuse) = (other, usual);
+                                continue;
+                            }
+                        }
+                        return Ok((response, link, lease));
+                    }
                     Err(Setback::Client(failure)) => return Err(failure),
                     Err(Setback::Timeout) => {
                         pool.discard(link, None);
@@ -121,7 +136,7 @@ pub(super) async fn send(
 }
 
 /// The host that the backend receives, without its port.
-fn host_name(request: &Parts) -> Option<&str> {
+pub(super) fn host_name(request: &Parts) -> Option<&str> {
     let authority = request.uri.authority().map(|authority| authority.as_str());
     let host = authority.or_else(|| request.headers.get(HOST)?.to_str().ok())?;
     host.get(..validate::name_length(host.as_bytes())?)
@@ -142,6 +157,9 @@ async fn attempt(
         let result = response.as_mut().poll(cx);
         let source = exchange.source.borrow();
         match result {
+            _ if source.exceeds_limit() => {
+                return Poll::Ready(Err(Setback::Client(Failure::BodyTooLarge)));
+            }
             Poll::Ready(Ok(response)) => return Poll::Ready(Ok(response)),
             _ if source.has_failed => return Poll::Ready(Err(Setback::Client(Failure::BadBody))),
             Poll::Ready(Err(broken)) => return Poll::Ready(Err(Setback::Broken(broken))),

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker, ready};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 
-use super::{Exchange, headers};
+use super::{Exchange, Failure, headers};
 use crate::inbound::{BoxError, Inbound};
 use crate::limits::REPLAY_BYTES;
 use crate::routing::Edits;
@@ -31,6 +31,8 @@ pub(super) struct Source {
     waiting: Option<Waker>,
     to_http2: bool,
     received: u64,
+    /// The rule's `max-body`.
+    limit: Option<u64>,
     /// The rule's header edits. Edited fields are removed from trailers, so that trailers cannot undo the edits.
     edits: Option<Edits>,
     pub has_failed: bool,
@@ -41,6 +43,16 @@ impl Source {
         self.is_replayable = true;
         self.length = if body.is_end_stream() { Some(0) } else { body.size_hint().exact() };
         self.body = Some(body).filter(|body| !body.is_end_stream());
+    }
+
+    /// Limits the body's size. Fails if its announced length is already too large.
+    pub fn limit_to(&mut self, bytes: u64) -> Result<(), Failure> {
+        self.limit = Some(bytes);
+        if self.length > self.limit { Err(Failure::BodyTooLarge) } else { Ok(()) }
+    }
+
+    pub fn exceeds_limit(&self) -> bool {
+        self.limit.is_some_and(|limit| self.received > limit)
     }
 
     /// Records the backend's protocol and the rule's header edits.
@@ -104,6 +116,10 @@ impl Source {
             self.body = None;
         }
         self.received += frame.data_ref().map_or(0, Bytes::len) as u64;
+        if self.exceeds_limit() {
+            (self.body, self.has_failed) = (None, true);
+            return Poll::Ready(Some(Err(())));
+        }
         self.end_at_length();
         match frame.data_ref() {
             Some(data)

@@ -4,17 +4,22 @@ use std::net::{Ipv6Addr, SocketAddr};
 
 use http::header::{CONTENT_LENGTH, EXPECT, HOST, TRANSFER_ENCODING};
 use http::request::Parts;
+use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Version};
 
 use super::{Failure, upgrade};
 use crate::connection::Head;
 use crate::limits::HEADER_BYTES;
+use crate::routing::{Origin, Variables};
 
 /// The values extracted from a valid request.
+#[derive(Clone)]
 pub(super) struct Valid {
     /// The host with its port, as the client has sent it.
     pub host: HeaderValue,
     name_length: usize,
+    /// The target before any rewrite.
+    target: Option<PathAndQuery>,
     /// The protocols to which the client offers to switch.
     pub upgrade: Option<HeaderValue>,
     /// Whether an HTTP/1.1 client waits for status 100 before it sends the body.
@@ -22,6 +27,16 @@ pub(super) struct Valid {
 }
 
 impl Valid {
+    pub fn variables<'a>(&'a self, origin: &'a Origin) -> Variables<'a> {
+        let authority = self.host.as_bytes();
+        Variables {
+            origin,
+            host: &authority[..self.name_length],
+            authority,
+            target: self.target.as_ref(),
+        }
+    }
+
     /// The host without its port and its final dot.
     pub fn host_name(&self) -> &str {
         std::str::from_utf8(&self.host.as_bytes()[..self.name_length]).unwrap_or_default()
@@ -82,6 +97,7 @@ pub(super) fn request(
     Ok(Valid {
         host,
         name_length,
+        target: parts.uri.path_and_query().cloned(),
         upgrade: upgrade::offered(headers).filter(|_| is_http11),
         awaits_continue: is_http11 && !is_empty && expectation.is_some(),
     })

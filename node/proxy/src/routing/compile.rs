@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::config::{ListenerProtocol, ListenerSpec, RuleSpec};
+use holdfast_schema::config::{ErrorPage, HttpOptions, ListenerProtocol, ListenerSpec, RuleSpec};
 use holdfast_schema::proxy::{MAX_UNUSABLE_BACKENDS, ProxyConfig, ProxyGroup};
 use http::{HeaderValue, StatusCode};
 use ring::hmac;
@@ -16,20 +16,26 @@ use ring::hmac;
 use super::cookie::Cookie;
 use super::edits::Edits;
 use super::group::{Backend, BackendState, Group};
-use super::path::PathCondition;
+use super::matcher::Matcher;
+use super::prefixes::AccessList;
 use super::redirect::Redirect;
+use super::restrictions::{Inherited, Restrictions};
+use super::rewrite::Rewrite;
+use super::trust::Trust;
 use super::usability::Usability;
 use super::{Action, Listener, Report, Routing, Rule, Target, Timeouts, derive, leading};
 use crate::access_log::AccessLogs;
+use crate::files::Files;
 use crate::metrics::{Metrics, NO_RULE};
 use crate::tls::TlsConfigs;
 
 pub(crate) struct Compiler {
     metrics: Arc<Metrics>,
     logs: AccessLogs,
+    files: Files,
     tls: TlsConfigs,
-    /// The last usable version of each listener.
-    specs: BTreeMap<String, ListenerSpec>,
+    /// The last usable version of each listener. Its matcher is kept, because regular expressions are slow to compile.
+    specs: BTreeMap<String, (ListenerSpec, Arc<Matcher>)>,
     groups: BTreeMap<String, Arc<Group>>,
     /// The state of each backend. A removed backend keeps its entry until its last request has ended.
     backends: BTreeMap<BackendId, Weak<BackendState>>,
@@ -46,10 +52,16 @@ struct Common<'a> {
 }
 
 impl Compiler {
-    pub fn new(metrics: Arc<Metrics>, logs: AccessLogs, probe_interval: Duration) -> Compiler {
+    pub fn new(
+        metrics: Arc<Metrics>,
+        logs: AccessLogs,
+        files: Files,
+        probe_interval: Duration,
+    ) -> Compiler {
         Compiler {
             metrics,
             logs,
+            files,
             tls: TlsConfigs::default(),
             specs: BTreeMap::new(),
             groups: BTreeMap::new(),
@@ -78,21 +90,29 @@ impl Compiler {
 
         let mut routing = Routing { lips: config.lips.clone(), fronts: BTreeMap::new() };
         for spec in config.listeners.iter().filter(|spec| spec.protocol.is_proxied()) {
-            let (spec, listener) = match self.listener(spec, &common) {
+            let matcher = match old_specs.get(&spec.name) {
+                Some((old, matcher)) if old == spec => Ok(matcher.clone()),
+                _ => Matcher::new(&spec.options.http.rules).map(Arc::new),
+            };
+            let (spec, listener) = match matcher
+                .and_then(|matcher| self.listener(spec, matcher, &common))
+            {
                 Ok(listener) => (spec, listener),
                 Err(error) => {
                     problems.push(format!("listener `{}` was not applied: {error:#}", spec.name));
-                    let Some(old) = old_specs.get(&spec.name) else { continue };
+                    let Some((old, matcher)) = old_specs.get(&spec.name) else { continue };
                     for (name, group) in
                         old.groups().iter().filter_map(|name| old_groups.get_key_value(*name))
                     {
                         self.groups.entry(name.clone()).or_insert_with(|| group.clone());
                     }
-                    let Ok(listener) = self.listener(old, &common) else { continue };
+                    let Ok(listener) = self.listener(old, matcher.clone(), &common) else {
+                        continue;
+                    };
                     (old, listener)
                 }
             };
-            self.specs.insert(spec.name.clone(), spec.clone());
+            self.specs.insert(spec.name.clone(), (spec.clone(), listener.matcher.clone()));
             let fronts = routing.fronts.entry(spec.vip).or_default();
             let position = if spec.options.ports.is_none() { 0 } else { fronts.len() };
             fronts.insert(position, (spec.ports(), Arc::new(listener)));
@@ -103,6 +123,11 @@ impl Compiler {
         }
         self.logged_problems.clone_from(&problems);
         (routing, problems)
+    }
+
+    /// Reads the changed files, and returns the problems of the last configuration and of its files.
+    pub fn reload_files(&self) -> Vec<String> {
+        [self.logged_problems.clone(), self.files.reload()].concat()
     }
 
     pub fn requests_by_backend(&self) -> BTreeMap<BackendId, u32> {
@@ -185,27 +210,68 @@ impl Compiler {
         Arc::new(group)
     }
 
-    fn listener(&self, spec: &ListenerSpec, common: &Common) -> anyhow::Result<Listener> {
+    fn listener(
+        &self,
+        spec: &ListenerSpec,
+        matcher: Arc<Matcher>,
+        common: &Common,
+    ) -> anyhow::Result<Listener> {
         let http = &spec.options.http;
         let metrics = self.metrics.listener(&spec.name);
         let log = self.logs.listener(spec, &metrics);
+        let (trust, variables) = (Trust::new(http)?, http.header_variables);
+        let identity = identity_edits(http, trust.as_ref())?;
+        let inherited = Inherited {
+            name: &spec.name,
+            options: &http.request,
+            list: AccessList::new(&spec.options.allow, &spec.options.deny).map(Arc::new),
+            identity_edits: &identity,
+            secret: &common.secret,
+            files: &self.files,
+            target: &|name| {
+                Target::new(
+                    self.groups.get(name).map(|group| (group.clone(), 1)).into_iter().collect(),
+                )
+            },
+        };
         let rule = |rule: &RuleSpec, label: String| -> anyhow::Result<Rule> {
-            let request = Edits::default()
-                .then(&http.remove_request_headers, &http.set_request_headers)?
-                .then(&rule.remove_request_headers, &rule.set_request_headers)?;
+            let restrictions = Restrictions::new(&inherited, rule, &label)?.map(Box::new);
+            let copied =
+                restrictions.iter().flat_map(|all| &all.forward).flat_map(|auth| &auth.copied);
+            let request = (identity.clone())
+                .then(&copied.map(ToString::to_string).collect::<Vec<_>>(), &[], false)?
+                .then(&http.remove_request_headers, &http.set_request_headers, variables)?
+                .then(&rule.remove_request_headers, &rule.set_request_headers, variables)?;
             let response = Edits::default()
-                .then(&http.remove_response_headers, &http.set_response_headers)?
-                .then(&rule.remove_response_headers, &rule.set_response_headers)?;
+                .then(&http.remove_response_headers, &http.set_response_headers, variables)?
+                .then(&rule.remove_response_headers, &rule.set_response_headers, variables)?;
+            let pages =
+                rule.request.error_pages.iter().chain(&http.request.error_pages).map(|text| {
+                    let page = ErrorPage::parse(text)
+                        .with_context(|| format!("{text:?} is not an error page"))?;
+                    Ok((page.statuses, page.content_type, self.files.page(page.file)?))
+                });
             let idle_ms = rule.idle_timeout_ms.unwrap_or(spec.idle_timeout_ms);
             let response_ms = rule.response_timeout_ms.or(http.response_timeout_ms);
             Ok(Rule {
                 idle_timeout: millis(idle_ms),
                 response_timeout: millis(response_ms.unwrap_or(idle_ms)),
-                hosts: rule.hosts.clone(),
-                path: match &rule.path_start {
-                    Some(start) => PathCondition::start(start),
-                    None => PathCondition::new(rule.path.as_deref(), rule.path_prefix.as_deref()),
-                },
+                connect_timeout: millis(
+                    rule.connect_timeout_ms.unwrap_or(http.connect_timeout_ms()),
+                ),
+                restrictions,
+                rewrite: rule
+                    .rewrite
+                    .as_ref()
+                    .map(|target| Rewrite::new(rule, target))
+                    .transpose()?,
+                error_pages: pages.collect::<anyhow::Result<_>>()?,
+                retry_status: rule
+                    .request
+                    .retry_status
+                    .as_ref()
+                    .or(http.request.retry_status.as_ref())
+                    .cloned(),
                 action: self.action(spec, rule, common)?,
                 request_edits: request,
                 response_edits: response,
@@ -226,13 +292,15 @@ impl Compiler {
             protocol: spec.protocol,
             rules: rules.collect::<anyhow::Result<_>>()?,
             default,
+            matcher,
+            trust,
+            terminates_tls: crate::tls::terminates(spec),
             scheduler: spec.options.scheduler,
             hash_key: leading(&derive(&common.secret, "scheduler", &[])),
             backend_port: spec.options.backend_port,
             client_address: spec.options.client_address,
             timeouts: Timeouts {
                 header: millis(http.header_timeout_ms()),
-                connect: millis(http.connect_timeout_ms()),
                 idle: millis(spec.idle_timeout_ms),
             },
             cookie: http.cookie.map(|mode| Cookie::new(mode, spec, &common.secret)).transpose()?,
@@ -274,6 +342,18 @@ impl Compiler {
         };
         Ok(Action::Forward(Target::new(shares)))
     }
+}
+
+/// The edits that keep clients from forging the headers in which backends expect their user name or address.
+fn identity_edits(http: &HttpOptions, trust: Option<&Trust>) -> anyhow::Result<Edits> {
+    let names = http.request_options().flat_map(|options| &options.forward_auth_headers);
+    let mut names: Vec<String> = names.map(|name| name.to_ascii_lowercase()).collect();
+    // Authentication servers and public rules need the client's own credentials.
+    names.retain(|name| name != "authorization" && name != "cookie");
+    names.sort_unstable();
+    names.dedup();
+    let address = trust.and_then(Trust::address_header).map(|name| format!("{name}: {{client}}"));
+    Edits::default().then(&names, address.as_slice(), true)
 }
 
 fn millis(millis: u32) -> Duration {

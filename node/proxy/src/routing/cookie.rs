@@ -8,7 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use holdfast_schema::config::{CookieMode, ListenerProtocol, ListenerSpec};
+use holdfast_schema::config::{CookieMode, ListenerProtocol, ListenerSpec, SameSite};
 use http::header::{COOKIE, Entry as HeaderEntry, SET_COOKIE};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use ring::hmac;
@@ -78,9 +78,15 @@ impl Cookie {
         anyhow::ensure!(name.parse::<HeaderName>().is_ok(), "{name:?} is not a cookie name");
         let lifetime_seconds = listener.options.http.cookie_lifetime_ms.map(|ms| ms.div_ceil(1000));
         let mut attributes = "; Path=/; HttpOnly".to_owned();
-        if listener.protocol == ListenerProtocol::Https {
+        let same_site = listener.options.http.cookie_same_site;
+        if listener.protocol == ListenerProtocol::Https || same_site == Some(SameSite::None) {
             attributes.push_str("; Secure");
         }
+        attributes.extend(same_site.map(|value| match value {
+            SameSite::Strict => "; SameSite=Strict",
+            SameSite::Lax => "; SameSite=Lax",
+            SameSite::None => "; SameSite=None",
+        }));
         attributes.extend(lifetime_seconds.map(|seconds| format!("; Max-Age={seconds}")));
         let key = hmac::Key::new(hmac::HMAC_SHA256, &derive(secret, "cookie", &[]));
         Ok(Cookie { mode, name, lifetime_seconds, attributes, key })

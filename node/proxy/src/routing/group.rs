@@ -34,7 +34,7 @@ pub(crate) struct Group {
 
 pub(crate) struct Backend {
     pub spec: ProxyBackend,
-    pub(super) group: String,
+    pub group: String,
     /// Identifies the backend in cookies and in hashes. It is pseudorandom and the same on every proxy.
     pub(super) tag: [u8; 8],
     pub(super) state: Arc<BackendState>,

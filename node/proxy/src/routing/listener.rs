@@ -6,21 +6,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_schema::config::{ClientAddress, ListenerProtocol, Scheduler};
+use holdfast_schema::config::{ClientAddress, ListenerProtocol, NumberSet, Scheduler};
 use http::{HeaderValue, StatusCode};
 
 use super::cookie::Cookie;
 use super::edits::Edits;
-use super::path::{self, PathCondition};
+use super::matcher::Matcher;
 use super::redirect::Redirect;
-use super::{Backend, Target};
+use super::rewrite::Rewrite;
+use super::trust::Trust;
+use super::{Backend, Restrictions, Subject, Target, path};
 use crate::access_log::ListenerLog;
+use crate::files::File;
 use crate::metrics::{ListenerMetrics, RuleMetrics};
 use crate::tls::ListenerTls;
 
 pub(crate) struct Listener {
     pub protocol: ListenerProtocol,
     pub(super) rules: Vec<Rule>,
+    pub(super) matcher: Arc<Matcher>,
+    pub trust: Option<Trust>,
     /// Applies to the requests that match no rule.
     pub default: Rule,
     pub scheduler: Scheduler,
@@ -30,6 +35,8 @@ pub(crate) struct Listener {
     pub timeouts: Timeouts,
     pub cookie: Option<Cookie>,
     pub gzip: bool,
+    pub terminates_tls: bool,
+    /// `None` also while the listener has no usable certificate.
     pub tls: Option<Arc<ListenerTls>>,
     pub(super) challenges: Arc<BTreeMap<String, String>>,
 }
@@ -37,14 +44,17 @@ pub(crate) struct Listener {
 #[derive(Clone, Copy)]
 pub(crate) struct Timeouts {
     pub header: Duration,
-    pub connect: Duration,
     pub idle: Duration,
 }
 
 pub(crate) struct Rule {
-    pub(super) hosts: Vec<String>,
-    pub(super) path: PathCondition,
+    pub restrictions: Option<Box<Restrictions>>,
+    pub rewrite: Option<Rewrite>,
+    /// The statuses, the media type and the file of each page.
+    pub(super) error_pages: Vec<(NumberSet, &'static str, Arc<File>)>,
+    pub retry_status: Option<NumberSet>,
     pub action: Action,
+    pub connect_timeout: Duration,
     pub idle_timeout: Duration,
     pub response_timeout: Duration,
     pub request_edits: Edits,
@@ -80,23 +90,26 @@ impl Listener {
         index.0.map_or(&self.default, |index| &self.rules[index])
     }
 
-    /// Finds the rule for a host name without a port, and a path as the client sent it.
+    /// Finds the rule for a request or a connection.
     ///
     /// Returns `None` if different interpretations of the path lead to different treatment, because the request could
     /// then evade a rule. If all matching rules forward it identically, the last rule applies, so that
     /// `/static/../account` does not receive the response headers of `/static`.
-    pub fn find_rule(&self, host: &str, path: &str) -> Option<RuleIndex> {
-        let first = self.rules.iter().position(|rule| rule.matches_host(host));
-        if first.is_none_or(|index| matches!(self.rules[index].path, PathCondition::Any)) {
-            return Some(RuleIndex(first));
+    pub fn find_rule(&self, subject: &Subject) -> Option<RuleIndex> {
+        if self.rules.is_empty() {
+            return Some(RuleIndex::DEFAULT);
         }
-        let find = |path: &[u8]| {
-            let matches = |rule: &Rule| rule.path.matches(path) && rule.matches_host(host);
-            RuleIndex(self.rules.iter().position(matches))
-        };
-        path::agreed(path.as_bytes(), find, |one, other| {
+        let path = subject.request.map_or("/", |request| request.uri.path());
+        let find = |path: &[u8]| RuleIndex(self.matcher.first(subject, path));
+        let agreed = path::agreed(path.as_bytes(), find, |one, other| {
             let later = RuleIndex(one.0.zip(other.0).map(|(one, other)| one.max(other)));
             (one == other || self.rule(one).forwards_like(self.rule(other))).then_some(later)
+        });
+        // A path with too many readings is harmless if no rule would compare it.
+        agreed.or_else(|| {
+            let rules = &self.matcher.rules;
+            let first = rules.iter().position(|rule| rule.hold_except_path(subject));
+            first.is_none_or(|index| rules[index].ignore_path()).then_some(RuleIndex(first))
         })
     }
 
@@ -123,21 +136,19 @@ impl Rule {
         let (Action::Forward(own), Action::Forward(others)) = (&self.action, &other.action) else {
             return false;
         };
-        own.has_groups_of(others) && self.request_edits == other.request_edits
+        own.has_groups_of(others)
+            && self.request_edits == other.request_edits
+            && self.restrictions == other.restrictions
+            && self.rewrite.is_none()
+            && other.rewrite.is_none()
     }
 
-    fn matches_host(&self, host: &str) -> bool {
-        self.hosts.is_empty() || self.hosts.iter().any(|pattern| host_matches(pattern, host))
-    }
-}
-
-fn host_matches(pattern: &str, host: &str) -> bool {
-    let host = host.as_bytes();
-    match pattern.strip_prefix('*').map(str::as_bytes) {
-        Some(suffix) => {
-            host.len() > suffix.len()
-                && host[host.len() - suffix.len()..].eq_ignore_ascii_case(suffix)
-        }
-        None => host.eq_ignore_ascii_case(pattern.as_bytes()),
+    /// The type and the content of the page for a status that the proxy generates.
+    pub fn error_page(&self, status: StatusCode) -> Option<(HeaderValue, Bytes)> {
+        let mut pages =
+            self.error_pages.iter().filter(|(statuses, ..)| statuses.contains(status.as_u16()));
+        pages.find_map(|(_, content_type, file)| {
+            Some((HeaderValue::from_static(content_type), file.page()?))
+        })
     }
 }

@@ -1,14 +1,21 @@
-//! Decides what happens to a request: which rule matches it, and which backend receives it. Nothing here does I/O.
+//! Decides what happens to a request: which rule matches it, and which backend receives it. No decision does I/O.
 
 mod compile;
+mod conditions;
 mod cookie;
 mod edits;
 mod group;
 mod listener;
+mod matcher;
 mod path;
+mod prefixes;
 mod redirect;
+mod restrictions;
+mod rewrite;
 mod target;
+mod trust;
 mod usability;
+mod variables;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,11 +25,16 @@ use holdfast_schema::config::NumberSet;
 use holdfast_schema::prefix::Prefix;
 
 pub(crate) use self::compile::Compiler;
+pub(crate) use self::conditions::Subject;
 pub(crate) use self::cookie::Presented;
 pub(crate) use self::edits::Edits;
 pub(crate) use self::group::{Backend, Group, Lease, Unavailable};
 pub(crate) use self::listener::{Action, Listener, Report, Rule, RuleIndex, Timeouts};
+pub(crate) use self::path::has_parent_segment;
+pub(crate) use self::redirect::Redirect;
+pub(crate) use self::restrictions::{BasicAuth, ForwardAuth, Restrictions};
 pub(crate) use self::target::{Selection, Target};
+pub(crate) use self::variables::{Origin, Variables};
 
 /// One configuration, in the form in which requests use it.
 #[derive(Default)]

@@ -75,6 +75,12 @@ pub(super) fn agreed<T>(
     readings.try_fold(first, |merged, reading| merge(merged, decide(&read(path, reading))))
 }
 
+/// Whether any reading of a path has the segment `..`.
+pub(crate) fn has_parent_segment(path: &str) -> bool {
+    let decoded: Cow<[u8]> = percent_decode(path.as_bytes()).into();
+    decoded.split(|byte| b"/\\;".contains(byte)).any(|segment| segment == b"..")
+}
+
 /// The bits that can change the reading of a path.
 fn relevant_bits(path: &[u8]) -> u8 {
     let has = |text: &[u8]| path.windows(text.len()).any(|part| part.eq_ignore_ascii_case(text));

@@ -1,10 +1,13 @@
 //! Builds the status and the `Location` of a redirect.
 
 use anyhow::Context as _;
-use http::{HeaderValue, Method, StatusCode, Uri};
+use holdfast_schema::config::Template;
+use http::{HeaderValue, Method, StatusCode};
+
+use super::variables::{self, Variables};
 
 pub(crate) struct Redirect {
-    template: String,
+    template: Template,
     status: Option<StatusCode>,
 }
 
@@ -20,7 +23,7 @@ impl Redirect {
             ("https", port) => format!("https://{{host}}:{port}{{path}}{{query}}"),
             _ => target.to_owned(),
         };
-        Ok(Redirect { template, status })
+        Ok(Redirect { template: variables::template(&template)?, status })
     }
 
     pub fn status(&self, method: &Method) -> StatusCode {
@@ -31,25 +34,10 @@ impl Redirect {
         })
     }
 
-    /// Fills in the template. Placeholders in the client's text are not expanded.
-    pub fn location(&self, host: &str, uri: &Uri) -> Option<HeaderValue> {
-        let mut pieces = self.template.split('{');
-        let mut location = pieces.next()?.to_owned();
-        for piece in pieces {
-            match piece.split_once('}') {
-                Some(("host", rest)) => location.extend([host, rest]),
-                // The target `*` of OPTIONS would become part of the host name.
-                Some(("path", rest)) if uri.path() == "*" => location.extend(["/", rest]),
-                Some(("path", rest)) => location.extend([uri.path(), rest]),
-                Some(("query", rest)) => {
-                    location.extend(uri.query().into_iter().flat_map(|query| ["?", query]));
-                    location.push_str(rest);
-                }
-                _ => location.extend(["{", piece]),
-            }
-        }
+    pub fn location(&self, variables: Variables) -> Option<HeaderValue> {
+        let mut location = variables.in_url(&self.template);
         // Prevent an open redirect: browsers interpret `//name` and `/\name` as another host.
-        if location.starts_with('/') && !self.template.starts_with("//") {
+        if location.starts_with('/') {
             location = format!("/{}", location.trim_start_matches(['/', '\\']));
         }
         HeaderValue::try_from(location).ok()

@@ -75,6 +75,36 @@ impl Target {
         Some(Selection { group, named, scheduler, hash, tried: Vec::new() })
     }
 
+    /// The backends that a request may get. `hashed` is the client if its hash is known and decides.
+    pub fn candidates(
+        &self,
+        listener: &Listener,
+        hashed: Option<SocketAddr>,
+        cookie: &Presented,
+    ) -> Vec<Arc<Backend>> {
+        let named = self.named_by(cookie);
+        if let Some((_, Some(backend))) = named {
+            return vec![backend.clone()];
+        }
+        if let Some(client) =
+            hashed.filter(|_| self.shares.len() == 1 || listener.scheduler == Scheduler::SourceHash)
+        {
+            let lease = self
+                .select(listener, client, cookie, &[])
+                .and_then(|selection| selection.lease().ok());
+            return lease.iter().map(|lease| Arc::clone(lease)).collect();
+        }
+        let shares = self.shares.iter();
+        let groups = shares.filter(|(group, weight)| {
+            named.map_or(*weight > 0, |(named, _)| Arc::ptr_eq(group, named))
+        });
+        groups
+            .flat_map(|(group, _)| &group.backends)
+            .filter(|backend| backend.spec.weight > 0)
+            .cloned()
+            .collect()
+    }
+
     /// Finds the most recent backend in `bound` that is in one of the groups and still serves its existing clients.
     fn bound_to(&self, bound: &[BackendId]) -> Option<(&Arc<Group>, Option<&Arc<Backend>>)> {
         bound.iter().rev().find_map(|id| {

@@ -1,6 +1,7 @@
 //! Starts the worker threads and controls them.
 
 mod accept;
+mod handle;
 mod shared;
 mod worker;
 
@@ -17,10 +18,12 @@ use holdfast_schema::cluster::BackendId;
 use holdfast_schema::proxy::ProxyConfig;
 use parking_lot::Mutex;
 
+pub use self::handle::Handle;
 pub(crate) use self::shared::{Shared, Slot};
 pub(crate) use self::worker::Worker;
 use self::worker::{Command, Mailbox};
 use crate::access_log::AccessLogs;
+use crate::files::Files;
 use crate::limits::Limits;
 use crate::metrics::Metrics;
 use crate::routing::Compiler;
@@ -34,6 +37,8 @@ pub struct Options {
     pub limits: Limits,
     /// The directory for the files of access logs.
     pub log_dir: PathBuf,
+    /// The directory with password files and error pages.
+    pub files_dir: PathBuf,
 }
 
 impl Default for Options {
@@ -42,6 +47,7 @@ impl Default for Options {
             threads: std::thread::available_parallelism().map_or(1, usize::from),
             limits: Limits::default(),
             log_dir: "/var/log/holdfast-proxy".into(),
+            files_dir: "/etc/holdfast-proxy".into(),
         }
     }
 }
@@ -78,7 +84,12 @@ impl Server {
         let logs = AccessLogs::start(options.log_dir)?;
         let mut server = Server {
             shared: Arc::new(Shared::new(threads, options.limits, metrics.clone())),
-            compiler: Mutex::new(Compiler::new(metrics, logs, options.limits.probe_interval)),
+            compiler: Mutex::new(Compiler::new(
+                metrics,
+                logs,
+                Files::new(options.files_dir),
+                options.limits.probe_interval,
+            )),
             unused_listener: Mutex::new(Some(listener)),
             mailboxes: Vec::new(),
             threads: Vec::new(),
@@ -104,6 +115,18 @@ impl Server {
             let _ = self.mailboxes[0].send(Command::Accept(listener, self.mailboxes.clone()));
         }
         problems
+    }
+
+    /// Reads the password files and error pages that have changed. Returns the problems of the configuration and files.
+    pub fn reload_files(&self) -> Vec<String> {
+        let problems = self.compiler.lock().reload_files();
+        self.shared.metrics.set_config_problems(problems.len());
+        problems
+    }
+
+    /// Returns a handle for other tasks.
+    pub fn handle(&self) -> Handle {
+        Handle(self.shared.clone())
     }
 
     /// Asks clients to close their connections, and closes those that remain after `deadline`.

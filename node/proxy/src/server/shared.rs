@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::limits::{EXCESS_CONNECTIONS, Limits};
 use crate::metrics::Metrics;
+use crate::rates::Rates;
 use crate::routing::Routing;
 
 /// The longest drain. Longer times are clamped, so that the deadline cannot overflow.
@@ -22,6 +24,11 @@ pub(crate) struct Shared {
     pub metrics: Arc<Metrics>,
     pub accepted: AtomicU64,
     pub requests: AtomicUsize,
+    pub rates: Rates,
+    /// The origin of the times in `rates`.
+    pub started: Instant,
+    /// Limits the threads that compute password hashes.
+    pub password_checks: Arc<Semaphore>,
     /// The number of open connections of each worker.
     connections: Vec<AtomicUsize>,
     /// Whether `drain` has a value. Requests check this flag to avoid the lock.
@@ -58,6 +65,9 @@ impl Shared {
             metrics,
             accepted: AtomicU64::new(0),
             requests: AtomicUsize::new(0),
+            rates: Rates::default(),
+            started: Instant::now(),
+            password_checks: Arc::new(Semaphore::new((workers / 2).max(1))),
             connections: (0..workers).map(|_| AtomicUsize::new(0)).collect(),
             draining: AtomicBool::new(false),
             drain: Mutex::new(None),

@@ -1,8 +1,9 @@
-//! Terminates TLS for an `https` listener.
+//! Terminates TLS for an `https` or `tls` listener.
 
 use std::io;
 use std::sync::Arc;
 
+use holdfast_schema::config::{ListenerProtocol, ListenerSpec};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::time_provider::DefaultTimeProvider;
 use rustls::{HandshakeKind, ServerConfig};
@@ -20,7 +21,7 @@ use crate::metrics::{Handshake, ListenerMetrics};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClientPolicy(Option<[u8; 32]>);
 
-/// The TLS configuration of one `https` listener.
+/// The TLS configuration of one listener.
 pub struct ListenerTls {
     config: Arc<ServerConfig>,
     selection: Arc<Selection>,
@@ -33,13 +34,20 @@ impl ListenerTls {
     /// Returns `previous` if it has these settings, and otherwise a new configuration.
     pub(super) fn update(
         previous: Option<&Arc<ListenerTls>>,
-        name: &str,
+        spec: &ListenerSpec,
         certificates: Vec<Arc<Certificate>>,
         authority: Option<Arc<Authority>>,
         secret: &str,
     ) -> Result<Arc<ListenerTls>, String> {
         let policy = ClientPolicy(authority.as_ref().map(|authority| authority.fingerprint));
+        let protocols: Vec<Vec<u8>> = match spec.protocol {
+            ListenerProtocol::Tls => {
+                spec.options.http.alpn.iter().map(|name| name.as_str().into()).collect()
+            }
+            _ => ["h2", "http/1.1", "http/1.0"].map(Vec::from).into(),
+        };
         if let Some(previous) = previous
+            && previous.config.alpn_protocols == protocols
             && previous.policy == policy
             && previous.secret == secret
             && previous
@@ -64,11 +72,11 @@ impl ListenerTls {
             .map_err(|error| error.to_string())?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(selection.clone());
-        config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
+        config.alpn_protocols = protocols;
         config.ignore_client_order = true;
         // A client's next connection usually reaches another proxy, so a local session cache would rarely be hit.
         config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.ticketer = Arc::new(Tickets::new(secret, name, policy.0));
+        config.ticketer = Arc::new(Tickets::new(secret, &spec.name, policy.0));
         let (config, secret) = (Arc::new(config), secret.to_owned());
         Ok(Arc::new(ListenerTls { config, selection, policy, certificates, secret }))
     }

@@ -2,6 +2,7 @@
 
 mod backend;
 mod certificates;
+mod client;
 mod hello;
 mod listener;
 mod selection;
@@ -19,6 +20,7 @@ use rustls::crypto::CryptoProvider;
 
 pub use backend::BackendTls;
 use certificates::{Authority, Cache, Certificate};
+pub(crate) use client::ClientCertificate;
 pub use hello::{HelloError, MAX_HELLO_BYTES, read_server_name};
 pub use listener::{ClientPolicy, ListenerTls};
 
@@ -35,6 +37,11 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     });
     Arc::new(provider)
 });
+
+/// Whether the proxy decrypts the listener's connections.
+pub(crate) fn terminates(listener: &ListenerSpec) -> bool {
+    listener.protocol == ListenerProtocol::Https || !listener.options.http.certificates.is_empty()
+}
 
 /// The current TLS configurations. An update rebuilds only the changed ones, because updates are frequent: every change
 /// of a backend's health causes one.
@@ -58,7 +65,7 @@ impl TlsConfigs {
         problems.extend(self.authorities.problems("CA"));
 
         let mut listeners = BTreeMap::new();
-        for spec in config.listeners.iter().filter(|l| l.protocol == ListenerProtocol::Https) {
+        for spec in config.listeners.iter().filter(|listener| terminates(listener)) {
             match self.build_listener(spec, &config.secret.0) {
                 Ok(tls) => drop(listeners.insert(spec.name.clone(), tls)),
                 Err(cause) => {
@@ -98,10 +105,10 @@ impl TlsConfigs {
             self.authorities.get(name).ok_or_else(|| format!("its CA {name} is not available"))
         });
         let previous = self.listeners.get(&spec.name);
-        ListenerTls::update(previous, &spec.name, certificates, authority.transpose()?, secret)
+        ListenerTls::update(previous, spec, certificates, authority.transpose()?, secret)
     }
 
-    /// Returns the configuration of an `https` listener, unless it lacks a usable certificate or its CA.
+    /// Returns the configuration of a listener that terminates TLS, unless it lacks a usable certificate or its CA.
     pub fn listener(&self, name: &str) -> Option<Arc<ListenerTls>> {
         self.listeners.get(name).cloned()
     }

@@ -52,7 +52,7 @@ async fn forwarded_request_is_logged_with_all_fields() {
         "status": 200, "backend_status": 200, "request_length": request.len(),
         "body_bytes_sent": response.body.len(), "method": "POST", "host": "example.com",
         "uri": "/api/x?q=%22", "protocol": "HTTP/1.1", "referer": "http://example.org/",
-        "user_agent": "a\"b\\\t\u{c3}\u{a9}", "error": null, "error_detail": null,
+        "user_agent": "a\"b\\\t\u{c3}\u{a9}", "error": null, "error_detail": null, "request_id": null,
     });
     let line = assert_logged(&proxy, 0, expected).await;
     let [backend, whole] =
@@ -227,4 +227,19 @@ async fn response_is_complete_at_its_length_before_its_stream_ends() {
     assert_eq!(soon(body.data()).await.unwrap().unwrap(), "ok");
     up.send_reset(h2::Reason::CANCEL);
     assert_logged(&proxy, 1, json!({"status": 200, "error": null})).await;
+}
+
+#[tokio::test]
+async fn line_has_the_real_client_and_the_request_id() {
+    let keys = "access-log = 'files'\ntrusted-proxies = ['198.51.100.0/24']\ndeny = ['10.0.0.1']
+        header-variables = true\nset-response-headers = ['ID: {request-id}']";
+    let proxy = Proxy::start(site([], keys));
+    let response = proxy.get("/", &["X-Forwarded-For: 10.0.0.1"]).await;
+    let id = response.field("id").unwrap();
+    assert_logged(
+        &proxy,
+        0,
+        json!({"client_address": "10.0.0.1", "request_id": id, "error": "denied"}),
+    )
+    .await;
 }

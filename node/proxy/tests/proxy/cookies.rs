@@ -181,3 +181,12 @@ async fn application_cookie_is_prefixed_and_restored() {
     let substitute = proxy.get("/", &[&cookie(&login)]).await.backend();
     assert_kept(&proxy, "/", &cookie(&login), &substitute).await;
 }
+
+#[tokio::test]
+async fn same_site_none_implies_secure() {
+    for (value, end) in [("lax", "HttpOnly; SameSite=Lax"), ("none", "; Secure; SameSite=None")] {
+        let keys = format!("cookie = 'insert'\ncookie-same-site = '{value}'");
+        let proxy = Proxy::start(crate::support::site([Echo::start("a").await.spec()], &keys));
+        assert!(proxy.get("/", &[]).await.field("set-cookie").unwrap().ends_with(end));
+    }
+}

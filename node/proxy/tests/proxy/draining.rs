@@ -95,7 +95,12 @@ async fn handover_under_load_fails_no_request() {
     let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, logs) = (socket.local_addr().unwrap(), tempfile::tempdir().unwrap());
     let start = || {
-        let options = Options { threads: 2, limits: grace(LONG), log_dir: logs.path().into() };
+        let options = Options {
+            threads: 2,
+            limits: grace(LONG),
+            log_dir: logs.path().into(),
+            ..Options::default()
+        };
         let server = Server::start(socket.try_clone().unwrap(), options).unwrap();
         server.apply(config([echo.spec()]));
         server

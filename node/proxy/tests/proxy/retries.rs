@@ -199,3 +199,22 @@ async fn idle_connections_of_all_backends_share_one_limit() {
     }
     assert_eq!((b.connections(), a.connections()), (1, 3));
 }
+
+#[tokio::test]
+async fn listed_status_retries_only_idempotent_requests() {
+    let backends = [Scripted::start().await, Scripted::start().await];
+    let proxy = Proxy::start(site(backends.iter().map(Scripted::spec), "retry-status = '502-503'"));
+    for (method, statuses) in
+        [("PUT", &[503, 200][..]), ("PUT", &[503, 502]), ("PUT", &[500]), ("POST", &[503])]
+    {
+        let mut client = proxy.connect().await;
+        client.send(format!("{method} / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi")).await;
+        for status in statuses {
+            let mut server = tokio::select! { one = backends[0].accept() => one, other = backends[1].accept() => other };
+            assert_eq!(server.message().await.text(), "hi");
+            server.send(format!("HTTP/1.0 {status} X\r\nContent-Length: 3\r\n\r\n{status}")).await;
+        }
+        assert_eq!(client.message().await.text(), statuses.last().unwrap().to_string());
+    }
+    assert_eq!(proxy.metric("retries_total", "web"), 2);
+}

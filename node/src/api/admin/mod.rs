@@ -10,6 +10,7 @@ mod config;
 pub mod directors;
 mod discovery;
 pub mod error;
+mod explain_request;
 mod history;
 mod inspect;
 pub mod key_support;

@@ -10,7 +10,7 @@ use axum::extract::rejection::BytesRejection;
 use holdfast_schema::admin::{ConfigChange, ErrorCode};
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::keys::{KEY_LEVEL, Key};
-use holdfast_schema::config::{GroupSpec, Settings};
+use holdfast_schema::config::{GroupSpec, Keys, ListenerSpec, RuleSpec, Settings};
 use serde_json::Value;
 
 use super::cluster::body;
@@ -42,6 +42,34 @@ impl Completer {
             self.any_omitted = true;
             new.set(key.name, current.get(key.name).as_ref());
         }
+    }
+
+    /// Keeps the rules that have newer keys. Rules have no identity, so the keys cannot be copied into a changed list.
+    fn complete_rules(
+        &self,
+        new: &mut ListenerSpec,
+        current: &ListenerSpec,
+    ) -> Result<(), ApiError> {
+        let (rules, current) = (&mut new.options.http.rules, &current.options.http.rules);
+        let Some(level) = self.client_level.filter(|_| rules != current) else { return Ok(()) };
+        let mut visible = current.clone();
+        for key in RuleSpec::section().keys().filter(|key| key.since > level) {
+            visible.iter_mut().for_each(|rule| _ = rule.set(key.name, None));
+        }
+        if visible == *rules {
+            rules.clone_from(current);
+        } else if visible != *current {
+            let message = format!(
+                "the rules of listener \"{}\" have keys that this client does not support",
+                new.name
+            );
+            return Err(ApiError::new(
+                ErrorCode::Precondition,
+                message,
+                "upgrade `holdfast` to change them",
+            ));
+        }
+        Ok(())
     }
 
     fn complete_group(&mut self, group: &mut GroupSpec, cluster: &ClusterState, json: &Value) {
@@ -93,6 +121,7 @@ impl SubmittedChange {
             // `cluster.listeners` lacks the keys that proxies apply.
             if let Some(current) = cluster.spec.listeners.iter().find(|l| l.name == listener.name) {
                 completer.complete(listener, current, &[&json["spec"]["listeners"][index]]);
+                completer.complete_rules(listener, current)?;
             }
         }
         for (index, group) in change.spec.groups.iter_mut().enumerate() {
@@ -134,6 +163,21 @@ mod tests {
         "unknown_session",
         "new_udp",
     ];
+
+    #[test]
+    fn older_client_cannot_drop_the_authentication_of_a_rule() {
+        let with_rule = |rule| {
+            let mut listener = ListenerSpec::default();
+            listener.options.http.rules = vec![parse_rule(rule).unwrap()];
+            listener
+        };
+        let completer = Completer { client_level: Some(5), any_omitted: false };
+        let (current, mut unchanged) =
+            (with_rule("path = '/a', basic-auth = 'staff'"), with_rule("path = '/a'"));
+        assert!(completer.complete_rules(&mut unchanged, &current).is_ok());
+        assert_eq!(unchanged, current);
+        assert!(completer.complete_rules(&mut with_rule("path = '/b'"), &current).is_err());
+    }
 
     /// A cluster whose listener has non-default options.
     fn cluster_with_options() -> ClusterState {

@@ -70,6 +70,7 @@ pub fn router(api: Api) -> Router {
         .route("/v1/sessions", get(sessions::list))
         .route("/v1/sessions/count", get(sessions::count))
         .route("/v1/explain", get(super::inspect::explain))
+        .route("/v1/explain/request", post(super::explain_request::explain))
         .route("/v1/captures", post(super::inspect::start_capture))
         .route("/v1/captures/read", post(super::inspect::read_capture))
         .route("/v1/persistence", get(persistence::list).delete(persistence::clear))

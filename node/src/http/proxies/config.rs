@@ -37,6 +37,7 @@ pub fn used_groups(listener: &ListenerSpec) -> Vec<&str> {
     let rules = &listener.options.http.rules;
     let receives = |group: &&str| {
         listener.group == *group
+            || listener.options.http.authentication_groups().any(|name| name == *group)
             || rules.iter().any(|rule| {
                 rule.group.as_deref() == Some(*group)
                     || rule.split.iter().any(|share| share.group == *group && share.weight > 0)
@@ -68,10 +69,13 @@ pub fn unsupported_key(spec: &ClusterSpec, level: u16) -> Option<UsedKey> {
     part.keys_above(level).into_iter().min_by_key(|key| std::cmp::Reverse(key.since))
 }
 
-/// Directors apply the access lists, which can be larger than the rest of the configuration.
+/// Directors apply the access lists, which can be larger than the rest of the configuration. Proxies need them only
+/// for the clients of trusted proxies.
 fn without_access_lists(listener: &ListenerSpec) -> ListenerSpec {
     let mut listener = listener.clone();
-    (listener.options.allow, listener.options.deny) = Default::default();
+    if listener.options.http.trusted_proxies.is_empty() {
+        (listener.options.allow, listener.options.deny) = Default::default();
+    }
     listener
 }
 

@@ -93,7 +93,7 @@ async fn converse(
                     let (demand, demanded) = watch::channel(Demand::of(&report));
                     let ended = tokio::select! {
                         error = receive(proxies, (&name, id), report, &mut reader, demand) => Err(error),
-                        last = send(proxies, (&name, &key), snapshots, &mut writer, demanded) => last,
+                        last = send(proxies, (&name, &key, id), snapshots, &mut writer, demanded) => last,
                     };
                     proxies.reports.close(&name, id, mono_ms());
                     proxies.node.notify();
@@ -105,7 +105,7 @@ async fn converse(
                 }
             }
         }
-        ProxyMessage::Unknown => return Err(io::Error::other("the first message is unknown")),
+        _ => return Err(io::Error::other("the first message is unknown")),
     };
     write(&mut writer, &line(&last)?).await?;
     let _ = timeout(LINGER, async {
@@ -143,16 +143,25 @@ async fn receive(
 ) -> io::Error {
     let (mut message, mut state) = (ProxyMessage::Report(first), None);
     loop {
-        if let ProxyMessage::Report(report) = message {
-            let new = Demand::of(&report);
-            demand.send_if_modified(|current| std::mem::replace(current, new) != new);
-            let new_state = state.replace(report.state) != Some(report.state);
-            if !proxies.reports.record(name, id, report) {
-                return io::Error::other("the proxy has too many connections");
+        match message {
+            ProxyMessage::Report(report) => {
+                let new = Demand::of(&report);
+                demand.send_if_modified(|current| std::mem::replace(current, new) != new);
+                let new_state = state.replace(report.state) != Some(report.state);
+                if !proxies.reports.record(name, id, report) {
+                    return io::Error::other("the proxy has too many connections");
+                }
+                if new_state {
+                    proxies.node.notify();
+                }
             }
-            if new_state {
-                proxies.node.notify();
+            ProxyMessage::Charges(charges) => {
+                proxies.relay.send(Some(id), &DirectorMessage::Charges(charges))
             }
+            ProxyMessage::Explained { id, explanation } => {
+                drop(proxies.relay.answers.send((id, explanation)))
+            }
+            ProxyMessage::Enrol(_) | ProxyMessage::Unknown => {}
         }
         message = match timeout(SILENCE_LIMIT, read(reader)).await {
             Ok(Ok(message)) => message,
@@ -165,12 +174,13 @@ async fn receive(
 /// Sends heartbeats and configurations. Returns the last message when the proxy's key is revoked.
 async fn send(
     proxies: &Proxies,
-    (name, key): (&str, &Fingerprint),
+    (name, key, id): (&str, &Fingerprint, u64),
     mut snapshots: Snapshots,
     writer: &mut (impl AsyncWrite + Unpin),
     mut demanded: watch::Receiver<Demand>,
 ) -> io::Result<DirectorMessage> {
     let mut sent: Option<Bytes> = None;
+    let mut relayed = proxies.relay.outgoing.subscribe();
     loop {
         if let Some(reason) = proxies.node.store.eviction_reason() {
             return Err(io::Error::other(reason));
@@ -202,10 +212,18 @@ async fn send(
             proxies.count(Event::ConfigSent);
         }
         sent = config.cloned();
-        tokio::select! {
-            Ok(()) = snapshots.changed() => {}
-            Ok(()) = demanded.changed() => {}
-            () = next_tick(HEARTBEAT_INTERVAL) => {}
+        let mut tick = std::pin::pin!(next_tick(HEARTBEAT_INTERVAL));
+        loop {
+            tokio::select! {
+                Ok(()) = snapshots.changed() => break,
+                Ok(()) = demanded.changed() => break,
+                () = &mut tick => break,
+                message = relayed.recv() => match message {
+                    Ok((except, line)) if except != Some(id) => write(writer, &line).await?,
+                    Ok(_) => {}
+                    Err(_) => proxies.count(Event::RelayOverflow),
+                },
+            }
         }
     }
 }

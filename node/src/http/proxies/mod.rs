@@ -7,6 +7,7 @@ mod config;
 mod connection;
 mod enrol;
 mod gate;
+mod relay;
 pub mod secrets;
 mod server;
 mod snapshot;
@@ -39,6 +40,7 @@ holdfast_schema::labels! {
         Failed "failed"
             "A connection failed in the handshake, timed out, exceeded a limit or sent a malformed message.";
         ConfigSent "config_sent" "A configuration was sent.";
+        RelayOverflow "relay_overflow" "A slow proxy has missed some request counts of the other proxies.";
     }
 }
 
@@ -49,6 +51,8 @@ pub struct Proxies {
     health: Arc<Health>,
     /// The proxies' reports.
     pub reports: Arc<Registry>,
+    /// Passes messages to all proxies.
+    pub relay: relay::Relay,
     counts: [AtomicU64; Event::ALL.len()],
     /// The reason why this director does not listen for proxies, although it should.
     listen_problem: Mutex<Option<String>>,
@@ -59,8 +63,8 @@ pub struct Proxies {
 impl Proxies {
     /// Creates the state of an endpoint that no proxy has connected to.
     pub fn new(node: Arc<Node>, forwarder: ForwarderCell, health: Arc<Health>) -> Proxies {
-        let (reports, counts, listen_problem, config_problem) = Default::default();
-        Proxies { node, forwarder, health, reports, counts, listen_problem, config_problem }
+        let (reports, relay, counts, listen_problem, config_problem) = Default::default();
+        Proxies { node, forwarder, health, reports, relay, counts, listen_problem, config_problem }
     }
 
     /// Counts an event.

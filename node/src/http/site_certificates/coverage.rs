@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use holdfast_schema::cluster::{
     CertificateContent, Chain, ClusterState, Coverage, certificate_uses, name_list,
 };
-use holdfast_schema::config::{ListenerProtocol, ListenerSpec};
+use holdfast_schema::config::ListenerSpec;
 
 fn content<'c>(cluster: &'c ClusterState, name: &str) -> Option<&'c CertificateContent> {
     Some(&cluster.certificates.items.get(name)?.content)
@@ -39,7 +39,7 @@ pub fn listener_problem(
 ) -> Option<String> {
     let certificates = listener.options.http.certificates.iter();
     let mut chains = certificates.filter_map(|name| content(cluster, name)?.chain());
-    (listener.protocol == ListenerProtocol::Https && !chains.any(|chain| chain.expires_s > now_s))
+    (!listener.options.http.certificates.is_empty() && !chains.any(|chain| chain.expires_s > now_s))
         .then(|| {
             "each of its certificates has expired or is not issued yet; see `holdfast certificate list`"
                 .to_owned()
@@ -117,6 +117,7 @@ fn lost_authority(
 #[cfg(test)]
 mod tests {
     use holdfast_schema::cluster::KeyedChain;
+    use holdfast_schema::config::ListenerProtocol;
     use holdfast_schema::config::RuleSpec;
     use holdfast_state_store::keyring::StorageKey;
 
@@ -204,6 +205,7 @@ mod tests {
         let expected = "listener web has no certificate for these hosts of its rules: c.test";
         assert_eq!(warnings(&cluster).collect::<Vec<_>>(), [expected]);
         cluster.spec.listeners[0].protocol = ListenerProtocol::Tls;
+        cluster.spec.listeners[0].options.http.certificates.clear();
         assert_eq!(warnings(&cluster).count(), 0);
     }
 

@@ -42,6 +42,7 @@
 //! | `GET /v1/sessions?client=&vip=&backend=&state=&limit=` ([`SessionQuery`]) | | [`SessionList`], of all live directors |
 //! | `GET /v1/sessions/count?client=&vip=&backend=&state=` ([`SessionQuery`]) | | [`SessionCount`] |
 //! | `GET /v1/explain?client=&vip=&protocol=` ([`ExplainQuery`]) | | [`Explanation`] |
+//! | `POST /v1/explain/request` | [`RequestQuery`](crate::proxy::RequestQuery) | [`RequestExplanation`](crate::proxy::RequestExplanation) |
 //! | `POST /v1/captures` | [`CaptureRequest`] | [`CaptureStarted`] |
 //! | `POST /v1/captures/read` | [`CaptureRead`] | [`CaptureBatch`] |
 //! | `GET /v1/persistence?table=&client=&backend=&limit=` | | [`BindingList`](crate::persistence::BindingList) |

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::config::{ListenerProtocol, ListenerSpec};
+use crate::config::ListenerSpec;
 
 /// The maximum number of names that a message lists.
 const LISTED_NAMES: usize = 20;
@@ -43,7 +43,7 @@ impl Coverage {
     /// The hosts in the rules of an `https` listener that no certificate covers. A rule's wildcard counts as covered if
     /// it matches any covered name.
     pub fn uncovered_hosts<'l>(&self, listener: &'l ListenerSpec) -> BTreeSet<&'l str> {
-        if listener.protocol != ListenerProtocol::Https {
+        if listener.options.http.certificates.is_empty() {
             return BTreeSet::new();
         }
         let hosts = listener.options.http.rules.iter().flat_map(|rule| &rule.hosts);
@@ -83,7 +83,7 @@ pub fn name_list<'n>(names: impl IntoIterator<Item = &'n str>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::RuleSpec;
+    use crate::config::{ListenerProtocol, RuleSpec};
 
     fn uncovered(certificates: [&str; 2], hosts: &str) -> String {
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();

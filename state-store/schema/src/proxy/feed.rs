@@ -24,7 +24,7 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::{ProxyConfig, Secret};
+use super::{ProxyConfig, RequestExplanation, RequestQuery, Secret};
 use crate::cluster::BackendId;
 
 /// The longest time between two heartbeats of a director.
@@ -40,6 +40,18 @@ pub const MAX_PROXY_MESSAGE_BYTES: usize = 256 << 10;
 pub const MAX_DIRECTOR_MESSAGE_BYTES: usize = 64 << 20;
 /// The maximum number of entries in [`ProxyReport::unusable`].
 pub const MAX_UNUSABLE_BACKENDS: usize = 500;
+/// The shortest time between two messages with a proxy's [`Charges`].
+pub const CHARGE_INTERVAL: Duration = Duration::from_millis(50);
+/// The maximum number of entries in [`Charges`], which keeps the message within [`MAX_PROXY_MESSAGE_BYTES`].
+pub const MAX_CHARGES: usize = 5_600;
+
+/// The requests that a proxy has admitted under rate limits. The proxy sends them to the source of its configuration,
+/// and that director passes them on to the other proxies.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Charges {
+    /// For each hash of a limit and a client, the time that its requests take at the permitted rate.
+    pub nanoseconds: Vec<(u64, u64)>,
+}
 
 /// The address and the identity of a director.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
@@ -68,6 +80,15 @@ pub enum ProxyMessage {
     Enrol(Enrolment),
     /// The proxy's current state. The first report starts the feed.
     Report(ProxyReport),
+    /// This proxy's latest charges.
+    Charges(Charges),
+    /// The answer to [`DirectorMessage::Explain`].
+    Explained {
+        /// The ID in the question.
+        id: u64,
+        /// The result.
+        explanation: Box<RequestExplanation>,
+    },
     /// A message of a newer release.
     #[serde(other)]
     Unknown,
@@ -165,6 +186,19 @@ pub enum DirectorMessage {
     },
     /// The director's view of the cluster.
     Heartbeat(Heartbeat),
+    /// Another proxy's latest charges.
+    Charges(Charges),
+    /// Requests an explanation.
+    Explain {
+        /// Identifies the question.
+        id: u64,
+        /// The proxy answers when it has at least this revision of the configuration.
+        revision: u64,
+        /// The listener's VIP and port.
+        front: SocketAddr,
+        /// The request.
+        query: Box<RequestQuery>,
+    },
     /// The whole configuration. A proxy ignores it if the configuration in force has a later position.
     Config {
         /// The position of the state from which the configuration was derived.

@@ -1,5 +1,6 @@
 //! Defines what directors send to proxies. The messages are JSON, so either side can be the newer release.
 
+mod explain;
 mod feed;
 mod token;
 
@@ -7,10 +8,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 
+pub use explain::{ExplainedRequest, RequestBackend, RequestExplanation, RequestQuery};
 pub use feed::{
-    DirectorContact, DirectorMessage, DrainOrder, Enrolment, HEARTBEAT_INTERVAL, Heartbeat,
-    MAX_DIRECTOR_MESSAGE_BYTES, MAX_PROXY_MESSAGE_BYTES, MAX_UNUSABLE_BACKENDS, Position,
-    ProxyMessage, ProxyReport, ProxyState, REPORT_INTERVAL, SILENCE_LIMIT,
+    CHARGE_INTERVAL, Charges, DirectorContact, DirectorMessage, DrainOrder, Enrolment,
+    HEARTBEAT_INTERVAL, Heartbeat, MAX_CHARGES, MAX_DIRECTOR_MESSAGE_BYTES,
+    MAX_PROXY_MESSAGE_BYTES, MAX_UNUSABLE_BACKENDS, Position, ProxyMessage, ProxyReport,
+    ProxyState, REPORT_INTERVAL, SILENCE_LIMIT,
 };
 use serde::{Deserialize, Serialize};
 pub use token::{ProxyToken, ProxyTokenError};

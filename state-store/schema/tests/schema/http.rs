@@ -368,3 +368,71 @@ fn doubtful_settings_get_warnings() {
         assert!(warning.line == line && warning.message.contains(cause), "{warning}");
     }
 }
+
+#[test]
+fn invalid_restrictions_get_line_cause_and_remedy() {
+    let shared = [
+        ("max-body = '1.5 MB'", "is not a size"),
+        ("max-body = '0'", "is not a size"),
+        ("request-burst = 5", "without a rate"),
+        ("rate-header = 'a b'\nrequests-per-second = 1", "invalid header name"),
+        ("basic-auth = '../shadow'", "a name has"),
+        ("basic-auth-realm = 'a\"'\nbasic-auth = 'a'", "quotation mark"),
+        ("forward-auth = 'absent'", "does not exist"),
+        ("forward-auth-path = 'http://a/'\nforward-auth = 'web'", "is not a path"),
+        ("forward-auth-headers = 'Content-Length'\nforward-auth = 'web'", "framing"),
+        ("error-page = '503: /etc/a.html'", "STATUSES: FILE"),
+        ("retry-status = 200", "400"),
+        ("redirect = '/{user}'", "always empty"),
+        ("set-request-headers = ['A: {clinet}']", "unknown variable {clinet}"),
+        ("set-request-headers = ['A: {certificate-subject}']", "always empty"),
+    ];
+    let of_rules = [
+        ("method = 'get'", "is not a method"),
+        ("header = 'A=1'", "is not a condition"),
+        ("query = 'a!=1'", "is not a condition"),
+        ("cookie = 'a ~ ('", "regular expression"),
+        ("path-regex = '^/(?!a)'", "look-around"),
+        ("path-regex = '(a{1000}){1000}'", "too large"),
+        ("rewrite = ''", "does not begin"),
+        ("rewrite = '/$1'", "not a path prefix"),
+        ("rewrite = '/'\npath-start = '/a'", "part of a segment"),
+        ("deny = ['10.0.0.1']\nallow = ['10.0.0.1']", "also in `allow`"),
+        ("public = true", "no effect"),
+    ];
+    for (table, cases) in
+        [("", &shared[..]), ("[[listener.rule]]", &shared), ("[[listener.rule]]", &of_rules)]
+    {
+        for (keys, cause) in cases {
+            let text =
+                file("http", &format!("group = 'web'\nheader-variables = true\n{table}\n{keys}"));
+            assert_error(&text, keys.lines().next().unwrap(), cause);
+        }
+    }
+    for (protocol, key, cause) in [
+        ("tcp", "basic-auth = 'a'", "no effect with protocol"),
+        ("tls", "max-body = '1M'", "no effect with protocol"),
+        ("tls", "trusted-proxies = ['10.0.0.1']", "needs the PROXY protocol"),
+        ("tls", "client-ca = 'a'", "without `certificates`"),
+        ("http", "trusted-header = 'A'", "without `trusted-proxies`"),
+        ("http", "cookie-same-site = 'lax'", "without `cookie`"),
+    ] {
+        assert_error(&file(protocol, &format!("group = 'web'\n{key}")), key, cause);
+    }
+}
+
+#[test]
+fn new_uses_of_older_keys_need_the_new_level() {
+    for (protocol, keys, is_new) in [
+        ("http", "set-request-headers = ['A: {id} {host}']\nredirect = '/a{path}'", false),
+        ("http", "rule = [{ redirect = '{scheme}://a' }]", true),
+        ("http", "rule = [{ retry-status = [502, 504], max-body = '1M', client = ['::1'] }]", true),
+        ("tls", "certificates = 'a'", true),
+    ] {
+        let spec =
+            parse_cluster(&file(protocol, &format!("group = 'web'\n{keys}")), "c.toml").unwrap();
+        assert_eq!(!spec.keys_above(5).is_empty(), is_new, "{keys}");
+        assert_eq!(parse_cluster(&spec.to_toml(), "c.toml").unwrap(), spec);
+        assert_eq!(serde_json::from_value::<ClusterSpec>(serde_json::json!(spec)).unwrap(), spec);
+    }
+}

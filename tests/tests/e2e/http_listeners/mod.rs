@@ -3,6 +3,7 @@
 mod browser;
 mod clients;
 mod machine_loss;
+mod sites;
 
 use anyhow::{Context, Result};
 use holdfast_tests::Lab;

@@ -6,17 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use holdfast_proxy::Handle;
 use holdfast_schema::proxy::{
-    DirectorContact, DirectorMessage, ProxyMessage, ProxyReport, REPORT_INTERVAL, SILENCE_LIMIT,
+    CHARGE_INTERVAL, DirectorContact, DirectorMessage, ProxyMessage, ProxyReport, REPORT_INTERVAL,
+    SILENCE_LIMIT,
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::connection::{Credentials, Messages, send};
 
 /// A director that has sent nothing for this long is no longer the source of the configuration.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
+
+/// The number of requests for an explanation that may be in progress. Further ones time out at the director.
+const QUESTIONS: usize = 16;
 
 /// The pause before a new connection.
 pub const RECONNECT_PAUSE: Duration = Duration::from_millis(300);
@@ -42,6 +47,7 @@ pub struct Link {
     pub id: u64,
     pub director: DirectorContact,
     pub credentials: Arc<Credentials>,
+    pub server: Handle,
     pub outgoing: watch::Receiver<Outgoing>,
     pub events: mpsc::Sender<(u64, Event)>,
 }
@@ -64,27 +70,72 @@ impl Link {
 
     async fn exchange(&self) -> Result<Infallible> {
         let (reader, writer) = tokio::io::split(self.credentials.connect(&self.director).await?);
+        let (answers, unsent) = mpsc::channel(QUESTIONS);
         tokio::select! {
             // Read first, because a director that closes the connection may have sent the reason.
             biased;
-            failed = self.receive(reader) => failed,
-            failed = self.report(writer) => failed,
+            failed = self.receive(reader, answers) => failed,
+            failed = self.report(writer, unsent) => failed,
         }
     }
 
-    async fn report(&self, mut writer: impl AsyncWrite + Unpin) -> Result<Infallible> {
+    async fn report(
+        &self,
+        mut writer: impl AsyncWrite + Unpin,
+        mut answers: mpsc::Receiver<ProxyMessage>,
+    ) -> Result<Infallible> {
         let mut outgoing = self.outgoing.clone();
+        let mut next_charges = Instant::now();
         loop {
             let Outgoing { mut report, source } = outgoing.borrow_and_update().clone();
-            report.wants_config = source == Some(self.director.address);
+            let is_source = source == Some(self.director.address);
+            report.wants_config = is_source;
             send(&mut writer, &ProxyMessage::Report(report)).await?;
-            if let Ok(changed) = timeout(REPORT_INTERVAL, outgoing.changed()).await {
-                changed?;
+            let next_report = Instant::now() + REPORT_INTERVAL;
+            loop {
+                let charges = async move {
+                    sleep_until(next_charges).await;
+                    self.server.charges().await
+                };
+                let message = tokio::select! {
+                    changed = outgoing.changed() => break changed?,
+                    () = sleep_until(next_report) => break,
+                    Some(answer) = answers.recv() => answer,
+                    charges = charges, if is_source => {
+                        next_charges = Instant::now() + CHARGE_INTERVAL;
+                        ProxyMessage::Charges(charges)
+                    }
+                };
+                send(&mut writer, &message).await?;
             }
         }
     }
 
-    async fn receive(&self, reader: impl AsyncRead + Unpin) -> Result<Infallible> {
+    async fn dispatch(&self, message: DirectorMessage, answers: &mpsc::Sender<ProxyMessage>) {
+        match message {
+            DirectorMessage::Charges(charges) => self.server.charge(&charges),
+            DirectorMessage::Explain { id, revision, front, query } => {
+                let Ok(slot) = answers.clone().try_reserve_owned() else { return };
+                let (server, mut outgoing) = (self.server.clone(), self.outgoing.clone());
+                // The question can overtake the configuration that the operator has just applied.
+                tokio::spawn(timeout(SILENCE_LIMIT, async move {
+                    if outgoing.wait_for(|state| state.report.revision >= revision).await.is_ok() {
+                        slot.send(ProxyMessage::Explained {
+                            id,
+                            explanation: server.explain(front, &query).into(),
+                        });
+                    }
+                }));
+            }
+            message => self.emit(Event::Message(message)).await,
+        }
+    }
+
+    async fn receive(
+        &self,
+        reader: impl AsyncRead + Unpin,
+        answers: mpsc::Sender<ProxyMessage>,
+    ) -> Result<Infallible> {
         let mut messages = Messages::new(reader);
         let (mut last_data, mut silent) = (Instant::now(), false);
         loop {
@@ -92,7 +143,7 @@ impl Link {
             let deadline = waiting_since + if silent { SILENCE_LIMIT } else { SILENT_AFTER };
             match timeout_at(deadline, messages.next(|| last_data = Instant::now())).await {
                 Ok(message) => {
-                    self.emit(Event::Message(message?)).await;
+                    self.dispatch(message?, &answers).await;
                     (last_data, silent) = (Instant::now(), false);
                 }
                 // A long message is still arriving.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use connection::{Credentials, Messages, send};
+use holdfast_proxy::Handle;
 use holdfast_schema::proxy::{DirectorContact, DirectorMessage, ProxyReport};
 use link::{Event, Link, Outgoing, RECONNECT_PAUSE};
 use tokio::sync::{mpsc, watch};
@@ -40,6 +41,7 @@ pub struct Feed {
     peers: BTreeMap<u64, Peer>,
     last_id: u64,
     credentials: Arc<Credentials>,
+    server: Handle,
     outgoing: watch::Sender<Outgoing>,
     sender: mpsc::Sender<(u64, Event)>,
     events: mpsc::Receiver<(u64, Event)>,
@@ -47,13 +49,14 @@ pub struct Feed {
 
 impl Feed {
     /// Creates a feed that connects after the first call of [`Feed::report`].
-    pub fn new(credentials: Credentials, state: State) -> Feed {
+    pub fn new(credentials: Credentials, state: State, server: Handle) -> Feed {
         let (sender, events) = mpsc::channel(QUEUE_LENGTH);
         Feed {
             view: View::new(state),
             peers: BTreeMap::new(),
             last_id: 0,
             credentials: Arc::new(credentials),
+            server,
             outgoing: watch::Sender::default(),
             sender,
             events,
@@ -97,6 +100,7 @@ impl Feed {
             id: self.last_id,
             director: contact.clone(),
             credentials: self.credentials.clone(),
+            server: self.server.clone(),
             outgoing: self.outgoing.subscribe(),
             events: self.sender.clone(),
         };

@@ -32,6 +32,9 @@ const PID_FILE: &str = "pid";
 /// The longest time between two readings of the server's load.
 const TICK: Duration = Duration::from_millis(250);
 
+/// The time between two checks for changed password files and error pages.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// How long a new process waits to reach the directors before it lets the old process drain. A director that knows only
 /// the old, stopping process sends the proxy no new connections.
 const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,6 +67,7 @@ pub struct Supervisor {
     state: watch::Sender<ProxyState>,
     /// The parts of the configuration that the server could not apply.
     problems: Vec<String>,
+    files_checked: Instant,
     /// The cluster's drain order that the server is following.
     drain: Option<DrainOrder>,
     stopping: bool,
@@ -92,6 +96,7 @@ impl Supervisor {
             instance: rand::random(),
             state: watch::Sender::default(),
             problems: Vec::new(),
+            files_checked: Instant::now(),
             drain: None,
             stopping: false,
             sockets: None,
@@ -196,6 +201,9 @@ impl Supervisor {
         if let (Effect::Config | Effect::Membership, Some(saver)) = (effect, &self.saver) {
             saver.save(self.feed.view().state.clone());
         }
+        if self.files_checked.elapsed() >= FILE_CHECK_INTERVAL {
+            self.check_files();
+        }
         self.follow_drain_order();
         self.publish();
         effect
@@ -203,8 +211,14 @@ impl Supervisor {
 
     fn apply(&mut self) {
         let Some((_, config)) = &self.feed.view().state.config else { return };
-        let problems = self.server.apply(config.clone());
+        self.server.apply(config.clone());
         tracing::debug!(revision = config.revision, "applied a configuration");
+        self.check_files();
+    }
+
+    fn check_files(&mut self) {
+        self.files_checked = Instant::now();
+        let problems = self.server.reload_files();
         let shorten = |problem: &String| problem.chars().take(MAX_PROBLEM_CHARS).collect();
         self.problems = problems.iter().take(MAX_PROBLEMS).map(shorten).collect();
     }

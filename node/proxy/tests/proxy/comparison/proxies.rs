@@ -85,8 +85,12 @@ impl Setup<'_> {
         let (path, address) = (directory.path(), self.addresses(self.row.routes[0]).proxy);
         let (program, arguments, config) = match self.product {
             Product::Holdfast => {
-                let options =
-                    Options { threads: 1, log_dir: path.into(), limits: without_probes() };
+                let options = Options {
+                    threads: 1,
+                    log_dir: path.into(),
+                    limits: without_probes(),
+                    ..Options::default()
+                };
                 let server =
                     Server::start(std::net::TcpListener::bind(address).unwrap(), options).unwrap();
                 server.apply(self.holdfast());

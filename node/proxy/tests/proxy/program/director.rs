@@ -192,7 +192,7 @@ async fn serve(
                     own().reports.insert(received.instance, received.clone());
                     report = Some(received);
                 }
-                ProxyMessage::Unknown => anyhow::bail!("unknown message"),
+                _ => anyhow::bail!("unknown message"),
             }
         }
         let Some(report) = &report else { continue };

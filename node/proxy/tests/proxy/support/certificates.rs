@@ -13,7 +13,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::soon;
 
-pub struct Ca(CertifiedIssuer<'static, KeyPair>);
+pub struct Ca(pub CertifiedIssuer<'static, KeyPair>);
 
 impl Ca {
     pub fn generate(name: &str) -> Ca {
@@ -34,6 +34,12 @@ impl Ca {
         ProxyCertificate { chain, key: Secret(key.serialize_pem()) }
     }
 
+    pub fn trusted(&self) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
+        let mut roots = RootCertStore::empty();
+        roots.add(self.0.der().clone()).unwrap();
+        ClientConfig::builder().with_root_certificates(roots)
+    }
+
     /// Performs a client's handshake, and trusts only this CA.
     pub async fn connect(
         &self,
@@ -41,10 +47,7 @@ impl Ca {
         name: &str,
         alpn: &str,
     ) -> std::io::Result<TlsStream<TcpStream>> {
-        let mut roots = RootCertStore::empty();
-        roots.add(self.0.der().clone()).unwrap();
-        let mut config =
-            ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let mut config = self.trusted().with_no_client_auth();
         config.alpn_protocols = vec![alpn.into()];
         soon(
             TlsConnector::from(Arc::new(config))

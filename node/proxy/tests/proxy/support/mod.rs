@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use holdfast_proxy::{Limits, Options, Server};
-use holdfast_schema::config::{HttpOptions, ListenerProtocol, ListenerSpec, RuleSpec};
+use holdfast_schema::config::{
+    HttpOptions, ListenerProtocol, ListenerSpec, RuleSpec, parse_cluster,
+};
 use holdfast_schema::proxy::{ProxyBackend, ProxyConfig, ProxyGroup, Secret};
 use holdfast_test_support::poll::until_async;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -59,6 +61,17 @@ pub fn config(backends: impl IntoIterator<Item = ProxyBackend>) -> ProxyConfig {
     }
 }
 
+/// Like [`config`], with the listener's keys and rules as in a cluster file. They may also name the group `other`.
+pub fn site(backends: impl IntoIterator<Item = ProxyBackend>, keys: &str) -> ProxyConfig {
+    let protocol = if keys.contains("protocol =") { "" } else { "protocol = 'http'" };
+    let file = format!(
+        "kind = 'cluster'\nlip-pool = ['192.0.2.0/28']\ngroup = [{{ name = 'app' }}, {{ name = 'other' }}]
+        [[listener]]\nname = 'web'\nvip = '{VIP}'\nport = 80\ngroup = 'app'\n{protocol}\n{keys}"
+    );
+    let spec = parse_cluster(&file, "site.toml").unwrap_or_else(|errors| panic!("{errors}"));
+    ProxyConfig { listeners: spec.listeners, ..config(backends) }
+}
+
 /// Shortcuts to the parts of [`config`].
 pub trait Parts {
     fn web(&mut self) -> &mut ListenerSpec;
@@ -102,6 +115,7 @@ pub struct Proxy {
     pub address: SocketAddr,
     pub config: ProxyConfig,
     pub logs: TempDir,
+    pub files: TempDir,
     next_port: AtomicU16,
 }
 
@@ -115,18 +129,37 @@ impl Proxy {
         raise_descriptor_limit();
         let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap();
-        let logs = TempDir::new().unwrap();
-        let server =
-            Server::start(socket, Options { threads, limits, log_dir: logs.path().into() })
-                .unwrap();
+        let (logs, files) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let server = Server::start(
+            socket,
+            Options {
+                threads,
+                limits,
+                log_dir: logs.path().into(),
+                files_dir: files.path().into(),
+            },
+        )
+        .unwrap();
         assert_eq!(server.apply(config.clone()), [""; 0]);
-        Proxy { server, address, config, logs, next_port: AtomicU16::new(40_000) }
+        Proxy { server, address, config, logs, files, next_port: AtomicU16::new(40_000) }
     }
 
     /// Applies a changed configuration, which must have no problems.
     pub fn change(&mut self, edit: impl FnOnce(&mut ProxyConfig)) {
         edit(&mut self.config);
         assert_eq!(self.server.apply(self.config.clone()), [""; 0]);
+    }
+
+    /// Writes a password file or an error page, and returns the proxy's problems.
+    pub fn write(&self, name: &str, content: impl AsRef<[u8]>) -> Vec<String> {
+        std::fs::write(self.files.path().join(name), content).unwrap();
+        self.server.reload_files()
+    }
+
+    pub async fn connect_from(&self, client: &str) -> Wire {
+        Wire::new(
+            self.dial((client.parse::<IpAddr>().unwrap(), 4000).into(), (VIP, 80).into()).await,
+        )
     }
 
     /// Connects as a director does for a client that has connected to `front`.

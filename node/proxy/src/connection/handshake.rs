@@ -1,0 +1,54 @@
+//! Performs the TLS handshake with a client.
+
+use std::rc::Rc;
+
+use bytes::Buf;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
+use tokio_rustls::server::TlsStream;
+
+use super::Client;
+use super::client::TlsSession;
+use super::socket::Rewind;
+use crate::metrics::Refusal;
+use crate::routing::Listener;
+use crate::tls::ClientCertificate;
+
+pub(super) async fn accept(
+    stream: Rewind<TcpStream>,
+    listener: &Listener,
+    client: &mut Client,
+    deadline: Instant,
+) -> Option<Box<TlsStream<Rewind<TcpStream>>>> {
+    let Some(tls) = &listener.tls else {
+        client.refused(Refusal::NoCertificate);
+        return None;
+    };
+    let handshake = Box::pin(tls.accept(stream, &listener.default.report.listener));
+    let stream = timeout_at(deadline, handshake).await;
+    let stream =
+        Box::new(stream.inspect_err(|_| client.refused(Refusal::HeaderTimeout)).ok()?.ok()?);
+    let (_, session) = stream.get_ref();
+    let certificate = session.peer_certificates().and_then(<[_]>::first);
+    client.tls = Some(TlsSession {
+        policy: tls.client_policy(),
+        server_name: session.server_name().map(Box::from),
+        certificate: certificate.map(|der| Rc::new(ClientCertificate::new(der))),
+    });
+    client.idle_since.set(Instant::now());
+    Some(stream)
+}
+
+/// Answers the requests with which a PostgreSQL client precedes its handshake: GSSAPI is declined, and TLS is accepted.
+pub(super) async fn answer_postgresql(stream: &mut Rewind<TcpStream>) -> Option<()> {
+    const GSSENC_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x30];
+    const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+    for (request, answer) in [(GSSENC_REQUEST, b"N"), (SSL_REQUEST, b"S")] {
+        if stream.begins_with(&request).await? {
+            stream.unread.advance(request.len());
+            stream.write_all(answer).await.ok()?;
+        }
+    }
+    Some(())
+}

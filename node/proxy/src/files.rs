@@ -1,0 +1,131 @@
+//! Reads the password files and error pages that the configuration names, and reads them again when they change.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+
+use anyhow::{Result, anyhow, ensure};
+use bytes::Bytes;
+use holdfast_schema::config::{TextError, check_name, decode};
+use parking_lot::Mutex;
+
+use crate::passwords::Passwords;
+
+const MAX_BYTES: u64 = 4 << 20;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Page,
+    Passwords,
+}
+
+/// The files in use.
+pub(crate) struct Files {
+    folder: PathBuf,
+    used: Mutex<BTreeMap<(String, Kind), Weak<File>>>,
+}
+
+pub(crate) struct File {
+    pub path: PathBuf,
+    kind: Kind,
+    content: Mutex<Content>,
+}
+
+#[derive(Default)]
+struct Content {
+    /// The inode, the size and the time of the last change.
+    version: Option<(u64, u64, i64, i64)>,
+    page: Option<Bytes>,
+    passwords: Option<Arc<Passwords>>,
+    problem: Option<String>,
+}
+
+impl Files {
+    pub fn new(folder: PathBuf) -> Files {
+        Files { folder, used: Mutex::default() }
+    }
+
+    pub fn page(&self, name: &str) -> Result<Arc<File>> {
+        self.open(name, Kind::Page)
+    }
+
+    pub fn passwords(&self, name: &str) -> Result<Arc<File>> {
+        self.open(name, Kind::Passwords)
+    }
+
+    fn open(&self, name: &str, kind: Kind) -> Result<Arc<File>> {
+        // A valid name has no slash and does not begin with a dot, so it cannot lead out of the folder.
+        check_name(name).map_err(|error| anyhow!("a file name {error}"))?;
+        let mut used = self.used.lock();
+        let known = used.entry((name.to_owned(), kind)).or_default();
+        Ok(known.upgrade().unwrap_or_else(|| {
+            let file =
+                Arc::new(File { path: self.folder.join(name), kind, content: Mutex::default() });
+            file.reload();
+            *known = Arc::downgrade(&file);
+            file
+        }))
+    }
+
+    /// Reads the files that have changed, and returns the problems of all files.
+    pub fn reload(&self) -> Vec<String> {
+        let mut used = self.used.lock();
+        used.retain(|_, file| file.strong_count() > 0);
+        used.values().filter_map(|file| file.upgrade()?.reload()).collect()
+    }
+}
+
+impl File {
+    pub fn page(&self) -> Option<Bytes> {
+        self.content.lock().page.clone()
+    }
+
+    pub fn passwords(&self) -> Option<Arc<Passwords>> {
+        self.content.lock().passwords.clone()
+    }
+
+    fn reload(&self) -> Option<String> {
+        let version =
+            self.path.metadata().ok().map(|m| (m.ino(), m.size(), m.ctime(), m.ctime_nsec()));
+        if version.is_none() || version != self.content.lock().version {
+            let content =
+                self.read().map(|content| Content { version, ..content }).unwrap_or_else(|error| {
+                    let effect = match self.kind {
+                        Kind::Page => "errors have their usual text",
+                        Kind::Passwords => "requests that need a password receive status 503",
+                    };
+                    let problem =
+                        format!("cannot read {}, so {effect}: {error}", self.path.display());
+                    Content { problem: Some(problem), ..Content::default() }
+                });
+            let problem = content.problem.clone();
+            let old = std::mem::replace(&mut *self.content.lock(), content);
+            if let Some(problem) = problem.filter(|new| old.problem.as_ref() != Some(new)) {
+                tracing::warn!("{problem}");
+            }
+        }
+        self.content.lock().problem.clone()
+    }
+
+    fn read(&self) -> Result<Content> {
+        // Without O_NONBLOCK, opening a FIFO would block this thread for ever.
+        let file =
+            std::fs::File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&self.path)?;
+        let metadata = file.metadata()?;
+        ensure!(metadata.is_file(), "it is not a regular file");
+        ensure!(metadata.len() <= MAX_BYTES, "it is larger than {} MiB", MAX_BYTES >> 20);
+        let mut bytes = Vec::new();
+        file.take(MAX_BYTES).read_to_end(&mut bytes)?;
+        let text =
+            decode(bytes).map_err(|_| anyhow!("it is not UTF-8 text; {}", TextError::HINT))?;
+        let text = text.trim_start_matches('\u{feff}');
+        if self.kind == Kind::Page {
+            return Ok(Content { page: Some(text.to_owned().into()), ..Content::default() });
+        }
+        let (passwords, problem) = Passwords::parse(text);
+        let problem = problem.map(|problem| format!("{}: {problem}", self.path.display()));
+        Ok(Content { passwords: Some(Arc::new(passwords)), problem, ..Content::default() })
+    }
+}

@@ -1,0 +1,166 @@
+//! Counts the requests of rate-limited clients, together with those that the other proxies report.
+//!
+//! This is the generic cell rate algorithm. A client's state is the time at which its whole burst is available again, and
+//! each request *charges* one interval to that time. Every proxy applies the charges of all proxies, even beyond the
+//! burst. A client that has got ahead while the charges were in transit therefore repays the excess.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use holdfast_schema::proxy::{CHARGE_INTERVAL, Charges, MAX_CHARGES};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+const SHARDS: usize = 16;
+const SETS: usize = 2_048;
+const WAYS: usize = 8;
+
+#[derive(Clone, Copy, Default)]
+struct Slot {
+    key: u64,
+    repaid_ns: u64,
+}
+
+#[derive(Default)]
+struct Shard {
+    /// Empty until the first use.
+    sets: Vec<[Slot; WAYS]>,
+    unsent: HashMap<u64, u64>,
+}
+
+impl Shard {
+    /// The state of a key. A new key replaces the one with the least debt, so a flood cannot free a limited client.
+    fn repaid_ns(&mut self, key: u64) -> &mut u64 {
+        self.sets.resize(SETS, Default::default());
+        let set = self.sets[(key >> 32) as usize % SETS].iter_mut();
+        let slot =
+            set.min_by_key(|slot| (slot.key != key, slot.repaid_ns)).expect("a set has slots");
+        if slot.key != key {
+            *slot = Slot { key, repaid_ns: 0 };
+        }
+        &mut slot.repaid_ns
+    }
+}
+
+/// The state of all rate limits. Times count from any fixed moment.
+#[derive(Default)]
+pub(crate) struct Rates {
+    shards: [Mutex<Shard>; SHARDS],
+    /// Signals that there are unsent charges.
+    pub charged: Notify,
+}
+
+fn nanos(time: Duration) -> u64 {
+    time.as_nanos().try_into().unwrap_or(u64::MAX)
+}
+
+impl Rates {
+    /// Counts a request, or returns the time after which it would be admitted.
+    pub fn admit(
+        &self,
+        key: u64,
+        interval: Duration,
+        burst: u32,
+        now: Duration,
+    ) -> Result<(), Duration> {
+        let mut shard = self.shards[key as usize % SHARDS].lock();
+        let repaid = shard.repaid_ns(key);
+        let next = Duration::from_nanos(*repaid).max(now) + interval;
+        let wait = next.saturating_sub(now + interval * burst);
+        if !wait.is_zero() {
+            return Err(wait);
+        }
+        *repaid = nanos(next);
+        if shard.unsent.is_empty() {
+            self.charged.notify_one();
+        }
+        if shard.unsent.len() < MAX_CHARGES / SHARDS || shard.unsent.contains_key(&key) {
+            // Charges accumulate while no director is reachable. Those that the client has repaid must not be sent.
+            let unsent = shard.unsent.entry(key).or_default();
+            *unsent = (*unsent + nanos(interval)).min(nanos(next - now + 4 * CHARGE_INTERVAL));
+        }
+        Ok(())
+    }
+
+    /// Returns the charges since the last call.
+    pub fn take_charges(&self) -> Charges {
+        let unsent = self.shards.iter().flat_map(|shard| std::mem::take(&mut shard.lock().unsent));
+        Charges { nanoseconds: unsent.collect() }
+    }
+
+    /// Applies the charges of another proxy. They are backdated, because their requests arrived during an interval.
+    pub fn charge(&self, charges: &Charges, now: Duration) {
+        let start = nanos(now.saturating_sub(CHARGE_INTERVAL));
+        for (key, time) in &charges.nanoseconds {
+            let mut shard = self.shards[*key as usize % SHARDS].lock();
+            let repaid = shard.repaid_ns(*key);
+            *repaid = start.max(*repaid).saturating_add(*time);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::prelude::*;
+
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_millis(10);
+
+    /// The requests that are admitted in 20 s if one arrives every `gap_ms` at a random proxy.
+    fn admitted(proxies: usize, burst: u32, gap_ms: u64) -> u32 {
+        let proxies: Vec<Rates> = (0..proxies).map(|_| Rates::default()).collect();
+        let (mut random, mut count) = (SmallRng::seed_from_u64(1), 0);
+        for millis in 0..20_000 {
+            let now = Duration::from_millis(millis);
+            if millis % gap_ms == 0 {
+                count += u32::from(
+                    proxies.choose(&mut random).unwrap().admit(7, INTERVAL, burst, now).is_ok(),
+                );
+            }
+            if let Some(sender) =
+                proxies.get((millis * 7 % CHARGE_INTERVAL.as_millis() as u64) as usize)
+            {
+                let charges = sender.take_charges();
+                let others = proxies.iter().filter(|other| !std::ptr::eq(*other, sender));
+                others.for_each(|other| other.charge(&charges, now));
+            }
+        }
+        count
+    }
+
+    #[test]
+    fn any_number_of_proxies_admits_the_rate_and_one_burst() {
+        for proxies in [1, 3, 20] {
+            for burst in [1, 10, 100] {
+                let count = admitted(proxies, burst, 1) - burst;
+                assert!(
+                    (1_900..=2_100).contains(&count),
+                    "{proxies} proxies, burst {burst}: {count}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn client_below_the_rate_is_never_refused() {
+        assert_eq!(admitted(3, 10, 16), 1_250);
+    }
+
+    #[test]
+    fn flood_of_clients_is_bounded_and_frees_no_limited_client() {
+        let (rates, now, mut random) =
+            (Rates::default(), Duration::ZERO, SmallRng::seed_from_u64(1));
+        while rates.admit(7, INTERVAL, 5, now).is_ok() {}
+        assert!((0..600_000).all(|_| rates.admit(random.random(), INTERVAL, 5, now).is_ok()));
+        assert_eq!(rates.admit(7, INTERVAL, 5, now), Err(INTERVAL));
+        assert_eq!(rates.take_charges().nanoseconds.len(), MAX_CHARGES);
+    }
+
+    #[test]
+    fn repaid_charges_are_not_sent_after_an_outage() {
+        let rates = Rates::default();
+        (0..10_000).for_each(|n| rates.admit(7, INTERVAL, 5, INTERVAL * n).unwrap());
+        assert!(rates.take_charges().nanoseconds[0].1 < nanos(Duration::from_millis(250)));
+    }
+}

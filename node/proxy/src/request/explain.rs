@@ -1,0 +1,155 @@
+//! Describes what would happen to a request, with the code that handles real requests. Nothing is sent or counted.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use holdfast_schema::config::{ListenerProtocol, Scheduler};
+use holdfast_schema::proxy::{ExplainedRequest, RequestBackend, RequestExplanation, RequestQuery};
+use http::header::HOST;
+use http::request::Parts;
+use http::{HeaderValue, Request, Uri};
+
+use super::{Failure, forward, headers, validate};
+use crate::connection::Head;
+use crate::routing::{
+    Action, Listener, Origin, Presented, Restrictions, Routing, Subject, Target, has_parent_segment,
+};
+
+/// The client of a query that names none. The address is reserved, so lists rarely contain it (RFC 7600).
+const ANY_CLIENT: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
+const MAX_BACKENDS: usize = 100;
+
+pub(crate) fn explain(
+    routing: &Routing,
+    front: SocketAddr,
+    query: &RequestQuery,
+) -> RequestExplanation {
+    let mut explanation = RequestExplanation::default();
+    let listener = routing.listener(front).ok_or(Failure::ListenerRemoved);
+    if let Err(failure) =
+        listener.and_then(|listener| trace(&listener, front, query, &mut explanation))
+    {
+        explanation.status = Some(failure.status().as_u16());
+        explanation.error = Some(failure.message().trim_end().to_owned());
+    }
+    explanation
+}
+
+fn build(query: &RequestQuery) -> Option<Parts> {
+    let url: Uri = query.url.parse().ok()?;
+    let target =
+        url.query().map_or_else(|| url.path().to_owned(), |text| format!("{}?{text}", url.path()));
+    let request = Request::builder().method(query.method.as_deref().unwrap_or("GET")).uri(target);
+    let request =
+        query.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+    let (mut parts, ()) = request.body(()).ok()?.into_parts();
+    parts.headers.entry(HOST).or_insert(HeaderValue::from_str(url.authority()?.as_str()).ok()?);
+    Some(parts)
+}
+
+fn trace(
+    listener: &Listener,
+    front: SocketAddr,
+    query: &RequestQuery,
+    out: &mut RequestExplanation,
+) -> Result<(), Failure> {
+    let mut request = build(query).ok_or(Failure::Unparsable)?;
+    let valid = validate::request(&request, Head::default(), 0, true, front)?;
+    let peer = query
+        .client
+        .map_or((ANY_CLIENT.into(), 0), |client| (client.address, client.port.unwrap_or(0)));
+    let mut origin =
+        Origin::new(peer.into(), front.port(), listener.protocol != ListenerProtocol::Http);
+    listener.trust.iter().for_each(|trust| trust.resolve(&mut origin, &request.headers));
+    let client = origin.client.ip();
+    out.client = Some(client);
+    let index = listener.find_rule(&Subject::new(valid.host_name(), client, Some(&request)));
+    let rule = listener.rule(index.ok_or(Failure::AmbiguousPath)?);
+    out.rule = (!std::ptr::eq(rule, &listener.default)).then(|| rule.report.rule.clone());
+    if let Some(restrictions) = &rule.restrictions {
+        out.restrictions = describe(restrictions);
+        if !restrictions.admits(client) {
+            return Err(Failure::Denied);
+        }
+        if restrictions.basic.as_ref().is_some_and(|auth| auth.file.passwords().is_none()) {
+            return Err(Failure::AuthUnavailable);
+        }
+        if restrictions.forward.is_some() && has_parent_segment(request.uri.path()) {
+            return Err(Failure::AmbiguousPath);
+        }
+    }
+    let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
+    match &rule.action {
+        Action::NotFound => return Err(Failure::NotFound),
+        Action::Respond { status, .. } => out.status = Some(status.as_u16()),
+        Action::Redirect(redirect) => {
+            out.status = Some(redirect.status(&request.method).as_u16());
+            out.location = redirect.location(valid.variables(&origin)).as_ref().map(text);
+        }
+        Action::Forward(target) => {
+            headers::prepare_request(
+                &mut request.headers,
+                &valid,
+                &origin,
+                headers::address(client),
+            );
+            let cookie = forward::edit(listener, rule, &mut request, valid.variables(&origin))?;
+            out.request = (listener.protocol != ListenerProtocol::Tls).then(|| ExplainedRequest {
+                method: request.method.to_string(),
+                target: request.uri.to_string(),
+                headers: request
+                    .headers
+                    .iter()
+                    .map(|(name, value)| (name.to_string(), text(value)))
+                    .collect(),
+            });
+            let is_hashed = query.client.is_some_and(|given| match listener.scheduler {
+                Scheduler::SourceHash => true,
+                Scheduler::Maglev => given.port.is_some() || given.address != client,
+                _ => false,
+            });
+            out.backends =
+                backends(listener, front, target, is_hashed.then_some(origin.client), &cookie);
+            if out.backends.is_empty() {
+                return Err(Failure::NoBackend);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn backends(
+    listener: &Listener,
+    front: SocketAddr,
+    target: &Target,
+    hashed: Option<SocketAddr>,
+    cookie: &Presented,
+) -> Vec<RequestBackend> {
+    let candidates = target.candidates(listener, hashed, cookie).into_iter().take(MAX_BACKENDS);
+    let described = candidates.map(|backend| RequestBackend {
+        name: format!("{}/{}", backend.group, backend.spec.name),
+        address: listener.address_of(&backend, front),
+    });
+    described.collect()
+}
+
+fn describe(restrictions: &Restrictions) -> Vec<String> {
+    let rate = restrictions.rate.as_ref().map(|rate| {
+        let client =
+            rate.header.as_ref().map_or("client".to_owned(), |name| format!("value of {name}"));
+        format!(
+            "one request every {:.1?} for each {client}, and {} at once",
+            rate.interval, rate.burst
+        )
+    });
+    let all = [
+        restrictions.has_lists().then(|| "a client that `allow` and `deny` admit".to_owned()),
+        rate,
+        restrictions.max_body.map(|bytes| format!("a body of at most {bytes} bytes")),
+        restrictions
+            .basic
+            .as_ref()
+            .map(|auth| format!("a password of {}", auth.file.path.display())),
+        restrictions.forward.as_ref().map(|auth| format!("the approval of group {}", auth.group)),
+    ];
+    all.into_iter().flatten().collect()
+}

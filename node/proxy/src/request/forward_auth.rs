@@ -1,0 +1,132 @@
+//! Requests the approval of an authentication server.
+
+use std::rc::Rc;
+
+use holdfast_schema::config::Variable;
+use http::header::SET_COOKIE;
+use http::request::Parts;
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt, Limited};
+use tokio::time::{Instant, timeout};
+
+use super::forward::{Reply, address_to};
+use super::validate::Valid;
+use super::{Download, Exchange, Failure, headers, local, retry};
+use crate::inbound::Inbound;
+use crate::limits::{APPROVAL_BODY_TIME, APPROVAL_TIME, REPLAY_BYTES};
+use crate::routing::{ForwardAuth, Listener, Presented, Rule, has_parent_segment};
+
+/// Returns the response for the client if the server refuses the request.
+pub(super) async fn check(
+    auth: &ForwardAuth,
+    listener: &Listener,
+    rule: &Rule,
+    request: &Parts,
+    valid: &Valid,
+    exchange: &Rc<Exchange>,
+) -> Result<Option<Response<Download>>, Failure> {
+    if has_parent_segment(request.uri.path()) {
+        return Err(Failure::AmbiguousPath);
+    }
+    // The client's body stays unread while the exchange carries the subrequest.
+    let body = exchange.source.take();
+    exchange.source.borrow_mut().attach(Inbound::Empty);
+    let reply = timeout(APPROVAL_TIME, send(auth, listener, rule, request, valid, exchange)).await;
+    exchange.source.replace(body);
+    let reply = reply.unwrap_or(Err(Failure::BackendTimeout)).map_err(|failure| {
+        exchange.explain(format!("group {}: {}", auth.group, failure.label()));
+        Failure::AuthUnavailable
+    });
+    let Reply { head, body, link, lease, reusable, .. } = reply?;
+    if head.status.as_u16() >= 500 {
+        exchange.explain(format!("group {}: status {}", auth.group, head.status.as_u16()));
+        return Err(Failure::AuthUnavailable);
+    }
+    let login = auth.login.as_ref().filter(|_| head.status == StatusCode::UNAUTHORIZED);
+    if !head.status.is_success() {
+        exchange.fail(Failure::Unauthenticated);
+        if login.is_none() {
+            exchange.hold(lease);
+            let body = match request.method {
+                Method::HEAD => Download::fixed(Default::default(), exchange.clone()),
+                _ => Download::from_backend(body, link, reusable, None, exchange.clone()),
+            };
+            return Ok(Some(Response::from_parts(head, body)));
+        }
+    }
+    // Read the body only so that the connection can be reused.
+    if reusable
+        && matches!(
+            timeout(APPROVAL_BODY_TIME, Limited::new(body, REPLAY_BYTES).collect()).await,
+            Ok(Ok(_))
+        )
+    {
+        exchange.client.pool().release(link, Instant::now());
+    }
+    for cookie in head.headers.get_all(SET_COOKIE) {
+        exchange.add_response_field(SET_COOKIE, cookie.clone());
+    }
+    if let Some(login) = login {
+        return local::redirect(login, request, valid, exchange).map(Some);
+    }
+    let copied = head.headers.iter().filter(|(name, _)| auth.copied.contains(name));
+    exchange.approve(copied.map(|(name, value)| (name.clone(), value.clone())).collect());
+    Ok(None)
+}
+
+async fn send(
+    auth: &ForwardAuth,
+    listener: &Listener,
+    rule: &Rule,
+    original: &Parts,
+    valid: &Valid,
+    exchange: &Rc<Exchange>,
+) -> Result<Reply, Failure> {
+    let (client, variables) = (&exchange.client, valid.variables(&exchange.origin));
+    let (mut request, ()) = Request::new(()).into_parts();
+    (request.uri, request.headers) = (auth.path.clone(), original.headers.clone());
+    let fields = &mut request.headers;
+    headers::prepare_request(fields, valid, &exchange.origin, exchange.forwarded_for());
+    headers::join_cookies(fields);
+    // A server would wait for an announced body, and could answer a conditional request with status 304.
+    let starts = [
+        "content-",
+        "if-",
+        "range",
+        "trailer",
+        "x-original",
+        "x_original",
+        "x-auth-request-redirect",
+    ];
+    headers::remove_where(fields, |name| {
+        starts.iter().any(|start| name.as_str().starts_with(start))
+    });
+    auth.edits.remove_edited(fields);
+    auth.edits.apply(fields, variables);
+    let target = variables.path_and_query();
+    for (name, value) in [
+        ("x-forwarded-method", original.method.as_str()),
+        ("x-original-method", original.method.as_str()),
+        ("x-forwarded-uri", &target),
+        ("x-original-uri", &target),
+        ("x-original-url", &variables.get(Variable::Url)),
+        ("x-real-ip", &variables.get(Variable::Client)),
+    ] {
+        fields.insert(name, HeaderValue::from_str(value).map_err(|_| Failure::BadTarget)?);
+    }
+    if headers::authenticates_connection(fields) {
+        client.make_private();
+    }
+    let selection = auth.target.select(
+        listener,
+        exchange.origin.client,
+        &Presented::default(),
+        &client.bound_backends(),
+    );
+    let mut selection = selection.ok_or(Failure::NoBackend)?;
+    let mut valid = valid.clone();
+    (valid.upgrade, valid.awaits_continue) = (None, false);
+    address_to(selection.group, &mut request, &valid, client.is_private())?;
+    let sent = retry::send(listener, rule, &mut selection, &request, &valid, exchange).await?;
+    Reply::accept(sent, &request, &valid, exchange)
+}

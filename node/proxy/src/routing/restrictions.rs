@@ -1,0 +1,167 @@
+//! Combines the restrictions of a rule with those of its listener.
+
+use std::hash::Hasher;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_schema::config::{RequestOptions, RuleSpec, parse_size};
+use holdfast_schema::prefix::PrefixList;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use siphasher::sip::SipHasher13;
+
+use super::prefixes::AccessList;
+use super::redirect::Redirect;
+use super::{Edits, Target, derive, leading};
+use crate::files::{File, Files};
+
+/// The checks that a request must pass before its rule's action.
+pub(crate) struct Restrictions {
+    lists: Vec<Arc<AccessList>>,
+    pub rate: Option<Rate>,
+    pub max_body: Option<u64>,
+    pub basic: Option<BasicAuth>,
+    pub forward: Option<ForwardAuth>,
+    /// The rule's own settings, by which two rules of a listener are compared.
+    source: (RequestOptions, PrefixList, PrefixList, bool),
+}
+
+pub(crate) struct Rate {
+    /// The time between two requests at the permitted rate.
+    pub interval: Duration,
+    pub burst: u32,
+    pub header: Option<HeaderName>,
+    /// The same on all proxies, and different for each limit.
+    hash_key: [u8; 16],
+}
+
+pub(crate) struct BasicAuth {
+    pub file: Arc<File>,
+    pub challenge: HeaderValue,
+}
+
+pub(crate) struct ForwardAuth {
+    pub group: String,
+    pub target: Target,
+    pub path: Uri,
+    pub copied: Vec<HeaderName>,
+    /// Removes the client's own identity headers.
+    pub edits: Edits,
+    pub login: Option<Redirect>,
+}
+
+/// The parts of a listener from which the restrictions of all its rules are built.
+pub(super) struct Inherited<'a> {
+    pub name: &'a str,
+    pub options: &'a RequestOptions,
+    pub list: Option<Arc<AccessList>>,
+    pub identity_edits: &'a Edits,
+    pub secret: &'a ring::hmac::Key,
+    pub files: &'a Files,
+    pub target: &'a dyn Fn(&str) -> Target,
+}
+
+impl Restrictions {
+    /// Returns `None` if the rule's requests are unrestricted.
+    pub(super) fn new(
+        listener: &Inherited,
+        rule: &RuleSpec,
+        label: &str,
+    ) -> anyhow::Result<Option<Restrictions>> {
+        let own = &rule.request;
+        let logins = || [own].into_iter().chain((!rule.public).then_some(listener.options));
+        let basic = logins().find_map(|options| Some((options.basic_auth.as_ref()?, options)));
+        let basic = basic.map(|(name, options)| {
+            let realm = options.basic_auth_realm.as_deref().unwrap_or("Restricted");
+            let challenge = format!("Basic realm=\"{realm}\", charset=\"UTF-8\"").try_into()?;
+            anyhow::Ok(BasicAuth { file: listener.files.passwords(name)?, challenge })
+        });
+        let forward = logins().find_map(|options| Some((options.forward_auth.as_ref()?, options)));
+        let forward = forward.map(|(group, options)| {
+            let login = options.forward_auth_login.as_deref();
+            anyhow::Ok(ForwardAuth {
+                group: group.clone(),
+                target: (listener.target)(group),
+                path: options.forward_auth_path.as_deref().unwrap_or("/").parse()?,
+                copied: options
+                    .forward_auth_headers
+                    .iter()
+                    .map(|name| name.parse())
+                    .collect::<Result<_, _>>()?,
+                edits: listener.identity_edits.clone(),
+                login: login
+                    .map(|target| Redirect::new(target, Some(StatusCode::FOUND), 443))
+                    .transpose()?,
+            })
+        });
+        let (options, owner) =
+            if own.rate().is_some() { (own, label) } else { (listener.options, "") };
+        let rate = options.rate().filter(|(count, _)| *count > 0).map(|(count, seconds)| {
+            let (interval, burst) = (
+                Duration::from_secs(seconds.into()) / count,
+                options.request_burst.unwrap_or(count),
+            );
+            let limit = format!("{} {owner} {count} {seconds} {burst}", listener.name);
+            let header = options.rate_header.as_deref().map(str::parse).transpose()?;
+            anyhow::Ok(Rate {
+                interval,
+                burst,
+                header,
+                hash_key: leading(&derive(listener.secret, "rate", &[limit.as_bytes()])),
+            })
+        });
+        let size = own.max_body.as_ref().or(listener.options.max_body.as_ref());
+        let size = size
+            .map(|text| parse_size(text).ok_or_else(|| anyhow::anyhow!("{text:?} is not a size")));
+        let own_list = AccessList::new(&rule.allow, &rule.deny).map(Arc::new);
+        let lists: Vec<_> = listener.list.iter().cloned().chain(own_list).collect();
+        let max_body = size.transpose()?.filter(|bytes| *bytes < u64::MAX);
+        if lists.is_empty()
+            && rate.is_none()
+            && max_body.is_none()
+            && basic.is_none()
+            && forward.is_none()
+        {
+            return Ok(None);
+        }
+        Ok(Some(Restrictions {
+            lists,
+            rate: rate.transpose()?,
+            max_body,
+            basic: basic.transpose()?,
+            forward: forward.transpose()?,
+            source: (own.clone(), rule.allow.clone(), rule.deny.clone(), rule.public),
+        }))
+    }
+
+    pub fn admits(&self, client: IpAddr) -> bool {
+        self.lists.iter().all(|list| list.admits(client))
+    }
+
+    pub fn has_lists(&self) -> bool {
+        !self.lists.is_empty()
+    }
+}
+
+impl PartialEq for Restrictions {
+    fn eq(&self, other: &Restrictions) -> bool {
+        self.source == other.source
+    }
+}
+
+impl Rate {
+    /// Identifies the allowance from which a request is taken.
+    pub fn key(&self, client: IpAddr, headers: &HeaderMap) -> u64 {
+        let mut hasher = SipHasher13::new_with_key(&self.hash_key);
+        let mut values = self.header.iter().flat_map(|name| headers.get_all(name));
+        // A repeated header is ignored, because the client could vary the value that the backend does not read.
+        let value = values.next().filter(|value| !value.is_empty() && values.next().is_none());
+        hasher.write_u8(value.is_some().into());
+        match (value, client) {
+            (Some(value), _) => hasher.write(value.as_bytes()),
+            (None, IpAddr::V4(address)) => hasher.write(&address.octets()),
+            (None, IpAddr::V6(address)) => hasher.write(&address.octets()[..8]),
+        }
+        hasher.finish()
+    }
+}

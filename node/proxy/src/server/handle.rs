@@ -1,0 +1,30 @@
+//! Gives the links to the directors direct access to the server, for messages that do not change the configuration.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use holdfast_schema::proxy::{Charges, RequestExplanation, RequestQuery};
+
+use super::Shared;
+
+/// A handle to a [`super::Server`] for other tasks.
+#[derive(Clone)]
+pub struct Handle(pub(super) Arc<Shared>);
+
+impl Handle {
+    /// Waits until rate-limited requests have been admitted, and returns their charges. Cancelling it loses none.
+    pub async fn charges(&self) -> Charges {
+        self.0.rates.charged.notified().await;
+        self.0.rates.take_charges()
+    }
+
+    /// Applies the charges of another proxy.
+    pub fn charge(&self, charges: &Charges) {
+        self.0.rates.charge(charges, self.0.started.elapsed());
+    }
+
+    /// Describes what would happen to a request for the listener at `front`.
+    pub fn explain(&self, front: SocketAddr, query: &RequestQuery) -> RequestExplanation {
+        crate::request::explain(&self.0.routing.load(), front, query)
+    }
+}

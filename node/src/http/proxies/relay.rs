@@ -1,0 +1,59 @@
+//! Passes messages to all connected proxies: the charges of rate limits, and requests for an explanation.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_schema::proxy::{DirectorMessage, RequestExplanation, RequestQuery};
+use tokio::sync::broadcast::{self, error::RecvError};
+
+use super::snapshot::line;
+
+/// A connection that is this many messages behind misses the oldest ones.
+const QUEUE_LENGTH: usize = 128;
+/// How long a question waits for a proxy that has the configuration, and then for its answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The queues between the connections of the proxies.
+pub struct Relay {
+    /// Encoded messages, each with the connection that must not receive it.
+    pub(super) outgoing: broadcast::Sender<(Option<u64>, Bytes)>,
+    pub(super) answers: broadcast::Sender<(u64, Box<RequestExplanation>)>,
+}
+
+impl Default for Relay {
+    fn default() -> Relay {
+        Relay {
+            outgoing: broadcast::Sender::new(QUEUE_LENGTH),
+            answers: broadcast::Sender::new(QUEUE_LENGTH),
+        }
+    }
+}
+
+impl Relay {
+    pub(super) fn send(&self, except: Option<u64>, message: &DirectorMessage) {
+        // Sending fails only if no proxy is connected.
+        drop(line(message).map(|line| self.outgoing.send((except, line))));
+    }
+
+    /// Returns the first answer of a proxy that has at least this revision of the configuration.
+    pub async fn explain(
+        &self,
+        front: SocketAddr,
+        query: RequestQuery,
+        revision: u64,
+    ) -> Option<RequestExplanation> {
+        let (id, mut answers) = (rand::random(), self.answers.subscribe());
+        self.send(None, &DirectorMessage::Explain { id, revision, front, query: Box::new(query) });
+        let answer = async {
+            loop {
+                match answers.recv().await {
+                    Ok((answered, explanation)) if answered == id => return Some(*explanation),
+                    Err(RecvError::Closed) => return None,
+                    _ => {}
+                }
+            }
+        };
+        tokio::time::timeout(ANSWER_TIMEOUT, answer).await.ok()?
+    }
+}
