@@ -35,7 +35,9 @@ impl Method {
         match listener.options.scheduler {
             Scheduler::RoundRobin => Method::RoundRobin,
             Scheduler::LeastConnections => Method::LeastConnections,
-            Scheduler::Maglev | Scheduler::SourceHash => Method::hashed(tables, listener, key),
+            Scheduler::Maglev | Scheduler::SourceHash | Scheduler::First | Scheduler::QuicLb => {
+                Method::hashed(tables, listener, key)
+            }
         }
     }
 

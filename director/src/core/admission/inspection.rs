@@ -40,8 +40,10 @@ pub(super) fn describe_choice(
             let method = match listener.options.scheduler {
                 _ if persistent => ChoiceMethod::ClientHash,
                 Scheduler::SourceHash => ChoiceMethod::ClientHash,
-                Scheduler::Maglev => ChoiceMethod::FlowHash,
-                Scheduler::RoundRobin | Scheduler::LeastConnections => ChoiceMethod::FallbackHash,
+                Scheduler::Maglev | Scheduler::QuicLb => ChoiceMethod::FlowHash,
+                Scheduler::RoundRobin | Scheduler::LeastConnections | Scheduler::First => {
+                    ChoiceMethod::FallbackHash
+                }
             };
             (method, tables.hashed_nth(listener, hash, 0).map(|first| first.id))
         }

@@ -138,7 +138,10 @@ impl Group {
             let mut candidates = usable.clone().filter(|backend| backend.has_room());
             let chosen = match scheduler {
                 _ if self.backends.len() == 1 => candidates.next(),
-                Scheduler::Maglev | Scheduler::SourceHash => by_hash(candidates, hash),
+                Scheduler::First => candidates.next(),
+                Scheduler::Maglev | Scheduler::SourceHash | Scheduler::QuicLb => {
+                    by_hash(candidates, hash)
+                }
                 Scheduler::RoundRobin => self.in_turn(candidates),
                 Scheduler::LeastConnections => self.least_loaded(candidates),
             };

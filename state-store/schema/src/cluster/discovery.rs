@@ -56,9 +56,12 @@ pub struct DiscoveredBackend {
 impl DiscoveredBackend {
     /// Combines these properties with the source's settings.
     pub fn to_spec(self, source: &DiscoverySpec, address: SocketAddr) -> BackendSpec {
+        let drain = source.drain_of(address);
         BackendSpec {
             weight: self.weight.unwrap_or(source.weight),
-            draining: self.vanished || source.draining,
+            draining: self.vanished || source.draining || drain.is_some(),
+            drain_deadline_ms: drain.flatten(),
+            priority: source.priority,
             backup: self.backup || source.backup,
             max_connections: source.max_connections,
             ..BackendSpec::new(discovered_name(&source.name, address), address)

@@ -2,9 +2,11 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
+use super::health::decode_hex;
 use super::keys::{HEALTH, Kind, Section, Unsupported};
 use super::listener::CLIENT_ADDRESS_HINT;
 use super::settings::{nested_table, section, settings};
+use super::values::{ValueError, problem};
 use super::{Fields, Settings, limits};
 
 /// The keys of a `[[group.backend]]` in a cluster file.
@@ -37,6 +39,16 @@ settings! {
         /// Keys of the group's health check that have other values for this backend.
         "health" health: Fields => Kind::Overrides(&HEALTH), absent("the group's check");
     }
+    since 6 {
+        /// The order in which backends are used: a backend serves only while too few with a lower number are available.
+        /// Backup backends follow all primary backends, and are ordered in the same way.
+        "priority" priority: u16 => Kind::Integer(limits::PRIORITY);
+        /// The time after which a draining backend's TCP connections are reset and its UDP flows move. Only with `drain`.
+        "drain-deadline" drain_deadline_ms: Option<u32> => Kind::Millis(limits::DRAIN_DEADLINE_MS),
+            absent("sessions continue until they end");
+        /// The ID that the server encodes in its QUIC connection IDs, as hexadecimal digits. See docs/quic.md.
+        "server-id" server_id: Option<String> => Kind::Text, absent("an error with `scheduler = \"quic-lb\"`");
+    }
     other {
         /// See [`Settings::unknown`].
         #[serde(skip)]
@@ -46,6 +58,21 @@ settings! {
 
 impl Settings for BackendSpec {
     section!(BACKEND);
+
+    fn conflict(&self, key: &str) -> Option<ValueError> {
+        match key {
+            "drain-deadline" if !self.draining => {
+                Some(problem("has no effect without `drain`", "omit it, or set drain = true"))
+            }
+            "server-id" if self.server_id.is_some() && self.server_id_bytes().is_none() => {
+                Some(problem(
+                    format!("is not 1 to {} bytes in hexadecimal digits", limits::SERVER_ID_BYTES),
+                    "write two digits for each byte, such as \"0a01\"",
+                ))
+            }
+            _ => None,
+        }
+    }
 }
 
 nested_table!(BackendSpec);
@@ -54,6 +81,12 @@ impl BackendSpec {
     /// A backend with the default weight.
     pub fn new(name: impl Into<String>, address: SocketAddr) -> BackendSpec {
         BackendSpec { name: name.into(), address, ..Default::default() }
+    }
+
+    /// The bytes of `server-id`, if it is set and valid.
+    pub fn server_id_bytes(&self) -> Option<Vec<u8>> {
+        decode_hex(self.server_id.as_deref()?)
+            .filter(|id| (1..=limits::SERVER_ID_BYTES).contains(&id.len()))
     }
 }
 

@@ -69,6 +69,13 @@ settings! {
         "interval" interval_ms: Option<u32> => Kind::Millis(limits::DISCOVERY_INTERVAL_MS),
             absent("`\"5m\"` for `dns` and `srv`, `\"1s\"` for `etcd` and `file`");
     }
+    since 6 {
+        /// The `priority` of each discovered backend.
+        "priority" priority: u16 => Kind::Integer(limits::PRIORITY);
+        /// The addresses of single discovered backends that receive no new sessions. A `drain-deadline` may follow an
+        /// address, as in `"10.0.0.5:80 30s"`.
+        "drained" drained: Vec<String> => Kind::Texts, absent("`drain` applies");
+    }
     other {
         /// See [`Settings::unknown`].
         #[serde(skip)]
@@ -92,6 +99,16 @@ impl Settings for DiscoverySpec {
     }
 }
 
+/// Parses an item of `drained` into an address and a deadline in milliseconds.
+fn parse_drained(text: &str) -> Option<(SocketAddr, Option<u32>)> {
+    let Some((address, deadline)) = text.split_once(' ') else {
+        return Some((super::parse_endpoint(text).ok()?, None));
+    };
+    let deadline_ms =
+        super::parse_millis(deadline).ok().filter(|ms| limits::DRAIN_DEADLINE_MS.contains(ms))?;
+    Some((super::parse_endpoint(address).ok()?, Some(deadline_ms)))
+}
+
 /// The cause and the remedy, if `text` is not valid for a key.
 fn text_problem(key: &str, text: &str) -> Option<(&'static str, &'static str)> {
     match key {
@@ -101,6 +118,10 @@ fn text_problem(key: &str, text: &str) -> Option<(&'static str, &'static str)> {
         "host" if !is_dns_name(text) => {
             Some(("is not a DNS name", "for example \"app.example.com\"; a port belongs in `port`"))
         }
+        "drained" if parse_drained(text).is_none() => Some((
+            "is not an address with an optional deadline of at most 7 days",
+            "for example \"10.0.0.5:80\" or \"10.0.0.5:80 30s\"",
+        )),
         "resolvers" if resolver_address(text).is_none() => {
             Some(("is not an address", "for example \"10.0.0.53\" or \"10.0.0.53:8600\""))
         }
@@ -141,6 +162,31 @@ fn resolver_address(text: &str) -> Option<SocketAddr> {
 }
 
 impl DiscoverySpec {
+    /// If `drained` lists the address, returns its optional deadline in milliseconds.
+    pub fn drain_of(&self, address: SocketAddr) -> Option<Option<u32>> {
+        let mut items = self.drained.iter().filter_map(|text| parse_drained(text));
+        items.find(|(listed, _)| *listed == address).map(|(_, deadline_ms)| deadline_ms)
+    }
+
+    /// Lists an address in `drained`.
+    pub fn drain(&mut self, address: SocketAddr, deadline_ms: Option<u32>) {
+        if self.drain_of(address) != Some(deadline_ms) {
+            self.undrain(address);
+            let deadline = deadline_ms.map(|ms| format!(" {}", super::format_millis(ms)));
+            self.drained.push(super::endpoint_text(address) + &deadline.unwrap_or_default());
+        }
+    }
+
+    /// Removes an address from `drained`.
+    pub fn undrain(&mut self, address: SocketAddr) {
+        self.drained.retain(|text| parse_drained(text).is_none_or(|(listed, _)| listed != address));
+    }
+
+    /// Whether an item of `drained` has a deadline.
+    pub(super) fn has_drain_deadline(&self) -> bool {
+        self.drained.iter().any(|text| matches!(parse_drained(text), Some((_, Some(_)))))
+    }
+
     /// The DNS name, key prefix or file name that the source queries.
     pub fn target(&self) -> &str {
         [&self.host, &self.prefix, &self.file]

@@ -36,7 +36,8 @@ settings! {
         "kind" kind: GroupKind => Kind::OneOf(GroupKind::WORDS);
         /// The number of available primary backends below which the backup backends get all new sessions.
         "min-healthy" min_healthy: Option<u16> => Kind::Integer(limits::MIN_HEALTHY), absent("1");
-        /// How long enough primary backends must be available again before they replace the backup backends.
+        /// How long enough primary backends must be available again before they replace the backup backends. It also
+        /// delays the return to a lower `priority`.
         "failback-delay" failback_delay_ms: u32 => Kind::Millis(limits::FAILBACK_DELAY_MS);
         /// The time over which the weight of a new or recovered backend rises to its full value.
         "slow-start" slow_start_ms: u32 => Kind::Millis(limits::SLOW_START_MS);
@@ -55,6 +56,9 @@ settings! {
         "backend-server-name" backend_server_name: Option<String> => Kind::Text, absent("see `backend-sni`");
     }
     since 6 {
+        /// Whether only one backend at a time has sessions. When another backend becomes the active one, all directors
+        /// first stop forwarding to the former one, and its connections are reset. See docs/single-active.md.
+        "single-active" single_active: bool => Kind::Bool;
         /// The server name of a group without `backend-server-name`. `host`: proxies send the request's host, and
         /// `backend-ca` must have signed for that host. `none`: proxies send no name, and `backend-ca` must have signed
         /// for the backend's address. Only with `backend-tls`.
@@ -76,6 +80,10 @@ impl Settings for GroupSpec {
     section!(GROUP);
 
     fn conflict(&self, key: &str) -> Option<ValueError> {
+        if self.single_active && matches!(key, "min-healthy" | "slow-start") {
+            let hint = "omit it; one backend receives all sessions";
+            return Some(problem("cannot be combined with `single-active`", hint));
+        }
         if key == "backend-sni" && self.backend_server_name.is_some() {
             return Some(problem(
                 "has no effect with `backend-server-name`",

@@ -93,6 +93,18 @@ pub const CONNECTIONS: RangeInclusive<u32> = 1..=64_000_000;
 pub const NEW_CONNECTIONS: RangeInclusive<u32> = 1..=10_000_000;
 /// The range of `retries`.
 pub const RETRIES: RangeInclusive<u32> = 0..=3;
+/// The range of a backend's `priority`.
+pub const PRIORITY: RangeInclusive<u32> = 0..=65_535;
+/// The range of `drain-deadline` (ms).
+pub const DRAIN_DEADLINE_MS: RangeInclusive<u32> = 0..=604_800_000;
+/// The range of `quic-config-id`. QUIC-LB reserves 7 for connection IDs without a server ID.
+pub const QUIC_CONFIG_ID: RangeInclusive<u32> = 0..=6;
+/// The range of `quic-nonce-length` (bytes).
+pub const QUIC_NONCE_BYTES: RangeInclusive<u32> = 4..=18;
+/// Maximum length of a `server-id` (bytes).
+pub const SERVER_ID_BYTES: usize = 15;
+/// Maximum length of a server ID and a nonce together (bytes).
+pub const QUIC_PLAINTEXT_BYTES: usize = 19;
 /// The range of `min-healthy`.
 pub const MIN_HEALTHY: RangeInclusive<u32> = 1..=10_000;
 /// The range of `failback-delay` (ms).

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use super::health::decode_hex;
 use super::keys::{Kind, Only, Section, Unsupported};
 use super::settings::{section, settings};
 use super::value::keywords;
@@ -23,6 +24,7 @@ pub const DEFAULT_GROUP: &str = "default";
 pub(super) const CLIENT_ADDRESS_HINT: &str = "set `client-address` on the listener";
 
 const TCP: Only = Only::Is("protocol", &["tcp"]);
+const QUIC_LB: Only = Only::Is("scheduler", &["quic-lb"]);
 const OVER_TCP: Only = Only::Is("protocol", &["tcp", "http", "https", "tls"]);
 
 /// The keys of a `[[listener]]` in a cluster file.
@@ -136,10 +138,11 @@ settings! {
         /// The port of the backends whose `address` has none.
         "backend-port" backend_port: Option<u16> => Kind::Integer(limits::PORT),
             only(&[Only::Is("mode", &["full-nat", "dnat"])]), absent("the port that the client used");
-        /// How the backend for a new session is selected. All schedulers respect weights. `maglev`: by a consistent
+        /// How the backend for a new session is selected. `maglev`: by a consistent
         /// hash of the client's address and port. `source-hash`: by a consistent hash of the address alone.
         /// `round-robin`: in turn. `least-connections`: the backend with the fewest open sessions in the whole cluster.
-        /// See docs/scheduling.md.
+        /// `first`: the first backend of the group that is below its `max-connections`. `quic-lb`: the backend whose
+        /// `server-id` is in the QUIC connection ID. See docs/scheduling.md.
         "scheduler" scheduler: Scheduler => Kind::OneOf(Scheduler::WORDS);
         /// How long a client keeps its backend after its last connection. See docs/persistence.md.
         "persistence" persistence_ms: Option<u32> => Kind::Millis(limits::PERSISTENCE_MS),
@@ -174,8 +177,8 @@ settings! {
         "client-prefix" client_prefix: Option<u8> => Kind::Integer(limits::PREFIX_LENGTH), absent("32");
         /// The length of the prefix whose IPv6 addresses count as one client in the limits per client.
         "client-prefix6" client_prefix6: Option<u8> => Kind::Integer(limits::PREFIX6_LENGTH), absent("64");
-        /// The number of other backends to try when a backend answers a client's SYN with a reset. The client does not
-        /// notice a successful retry.
+        /// The number of other backends to try when a backend answers a client's SYN with a reset or an ICMP error, or has
+        /// not answered when the client repeats the SYN.
         "retries" retries: u8 => Kind::Integer(limits::RETRIES), only(&[TCP, Only::Is("mode", &["full-nat"])]);
         /// The action for a new connection when no backend is available. `drop`: the client retries until it times
         /// out. `reject`: the client receives a TCP reset or an ICMP port unreachable error.
@@ -192,6 +195,13 @@ settings! {
             absent("the VIPs of all listeners with this listener's `group`");
         /// In LAN mode, whether the VIP may lie outside the directors' subnets. It is then answered on `interface`.
         "outside-subnet" outside_subnet: bool => Kind::Bool;
+        /// The number in the first three bits of the servers' QUIC connection IDs. See docs/quic.md.
+        "quic-config-id" quic_config_id: u8 => Kind::Integer(limits::QUIC_CONFIG_ID), only(&[QUIC_LB]);
+        /// The AES-128 key with which the servers encrypt their connection IDs, as 32 hexadecimal digits.
+        "quic-key" quic_key: Option<String> => Kind::Text, only(&[QUIC_LB]), absent("the IDs are not encrypted");
+        /// The number of bytes that follow the server ID in an encrypted connection ID.
+        "quic-nonce-length" quic_nonce_length: Option<u8> => Kind::Integer(limits::QUIC_NONCE_BYTES),
+            only(&[QUIC_LB, Only::With("quic-key")]), absent("an error with `quic-key`");
     }
     nested {
         /// The keys that proxies apply.
@@ -243,10 +253,37 @@ impl Settings for ListenerSpec {
                     "omit it, or set `max-connections-per-client` or `max-new-connections-per-client`",
                 )
             }
+            "scheduler"
+                if options.scheduler == Scheduler::QuicLb
+                    && self.protocol != ListenerProtocol::Udp =>
+            {
+                (
+                    "can be \"quic-lb\" only with protocol = \"udp\"",
+                    "set that protocol, or use another scheduler",
+                )
+            }
+            "persistence" if options.scheduler == Scheduler::QuicLb => (
+                "cannot be combined with scheduler = \"quic-lb\"",
+                "omit it; the connection ID keeps a connection on its backend",
+            ),
+            "quic-key" if options.quic_key.is_some() && options.quic_key_bytes().is_none() => (
+                "is not 32 hexadecimal digits",
+                "copy the servers' key; `openssl rand -hex 16` creates one",
+            ),
+            "quic-key" if options.quic_key.is_some() && options.quic_nonce_length.is_none() => {
+                ("needs `quic-nonce-length`", "set it to the nonce length that the servers use")
+            }
             _ if self.protocol.is_proxied() => return http_rules::listener_conflict(self, key),
             _ => return http_rules::request_conflict(self, key),
         };
         Some(ValueError { message: message.to_owned(), hint: hint.to_owned() })
+    }
+}
+
+impl ListenerOptions {
+    /// The bytes of `quic-key`, if it is set and valid.
+    pub fn quic_key_bytes(&self) -> Option<[u8; 16]> {
+        decode_hex(self.quic_key.as_deref()?)?.try_into().ok()
     }
 }
 
@@ -470,6 +507,10 @@ pub enum Scheduler {
     RoundRobin,
     /// The backend with the fewest open sessions for its weight.
     LeastConnections,
+    /// The first backend in the group's order that is below its connection limit.
+    First,
+    /// The backend that a QUIC connection ID names, or else as [`Scheduler::Maglev`].
+    QuicLb,
 }
 
 /// The action for a new connection when no backend is available.
@@ -493,6 +534,8 @@ keywords!(Scheduler {
     SourceHash = "source-hash",
     RoundRobin = "round-robin",
     LeastConnections = "least-connections",
+    First = "first" since 6,
+    QuicLb = "quic-lb" since 6,
 });
 
 impl Setting for ReplicateAfter {

@@ -16,6 +16,7 @@ mod error;
 mod flag;
 mod forwarding;
 mod group;
+mod group_rules;
 mod health;
 mod health_rules;
 mod http;

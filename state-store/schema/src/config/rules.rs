@@ -46,6 +46,7 @@ impl Validator<'_> {
         self.check_port_ranges();
         self.check_discovery();
         self.check_persistence_tables();
+        self.check_group_uses();
         for (index, group) in spec.groups.iter().enumerate() {
             let (name, location) = (&group.name, |key| Location::Group(index, key));
             self.check_keys(group, || format!("group \"{name}\""), location);
