@@ -69,6 +69,18 @@ impl Files {
         }))
     }
 
+    /// The names of the password files with which no client can log in.
+    pub fn failed_password_files(&self) -> Vec<String> {
+        let has_failed = |file: Arc<File>| {
+            file.kind == Kind::Passwords && file.passwords().is_none_or(|all| all.is_empty())
+        };
+        let used = self.used.lock();
+        used.iter()
+            .filter(|(_, file)| file.upgrade().is_some_and(has_failed))
+            .map(|((name, _), _)| name.clone())
+            .collect()
+    }
+
     /// Reads the files that have changed, and returns the problems of all files.
     pub fn reload(&self) -> Vec<String> {
         let mut used = self.used.lock();

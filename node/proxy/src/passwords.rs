@@ -76,6 +76,10 @@ impl Passwords {
         )
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.users.is_empty()
+    }
+
     pub fn is_remembered(&self, name: &str, password: &[u8]) -> bool {
         let tag = self.users.get(name).and_then(|user| *user.remembered.lock());
         tag.is_some_and(|tag| hmac::verify(&self.key, password, tag.as_ref()).is_ok())

@@ -32,7 +32,7 @@ use crate::tls::TlsConfigs;
 pub(crate) struct Compiler {
     metrics: Arc<Metrics>,
     logs: AccessLogs,
-    files: Files,
+    pub files: Files,
     tls: TlsConfigs,
     /// The last usable version of each listener. Its matcher is kept, because regular expressions are slow to compile.
     specs: BTreeMap<String, (ListenerSpec, Arc<Matcher>)>,

@@ -124,6 +124,11 @@ impl Server {
         problems
     }
 
+    /// The names of the password files with which no client can log in.
+    pub fn failed_password_files(&self) -> Vec<String> {
+        self.compiler.lock().files.failed_password_files()
+    }
+
     /// Returns a handle for other tasks.
     pub fn handle(&self) -> Handle {
         Handle(self.shared.clone())

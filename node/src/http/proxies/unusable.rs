@@ -11,9 +11,13 @@ use holdfast_schema::proxy::MAX_UNUSABLE_BACKENDS;
 use super::{Registry, config};
 use crate::backends::health::aggregate::HealthVersion;
 
-/// The backends that each proxy cannot use, with the causes.
+/// The backends and the password files that proxies cannot use.
 #[derive(Default)]
-pub struct Unusable(BTreeMap<String, BTreeMap<BackendId, String>>);
+pub struct Unusable {
+    /// The causes, by proxy and backend.
+    backends: BTreeMap<String, BTreeMap<BackendId, String>>,
+    files: BTreeMap<String, Shortfall>,
+}
 
 /// The state of a group at the proxy that can use the fewest of its backends.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,25 +28,41 @@ pub struct Shortfall {
     pub problem: Option<String>,
 }
 
-/// The groups with backends that receive requests, but are unusable.
+/// The groups with backends that receive requests, but are unusable, and the unusable password files.
 #[derive(Default)]
-pub struct Shortfalls<'c>(BTreeMap<&'c str, Shortfall>);
+pub struct Shortfalls<'c> {
+    groups: BTreeMap<&'c str, Shortfall>,
+    files: BTreeMap<String, Shortfall>,
+}
 
 impl Unusable {
     /// Collects the reports of the proxies that are connected and receive new connections.
     pub fn reported(registry: &Registry, proxies: &[ProxyStatus]) -> Unusable {
         let serving = proxies.iter().filter(|proxy| proxy.state.receives_connections());
-        let reports = serving.filter_map(|proxy| {
-            let known = registry.get(&proxy.name);
-            let report = known.latest().filter(|_| !known.reports.is_empty())?;
-            (!report.unusable.is_empty()).then(|| (proxy.name.clone(), report.unusable.clone()))
-        });
-        Unusable(reports.collect())
+        let mut all = Unusable::default();
+        for ProxyStatus { name, .. } in serving {
+            let known = registry.get(name);
+            let Some(report) = known.latest().filter(|_| !known.reports.is_empty()) else {
+                continue;
+            };
+            all.backends.extend(
+                (!report.unusable.is_empty()).then(|| (name.clone(), report.unusable.clone())),
+            );
+            all.files.extend(report.failed_password_files.iter().map(|file| {
+                let problem = format!(
+                    "proxy {name} cannot use the password file {file}; see `holdfast proxy list`"
+                );
+                (file.clone(), Shortfall { usable: 0, problem: Some(problem) })
+            }));
+        }
+        all
     }
 
     /// The proxies that cannot use a backend, each with its cause.
     pub fn causes(&self, id: BackendId) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().filter_map(move |(proxy, all)| Some((proxy.as_str(), all.get(&id)?.as_str())))
+        self.backends
+            .iter()
+            .filter_map(move |(proxy, all)| Some((proxy.as_str(), all.get(&id)?.as_str())))
     }
 
     /// Adds the reports about a healthy backend to its status.
@@ -66,13 +86,14 @@ impl Unusable {
         cluster: &'c ClusterState,
         health: &HealthVersion,
     ) -> Shortfalls<'c> {
-        if self.0.is_empty() {
-            return Shortfalls::default();
+        let files = self.files.clone();
+        if self.backends.is_empty() {
+            return Shortfalls { groups: BTreeMap::new(), files };
         }
         let groups = config::group_names(&cluster.spec).into_iter().filter_map(|name| {
             let mut backends = config::group(cluster.groups.get(name)?, health, 1).backends;
             backends.retain(|backend| backend.weight > 0);
-            let at_proxies = self.0.iter().filter_map(|(proxy, all)| {
+            let at_proxies = self.backends.iter().filter_map(|(proxy, all)| {
                 let mut failed = backends.iter().filter_map(|b| Some((&b.name, all.get(&b.id)?)));
                 let (example, cause) = failed.next()?;
                 let usable = (backends.len() - 1 - failed.count()) as u32;
@@ -91,18 +112,23 @@ impl Unusable {
             });
             Some((name, at_proxies.min_by_key(|s| (s.problem.is_none(), s.usable))?))
         });
-        Shortfalls(groups.collect())
+        Shortfalls { groups: groups.collect(), files }
     }
 }
 
 impl Shortfalls<'_> {
-    /// The worst shortfall among a listener's groups. It is `None` unless proxies serve the listener.
+    /// The worst shortfall among a listener's groups and files. It is `None` unless proxies serve the listener.
     pub fn of(&self, listener: &ListenerSpec) -> Option<&Shortfall> {
         if !listener.protocol.is_proxied() {
             return None;
         }
         let groups = config::used_groups(listener).into_iter();
-        groups.filter_map(|group| self.0.get(group)).min_by_key(|s| (s.problem.is_none(), s.usable))
+        let options = listener.options.http.request_options();
+        let files = options.filter_map(|options| self.files.get(options.basic_auth.as_ref()?));
+        groups
+            .filter_map(|group| self.groups.get(group))
+            .chain(files)
+            .min_by_key(|s| (s.problem.is_none(), s.usable))
     }
 }
 

@@ -54,7 +54,9 @@ pub use duration::{DurationError, format_millis, parse_millis};
 pub use error::{ConfigError, ConfigErrors};
 pub use forwarding::{groups_of, is_unicast};
 pub use group::{GroupKind, GroupSpec};
-pub use health::{CheckProxyHeader, CheckType, HealthCheck, HealthSpec, implied_check_port};
+pub use health::{
+    CheckProxyHeader, CheckStep, CheckType, HealthCheck, HealthSpec, implied_check_port,
+};
 pub use http::{
     AccessLog, BackendProtocol, BackendSni, CookieMode, HttpOptions, LogFormat,
     PROXIED_IDLE_TIMEOUT_MS, RuleSpec, SameSite, SplitSpec,

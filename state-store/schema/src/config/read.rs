@@ -271,7 +271,7 @@ pub(super) struct Table<'r, 'd> {
     context: String,
     /// A bitmap of the keys that have been read, indexed by each key's position in the section. Debug builds assert
     /// that all keys are read.
-    keys_read: Cell<u64>,
+    keys_read: Cell<u128>,
 }
 
 impl<'r, 'd> Table<'r, 'd> {

@@ -138,6 +138,8 @@ pub struct ProxyReport {
     /// the cause as a short phrase. It has at most [`MAX_UNUSABLE_BACKENDS`] entries.
     #[serde(with = "pairs")]
     pub unusable: BTreeMap<BackendId, String>,
+    /// The names of the password files that are unreadable or have no user, so that no client can log in.
+    pub failed_password_files: Vec<String>,
 }
 
 /// What a proxy's process is doing.

@@ -269,6 +269,12 @@ impl Supervisor {
             requests: load.backends.into_iter().map(|(id, count)| (id, count.into())).collect(),
             errors: self.problems.clone(),
             unusable: self.server.unusable_backends(),
+            failed_password_files: self
+                .server
+                .failed_password_files()
+                .into_iter()
+                .take(MAX_PROBLEMS)
+                .collect(),
         };
         self.feed.report(report);
     }
