@@ -333,7 +333,7 @@ impl<'r, 'd> Table<'r, 'd> {
     pub(super) fn finish(&self) {
         debug_assert_eq!(
             self.keys_read.get(),
-            (1u64 << self.section.keys().count()) - 1,
+            (1u128 << self.section.keys().count()) - 1,
             "a key of {:?} is in the key table, but nothing reads it",
             self.section.title
         );
