@@ -88,10 +88,10 @@ pub struct CertificateArgs {
     #[arg(long, value_name = "NAME", value_parser = values::name)]
     dns_program: Option<String>,
     /// The name server that receives the updates, and that is queried before the directors' resolvers
-    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = values::endpoint, requires = "dns")]
+    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = values::endpoint, requires = "dns", conflicts_with_all = ["chain", "ca"])]
     dns_server: Option<SocketAddr>,
     /// Wait this long for the DNS records to spread, instead of querying the zone's name servers
-    #[arg(long, value_name = "DURATION", value_parser = values::time, requires = "dns")]
+    #[arg(long, value_name = "DURATION", value_parser = values::time, requires = "dns", conflicts_with_all = ["chain", "ca"])]
     dns_wait: Option<u32>,
 }
 

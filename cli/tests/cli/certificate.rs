@@ -72,6 +72,27 @@ fn bad_options_and_files_send_nothing() {
 }
 
 #[test]
+fn dns_options_need_a_method_and_a_recent_director() {
+    let spec = parse_cluster("kind = 'cluster'", "test").unwrap();
+    let fake =
+        FakeDirector::always(move || ok(&json!({ "revision": 1, "spec": spec, "key_level": 5 })));
+    for options in [
+        "--acme a --dns-key k",
+        "--acme a --dns-server 192.0.2.1",
+        "--acme a --dns-wait 1m",
+        "--acme a --dns-server 192.0.2.1 --dns-key k --dns-program p",
+        "--acme a --dns-program ../p",
+        "--chain c --dns-program p",
+        "--chain c --dns-wait 1m",
+    ] {
+        run(&fake, &format!("certificate add site {options}")).failed(2);
+    }
+    let error = run(&fake, "certificate add site --acme a --dns-program p").failed(6);
+    assert!(error.contains("does not support DNS-01"), "{error}");
+    assert_eq!(fake.request_lines(), ["GET /v1/config"]);
+}
+
+#[test]
 fn list_shows_certificates_and_their_problems() {
     let site = json!({
         "name": "site", "type": "acme", "state": "failing", "names": ["a", "b", "c", "d", "e"],

@@ -11,7 +11,8 @@ use super::*;
 const SECONDARY: &str = "192.0.2.2";
 
 /// The beginning of every zone.
-const APEX: &str = "$TTL 60\n@ SOA ns.site.test. root 1 3600 3600 86400 60\n@ NS ns.site.test.\n";
+const APEX: &str =
+    "$TTL 60\n@ SOA ns.site.test. root.site.test. 1 3600 3600 86400 60\n@ NS ns.site.test.\n";
 
 /// The namespace has no route to the IPv6 address.
 const RECORDS: &str = r#"

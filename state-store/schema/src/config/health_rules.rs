@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use super::forwarding::is_unicast;
 use super::health::{CheckStep, STEP, decode_hex, implied_check_port};
+use super::keys::{HEALTH, Key};
 use super::validate::{Location, Validator};
 use super::values::{ValueError, problem};
 use super::{
@@ -69,6 +70,17 @@ impl Validator<'_> {
         let backends = spec.groups.iter().flat_map(|g| g.backends.iter().map(move |b| (g, b)));
         let links = backends.map(|(g, b)| (format!("{}/{}", g.name, b.name), g.tracked_by(b)));
         let links: HashMap<String, Option<&str>> = links.collect();
+        // The admin API can combine `track` with the keys of the first release, which `check_keys` does not examine.
+        for (index, GroupSpec { name, health, .. }) in spec.groups.iter().enumerate() {
+            let is_set = |key: &&Key| key.since == 1 && !health.same(&Default::default(), key.name);
+            if health.check.track.is_some()
+                && let Some(key) = HEALTH.keys().find(is_set)
+            {
+                let message =
+                    format!("health `{}` of group \"{name}\" has no effect with `track`", key.name);
+                self.add(Location::Group(index, key.name), message, "omit one of them");
+            }
+        }
         let mut check = |track: &str, item: String, location| {
             if let Some(error) = track_error(&links, track) {
                 self.add(

@@ -168,7 +168,9 @@ fn steps_and_tracking_survive_file_api_and_encoding() {
     // The admin API does not use the file's parser.
     spec.groups[1].health.check.steps[0].expect_regex = Some("(".into());
     spec.groups[1].backends[0].health.insert("steps".into(), Value::List(vec![Value::Number(1)]));
+    spec.groups[0].health.fall = 9;
     let errors = format!("{:?}", validate(&spec));
+    assert!(errors.contains("has no effect with `track`"), "{errors}");
     assert!(
         errors.contains("`expect-regex` of step 1") && errors.contains("no valid keys"),
         "{errors}"

@@ -149,7 +149,7 @@ impl Publisher {
 
     async fn change(&self, change: Change, domain: &str, value: &str) -> Result<Record> {
         let name = self.zones.challenge_name(domain).await?;
-        let data = RData::TXT(TXT::new(vec![value.to_owned()]));
+        let data = RData::TXT(TXT::try_from(value.to_owned())?);
         let record = Record::from_rdata(name.clone(), TTL_S, data);
         match &self.method {
             Method::Program(programs, program) => {
