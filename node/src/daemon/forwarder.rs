@@ -1,6 +1,7 @@
 //! Starts the packet forwarder.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
@@ -11,6 +12,9 @@ use crate::os::clock::mono_ms;
 use crate::os::fd_store::StoredFd;
 use crate::routing::tables;
 use crate::traffic::forward::{self, Forwarder};
+
+/// How long forwarding waits for the stored sessions. A stalled disk must not prevent it.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until this director is a cluster member, then starts the packet forwarder.
 pub async fn start(api: &Api) -> anyhow::Result<()> {
@@ -51,6 +55,10 @@ fn open(api: &Api, cluster: &ClusterState, me: DirectorId, incarnation: u64) -> 
     first.ports().set_incarnation(incarnation);
     sessions.configure(first.configured());
     api.announcer.fd_store.hand_over_sessions(&sessions, incarnation > 1);
+    node.store.attach_sink(sessions.clone());
+    // Packets can arrive before any announcement, and a datagram whose session is not loaded would open another one.
+    let loaded = node.wait_until(LOAD_TIMEOUT, || !node.store.is_loading_sessions());
+    tokio::runtime::Handle::current().block_on(loaded);
     let heartbeats = match &api.announcer.guard {
         Some(guard) => (1..=usize::from(spec.workers)).map(|n| guard.page().heartbeat(n)).collect(),
         None => Vec::new(),
@@ -81,6 +89,5 @@ fn open(api: &Api, cluster: &ClusterState, me: DirectorId, incarnation: u64) -> 
     if api.forwarder.set(forwarder).is_err() {
         bail!("the packet forwarder was started twice");
     }
-    node.store.attach_sink(sessions);
     Ok(())
 }

@@ -148,6 +148,13 @@ impl Store {
         shards_with_leader.map(|(shard, _)| ShardId(shard)).collect()
     }
 
+    /// Whether the sink has yet to receive sessions that this director's own disk holds.
+    pub fn is_loading_sessions(&self) -> bool {
+        let Some(member) = self.shared.member() else { return false };
+        let mut states = member.sessions.get().into_iter().flat_map(|groups| &groups.states);
+        states.any(|state| !state.is_sink_synced() && state.halted().is_none())
+    }
+
     /// Checks that this director has caught up with every group since it started. If not, the error gives the reason.
     pub fn caught_up(&self) -> Result<(), String> {
         let Some(member) = self.shared.member() else {

@@ -229,10 +229,12 @@ async fn director_is_not_caught_up_until_sink_is_loaded() {
                 .caught_up()
                 .is_err_and(|reason| reason.contains("the session table has not loaded"))
         );
+        assert!(store.is_loading_sessions());
         release.send(()).unwrap();
     }
     drop(release);
     lab.until("sink loaded", || store.caught_up().is_ok()).await;
+    assert!(!store.is_loading_sessions());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
