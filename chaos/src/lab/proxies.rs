@@ -130,7 +130,9 @@ pub async fn start(plan: &Plan, machine: Machine) -> Result<()> {
     let (program, state) = (text(&installed(plan)), text(&state_dir(plan, machine)));
     let access_logs = text(&plan.file(&machine.name(), "access-logs"));
     let drain_timeout = format!("{DRAIN_TIMEOUT_MS}ms");
-    let mut argv = vec![program.as_str(), "run", "--state-dir", &state, "--user", USER];
+    let files = plan.dir().display().to_string();
+    let mut argv =
+        vec![program.as_str(), "run", "--state-dir", &state, "--user", USER, "--files-dir", &files];
     argv.extend(["--threads", "1", "--log-dir", &access_logs, "--drain-timeout", &drain_timeout]);
     let (netns, log) = (plan.netns(machine), log(plan, machine));
     let pid = spawn(&netns, &argv, Priority::Normal, &log, &[("RUST_BACKTRACE", "1")]).await?;

@@ -132,3 +132,17 @@ async fn split_follows_weights_and_skips_dead_groups() {
     proxy.change(|config| config.app().backends[0].weight = 0);
     assert_eq!(sequence(&proxy, 5).await, "bbbbb");
 }
+
+#[tokio::test]
+async fn first_fills_backends_in_order() {
+    let slow = Scripted::start().await;
+    let limited = ProxyBackend { max_requests: Some(1), ..slow.spec() };
+    let proxy = Proxy::start(site(
+        [limited, weighted("a", 1).await, weighted("b", 100).await],
+        "scheduler = 'first'",
+    ));
+    let mut client = proxy.connect().await;
+    client.send_get("/", &[]).await;
+    let _server = slow.accept().await;
+    assert_eq!(sequence(&proxy, 6).await, "aaaaaa");
+}

@@ -18,11 +18,19 @@ struct Site<'a> {
     cdn: String,
 }
 
+/// The source address of a client's connections.
+fn client_address(lab: &Lab, client: u8) -> Result<String> {
+    let mut ip = lab.command_in(&lab.text(&format!("/clients/{client}/netns"))?, "ip");
+    let route = run(ip.args(["route", "get", &lab.text("/spare_vips/0")?]), TIMEOUT)?.ok()?;
+    let source = route.split_whitespace().skip_while(|word| *word != "src").nth(1);
+    Ok(source.context("the route has no source")?.to_owned())
+}
+
 #[test]
 fn real_programs_work_behind_rules() -> Result<()> {
     let lab = Lab::up_with(3, 1, 2, &["--proxies"])?;
     let (vip, backend, cdn) =
-        (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?, lab.text("/clients/1/addr")?);
+        (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?, client_address(&lab, 1)?);
     let site = Site { lab: &lab, cluster: Cluster::of(&lab)?, vip, backend, cdn };
     let servers = site.start()?;
     site.prometheus_works_under_a_prefix()?;
@@ -113,7 +121,7 @@ impl Site<'_> {
     }
 
     fn backend_sees_the_client_behind_the_cdn(&self) -> Result<()> {
-        let client = self.lab.text("/clients/0/addr")?;
+        let client = client_address(self.lab, 0)?;
         let options = ["--interface", &client, "--header", "X-Forwarded-For: 192.0.2.66"];
         for (host, cache) in [
             (format!("{}:8080", self.cdn), Some("MISS")),
@@ -174,7 +182,7 @@ impl Site<'_> {
     }
 
     fn only_the_cdn_can_connect(&self) -> Result<()> {
-        let client = self.lab.text("/clients/0/addr")?;
+        let client = client_address(self.lab, 0)?;
         self.cluster
             .holdfast(&format!("listener set rules --trusted-only true --allow {client}"))?;
         self.cluster.wait_until_applied(&[])?;
