@@ -69,7 +69,7 @@ fn toa_is_added_until_data_is_acknowledged() {
     for (ipv6, len) in [((false, false), 8), ((true, false), 20), ((false, true), 8)] {
         let mut case = case(ClientAddress::Toa, None, ipv6);
         let (_, syn) = case.client((SYN, 100, 0), b"");
-        assert_eq!(options(&syn), [], "a SYN has no room for the TOA option");
+        assert_eq!(options(&syn), [0_u8; 0], "a SYN has no room for the TOA option");
         let (_, answer) = case.backend((SYN | ACK, 900, 101), b"", &MSS);
         let [high, low] = (1_460 - len as u16).to_be_bytes();
         assert_eq!(options(&answer), [2, 4, high, low]);
@@ -100,7 +100,7 @@ fn toa_is_added_until_data_is_acknowledged() {
         }
         case.backend((ACK, 901, 109), b"answer", &[]);
         let (_, frame) = case.client((ACK, 109, 907), b"thanks");
-        assert_eq!(options(&frame), []);
+        assert_eq!(options(&frame), [0_u8; 0]);
     }
 }
 

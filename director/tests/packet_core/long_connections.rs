@@ -62,7 +62,7 @@ fn carry_past_the_wrap(mode: ForwardingMode, ipv6: (bool, bool), listener: Liste
         }
         let (seen, options) = upload(&mut case, mode, (flags, sent, received));
         assert_eq!(seen.tcp, (flags, sent.wrapping_add(shift), received), "{name}, step {step}");
-        assert_eq!(seen.payload, [], "{name}, step {step}");
+        assert_eq!(seen.payload, [0_u8; 0], "{name}, step {step}");
         // The TCP option with the client's address (TOA) is meant only for the start of a connection. It may reappear
         // only while the sequence numbers are about to wrap around to their initial value.
         let near_start = (step + 33) % (1 << 13) < 34;

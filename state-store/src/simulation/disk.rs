@@ -271,7 +271,7 @@ mod tests {
         disk.crash_machine(1);
         assert_eq!(keys(&disk), [1, 2, 3]);
         disk.replace();
-        assert_eq!(keys(&disk), []);
+        assert_eq!(keys(&disk), [0_u8; 0]);
     }
 
     #[test]
@@ -297,6 +297,6 @@ mod tests {
         driver.submit(job(2, false)).unwrap();
         disk.write_next();
         assert!(driver.next_written().unwrap_err().contains("no space"));
-        assert_eq!(keys(&disk), []);
+        assert_eq!(keys(&disk), [0_u8; 0]);
     }
 }
