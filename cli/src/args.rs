@@ -400,7 +400,10 @@ pub enum BackendCommand {
     /// Stop sending new sessions to a backend; existing sessions continue
     Drain {
         #[command(flatten)]
-        id: BackendId,
+        id: DrainedBackend,
+        /// After this time, reset the backend's TCP connections and move its UDP flows
+        #[arg(long, value_name = "DURATION", value_parser = values::drain_deadline)]
+        deadline: Option<u32>,
         /// Show progress, and exit when the backend has no open session; interrupting does not stop the drain
         #[arg(long)]
         wait: bool,
@@ -413,7 +416,7 @@ pub enum BackendCommand {
     /// Resume sending new sessions to a drained backend
     Undrain {
         #[command(flatten)]
-        id: BackendId,
+        id: DrainedBackend,
         #[command(flatten)]
         note: Note,
     },
@@ -436,6 +439,22 @@ pub struct BackendId {
     /// The backend's name
     #[arg(value_parser = values::declared_backend)]
     pub name: String,
+}
+
+#[derive(Args, Debug)]
+pub struct DrainedBackend {
+    /// The backend's group
+    #[arg(value_parser = values::backend_group)]
+    pub group: String,
+    /// The backend's name; SOURCE@ADDRESS for a discovered backend
+    #[arg(value_parser = values::any_backend)]
+    pub name: String,
+}
+
+impl From<DrainedBackend> for BackendId {
+    fn from(DrainedBackend { group, name }: DrainedBackend) -> BackendId {
+        BackendId { group, name }
+    }
 }
 
 #[derive(Args, Debug)]

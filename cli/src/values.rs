@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use holdfast_schema::cluster::{CONFIRM_WITHIN_MS, check_message, source_of};
-use holdfast_schema::config::{DurationError, check_name, parse_endpoint, parse_millis};
+use holdfast_schema::cluster::{CONFIRM_WITHIN_MS, check_message, discovered_name, source_of};
+use holdfast_schema::config::{DurationError, check_name, limits, parse_endpoint, parse_millis};
 
 /// Parses a name. The same rules apply to all names in Holdfast.
 pub fn name(text: &str) -> Result<String, String> {
@@ -14,7 +14,7 @@ pub fn name(text: &str) -> Result<String, String> {
 pub fn backend_group(text: &str) -> Result<String, String> {
     match text.split_once('/') {
         Some((group, backend)) if check_name(group).is_ok() => {
-            declared_backend(backend)?;
+            any_backend(backend)?;
             Err(format!("give the group and the backend as two arguments: `{group} {backend}`"))
         }
         _ => name(text),
@@ -25,10 +25,27 @@ pub fn backend_group(text: &str) -> Result<String, String> {
 pub fn declared_backend(text: &str) -> Result<String, String> {
     match source_of(text).filter(|source| check_name(source).is_ok()) {
         Some(source) => Err(format!(
-            "this backend is discovered; to drain and remove it, delete its address from source \"{source}\", or \
+            "this backend is discovered; to remove it, delete its address from source \"{source}\", or \
              change all the source's backends with `holdfast discovery set GROUP {source}`"
         )),
         None => name(text),
+    }
+}
+
+/// Parses the name of a declared or a discovered backend.
+pub fn any_backend(text: &str) -> Result<String, String> {
+    match text.split_once('@') {
+        Some((source, address)) => Ok(discovered_name(&name(source)?, endpoint(address)?)),
+        None => name(text),
+    }
+}
+
+/// Parses the deadline of a backend's drain, in milliseconds.
+pub fn drain_deadline(text: &str) -> Result<u32, String> {
+    match parse_millis(text) {
+        Ok(millis) if limits::DRAIN_DEADLINE_MS.contains(&millis) => Ok(millis),
+        Ok(_) | Err(DurationError::TooLong) => Err("it must be from 0s to 7d".to_owned()),
+        Err(e) => Err(e.to_string()),
     }
 }
 

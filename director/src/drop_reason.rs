@@ -57,6 +57,8 @@ holdfast_schema::labels! {
         NoListener "no_listener" "No listener has this VIP, port and protocol.";
         NoBackend "no_backend" "The listener has no backend that accepts new sessions.";
         BackendLimit "backend_limit" "Every backend that could take the new session has reached its `max-connections`.";
+        NoLease "no_lease" "The group has `single-active`, and the other directors have not confirmed its active backend.";
+        SessionEnded "session_ended" "The session's backend is no longer the active one, or its drain deadline has passed.";
         ConnectionLimit "connection_limit" "The listener has reached its `max-connections`.";
         ClientConnectionLimit "client_connection_limit"
             "The client has reached the listener's `max-connections-per-client`.";

@@ -1,11 +1,16 @@
 //! Implements `holdfast backend`, which lists, adds, changes, drains and removes backends.
 
+use std::net::SocketAddr;
+
 use holdfast_schema::admin::Status;
-use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, Value as KeyValue};
+use holdfast_schema::config::{
+    BackendSpec, ClusterSpec, GroupSpec, Value as KeyValue, parse_endpoint,
+};
 use serde_json::{Value, json};
 
+use super::discovery::SourceId;
 use super::listener::already_exists;
-use super::{Context, backend_drain, group, node, status, unknown_name};
+use super::{Context, backend_drain, discovery, group, node, status, unknown_name};
 use crate::args::{BackendCommand, BackendId, Note};
 use crate::edit;
 use crate::failure::Failure;
@@ -72,18 +77,21 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             )
             .await
         }
-        BackendCommand::Drain { id, wait: true, timeout, note } => {
-            backend_drain::run(context, &id, timeout, note).await
-        }
-        BackendCommand::Drain { id, note, .. } => {
+        BackendCommand::Drain { id, deadline, wait, timeout, note } => {
+            let id = BackendId::from(id);
+            require_if_discovered(context, &id).await?;
+            if wait {
+                return backend_drain::run(context, &id, deadline, timeout, note).await;
+            }
             let message = format!(
                 "backend {id} gets no new sessions; `holdfast session count --backend {id}` counts those left"
             );
-            change(context, &id, note, &message, |b| b.draining = true).await
+            change(context, note, &message, |spec| drain(spec, &id, deadline)).await
         }
         BackendCommand::Undrain { id, note } => {
+            let id = BackendId::from(id);
             let message = format!("backend {id} gets new sessions again");
-            change(context, &id, note, &message, |b| b.draining = false).await
+            change(context, note, &message, |spec| undrain(spec, &id)).await
         }
         BackendCommand::Remove { id, force, note } => {
             let message = format!("backend {id} removed");
@@ -119,10 +127,7 @@ impl std::fmt::Display for BackendId {
     }
 }
 
-pub(super) fn find<'s>(
-    spec: &'s mut ClusterSpec,
-    id: &BackendId,
-) -> Result<&'s mut BackendSpec, Failure> {
+fn find<'s>(spec: &'s mut ClusterSpec, id: &BackendId) -> Result<&'s mut BackendSpec, Failure> {
     let group = group::find(spec, &id.group)?;
     match group.backends.iter().position(|b| b.name == id.name) {
         Some(index) => Ok(&mut group.backends[index]),
@@ -134,18 +139,70 @@ pub(super) fn find<'s>(
     }
 }
 
+/// The source and the address of a discovered backend.
+fn origin(id: &BackendId) -> Option<(SourceId, SocketAddr)> {
+    let (source, address) = id.name.split_once('@')?;
+    Some((
+        SourceId { group: id.group.clone(), name: source.to_owned() },
+        parse_endpoint(address).ok()?,
+    ))
+}
+
+/// Fails for a discovered backend that does not exist. The configuration would accept any address.
+async fn require_if_discovered(context: &Context, id: &BackendId) -> Result<(), Failure> {
+    if origin(id).is_none() {
+        return Ok(());
+    }
+    let status = context.client.get::<Status>("/v1/status").await?.value;
+    let backends = status.cluster.ok_or_else(|| node::no_cluster(&status.director))?.backends;
+    let all: Vec<String> = backends.iter().map(|b| format!("{}/{}", b.group, b.name)).collect();
+    match all.contains(&id.to_string()) {
+        true => Ok(()),
+        false => Err(unknown_name("backend", &id.to_string(), all.iter().map(String::as_str))),
+    }
+}
+
+/// Drains a backend. Without a new deadline, that of a running drain remains.
+pub(super) fn drain(
+    spec: &mut ClusterSpec,
+    id: &BackendId,
+    deadline_ms: Option<u32>,
+) -> Result<(), Failure> {
+    if let Some((source, address)) = origin(id) {
+        let source = discovery::find(spec, &source)?;
+        source.drain(address, deadline_ms.or(source.drain_of(address).flatten()));
+    } else {
+        let backend = find(spec, id)?;
+        (backend.draining, backend.drain_deadline_ms) =
+            (true, deadline_ms.or(backend.drain_deadline_ms));
+    }
+    Ok(())
+}
+
+fn undrain(spec: &mut ClusterSpec, id: &BackendId) -> Result<(), Failure> {
+    if let Some((source, address)) = origin(id) {
+        let source = discovery::find(spec, &source)?;
+        if source.draining {
+            return Err(Failure::precondition(
+                format!("the whole source of backend {id} is draining"),
+                format!("run `holdfast discovery set {} {} --unset drain`", id.group, source.name),
+            ));
+        }
+        source.undrain(address);
+    } else {
+        let backend = find(spec, id)?;
+        (backend.draining, backend.drain_deadline_ms) = (false, None);
+    }
+    Ok(())
+}
+
 async fn change(
     context: &Context,
-    id: &BackendId,
     note: Note,
     message: &str,
-    change: impl Fn(&mut BackendSpec),
+    change: impl Fn(&mut ClusterSpec) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    edit::edit(&context.client, context.output, edit::Options::new(note), message, |spec| {
-        change(find(spec, id)?);
-        Ok(())
-    })
-    .await
+    edit::edit(&context.client, context.output, edit::Options::new(note), message, change).await
 }
 
 async fn list(context: &Context, group: Option<&str>) -> Result<(), Failure> {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use holdfast_schema::admin::{
     ClusterStatus, NodeStatus, ProxyCondition, ProxyStatus, SessionCount, SessionQuery, Status,
 };
+use holdfast_schema::cluster::source_of;
 use holdfast_schema::config::format_millis;
 use serde_json::json;
 
@@ -57,6 +58,7 @@ impl Step {
 pub async fn run(
     context: &Context,
     id: &BackendId,
+    deadline_ms: Option<u32>,
     timeout_ms: u32,
     note: Note,
 ) -> Result<(), Failure> {
@@ -68,8 +70,7 @@ pub async fn run(
     let draining = async {
         let committed =
             edit::commit(&context.client, context.output, edit::Options::new(note), |spec| {
-                backend::find(spec, id)?.draining = true;
-                Ok(())
+                backend::drain(spec, id, deadline_ms)
             });
         let revision = *revision.insert(committed.await?.revision());
         watch(context, id, revision, &mut step).await
@@ -128,6 +129,11 @@ async fn watch(
     loop {
         let status = get_with_retry::<Status>(context, "/v1/status").await?.value;
         let cluster = status.cluster.ok_or_else(|| node::no_cluster(&status.director))?;
+        // A discovered backend that has vanished is removed after its last session.
+        let exists = cluster.backends.iter().any(|b| b.group == id.group && b.name == id.name);
+        if !exists && source_of(&id.name).is_some() {
+            return Ok(Vec::new());
+        }
         if cluster.revision >= revision {
             require_draining(&cluster, id)?;
         }

@@ -58,10 +58,10 @@ pub enum DiscoveryCommand {
 pub struct SourceId {
     /// The source's group
     #[arg(value_parser = values::name)]
-    group: String,
+    pub(super) group: String,
     /// The source's name
     #[arg(value_parser = values::name)]
-    name: String,
+    pub(super) name: String,
 }
 
 impl std::fmt::Display for SourceId {
@@ -136,7 +136,10 @@ pub async fn run(context: &Context, command: DiscoveryCommand) -> Result<(), Fai
     }
 }
 
-fn find<'s>(spec: &'s mut ClusterSpec, id: &SourceId) -> Result<&'s mut DiscoverySpec, Failure> {
+pub(super) fn find<'s>(
+    spec: &'s mut ClusterSpec,
+    id: &SourceId,
+) -> Result<&'s mut DiscoverySpec, Failure> {
     let sources = &mut group::find(spec, &id.group)?.discovery;
     match sources.iter().position(|source| source.name == id.name) {
         Some(index) => Ok(&mut sources[index]),

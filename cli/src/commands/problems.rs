@@ -83,7 +83,8 @@ pub fn backend_warnings(cluster: &ClusterStatus) -> Vec<String> {
         .collect();
     let unhealthy = cluster.backends.iter().filter(|b| b.healthy == Some(false) && !b.draining);
     let mut warnings: Vec<String> = unhealthy
-        .filter(|b| !failed_groups.contains(&b.group))
+        // Standby servers fail a check for the writer by design.
+        .filter(|b| !failed_groups.contains(&b.group) && b.active != Some(false))
         .map(|b| {
             let reason = b.reason.as_ref().map_or_else(String::new, |reason| format!(": {reason}"));
             format!("backend {}/{} is unhealthy{reason}", b.group, b.name)

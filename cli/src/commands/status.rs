@@ -273,13 +273,16 @@ pub fn backends<'b>(backends: impl Iterator<Item = &'b BackendStatus>) -> String
             None => "unknown",
         };
         let backup = if backend.backup { ", backup" } else { "" };
+        let priority = backend.priority.map(|p| format!(", priority {p}")).unwrap_or_default();
+        let role =
+            backend.active.map_or("", |active| if active { ", active" } else { ", standby" });
         let drains = if backend.draining { ", draining" } else { "" };
         let origin = source_of(&backend.name).map_or("", |_| ", discovered");
         table.row([
             format!("{}/{}", backend.group, backend.name),
             endpoint_text(backend.address),
             backend.weight.to_string(),
-            format!("{health}{backup}{drains}{origin}"),
+            format!("{health}{role}{backup}{priority}{drains}{origin}"),
             backend.reason.clone().unwrap_or_default(),
         ]);
     }

@@ -29,8 +29,8 @@ holdfast_schema::labels! {
             "Packets answered with a TCP reset because their session was denied, or uses the PROXY protocol and was \
              reset.";
         AnsweredDead "answered_dead"
-            "Client packets answered with a TCP reset because their backend has been dead for the listener's \
-             `reset-dead-after`.";
+            "Packets answered with a TCP reset because their backend has been dead for the listener's \
+             `reset-dead-after`, is past its drain deadline, or is no longer the active backend.";
         AnsweredRejected "answered_rejected"
             "New connections answered with a TCP reset or an ICMP error because their listener has no available \
              backend and sets `no-backend = \"reject\"`.";
@@ -76,7 +76,7 @@ holdfast_schema::labels! {
         OpenedNextLip "opened_next_lip" "Sessions opened on another LIP because the first choice had no free port.";
         OpenedNextBackend "opened_next_backend"
             "Sessions opened with another backend because the first choice had no free local port or no next hop.";
-        SynsRetried "syns_retried" "SYNs sent to another backend because a backend had answered them with a reset.";
+        SynsRetried "syns_retried" "SYNs sent to another backend because a backend had refused or not answered them.";
         PlacedUnqueried "placed_unqueried"
             "New sessions whose backend was chosen by a hash instead of the listener's scheduler, because the other \
              directors could not be queried first.";

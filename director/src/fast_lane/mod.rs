@@ -102,6 +102,8 @@ pub struct FastLane {
     closed: OnceLock<&'static str>,
     /// The time, in milliseconds, for which the XDP program keeps forwarding after the workers stop.
     lease_ms: AtomicU64,
+    /// See [`FastLane::set_limit`].
+    limit_ms: AtomicU64,
     #[cfg(feature = "simulation")]
     skip_sequence_check: std::sync::atomic::AtomicBool,
 }
@@ -134,6 +136,7 @@ impl FastLane {
             setup,
             closed: OnceLock::new(),
             lease_ms: AtomicU64::new(LEASE_MS),
+            limit_ms: AtomicU64::new(u64::MAX),
             #[cfg(feature = "simulation")]
             skip_sequence_check: std::sync::atomic::AtomicBool::new(false),
         }
@@ -200,8 +203,20 @@ impl FastLane {
     #[inline]
     pub(crate) fn renew_lease(&self, now_ms: u64) {
         if self.closed.get().is_none() {
-            self.write_control(control::LEASE, now_ms + self.lease_ms.load(Ordering::Relaxed));
+            let until_ms = now_ms + self.lease_ms.load(Ordering::Relaxed);
+            self.write_control(control::LEASE, until_ms.min(self.limit_ms()));
         }
+    }
+
+    /// Sets the time (ms) from which no flow entry is used. Flow entries thereby never outlast the
+    /// [lease for an active backend](crate::tables::Lease), even if the thread that should remove them hangs.
+    pub fn set_limit(&self, until_ms: u64) {
+        self.limit_ms.store(until_ms, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn limit_ms(&self) -> u64 {
+        self.limit_ms.load(Ordering::Relaxed)
     }
 
     /// Sets how long the program keeps forwarding after the workers stop. `None` selects the default, `LEASE_MS`.

@@ -18,7 +18,7 @@ const SETS: usize = 512;
 const WAYS: usize = 8;
 
 /// The methods, indexed by their discriminants.
-const METHODS: [ChoiceMethod; 8] = [
+const METHODS: [ChoiceMethod; 10] = [
     ChoiceMethod::FlowHash,
     ChoiceMethod::ClientHash,
     ChoiceMethod::RoundRobin,
@@ -27,6 +27,8 @@ const METHODS: [ChoiceMethod; 8] = [
     ChoiceMethod::NewPersistence,
     ChoiceMethod::RepeatedSyn,
     ChoiceMethod::FallbackHash,
+    ChoiceMethod::First,
+    ChoiceMethod::ServerId,
 ];
 
 /// The flags in an event's `kind`, above the method or the drop reason.

@@ -1,7 +1,6 @@
 //! Builds forwarding tables from the cluster state, deterministically.
 //!
-//! A group's schedule distributes new sessions among the group's eligible backends. A group's primary backends and its
-//! backup backends are its two tiers.
+//! A group's schedule distributes new sessions among the group's eligible backends.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -20,6 +19,7 @@ use super::access::AccessLists;
 use super::affinity::Affinity;
 use super::configured::ConfiguredIds;
 use super::dnat_sources::DnatSources;
+use super::fences::{Fences, Leases};
 use super::forwarding::{BackendEntry, ForwardingTables, ListenerEntry};
 use super::hash::{content_hash, newer_keys_digest};
 use super::listener_index::ListenerIndex;
@@ -27,6 +27,7 @@ use super::maglev::Maglev;
 use super::next_hop_ids::NextHopIds;
 use super::next_hops::NextHops;
 use super::ports::PortCursors;
+use super::quic_lb::QuicLb;
 use super::schedule::Schedule;
 use super::syn_copies::SynCopies;
 use crate::persistence::Bindings;
@@ -42,6 +43,8 @@ pub struct TableInputs<'i> {
     pub health: &'i dyn Fn(BackendId) -> bool,
     /// The failback delays and slow starts that are in progress.
     pub transitions: &'i Transitions,
+    /// The leases for the groups with `single-active`.
+    pub leases: &'i Leases,
     /// The next hops.
     pub next_hops: Arc<NextHops>,
     /// The number of persistence bindings for which room is allocated, once a listener has persistence.
@@ -51,6 +54,8 @@ pub struct TableInputs<'i> {
 /// What the listeners of a group need to know about the group.
 struct GroupEntry {
     schedule: Arc<Schedule>,
+    /// The eligible backends in the group's order.
+    fill_order: Arc<[BackendId]>,
     /// Whether a backend of the group has a connection limit.
     has_limits: bool,
     /// Whether a backend's weight is rising.
@@ -69,7 +74,14 @@ impl ForwardingTables {
         let (transitions, max_bindings) = (&Transitions::default(), DEFAULT_BINDINGS);
         Self::build_from(
             cluster,
-            TableInputs { own_id, health, transitions, next_hops, max_bindings },
+            TableInputs {
+                own_id,
+                health,
+                transitions,
+                leases: &Leases::new(),
+                next_hops,
+                max_bindings,
+            },
             previous,
         )
     }
@@ -87,6 +99,7 @@ impl ForwardingTables {
         };
         let groups: HashMap<GroupId, GroupEntry> =
             cluster.groups.values().map(group_entry).collect();
+        let fences = Fences::new(cluster, inputs.leases);
         let TableInputs { own_id, next_hops, max_bindings, .. } = inputs;
         let listener_entry =
             |listener| listener_entry(cluster, listener, own_id, &groups, previous);
@@ -109,10 +122,11 @@ impl ForwardingTables {
             cluster.lips.iter().filter(|(_, lip)| lip.owner == Some(own_id) && !lip.quarantined);
         let access = AccessLists::new(cluster, previous.map(|p| &p.access));
         // A new generation of next hops suspends all flow entries of the fast lane. The workers then add the sessions
-        // again, except those of denied clients.
+        // again, except those of denied clients and fenced backends.
         let own_lips: Vec<Addr> = own.map(|(ip, _)| Addr::from(*ip)).collect();
         let unchanged = previous.filter(|p| {
             !access.may_deny_more_than(&p.access)
+                && !fences.revokes_since(&p.fences)
                 && !p.changes_rewrites(&listeners, &backends, &own_lips)
         });
         let hop_ids = NextHopIds::new(&next_hops, unchanged.map(|p| (&*p.next_hops, &p.hop_ids)));
@@ -148,6 +162,7 @@ impl ForwardingTables {
             }),
             dnat: DnatSources::new(cluster, backends.values().map(|b| (b.group, b.addr, b.port))),
             access,
+            fences,
             counted_listeners: listeners.iter().filter(|l| l.has_limits).map(|l| l.id).collect(),
             counted_backends: counted_backends(&listeners, &backends),
             servers: servers(&backends, &table_groups.iter().map(|(_, group)| *group).collect()),
@@ -232,11 +247,13 @@ fn dead_backends(
 fn group_entry(
     cluster: &ClusterState,
     group: &Group,
-    TableInputs { health, transitions, .. }: &TableInputs<'_>,
+    TableInputs { health, transitions, leases, .. }: &TableInputs<'_>,
     previous: Option<&ForwardingTables>,
     backends: &mut HashMap<BackendId, BackendEntry, RandomState>,
 ) -> GroupEntry {
-    let uses_backups = group.uses_backups(health, transitions);
+    let tier = group.serving_tier(health, transitions);
+    let active =
+        leases.get(&group.id).map(|lease| &lease.backend).or(transitions.active.get(&group.id));
     let mut eligible = Vec::new();
     for (name, backend) in &group.backends {
         let source = source_of(name).and_then(|s| cluster.discovery.source(&group.spec.name, s));
@@ -251,7 +268,10 @@ fn group_entry(
             draining: backend.spec.draining,
             vanished: discovered.is_some_and(|discovered| discovered.vanished),
             healthy: health(backend.id),
-            in_serving_tier: backend.spec.backup == uses_backups,
+            in_serving_tier: match group.spec.single_active {
+                true => active == Some(&backend.id),
+                false => backend.tier(transitions) == tier,
+            },
             max_connections: backend.spec.max_connections,
         };
         if entry.eligible() {
@@ -278,7 +298,10 @@ fn group_entry(
         .cloned()
         .unwrap_or_else(|| Arc::new(Schedule::new(&cluster.bucket_key, eligible, size)));
     let has_limits = group.backends.values().any(|backend| backend.spec.max_connections.is_some());
-    GroupEntry { schedule, has_limits, has_ramp }
+    let in_order = group.in_order().into_iter().map(|backend| backend.id);
+    let fill_order =
+        in_order.filter(|id| backends.get(id).is_some_and(BackendEntry::eligible)).collect();
+    GroupEntry { schedule, fill_order, has_limits, has_ramp }
 }
 
 fn listener_entry(
@@ -292,7 +315,8 @@ fn listener_entry(
     let (group, options) = (group_id.and_then(|id| groups.get(&id)), &spec.options);
     let before = previous.and_then(|previous| previous.listener_by_id(*id));
     let limits_backends = group.is_some_and(|group| group.has_limits);
-    let is_hashed = matches!(options.scheduler, Scheduler::Maglev | Scheduler::SourceHash);
+    let is_hashed =
+        matches!(options.scheduler, Scheduler::Maglev | Scheduler::SourceHash | Scheduler::QuicLb);
     let limits = [
         options.max_connections,
         options.max_connections_per_client,
@@ -318,6 +342,12 @@ fn listener_entry(
         limits_backends,
         choice_varies: !is_hashed || limits_backends || group.is_some_and(|group| group.has_ramp),
         schedule: group.map(|group| group.schedule.clone()),
+        fill_order: group.map(|group| group.fill_order.clone()).unwrap_or_default(),
+        quic_lb: cluster
+            .groups
+            .get(&spec.group)
+            .and_then(|group| QuicLb::new(options, group))
+            .map(Arc::new),
         // Each director begins its rotation with another backend.
         turn: before.map_or_else(
             || Arc::new(AtomicU64::new(own_id.0.into())),

@@ -18,11 +18,13 @@ use super::access::AccessLists;
 use super::affinity::Affinity;
 use super::configured::ConfiguredIds;
 use super::dnat_sources::DnatSources;
+use super::fences::Fences;
 use super::listener_index::ListenerIndex;
 use super::maglev::Maglev;
 use super::next_hop_ids::NextHopIds;
 use super::next_hops::{NextHop, NextHops};
 use super::ports::{CLASS_PORTS, PortCursors};
+use super::quic_lb::QuicLb;
 use super::schedule::Schedule;
 use super::syn_copies::SynCopies;
 use crate::persistence::Bindings;
@@ -65,6 +67,9 @@ pub struct ListenerEntry {
     /// Whether two directors, or one director at two times, may choose different backends for the same flow.
     pub choice_varies: bool,
     pub(super) schedule: Option<Arc<Schedule>>,
+    /// The eligible backends in the group's order.
+    pub(crate) fill_order: Arc<[BackendId]>,
+    pub(crate) quic_lb: Option<Arc<QuicLb>>,
     /// The number of turns that the rotation has made. All workers share it, and it is kept across rebuilds.
     pub(super) turn: Arc<AtomicU64>,
     /// The contribution of the newer keys to the tables' hash.
@@ -115,7 +120,7 @@ pub struct BackendEntry {
     pub vanished: bool,
     /// Whether the backend is healthy in the health version that the tables were built from.
     pub healthy: bool,
-    /// Whether the backend is a primary backend while those serve, or a backup backend while those serve.
+    /// Whether the backend is in the tier that serves. With `single-active`, only the active backend is.
     pub in_serving_tier: bool,
     /// The number of open sessions at which the schedulers skip the backend.
     pub max_connections: Option<u32>,
@@ -175,6 +180,7 @@ pub struct ForwardingTables {
     /// The source addresses of `dnat` replies, which are addressed to clients.
     pub(super) dnat: DnatSources,
     pub(super) access: AccessLists,
+    pub(super) fences: Fences,
     /// The time at which each dead backend became dead, in milliseconds of `CLOCK_MONOTONIC`.
     pub(super) dead_since: HashMap<BackendId, u64, RandomState>,
     /// The time at which each vanished backend vanished, on the same clock.
@@ -204,7 +210,7 @@ impl ForwardingTables {
     }
 
     /// Records when each backend became dead or vanished: at `now_ms` (CLOCK_MONOTONIC), unless `previous` has an
-    /// earlier time. A backend without a health check result does not count as dead.
+    /// earlier time. A backend without a health check result does not count as dead. Also starts new drain deadlines.
     #[must_use]
     pub fn with_dead_since(
         mut self,
@@ -212,6 +218,7 @@ impl ForwardingTables {
         has_health_result: impl Fn(BackendId) -> bool,
         previous: Option<&ForwardingTables>,
     ) -> ForwardingTables {
+        self.fences.start_deadlines(now_ms, previous.map(|p| &p.fences));
         self.dead.retain(|id| has_health_result(*id));
         let before = |id: &BackendId| previous.and_then(|p| p.dead_since.get(id).copied());
         self.dead_since = self.dead.iter().map(|id| (*id, before(id).unwrap_or(now_ms))).collect();

@@ -15,6 +15,8 @@ pub const CODE_FRAGMENTATION_NEEDED: u8 = 4;
 pub const PORT_UNREACHABLE: [u8; 2] = [UNREACHABLE, 3];
 /// Type and code of "port unreachable" in ICMPv6 (RFC 4443 section 3.1).
 pub const PORT_UNREACHABLE_V6: [u8; 2] = [1, 4];
+/// Type of "packet too big" in ICMPv6 (RFC 4443 section 3.2).
+pub const TOO_BIG_V6: u8 = 2;
 /// Type of an echo request.
 pub const ECHO_REQUEST: u8 = 8;
 /// Type of an echo request in ICMPv6 (RFC 4443).

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use crate::backends::health::service::Health;
+use crate::backends::single_active::SingleActive;
 use crate::cluster::Node;
 use crate::cluster::confirmation::Confirmation;
 use crate::cluster::format::FormatHold;
@@ -36,6 +37,7 @@ pub struct Features {
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) lan: Option<Arc<Lan>>,
     pub(crate) health: Arc<Health>,
+    pub(crate) single_active: Arc<SingleActive>,
     pub(crate) proxies: Arc<Proxies>,
     pub(crate) announcer: Arc<Announcer>,
     pub(crate) summary: Arc<SummaryBuilder>,

@@ -4,3 +4,4 @@ pub mod discovery;
 pub mod facts;
 pub mod health;
 pub mod proxy_reports;
+pub mod single_active;

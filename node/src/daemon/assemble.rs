@@ -11,6 +11,7 @@ use super::inbox::{Inbox, Receivers};
 use crate::api::features::Features;
 use crate::backends::discovery::Discovery;
 use crate::backends::health::service::Health;
+use crate::backends::single_active::SingleActive;
 use crate::cluster::format::FormatHold;
 use crate::cluster::{Node, saved};
 use crate::http::proxies::Proxies;
@@ -140,6 +141,7 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
         sessions: Arc::new(Sessions::new(node.clone(), forwarder.clone())),
         inspector: Arc::new(Inspector::new(node.clone(), forwarder.clone())),
         outages: Arc::new(outages),
+        single_active: Arc::new(SingleActive::new(node.clone(), health.clone())),
         requests: Default::default(),
         notifications: Default::default(),
         node,

@@ -219,8 +219,15 @@ impl Tasks {
         let Daemon { features, readiness, .. } = &self.daemon;
         let (api, node) = (&features.api, || features.api.node.clone());
         forwarder::start(api).await?;
-        let tables =
-            tables::run(node(), api.forwarder.clone(), api.health.clone(), api.lan.clone());
+        let tables = tables::run(
+            node(),
+            api.forwarder.clone(),
+            api.health.clone(),
+            api.single_active.clone(),
+            api.lan.clone(),
+        );
+        self.essential("the leases for active backends")
+            .spawn(api.single_active.clone().run(api.forwarder.clone()));
         self.essential("the forwarding table builder").spawn(tables);
         self.essential("the exchange of session counts").spawn(features.load.clone().run(node()));
         self.essential("the persistence task").spawn(api.persistence.clone().run());

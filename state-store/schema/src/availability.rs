@@ -1,7 +1,7 @@
 //! Decides which backends of a group receive new sessions, and with which weight.
 //!
-//! A backend is *available* if it is healthy, not draining and has a weight above 0. A group has two *tiers*: its
-//! primary backends and its backup backends. One tier at a time receives the new sessions.
+//! A backend is *available* if it is healthy, not draining and has a weight above 0. A *tier* consists of a
+//! group's primary or backup backends of one priority. One tier at a time receives the new sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,9 +25,61 @@ pub struct Transitions {
     /// unhealthy proxy are reset.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub stopping: BTreeSet<BackendId>,
+    /// The priority, if above 0, on which each group stays until its `failback-delay` has passed.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub on_priority: BTreeMap<GroupId, u16>,
+    /// The amounts that SRV records add to the priorities of discovered backends.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub srv_ranks: BTreeMap<BackendId, u16>,
+    /// The backend that the leader has selected for each group with `single-active`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub active: BTreeMap<GroupId, BackendId>,
+}
+
+impl Transitions {
+    /// The tier on which a group stays until its `failback-delay` has passed, or else the lowest possible tier.
+    pub fn held_tier(&self, group: GroupId) -> Tier {
+        let priority = self.on_priority.get(&group).copied().unwrap_or(0);
+        Tier { backup: self.on_backup.contains(&group), priority }
+    }
+}
+
+/// Identifies a tier. Lower tiers are used first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Tier {
+    /// Whether the tier consists of backup backends.
+    pub backup: bool,
+    /// The backends' priority.
+    pub priority: u16,
+}
+
+/// The number of available backends in each tier that has any.
+#[derive(Clone, Debug, Default)]
+pub struct TierSizes(BTreeMap<Tier, u32>);
+
+impl TierSizes {
+    /// Counts an available backend.
+    pub fn add(&mut self, tier: Tier) {
+        *self.0.entry(tier).or_default() += 1;
+    }
+
+    /// The tier that receives the new sessions, and its size. That is `held` or else the lowest tier, among those
+    /// with enough backends. If no tier has enough, the lowest one serves, however small it is.
+    pub fn serving(&self, min_healthy: Option<u16>, held: Tier) -> Option<(Tier, u32)> {
+        let mut all = self.0.iter().map(|(tier, size)| (*tier, *size));
+        let needed = min_healthy.map_or(1, u32::from);
+        let mut enough = all.clone().filter(|(tier, size)| tier.backup || *size >= needed);
+        enough.clone().find(|(tier, _)| *tier == held).or(enough.next()).or(all.next())
+    }
 }
 
 impl Backend {
+    /// The backend's tier.
+    pub fn tier(&self, transitions: &Transitions) -> Tier {
+        let rank = transitions.srv_ranks.get(&self.id).copied().unwrap_or(0);
+        Tier { backup: self.spec.backup, priority: self.spec.priority.saturating_add(rank) }
+    }
+
     /// Whether the backend is available. `healthy` returns whether a backend is healthy.
     pub fn is_available(&self, healthy: &dyn Fn(BackendId) -> bool) -> bool {
         !self.spec.draining && self.spec.weight > 0 && healthy(self.id)
@@ -35,22 +87,38 @@ impl Backend {
 }
 
 impl Group {
-    /// Whether the group has fewer available primary backends than its `min-healthy`.
-    pub fn lacks_primaries(&self, healthy: &dyn Fn(BackendId) -> bool) -> bool {
-        let needed = usize::from(self.spec.min_healthy.unwrap_or(1));
-        let available =
-            self.backends.values().filter(|b| !b.spec.backup && b.is_available(healthy));
-        available.take(needed).count() < needed
+    /// The declared backends in the order of the cluster file, and then the other backends by name.
+    pub fn in_order(&self) -> Vec<&Backend> {
+        let positions: BTreeMap<_, _> =
+            self.spec.backends.iter().map(|b| &b.name).zip(0..).collect();
+        let mut backends: Vec<&Backend> = self.backends.values().collect();
+        backends.sort_by_cached_key(|b| positions.get(&b.spec.name).copied().unwrap_or(usize::MAX));
+        backends
     }
 
-    /// Whether the backup tier receives the new sessions. Without an available backup backend, the remaining primary
-    /// backends serve, however few they are.
-    pub fn uses_backups(
+    /// Counts the available backends.
+    pub fn tier_sizes(
         &self,
         healthy: &dyn Fn(BackendId) -> bool,
         transitions: &Transitions,
-    ) -> bool {
-        self.backends.values().any(|b| b.spec.backup && b.is_available(healthy))
-            && (transitions.on_backup.contains(&self.id) || self.lacks_primaries(healthy))
+    ) -> TierSizes {
+        let mut sizes = TierSizes::default();
+        for backend in self.backends.values().filter(|backend| backend.is_available(healthy)) {
+            sizes.add(backend.tier(transitions));
+        }
+        sizes
+    }
+
+    /// The tier that receives the new sessions. Without any available backend it is the lowest primary tier, whose
+    /// backends of weight 0 then keep their persistent clients.
+    pub fn serving_tier(
+        &self,
+        healthy: &dyn Fn(BackendId) -> bool,
+        transitions: &Transitions,
+    ) -> Tier {
+        let sizes = self.tier_sizes(healthy, transitions);
+        let serving = sizes.serving(self.spec.min_healthy, transitions.held_tier(self.id));
+        let primaries = self.backends.values().map(|b| b.tier(transitions)).filter(|t| !t.backup);
+        serving.map(|(tier, _)| tier).or_else(|| primaries.min()).unwrap_or_default()
     }
 }

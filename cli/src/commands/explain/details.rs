@@ -95,6 +95,8 @@ fn backends(explanation: &Explanation, listener: &ExplainedListener) -> String {
             Some(Exclusion::Draining) => "no: it is draining",
             Some(Exclusion::Standby) => "no: it is a backup, and the primary backends serve",
             Some(Exclusion::BackupsServe) => "no: the backups serve",
+            Some(Exclusion::OtherPriority) => "no: backends of another priority serve",
+            Some(Exclusion::NotActive) => "no: it is not the active backend",
             Some(Exclusion::ZeroWeight) => "no: its weight is 0",
             Some(Exclusion::Full) => "no: it has reached its max-connections",
             Some(Exclusion::IsClient) => "no: with dnat, it cannot serve its own address",

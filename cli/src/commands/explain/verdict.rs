@@ -142,6 +142,8 @@ fn because(choice: Choice, listener: &ExplainedListener) -> String {
         ChoiceMethod::LeastConnections => {
             "it had the fewest open sessions for its weight".to_owned()
         }
+        ChoiceMethod::First => "it was the first backend of its group with room".to_owned(),
+        ChoiceMethod::ServerId => "the QUIC connection ID has its server ID".to_owned(),
         ChoiceMethod::Persistence => "the client's persistence entry points to it".to_owned(),
         ChoiceMethod::NewPersistence => {
             format!(
@@ -165,7 +167,7 @@ fn because(choice: Choice, listener: &ExplainedListener) -> String {
     }
     if choice.retried {
         reason = format!(
-            "another backend had refused the connection, and it was the next choice ({})",
+            "another backend had not accepted the connection, and it was the next choice ({})",
             method_name(choice)
         );
     }
@@ -179,6 +181,8 @@ pub fn method_name(choice: Choice) -> &'static str {
         ChoiceMethod::ClientHash => "hash of address",
         ChoiceMethod::RoundRobin => "round-robin",
         ChoiceMethod::LeastConnections => "least-connections",
+        ChoiceMethod::First => "first",
+        ChoiceMethod::ServerId => "QUIC server ID",
         ChoiceMethod::Persistence => "persistence",
         ChoiceMethod::NewPersistence => "scheduler, for a new persistence entry",
         ChoiceMethod::RepeatedSyn => "repeated SYN",

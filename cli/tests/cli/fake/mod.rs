@@ -297,6 +297,8 @@ pub fn status() -> Status {
         name: name.into(),
         address: "10.0.0.11:443".parse().unwrap(),
         backup: false,
+        priority: None,
+        active: None,
         weight: 100,
         draining: healthy == Some(false),
         healthy,

@@ -10,6 +10,7 @@ use holdfast_schema::session::ForwardingMode;
 use crate::drop_reason::DropReason;
 use crate::load::{Counted, Load};
 use crate::tables::{BackendEntry, ForwardingTables, ListenerEntry};
+use crate::wire::{Ip, udp};
 
 /// The number of backends that are tried in the scheduler's own order before the list of backends is scanned.
 const PREFERRED_TRIES: usize = 8;
@@ -27,15 +28,20 @@ pub(super) enum Method {
     RoundRobin,
     /// The backend with the fewest sessions for its weight.
     LeastConnections,
+    /// The first backend in the group's order that has room.
+    First,
+    /// The backend that the QUIC connection ID names, or else by this hash value.
+    ServerId(BackendId, u64),
 }
 
 impl Method {
     /// The method of the listener's scheduler.
     pub(super) fn of(tables: &ForwardingTables, listener: &ListenerEntry, key: &FlowKey) -> Method {
         match listener.options.scheduler {
+            Scheduler::First => Method::First,
             Scheduler::RoundRobin => Method::RoundRobin,
             Scheduler::LeastConnections => Method::LeastConnections,
-            Scheduler::Maglev | Scheduler::SourceHash | Scheduler::First | Scheduler::QuicLb => {
+            Scheduler::Maglev | Scheduler::SourceHash | Scheduler::QuicLb => {
                 Method::hashed(tables, listener, key)
             }
         }
@@ -48,7 +54,25 @@ impl Method {
         listener: &ListenerEntry,
         key: &FlowKey,
     ) -> Method {
-        Method::Hash(hash(tables, listener, key))
+        match (listener.options.scheduler, listener.affinity) {
+            // Directors disagree on the first backend only while it is about to be full.
+            (Scheduler::First, None) => Method::First,
+            _ => Method::Hash(hash(tables, listener, key)),
+        }
+    }
+
+    /// The method for a datagram whose QUIC connection ID names a backend. Only that backend has the connection, so
+    /// it may be draining or full, but not dead.
+    pub(super) fn by_server_id(
+        tables: &ForwardingTables,
+        listener: &ListenerEntry,
+        key: &FlowKey,
+        frame: &[u8],
+    ) -> Option<Method> {
+        let quic_lb = listener.quic_lb.as_ref()?;
+        let datagram = Ip::in_frame(frame).ok()?.payload().get(udp::HEADER_LEN..)?;
+        let backend = quic_lb.backend_of(datagram).filter(|id| !tables.is_dead(*id))?;
+        Some(Method::ServerId(backend, tables.flow_hash(key)))
     }
 }
 
@@ -75,7 +99,7 @@ impl<'t> Chooser<'t, '_> {
     /// Returns the backend, or the reason why there is none.
     pub(super) fn choose(&self, method: Method) -> Result<&'t BackendEntry, DropReason> {
         // A bound client keeps its backend even at the backend's connection limit.
-        if let Method::Bound(id, _) = method
+        if let Method::Bound(id, _) | Method::ServerId(id, _) = method
             && let Some(backend) =
                 self.tables.backend(id).filter(|backend| self.is_candidate(backend))
         {
@@ -127,7 +151,9 @@ impl<'t> Chooser<'t, '_> {
         };
         match method {
             // Independent lookups divide the share of a full backend by the other backends' weights.
-            Method::Hash(hash) | Method::Bound(_, hash) if listener.limits_backends => {
+            Method::Hash(hash) | Method::Bound(_, hash) | Method::ServerId(_, hash)
+                if listener.limits_backends =>
+            {
                 std::iter::successors(Some(hash), |hash| Some(mix(*hash)))
                     .take(PREFERRED_TRIES)
                     .map_while(|hash| tables.hashed_nth(listener, hash, 0))
@@ -135,7 +161,7 @@ impl<'t> Chooser<'t, '_> {
                     .or_else(|| drawn(hash.rotate_left(32)))
             }
             // Directors make this choice without a query, so it must be the same in every release.
-            Method::Hash(hash) | Method::Bound(_, hash) => {
+            Method::Hash(hash) | Method::Bound(_, hash) | Method::ServerId(_, hash) => {
                 let mut preferred =
                     (0..PREFERRED_TRIES).map_while(|nth| tables.hashed_nth(listener, hash, nth));
                 preferred.find(accepts).or_else(|| {
@@ -149,6 +175,11 @@ impl<'t> Chooser<'t, '_> {
                     .map_while(turn)
                     .find(accepts)
                     .or_else(|| drawn(tables.flow_hash(self.key)))
+            }
+            Method::First => {
+                let mut in_order =
+                    listener.fill_order.iter().take(MAX_SCAN).filter_map(|id| tables.backend(*id));
+                in_order.find(accepts).or_else(|| drawn(tables.flow_hash(self.key)))
             }
             Method::LeastConnections => self.least_loaded(scan(listener.take_turn()?), accepts),
         }

@@ -26,7 +26,7 @@ const MIN_BACKEND_IDLE_MS: u64 = 1_000;
 
 /// A new connection's SYN must have gone unanswered for this many milliseconds before the client moves. Clients
 /// retransmit a SYN after one second.
-const MIN_UNANSWERED_SYN_MS: u64 = 900;
+pub(super) const MIN_UNANSWERED_SYN_MS: u64 = 900;
 
 /// The precision, in milliseconds, with which a session records the time of an unanswered SYN.
 const SYN_TIME_PRECISION_MS: u64 = 128;

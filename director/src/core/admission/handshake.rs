@@ -1,4 +1,4 @@
-//! Intervenes in the TCP handshake of a session that this director has opened: retries a refused SYN with another
+//! Intervenes in the TCP handshake of a session that this director has opened: retries a failed SYN with another
 //! backend, and delays the completion of a handshake that would exceed a connection limit.
 //!
 //! The limits do not count incomplete handshakes, because forged SYNs could otherwise use them up. Many simultaneous
@@ -10,6 +10,7 @@ use holdfast_schema::flow::Addr;
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::choice::{Chooser, Method};
+use super::dead_backend::MIN_UNANSWERED_SYN_MS;
 use super::open_session::Request;
 use crate::core::counters::Count;
 use crate::core::forwarding::forward::Obstacle;
@@ -34,6 +35,15 @@ impl Core {
         segment: &Segment,
     ) -> Result<(), Obstacle> {
         let (session, flags) = (self.table.session(slot), segment.flags);
+        if side == Side::Client && flags.opens() && ctx.tables.syn_copies().is_some() {
+            let stamp = self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms);
+            let age_ms = stamp.saturating_sub(session.incarnation().stamp);
+            // The backend of a duplicate session may have answered.
+            let is_silent = age_ms >= MIN_UNANSWERED_SYN_MS && !session.has_duplicate();
+            if is_silent && self.can_retry(ctx, slot, segment.seq) {
+                return Err(Obstacle::Refused);
+            }
+        }
         let is_reset = flags.has(TcpFlags::RST);
         if flags.has(TcpFlags::SYN)
             || !flags.has(TcpFlags::ACK)
@@ -47,9 +57,7 @@ impl Core {
             return Ok(());
         };
         if is_reset {
-            let refuses_syn = segment.ack == incarnation.isn.wrapping_add(1)
-                && !session.flags().has(SessionFlags::BACKEND_ANSWERED);
-            let retries = refuses_syn && self.next_attempt(ctx, &session, listener).is_some();
+            let retries = self.can_retry(ctx, slot, segment.ack.wrapping_sub(1));
             return if retries { Err(Obstacle::Refused) } else { Ok(()) };
         }
         // If the client acknowledges more than the SYN-ACK, another director has seen the handshake complete. If the
@@ -88,6 +96,19 @@ impl Core {
         self.connection_limit_reached(listener, client, Counted::Connected).or_else(backend_is_full)
     }
 
+    /// Whether `seq` is the sequence number of the session's unanswered SYN, and another backend can be tried.
+    #[cold]
+    pub(in crate::core) fn can_retry(&self, ctx: &BatchContext<'_>, slot: Slot, seq: u32) -> bool {
+        let session = self.table.session(slot);
+        let (incarnation, flags) = (session.incarnation(), session.flags());
+        let listener = ctx.tables.listener_by_id(session.listener());
+        (incarnation.creator, incarnation.isn) == (self.table.me(), seq)
+            && !flags.has(SessionFlags::BACKEND_ANSWERED)
+            && !flags.established()
+            && !session.is_detached()
+            && listener.is_some_and(|listener| self.next_attempt(ctx, &session, listener).is_some())
+    }
+
     /// Returns the session's SYN and the backends that have refused it, if it can be sent to another backend.
     fn next_attempt(
         &self,
@@ -107,7 +128,7 @@ impl Core {
         chooser.choose(Method::hashed(tables, listener, key)).ok().map(|_| (copy, refusals))
     }
 
-    /// Replaces a backend's reset with the client's SYN, and opens a session with another backend for that SYN.
+    /// Replaces a frame with the copy of the client's SYN, and opens a session with another backend for that SYN.
     #[cold]
     pub(in crate::core) fn retry_syn(
         &mut self,

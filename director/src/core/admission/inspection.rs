@@ -31,6 +31,8 @@ pub(super) fn describe_choice(
 ) -> Choice {
     let persistent = listener.affinity.is_some();
     let (method, first) = match method {
+        Method::First => (ChoiceMethod::First, None),
+        Method::ServerId(named, _) => (ChoiceMethod::ServerId, Some(named)),
         Method::RoundRobin => (ChoiceMethod::RoundRobin, None),
         Method::LeastConnections => (ChoiceMethod::LeastConnections, None),
         Method::Bound(bound, _) if !persistent => (ChoiceMethod::RepeatedSyn, Some(bound)),

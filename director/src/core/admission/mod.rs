@@ -3,6 +3,7 @@
 mod choice;
 pub(super) mod dead_backend;
 mod draining_backend;
+mod fenced_backend;
 mod handshake;
 mod holding;
 pub(super) mod inspection;

@@ -189,11 +189,14 @@ impl Core {
         {
             return self.refuse(ctx, frame, key, listener, (reason, None));
         }
+        let named = Method::by_server_id(ctx.tables, listener, key, frame.packet());
         // A backend with weight 0 still serves the clients that are bound to it.
-        if !listener.has_backend() && listener.affinity.is_none() {
+        if !listener.has_backend() && listener.affinity.is_none() && named.is_none() {
             return self.refuse(ctx, frame, key, listener, (DropReason::NoBackend, None));
         }
-        match self.place(ctx, frame, (key, meta, segment), listener, replaces) {
+        match named
+            .map_or_else(|| self.place(ctx, frame, (key, meta, segment), listener, replaces), Ok)
+        {
             Ok(method) => {
                 let request = Request {
                     key,
@@ -324,8 +327,11 @@ impl Core {
         let mut full_searches = 0;
         let mut tried = [None; BACKEND_TRIES];
         for attempt in 0..BACKEND_TRIES {
-            let excluded =
-                |id| tried.contains(&Some(id)) || request.refusals.backends().contains(&id);
+            let excluded = |id| {
+                tried.contains(&Some(id))
+                    || request.refusals.backends().contains(&id)
+                    || tables.ends_sessions(listener.id, id, ctx.now_ms)
+            };
             let chooser =
                 Chooser { tables, load: self.table.load(), listener, key, excluded: &excluded };
             let backend = match chooser.choose(request.method) {

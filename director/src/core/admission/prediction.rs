@@ -123,15 +123,14 @@ impl Inquiry<'_> {
         is_counted.then(|| self.sessions.load().backend_sessions(backend, Counted::Open))
     }
 
-    /// The reason why the scheduler skips a backend. `is_backup` is the backend's key `backup`.
-    pub fn exclusion(&self, backend: &BackendEntry, is_backup: bool) -> Option<Exclusion> {
+    /// The reason why the scheduler skips a backend. `outside_tier` is the reason if its tier does not serve.
+    pub fn exclusion(&self, backend: &BackendEntry, outside_tier: Exclusion) -> Option<Exclusion> {
         let connected = || self.sessions.load().backend_sessions(backend.id, Counted::Connected);
         let is_dnat = self.listener.mode == ForwardingMode::Dnat;
         let reasons = [
             (backend.draining, Exclusion::Draining),
             (!backend.healthy, Exclusion::Unhealthy),
-            (!backend.in_serving_tier && is_backup, Exclusion::Standby),
-            (!backend.in_serving_tier, Exclusion::BackupsServe),
+            (!backend.in_serving_tier, outside_tier),
             (backend.weight == 0, Exclusion::ZeroWeight),
             (is_dnat && backend.addr == self.key.src, Exclusion::IsClient),
             (backend.max_connections.is_some_and(|limit| connected() >= limit), Exclusion::Full),

@@ -99,6 +99,9 @@ impl Core {
         let (flags, expiring) = self.table.session(slot).flags_and_expiring();
         let tcp = key.protocol == Protocol::Tcp;
         let opens = tcp && segment.flags.opens();
+        if ctx.tables.has_fences() {
+            self.check_fence(ctx, key.protocol, opens, (slot, side))?;
+        }
         if expiring && !opens {
             match self.classify_expiring(ctx, (slot, side), segment) {
                 ExpiryAction::Forward => {}

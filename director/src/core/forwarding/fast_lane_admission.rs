@@ -64,10 +64,11 @@ impl Core {
         if ctx.tables.access().denying(&key).is_some() {
             return;
         }
-        // If the backend is dead, a worker must see the next packet to reschedule or reset the flow.
+        // If the backend is dead or fenced, a worker must see the next packet to reschedule or reset the flow.
         let backend = session.backend();
         if key.protocol == Protocol::Udp && ctx.tables.is_dead(backend)
             || ctx.tables.resets_dead_backend(session.listener(), backend, ctx.now_ms)
+            || ctx.tables.fence(session.listener(), backend, ctx.now_ms).is_some()
         {
             return;
         }

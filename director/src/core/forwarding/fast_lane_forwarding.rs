@@ -17,7 +17,10 @@ impl Core {
         ctx: &BatchContext<'_>,
         frames: &mut [Frame<'_>],
     ) -> u64 {
-        let Some(fast_lane) = self.table.fast_lane() else { return 0 };
+        let Some(fast_lane) = self.table.fast_lane().filter(|lane| ctx.now_ms < lane.limit_ms())
+        else {
+            return 0;
+        };
         let has_waiting = self.room.len() > 0;
         let generation = ctx.tables.hop_ids().generation();
         let (mut forwarded, mut packets, mut bytes) = (0, [0; 2], [0; 2]);

@@ -28,6 +28,8 @@ pub(in crate::core) enum Obstacle {
     PortReuse,
     /// The connection's backend is dead, and the listener's `reset-dead-after` has passed.
     DeadBackend,
+    /// The connection must end, because its backend is fenced.
+    Fenced,
     /// The session has expired, and both endpoints were probed. This segment is one endpoint's reply, but this director
     /// has seen no reply from the other endpoint.
     PeerSilent,
@@ -37,7 +39,7 @@ pub(in crate::core) enum Obstacle {
     Probe,
     /// The connection has been reset, and the client's segment is answered with another reset.
     Reset,
-    /// The backend has refused the SYN, which can be sent to another backend.
+    /// The backend has refused or not answered the SYN, which can be sent to another backend.
     Refused,
     /// The segment would complete a handshake beyond this limit on open sessions.
     Limit(DropReason),
@@ -143,6 +145,7 @@ impl Core {
             (Obstacle::PeerSilent, Some(_)) => self.query_other_end(ctx, frame, key, meta, slot),
             (Obstacle::PeerGone, Some(_)) => self.reset_end(ctx, frame, key, (slot, side)),
             (Obstacle::Refused, _) => self.retry_syn(ctx, frame, slot),
+            (Obstacle::Fenced, _) => self.reset_fenced(ctx, frame, key, (slot, side)),
             (Obstacle::Reset, _) => self.repeat_reset(ctx, frame, key),
             (Obstacle::Probe, _) => self.probe_backend(ctx, frame, slot, DropReason::ProxyHeader),
             (Obstacle::DeadBackend, Some(_)) => self.reset_dead_connection(ctx, frame, key, slot),
@@ -175,7 +178,8 @@ impl Core {
     }
 
     /// Forwards an ICMP error. The error neither refreshes nor ends the session (RFC 5508 REQ-7), because ICMP errors
-    /// are easy to forge. The exception is a UDP flow whose draining backend has closed its port.
+    /// are easy to forge. The exceptions are a UDP flow whose draining backend has closed its port, and a SYN that can be
+    /// retried.
     fn forward_error(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -189,6 +193,12 @@ impl Core {
             return Err(Obstacle::Drop(DropReason::TtlExpired));
         }
         if side == Side::Backend && key.protocol == Protocol::Tcp {
+            if meta
+                .undelivered_seq(frame.packet())
+                .is_some_and(|seq| self.can_retry(ctx, slot, seq))
+            {
+                return Err(Obstacle::Refused);
+            }
             let edited = self.edit_icmp_error(ctx, frame, meta, slot);
             edited.ok_or(Obstacle::Drop(DropReason::QuoteMalformed))?;
         }

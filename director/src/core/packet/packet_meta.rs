@@ -76,6 +76,20 @@ impl Meta {
         frame.get(start..).is_some_and(|message| message.starts_with(&expected))
     }
 
+    /// The sequence number of the quoted TCP segment, if `frame`, the ICMP error that this value describes, reports
+    /// anything but a packet that was too big.
+    pub(in crate::core) fn undelivered_seq(&self, frame: &[u8]) -> Option<u32> {
+        let message = frame.get(ethernet::HEADER_LEN + usize::from(self.ip_header_len)..)?;
+        let too_big: &[u8] = if self.is_v6 {
+            &[icmp::TOO_BIG_V6]
+        } else {
+            &[icmp::UNREACHABLE, icmp::CODE_FRAGMENTATION_NEEDED]
+        };
+        let quote = message.get(icmp::HEADER_LEN..).filter(|_| !message.starts_with(too_big))?;
+        let segment = crate::wire::Ip::quoted(self.is_v6, quote).ok()?.payload();
+        Some(u32::from_be_bytes(segment.get(4..8)?.try_into().ok()?))
+    }
+
     /// Whether this is a segment in the middle of a connection.
     #[inline]
     pub(in crate::core) fn is_midstream(&self) -> bool {

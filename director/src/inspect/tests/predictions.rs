@@ -80,7 +80,7 @@ fn predicted_refusals_equal_drops() {
     }
     let exclusion = |id| {
         let backend = rig.tables.backend(BackendId(id)).unwrap();
-        inquiry(&rig, key("10.0.0.1:1")).exclusion(backend, false)
+        inquiry(&rig, key("10.0.0.1:1")).exclusion(backend, Exclusion::Standby)
     };
     assert_eq!([1, 2].map(exclusion), [None, Some(Exclusion::ZeroWeight)]);
 }

@@ -36,6 +36,7 @@ use crate::session::storage::sync::Ordering;
 use crate::session::table::SessionTable;
 use crate::session::transition::Transition;
 use crate::session::{Side, Slot};
+use crate::tables::Fence;
 
 /// The delay between a session's expiry and the first probe, during which other directors can cancel the expiry.
 const CANCEL_WINDOW_MS: u64 = 2_000;
@@ -86,7 +87,7 @@ pub struct Probe {
     pub client: bool,
     /// Whether to probe the backend.
     pub backend: bool,
-    /// Set if the session has not expired, but its client must be reset because the backend is dead.
+    /// Set if the session has not expired, but must be reset because the backend is dead or fenced.
     dead_backend: bool,
 }
 
@@ -356,8 +357,7 @@ impl Step<'_> {
         let tcp = session.key().protocol == Protocol::Tcp;
         let abandoned_ms =
             self.forwarding.resetting_for_ms(session.listener(), session.backend(), now_ms);
-        let window =
-            DEAD_BACKEND_PROBE_MS + u64::from(self.table.sessions()) * 2_000 / PROBES_PER_SECOND;
+        let window = self.probe_window_ms();
         if tcp && abandoned_ms.is_some_and(|for_ms| for_ms < window) && self.probe_budget.take(1) {
             self.probes.push(Probe {
                 slot,
@@ -366,6 +366,39 @@ impl Step<'_> {
                 backend: false,
                 dead_backend: true,
             });
+        }
+    }
+
+    fn probe_window_ms(&self) -> u64 {
+        DEAD_BACKEND_PROBE_MS + u64::from(self.table.sessions()) * 2_000 / PROBES_PER_SECOND
+    }
+
+    /// Ends a session whose backend is fenced. The owner probes both ends of a connection, and their replies are
+    /// answered with resets. A session whose client does not reply ends after some probes.
+    pub(super) fn end_if_fenced(&mut self, slot: Slot, version: u64, bits: u64) {
+        let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
+        let fence = self.forwarding.fence(session.listener(), session.backend(), now_ms);
+        let Some(Fence::Ended { since_ms }) = fence else { return };
+        if bits & state::IN_FAST_LANE != 0 {
+            self.table.pause_fast_lane(slot);
+        }
+        if !self.probe_dead_backends || bits & (state::DETACHED | state::OWNED) != state::OWNED {
+            return;
+        }
+        let flags = session.flags();
+        let is_connection = session.key().protocol == Protocol::Tcp && flags.established();
+        let is_late = now_ms >= since_ms + self.probe_window_ms();
+        if is_connection && (!flags.closing() || flags.has(SessionFlags::RESET) && !is_late) {
+            let client = !flags.closing();
+            let backend = bits & state::BACKEND_RESET == 0 && !session.mode().is_direct();
+            let count = u64::from(client) + u64::from(backend);
+            if count == 0 || !self.probe_budget.take(count) {
+                return;
+            }
+            self.probes.push(Probe { slot, version, client, backend, dead_backend: true });
+        }
+        if !flags.closing() && (is_late || !is_connection) {
+            session.set_flags(SessionFlags::RESET);
         }
     }
 

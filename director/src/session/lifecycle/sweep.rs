@@ -115,7 +115,7 @@ pub(in crate::session) struct Step<'s> {
     pub(in crate::session) probes: &'s mut Vec<Probe>,
     pub(in crate::session) probe_budget: &'s mut ProbeBudget,
     pub(super) share_budget: &'s mut TokenBucket,
-    probe_dead_backends: bool,
+    pub(super) probe_dead_backends: bool,
     pub(super) out: &'s mut Vec<(ShardId, SessionChange)>,
     pub(super) progress: SweepProgress,
     pub(super) flooded: bool,
@@ -236,6 +236,9 @@ impl Step<'_> {
             if self.probe_dead_backends {
                 self.probe_client_of_dead_backend(slot, version, bits);
             }
+        }
+        if self.forwarding.has_fences() {
+            self.end_if_fenced(slot, version, bits);
         }
         if self.forwarding.has_vanished() && bits & state::IN_FAST_LANE != 0 {
             self.table.pause_if_abandoned(self.forwarding, slot, self.now - TIME_BASE_MS);

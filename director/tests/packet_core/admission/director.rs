@@ -15,7 +15,7 @@ use holdfast_director::load::LoadExchange;
 use holdfast_director::persistence::Claim;
 use holdfast_director::session::SessionTable;
 use holdfast_director::session::Slot;
-use holdfast_director::tables::{ForwardingTables, NextHop, NextHops, Route, TableInputs};
+use holdfast_director::tables::{ForwardingTables, Leases, NextHop, NextHops, Route, TableInputs};
 use holdfast_schema::availability::Transitions;
 pub use holdfast_schema::cluster::*;
 pub use holdfast_schema::config::*;
@@ -78,6 +78,7 @@ pub struct Director {
     pub cluster: ClusterState,
     pub unhealthy: BTreeSet<u8>,
     pub transitions: Transitions,
+    pub leases: Leases,
     /// The destination and the protocol of the clients' packets.
     pub vip: SocketAddrV4,
     pub protocol: Protocol,
@@ -125,6 +126,7 @@ impl Director {
             cluster,
             unhealthy: BTreeSet::new(),
             transitions: Transitions::default(),
+            leases: Leases::new(),
             vip: at(VIP, WEB),
             protocol,
             id,
@@ -157,6 +159,7 @@ impl Director {
             own_id: self.id,
             health: &|id| !self.unhealthy.contains(&(id.0 as u8)),
             transitions: &self.transitions,
+            leases: &self.leases,
             next_hops: Arc::new(NextHops::from_routes(
                 (1..10).map(neighbour).chain([default]),
                 None,
@@ -256,7 +259,7 @@ impl Director {
         self.released_by(Core::poll)
     }
 
-    fn released_by(
+    pub fn released_by(
         &mut self,
         call: impl FnOnce(&mut Core, &ForwardingTables, u64, &mut Release<'_>),
     ) -> Vec<Output> {

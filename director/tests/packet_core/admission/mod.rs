@@ -2,12 +2,15 @@
 
 mod director;
 mod draining_backends;
+mod fences;
 mod groups;
 mod holding;
 mod limits;
 mod persistence;
 mod port_reuse;
 mod ports;
+mod priorities;
+mod quic_lb;
 mod retries;
 mod schedulers;
 mod split_handshake;

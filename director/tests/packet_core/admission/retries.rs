@@ -1,6 +1,11 @@
-//! Tests that a SYN which a backend refuses is sent to another backend.
+//! Tests that a SYN which a backend refuses or ignores is sent to another backend.
 
 use std::collections::BTreeSet;
+
+use etherparse::Icmpv4Type::DestinationUnreachable;
+use etherparse::icmpv4::DestUnreachableHeader::{
+    FilterProhibited, FragmentationNeeded, Host, Port,
+};
 
 use super::director::*;
 use crate::dual_stack::read;
@@ -36,7 +41,7 @@ fn retried_syn_keeps_options_and_connects() {
 fn client_is_reset_after_last_retry_or_backend() {
     use Scheduler::*;
     for (backends, retries, attempts) in [(5, 0, 1), (5, 1, 2), (5, 3, 4), (2, 3, 2), (1, 3, 1)] {
-        for scheduler in [Maglev, SourceHash, RoundRobin, LeastConnections] {
+        for scheduler in [Maglev, SourceHash, RoundRobin, LeastConnections, First] {
             let (mut director, from) = (retrying(backends, retries), client(1, 2_000));
             director.set_options(|o| o.scheduler = scheduler);
             let (mut output, mut tried) = (director.send(&director.syn(from)), BTreeSet::new());
@@ -97,4 +102,53 @@ fn new_client_is_bound_to_accepting_backend() {
     assert_eq!(director.complete(from), backend);
     director.lab.tables.confirm_bindings(director.now_ms(), 10, drop);
     assert_eq!(director.open(client(1, 2_001)), backend);
+}
+
+#[test]
+fn only_errors_about_the_syn_cause_retry() {
+    let too_big = FragmentationNeeded { next_hop_mtu: 1_300 };
+    for (error, seq, retries) in [
+        (Port, ISN, true),
+        (Host, ISN, true),
+        (FilterProhibited, ISN, true),
+        (Port, ISN + 1, false),
+        (too_big, ISN, false),
+    ] {
+        let (mut director, from) = (retrying(2, 1), client(1, 2_000));
+        let first = director.open(from).unwrap();
+        let Packet { src: backend, dst: lip, .. } = director.reply(from, ACK);
+        let quote = Packet::tcp(lip, backend, SYN, seq, 0).ip_bytes();
+        director.lab.sent(&icmp(
+            *backend.ip(),
+            *lip.ip(),
+            DestinationUnreachable(error),
+            &quote[..28],
+        ));
+        assert_eq!(director.complete(from), Ok(if retries { 3 - first } else { first }));
+    }
+}
+
+#[test]
+fn repeated_syn_leaves_silent_backend() {
+    let (mut director, from) = (retrying(3, 1), client(1, 2_000));
+    let first = director.open(from).unwrap();
+    let late = director.reply(from, SYN | ACK);
+    assert_eq!(director.open(from), Ok(first), "a copy from the network is no retransmission");
+    director.lab.advance_ms(1_000);
+    let second = director.open(from).unwrap();
+    assert_ne!(first, second);
+    let (verdict, frame) = director.send(&late);
+    assert!(verdict != Verdict::Transmit || read(&frame).dst != from.into());
+    director.lab.advance_ms(2_000);
+    assert_eq!(director.open(from), Ok(second), "no retry is left");
+    assert_eq!(director.complete(from), Ok(second));
+}
+
+#[test]
+fn lost_syn_ack_causes_no_retry() {
+    let (mut director, from) = (retrying(2, 1), client(1, 2_000));
+    let first = director.open(from);
+    director.send(&director.reply(from, SYN | ACK));
+    director.lab.advance_ms(1_000);
+    assert_eq!(director.open(from), first);
 }

@@ -87,7 +87,12 @@ impl Completer {
         );
         for (index, backend) in group.backends.iter_mut().enumerate() {
             if let Some(current) = current.backends.get(&backend.name) {
+                let had_deadline = backend.drain_deadline_ms.is_some();
                 self.complete(backend, &current.spec, &[&json["backends"][index]]);
+                // An older client undrains a backend without removing the deadline.
+                if !backend.draining && !had_deadline {
+                    backend.drain_deadline_ms = None;
+                }
             }
         }
     }

@@ -3,24 +3,23 @@
 use std::collections::HashMap;
 
 use holdfast_schema::admin::{BackendStatus, ListenerStatus};
-use holdfast_schema::availability::Transitions;
+use holdfast_schema::availability::{Tier, TierSizes, Transitions};
 use holdfast_schema::cluster::{ClusterState, PROXY_GROUP};
 use holdfast_schema::config::ListenerSpec;
 
 use crate::http::proxies::used_groups;
 
 /// The numbers of a group's backends in each condition.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct Tally {
     all: u32,
     /// The backends that are not draining and have a weight above 0.
     eligible: u32,
     /// The eligible backends whose health is known.
     checked: u32,
-    /// The eligible primary backends that are healthy.
-    primaries: u32,
-    /// The eligible backup backends that are healthy.
-    backups: u32,
+    /// The eligible backends that are healthy.
+    available: u32,
+    tiers: TierSizes,
 }
 
 impl Tally {
@@ -31,14 +30,17 @@ impl Tally {
         }
         self.eligible += 1;
         self.checked += u32::from(backend.healthy.is_some());
-        let tier = if backend.backup { &mut self.backups } else { &mut self.primaries };
-        *tier += u32::from(backend.healthy == Some(true));
+        if backend.healthy == Some(true) {
+            self.available += 1;
+            self.tiers
+                .add(Tier { backup: backend.backup, priority: backend.priority.unwrap_or(0) });
+        }
     }
 
     /// The reason why no backend of the group accepts new connections.
     fn problem(&self, group: &str) -> Option<String> {
         Some(match self {
-            Tally { primaries: 1.., .. } | Tally { backups: 1.., .. } => return None,
+            Tally { available: 1.., .. } => return None,
             Tally { all: 0, .. } => format!("group {group} has no backends"),
             Tally { eligible: 0, .. } => {
                 format!("every backend of group {group} is draining or has weight 0")
@@ -51,7 +53,7 @@ impl Tally {
     /// The reason why no proxy accepts new connections, with the remedy. The tally is that of the group of proxies.
     fn proxy_problem(&self) -> Option<String> {
         let problem = match self {
-            Tally { primaries: 1.., .. } => return None,
+            Tally { available: 1.., .. } => return None,
             Tally { all: 0, .. } => {
                 "the cluster has no proxy; add one with `holdfast proxy add NAME`"
             }
@@ -75,17 +77,17 @@ pub fn listeners(
     for backend in backends {
         tallies.entry(&backend.group).or_default().add(backend);
     }
-    let tally = |group: &str| tallies.get(group).copied().unwrap_or_default();
-    let on_backups = |name: &str| {
-        let tally = tally(name);
-        let prefers_backups = cluster.groups.get(name).is_some_and(|group| {
-            tally.primaries < group.spec.min_healthy.map_or(1, u32::from)
-                || transitions.on_backup.contains(&group.id)
-        });
-        prefers_backups && tally.backups > 0
+    let empty = Tally::default();
+    let tally = |group: &str| tallies.get(group).unwrap_or(&empty);
+    let serving_tier = |name: &str| {
+        let group = cluster.groups.get(name);
+        let held = group.map(|group| transitions.held_tier(group.id)).unwrap_or_default();
+        tally(name)
+            .tiers
+            .serving(group.and_then(|group| group.spec.min_healthy), held)
+            .unwrap_or_default()
     };
-    let serving =
-        |group: &str| if on_backups(group) { tally(group).backups } else { tally(group).primaries };
+    let serving = |group: &str| serving_tier(group).1;
     let status = |listener: &ListenerSpec| {
         let proxied = Some(listener.protocol).filter(|protocol| protocol.is_proxied());
         let groups = used_groups(listener);
@@ -99,7 +101,7 @@ pub fn listeners(
             proxied,
             group: listener.group.clone(),
             backends: fewest.unwrap_or_else(|| serving(PROXY_GROUP)),
-            served_by_backups: on_backups(&listener.group),
+            served_by_backups: serving_tier(&listener.group).0.backup,
             problem: no_proxy
                 .or_else(|| groups.iter().find_map(|group| tally(group).problem(group))),
         }
@@ -121,6 +123,8 @@ mod tests {
             name: "b".to_owned(),
             address: "10.0.0.1:80".parse().unwrap(),
             backup: false,
+            priority: None,
+            active: None,
             weight: 100,
             draining: false,
             healthy,

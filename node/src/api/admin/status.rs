@@ -211,6 +211,13 @@ fn cluster_status(api: &Api, cluster: &ClusterState, outages: Vec<Outage>) -> Cl
             status.backends = status.backends.min(shortfall.usable);
             status.problem = status.problem.take().or_else(|| shortfall.problem.clone());
         }
+        if let Some(group) = cluster.groups.get(&listener.group).filter(|g| g.spec.single_active) {
+            let version = api.health.view_for(leader.is_none());
+            let healthy = |id| version.healthy.get(&id) == Some(&true);
+            status.problem =
+                api.single_active.problem(cluster, group, &healthy).or(status.problem.take());
+            status.backends = status.problem.is_none().into();
+        }
         if let (None, Some(stored)) = (&status.problem, &stored) {
             status.problem = coverage::listener_problem(stored, listener, now_s());
         }
@@ -298,10 +305,12 @@ fn backends(
     leaderless: bool,
     unusable: &Unusable,
 ) -> Vec<BackendStatus> {
-    let cluster_health = &api.health.view_for(leaderless).healthy;
+    let version = api.health.view_for(leaderless);
+    let cluster_health = &version.healthy;
     let local = api.health.runner.local();
     let mut rows = Vec::new();
     for (group, g) in &cluster.groups {
+        let active = g.spec.single_active.then(|| api.single_active.active(g.id));
         for (name, backend) in &g.backends {
             let local = local.get(&backend.id);
             let fails_locally = leaderless && local.is_some_and(|l| l.healthy == Some(false));
@@ -312,6 +321,8 @@ fn backends(
                 name: name.clone(),
                 address: backend.spec.address,
                 backup: backend.spec.backup,
+                priority: Some(backend.tier(&version.transitions).priority).filter(|p| *p > 0),
+                active: active.map(|active| active == Some(backend.id)),
                 weight: backend.spec.weight,
                 draining: backend.spec.draining,
                 healthy,

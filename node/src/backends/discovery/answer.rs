@@ -7,8 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 pub struct Entry {
     /// The address. Port 0 means that neither the source nor its settings give a port.
     pub address: SocketAddr,
-    /// Whether the source lists the address as a backup.
-    pub backup: bool,
+    /// The position of an SRV target's priority among the record's priorities. Addresses above rank 0 are backups.
+    pub rank: u16,
     /// The weight, if the source gives one.
     pub weight: Option<u16>,
 }
@@ -18,7 +18,7 @@ impl Entry {
     pub fn new(address: SocketAddr, default_port: Option<u16>, weight: Option<u16>) -> Entry {
         let port = Some(address.port()).filter(|port| *port != 0).or(default_port).unwrap_or(0);
         // Rebuilding the address drops an IPv6 scope, which the cluster's state does not store.
-        Entry { address: SocketAddr::new(address.ip(), port), backup: false, weight }
+        Entry { address: SocketAddr::new(address.ip(), port), rank: 0, weight }
     }
 }
 

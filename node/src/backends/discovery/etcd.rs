@@ -215,7 +215,7 @@ mod tests {
             (r#"{"Op": 0, "Addr": "10.0.0.1:82", "Metadata": null}"#, "10.0.0.1:82", None),
             (r#"{"Addr": "10.0.0.1:82", "Metadata": {"weight": 3}}"#, "10.0.0.1:82", Some(3)),
         ] {
-            let expected = Entry { address: address.parse().unwrap(), backup: false, weight };
+            let expected = Entry { address: address.parse().unwrap(), rank: 0, weight };
             assert_eq!(parse_value(value, Some(80)), Ok(expected));
         }
         for value in [

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     fn entry(address: &str, weight: Option<u16>) -> Entry {
-        Entry { address: address.parse().unwrap(), backup: false, weight }
+        Entry { address: address.parse().unwrap(), rank: 0, weight }
     }
 
     #[test]

@@ -106,7 +106,7 @@ fn listed_entries(cluster: &ClusterState, group: &str, source: &str) -> Vec<Entr
     let backends = cluster.discovery.source(group, source).into_iter().flat_map(|s| &s.backends);
     let listed = backends.filter(|(_, backend)| !backend.vanished);
     listed
-        .map(|(address, b)| Entry { address: *address, backup: b.backup, weight: b.weight })
+        .map(|(address, b)| Entry { address: *address, rank: b.backup.into(), weight: b.weight })
         .collect()
 }
 

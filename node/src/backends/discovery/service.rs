@@ -61,6 +61,7 @@ pub async fn run(discovery: Arc<Discovery>) {
         let Some(cluster) = node.cluster().filter(|cluster| is_active && has_sources(cluster))
         else {
             leader = None;
+            discovery.health.set_srv_ranks(Default::default());
             changes.wait(until_alone.filter(|_| !is_active)).await;
             continue;
         };
@@ -109,8 +110,10 @@ impl Leader {
             || planned.is_none_or(|(_, version)| version != health_version)
         {
             let (state, answers) = (cluster.clone(), self.pollers.answers());
+            let publisher = discovery.health.clone();
             // With thousands of backends a plan takes milliseconds, so it must not run on an async task.
             let task = tokio::task::spawn_blocking(move || {
+                publisher.set_srv_ranks(plan::srv_ranks(&state, &answers));
                 plan::updates(&Inputs {
                     cluster: &state,
                     answers: &answers,

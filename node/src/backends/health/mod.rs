@@ -22,6 +22,7 @@ mod repeats;
 pub mod response;
 mod restraint;
 pub mod runner;
+mod selection;
 pub mod service;
 pub mod target;
 pub mod timers;

@@ -3,19 +3,21 @@
 //! A report contains one director's check results. The leader of the control group aggregates the reports into a health
 //! version.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId};
+use holdfast_schema::availability::Transitions;
+use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, Group, GroupId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::aggregate::{Aggregator, HealthReport, HealthVersion};
 use super::repeats::LastReceived;
 use super::runner::Runner;
+use super::selection::select;
 use super::timers::Timers;
 use crate::backends::proxy_reports::Registry;
 use crate::cluster::{Node, broadcast};
@@ -29,6 +31,13 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long health changes are collected before they are reported. A failing rack can cause thousands of changes.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// The time after its start in which a leader learns the active backends from the other directors' claims, and makes no
+/// first selection.
+const LEARN_ACTIVE_MS: u64 = 3_000;
+
+/// The key level from which directors apply the ranks of SRV targets.
+const SRV_RANKS_LEVEL: u16 = 6;
 
 /// The broadcasts about health.
 #[derive(Debug, Serialize, Deserialize)]
@@ -51,6 +60,11 @@ pub struct Health {
     last_reports: Mutex<LastReceived<HealthReport>>,
     last_versions: Mutex<LastReceived<HealthVersion>>,
     served: Mutex<Option<ServedVips>>,
+    /// The ranks in this leader's latest SRV answers.
+    srv_ranks: Mutex<BTreeMap<BackendId, u16>>,
+    /// The active backends that a director has claimed last. A leader that has restarted continues with them.
+    pub(in crate::backends) claimed: Mutex<BTreeMap<GroupId, BackendId>>,
+    started_ms: u64,
 }
 
 /// The VIPs that have a healthy backend, and the inputs from which they were computed.
@@ -73,6 +87,9 @@ impl Health {
             last_reports: Mutex::default(),
             last_versions: Mutex::default(),
             served: Mutex::default(),
+            srv_ranks: Mutex::default(),
+            claimed: Mutex::default(),
+            started_ms: mono_ms(),
         }
     }
 
@@ -113,6 +130,18 @@ impl Health {
         ) {
             self.node.notify();
         }
+    }
+
+    /// Sets the ranks of SRV targets for the next version. Backends without an entry keep their ranks.
+    pub(in crate::backends) fn set_srv_ranks(&self, ranks: BTreeMap<BackendId, u16>) {
+        if std::mem::replace(&mut *self.srv_ranks.lock(), ranks.clone()) != ranks {
+            self.node.notify();
+        }
+    }
+
+    /// Whether the cluster is a pair whose directors cannot reach each other.
+    pub(in crate::backends) fn is_split_pair(&self, state: &ClusterState) -> bool {
+        state.members.len() == 2 && !self.node.store.peers().iter().any(|peer| peer.up)
     }
 
     /// The latest version.
@@ -225,6 +254,46 @@ impl Health {
         }
     }
 
+    fn next_srv_ranks(
+        &self,
+        state: &ClusterState,
+        current: &HealthVersion,
+    ) -> BTreeMap<BackendId, u16> {
+        let (new, old) = (self.srv_ranks.lock(), &current.transitions.srv_ranks);
+        // A director that ignored the ranks would choose other backends than the rest.
+        let mut summaries = state.members.keys().filter_map(|id| self.node.summaries.get(*id));
+        if new.is_empty() && old.is_empty()
+            || summaries.any(|s| s.key_level < Some(SRV_RANKS_LEVEL))
+        {
+            return BTreeMap::new();
+        }
+        let backups =
+            state.groups.values().flat_map(|g| g.backends.values()).filter(|b| b.spec.backup);
+        let ranks = backups.filter_map(|b| Some((b.id, *new.get(&b.id).or(old.get(&b.id))?)));
+        ranks.filter(|(_, rank)| *rank > 0).collect()
+    }
+
+    fn next_active(
+        &self,
+        state: &ClusterState,
+        current: &HealthVersion,
+        healthy: &BTreeMap<BackendId, bool>,
+        transitions: &Transitions,
+    ) -> BTreeMap<GroupId, BackendId> {
+        let next = |group: &Group| {
+            let claimed = self.claimed.lock().get(&group.id).copied();
+            let active = current.transitions.active.get(&group.id).copied().or(claimed);
+            let stays = match active {
+                // One director of a pair can keep its lease, but could not obtain another.
+                Some(_) => self.is_split_pair(state),
+                None => state.members.len() > 1 && mono_ms() < self.started_ms + LEARN_ACTIVE_MS,
+            };
+            if stays { active } else { select(group, active, healthy, transitions) }
+        };
+        let groups = state.groups.values().filter(|group| group.spec.single_active);
+        groups.filter_map(|group| Some((group.id, next(group)?))).collect()
+    }
+
     /// Produces a new version if one is due. Returns whether there was anything to do.
     fn lead(
         &self,
@@ -242,7 +311,13 @@ impl Health {
         // the LAN keeps the current version, which the other directors receive when the LAN returns.
         let detached = self.lan.as_ref().is_some_and(|lan| lan.was_detached());
         let aggregates = new_leader || (!detached && self.aggregator.lock().due(mono_ms()));
-        if !aggregates && !timers.is_running() && stopping == current.transitions.stopping {
+        let (before, srv_ranks) = (&current.transitions, self.next_srv_ranks(state, &current));
+        if !aggregates
+            && !timers.is_running()
+            && stopping == before.stopping
+            && srv_ranks == before.srv_ranks
+            && self.next_active(state, &current, &current.healthy, before) == before.active
+        {
             return detached;
         }
         let aggregate = || {
@@ -255,6 +330,8 @@ impl Health {
         let healthy = &next.as_ref().unwrap_or(&current).healthy;
         let mut transitions = timers.advance(state, &current, healthy, mono_ms());
         transitions.stopping = stopping;
+        transitions.srv_ranks = srv_ranks;
+        transitions.active = self.next_active(state, &current, healthy, &transitions);
         if transitions != current.transitions && !new_leader {
             next.get_or_insert_with(|| HealthVersion {
                 version: current.version + 1,

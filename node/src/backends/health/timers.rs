@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_schema::availability::{RAMP_STEPS, Transitions};
+use holdfast_schema::availability::{RAMP_STEPS, Tier, Transitions};
 use holdfast_schema::cluster::{BackendId, ClusterState, Group, GroupId};
 
 use super::aggregate::HealthVersion;
@@ -14,8 +14,8 @@ use super::aggregate::HealthVersion;
 /// The timers that are running. Times are in milliseconds.
 #[derive(Default)]
 pub struct Timers {
-    /// The time since which each group on its backup backends has had enough primary backends again.
-    recovered: BTreeMap<GroupId, u64>,
+    /// For each group that waits to fail back, the tier to which it will return, and the time of its recovery.
+    recovered: BTreeMap<GroupId, (Tier, u64)>,
     /// For each backend in slow start, a time and the step that the backend had at that time.
     ramping: BTreeMap<BackendId, (u64, u8)>,
 }
@@ -36,8 +36,9 @@ impl Timers {
     ) -> Transitions {
         let (before, mut next) = (std::mem::take(self), Transitions::default());
         for group in cluster.groups.values() {
-            if self.stays_on_backup(&before, group, current, healthy, now_ms) {
-                next.on_backup.insert(group.id);
+            if let Some(tier) = self.held_tier(&before, group, current, healthy, now_ms) {
+                next.on_backup.extend(tier.backup.then_some(group.id));
+                next.on_priority.extend((tier.priority > 0).then_some((group.id, tier.priority)));
             }
             let duration_ms = u64::from(group.spec.slow_start_ms);
             for backend in group.backends.values().filter(|_| duration_ms > 0) {
@@ -64,36 +65,38 @@ impl Timers {
         next
     }
 
-    fn stays_on_backup(
+    /// The tier that the group must not leave before its `failback-delay` has passed.
+    fn held_tier(
         &mut self,
         before: &Timers,
         group: &Group,
         current: &HealthVersion,
         healthy: &BTreeMap<BackendId, bool>,
         now_ms: u64,
-    ) -> bool {
-        let is_healthy = |id| healthy.get(&id) == Some(&true);
-        if group.spec.failback_delay_ms == 0
-            || !group.uses_backups(&is_healthy, &current.transitions)
-        {
-            return false;
+    ) -> Option<Tier> {
+        if group.spec.failback_delay_ms == 0 {
+            return None;
         }
-        let was_on_backup = current.transitions.on_backup.contains(&group.id);
-        if group.lacks_primaries(&is_healthy) {
-            // A primary backend that has not been checked yet has not failed, so no delay applies to it.
-            return was_on_backup
-                || group
-                    .backends
-                    .values()
-                    .any(|b| !b.spec.backup && healthy.get(&b.id) == Some(&false))
-                || group.backends.values().all(|b| b.spec.backup || healthy.contains_key(&b.id));
+        let (transitions, min_healthy) = (&current.transitions, group.spec.min_healthy);
+        let sizes = group.tier_sizes(&|id| healthy.get(&id) == Some(&true), transitions);
+        let held = transitions.held_tier(group.id);
+        let (serving, _) = sizes.serving(min_healthy, held)?;
+        let (best, _) = sizes.serving(min_healthy, Tier::default())?;
+        if serving == best {
+            // A backend that has not been checked yet has not failed, so no delay applies to it.
+            let lower = group.backends.values().filter(|b| b.tier(transitions) < serving);
+            let mut results = lower.map(|backend| healthy.get(&backend.id));
+            let has_failed =
+                results.clone().any(|r| r == Some(&false)) || results.all(|r| r.is_some());
+            return (held == serving || has_failed).then_some(serving);
         }
-        let since_ms = before.recovered.get(&group.id).copied().unwrap_or(now_ms);
-        let stays = now_ms < since_ms + u64::from(group.spec.failback_delay_ms);
-        if stays {
-            self.recovered.insert(group.id, since_ms);
+        let running = before.recovered.get(&group.id).filter(|(tier, _)| *tier == best);
+        let since_ms = running.map_or(now_ms, |(_, since_ms)| *since_ms);
+        if now_ms >= since_ms + u64::from(group.spec.failback_delay_ms) {
+            return Some(best);
         }
-        stays
+        self.recovered.insert(group.id, (best, since_ms));
+        Some(serving)
     }
 }
 
@@ -137,7 +140,8 @@ mod tests {
             let healthy: BTreeMap<_, _> = checked.map(|(id, state)| (id, state == '+')).collect();
             let transitions = self.timers.advance(&self.cluster, &self.version, &healthy, now_ms);
             let backups = self.cluster.groups["g"]
-                .uses_backups(&|id| healthy.get(&id) == Some(&true), &transitions);
+                .serving_tier(&|id| healthy.get(&id) == Some(&true), &transitions)
+                .backup;
             self.version = HealthVersion { version: 1, healthy, transitions };
             (backups, self.version.transitions.ramp.get(&BackendId(1)).copied())
         }
@@ -164,6 +168,31 @@ mod tests {
         ];
         for (now_ms, states, on_backup) in steps {
             assert_eq!(leader.at(now_ms, states).0, on_backup, "at {now_ms} ms");
+        }
+    }
+
+    #[test]
+    fn failback_delay_applies_between_priorities() {
+        let mut leader = Leader::new(GroupSpec { failback_delay_ms: 1_000, ..Default::default() });
+        for backend in leader.cluster.groups.get_mut("g").unwrap().backends.values_mut() {
+            (backend.spec.backup, backend.spec.priority) = (false, backend.id.0 as u16);
+        }
+        let steps = [
+            (0, "+++", 1),
+            (1, "-++", 2),
+            (2, "--+", 3),
+            (3, "-++", 3),
+            (900, "+++", 3),
+            (1_899, "+++", 3),
+            (1_900, "+++", 1),
+            (2_000, "-++", 2),
+            (2_001, "+-+", 1),
+        ];
+        for (now_ms, states, priority) in steps {
+            leader.at(now_ms, states);
+            let HealthVersion { healthy, transitions, .. } = &leader.version;
+            let tier = leader.cluster.groups["g"].serving_tier(&|id| healthy[&id], transitions);
+            assert_eq!(tier.priority, priority, "at {now_ms} ms");
         }
     }
 

@@ -33,7 +33,7 @@ pub(super) struct Receivers {
 pub(super) struct Inbox(pub OnceLock<Arc<Receivers>>);
 
 impl PeerCalls for Inbox {
-    fn call(&self, _from: DirectorId, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
+    fn call(&self, from: DirectorId, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
         let receivers = self.0.get().cloned();
         Box::pin(async move {
             let response = async {
@@ -47,6 +47,9 @@ impl PeerCalls for Inbox {
                 }
                 if let Ok(request) = from_slice(&request) {
                     return take_over::respond(&to.api.node, request).await.and_then(encode);
+                }
+                if let Ok(request) = from_slice(&request) {
+                    return encode(to.api.single_active.respond(from, request));
                 }
                 // Scanning the session table takes milliseconds, so it must not run on a network task.
                 let task = tokio::task::spawn_blocking(move || to.respond(&request));

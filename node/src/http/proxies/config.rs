@@ -87,16 +87,16 @@ pub fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup 
     let uses_unchecked = !group.backends.values().any(|backend| backend.is_available(&passed));
     let healthy = |id: BackendId| health.healthy.get(&id).copied().unwrap_or(uses_unchecked);
     let ramp = &health.transitions.ramp;
-    let on_backups = group.uses_backups(&healthy, &health.transitions);
+    let tier = group.serving_tier(&healthy, &health.transitions);
     let has_ramp = group.backends.values().any(|backend| ramp.contains_key(&backend.id));
-    let backend = |(name, backend): (&String, &Backend)| {
+    let backend = |backend: &Backend| {
         let Backend { id, spec } = backend;
-        let serves = healthy(*id) && !spec.draining && spec.backup == on_backups;
+        let serves = healthy(*id) && !spec.draining && backend.tier(&health.transitions) == tier;
         let step = ramp.get(id).map_or(RAMP_STEPS, |step| (*step).clamp(1, RAMP_STEPS));
         let factor = if has_ramp { u32::from(step) } else { 1 };
         ProxyBackend {
             id: *id,
-            name: name.clone(),
+            name: spec.name.clone(),
             address: spec.address,
             weight: if serves { u32::from(spec.weight) * factor } else { 0 },
             keeps_clients: serves,
@@ -110,7 +110,7 @@ pub fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup 
         server_name: group.spec.backend_server_name.clone(),
         sends_host: group.spec.sends_host_as_server_name(),
         keep_alive_ms: group.spec.backend_keep_alive_ms,
-        backends: group.backends.iter().map(backend).collect(),
+        backends: group.in_order().into_iter().map(backend).collect(),
     }
 }
 

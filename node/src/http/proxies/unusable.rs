@@ -207,6 +207,8 @@ mod tests {
                 name: "a".into(),
                 address: ([10, 0, 0, 1], 80).into(),
                 backup: false,
+                priority: None,
+                active: None,
                 weight: 1,
                 draining: false,
                 healthy: Some(healthy),

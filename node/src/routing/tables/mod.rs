@@ -12,12 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use holdfast_director::tables::{ForwardingTables, NextHops, TableInputs};
+use holdfast_director::tables::{ForwardingTables, Leases, NextHops, TableInputs};
 use holdfast_schema::cluster::{ClusterState, DirectorId, PROXY_GROUP};
 use holdfast_schema::config::NodeSpec;
 
 use crate::backends::health::aggregate::HealthVersion;
 use crate::backends::health::service::Health;
+use crate::backends::single_active::SingleActive;
 use crate::cluster::Node;
 use crate::os::clock::mono_ms;
 use crate::os::netlink::hops::Hops;
@@ -36,10 +37,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const LEADERLESS_MS: u64 = 2_500;
 
 /// The inputs from which the tables were built.
-#[derive(Clone, PartialEq)]
+#[derive(Clone)]
 struct Inputs {
     network: Arc<Network>,
     health: Arc<HealthVersion>,
+    /// The version of the leases for active backends, and those leases.
+    leases: (u64, Leases),
     /// The LIPs for which another host on the LAN answers.
     conflicting_lips: BTreeSet<IpAddr>,
 }
@@ -56,7 +59,7 @@ pub fn build(
     build_with(
         cluster,
         (me, spec.max_persistence_entries),
-        health,
+        (health, &Leases::new()),
         NextHops::from_routes(hops.table.clone(), None),
         previous,
     )
@@ -66,7 +69,7 @@ pub fn build(
 fn build_with(
     cluster: &ClusterState,
     (me, max_bindings): (DirectorId, u32),
-    health: &HealthVersion,
+    (health, leases): (&HealthVersion, &Leases),
     hops: NextHops,
     previous: Option<&ForwardingTables>,
 ) -> ForwardingTables {
@@ -75,6 +78,7 @@ fn build_with(
         own_id: me,
         health: &healthy,
         transitions: &health.transitions,
+        leases,
         next_hops: Arc::new(hops),
         max_bindings,
     };
@@ -115,6 +119,7 @@ pub async fn run(
     node: Arc<Node>,
     forwarder: ForwarderCell,
     health: Arc<Health>,
+    single_active: Arc<SingleActive>,
     lan: Option<Arc<Lan>>,
 ) {
     let (mut changes, demand) = (node.changes(), node.network.borrow().demand.clone());
@@ -128,11 +133,13 @@ pub async fn run(
             let inputs = Inputs {
                 network: node.network.borrow().clone(),
                 health: health.view_for(leaderless),
+                leases: single_active.leases(),
                 conflicting_lips: lan.iter().flat_map(|l| l.view().conflicting_lips()).collect(),
             };
             let same = built.as_ref().is_some_and(|(c, i)| {
                 Arc::ptr_eq(c, &cluster)
                     && i.conflicting_lips == inputs.conflicting_lips
+                    && i.leases.0 == inputs.leases.0
                     && i.network.links == inputs.network.links
                     && i.network.hops.table == inputs.network.hops.table
                     && (Arc::ptr_eq(&i.health, &inputs.health) || i.health == inputs.health)
@@ -149,6 +156,7 @@ pub async fn run(
             }
             if !same {
                 if install(&node, &forwarder, &cluster, me, &inputs).await {
+                    single_active.set_installed(inputs.leases.0);
                     built = Some((cluster, inputs));
                     node.notify();
                 } else {
@@ -179,7 +187,7 @@ async fn install(
         let tables = build_with(
             &usable,
             (me, node.spec.max_persistence_entries),
-            &inputs.health,
+            (&inputs.health, &inputs.leases.1),
             hops,
             Some(&previous),
         );

@@ -107,7 +107,13 @@ impl Leader {
 
         let router = NextHop { src_mac: [2; 6], dst_mac: [4; 6], mtu: 1_500 };
         let hops = NextHops::new(vec![("0.0.0.0/0".parse().unwrap(), Some(router))]);
-        let tables = build_with(cluster, (ME, 1), &self.health, hops, self.tables.as_ref());
+        let tables = build_with(
+            cluster,
+            (ME, 1),
+            (&self.health, &Default::default()),
+            hops,
+            self.tables.as_ref(),
+        );
         self.core.table().configure(tables.configured());
         self.tables = Some(tables);
     }

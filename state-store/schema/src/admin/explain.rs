@@ -170,6 +170,10 @@ pub enum Exclusion {
     Full,
     /// The backend has the client's own address, which `dnat` cannot serve.
     IsClient,
+    /// Backends of another priority serve.
+    OtherPriority,
+    /// The group has `single-active`, and this is not its active backend.
+    NotActive,
 }
 
 /// The method by which a backend is chosen.
@@ -193,6 +197,10 @@ pub enum ChoiceMethod {
     RepeatedSyn,
     /// The other directors could not be queried, so a hash replaced the scheduler.
     FallbackHash,
+    /// The first backend in the group's order that had room.
+    First,
+    /// The server ID in the QUIC connection ID.
+    ServerId,
 }
 
 /// The reason why a session has its backend.

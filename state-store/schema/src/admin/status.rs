@@ -225,6 +225,12 @@ pub struct BackendStatus {
     /// Whether the backend is a backup backend.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backup: bool,
+    /// The backend's priority, unless it is 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub priority: Option<u16>,
+    /// In a group with `single-active`, whether the responding director forwards to this backend.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub active: Option<bool>,
     /// The backend's weight.
     pub weight: u16,
     /// Whether an operator has excluded the backend from new sessions.

@@ -5,6 +5,7 @@ mod compatibility;
 mod config_errors;
 mod config_round_trip;
 mod discovery;
+mod group_rules;
 mod health_rules;
 mod http;
 mod newer_keys;

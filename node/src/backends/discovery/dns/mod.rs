@@ -65,7 +65,7 @@ pub async fn query(
         resolve_srv(&resolver, &name, families, &mut found).await?;
     } else {
         let lookups = resolver.addresses(&name, families).await;
-        found.add(families, lookups, source.port.unwrap_or(0), None, false);
+        found.add(families, lookups, source.port.unwrap_or(0), None, 0);
         if found.answer.entries.is_empty() && found.answer.error.is_none() {
             let types: Vec<String> =
                 families.iter().map(|family| record_type(*family).to_string()).collect();
@@ -82,7 +82,7 @@ async fn resolve_srv(
     found: &mut Found,
 ) -> Result<(), String> {
     let records = resolver.search(name, &[RecordType::SRV]).await.remove(0)?;
-    let mut targets = Vec::new();
+    let mut targets: Vec<&SRV> = Vec::new();
     for record in &records {
         found.ttl = found.ttl.min(record.ttl);
         // The target `.` means that the service is not available (RFC 2782).
@@ -92,16 +92,14 @@ async fn resolve_srv(
             targets.push(srv);
         }
     }
-    let primary = targets
-        .iter()
-        .map(|srv| srv.priority)
-        .min()
-        .ok_or_else(|| format!("{name} has no SRV target"))?;
+    if targets.is_empty() {
+        return Err(format!("{name} has no SRV target"));
+    }
     // Name servers rotate their records. A fixed order keeps the answer the same.
-    targets.sort_by_key(|srv| (srv.target.clone(), srv.port));
-    let (primaries, backups): (Vec<&SRV>, Vec<&SRV>) =
-        targets.into_iter().partition(|srv| srv.priority == primary);
-    for (tier, backup) in [(primaries, false), (backups, true)] {
+    targets.sort_by_key(|srv| (srv.priority, srv.target.clone(), srv.port));
+    for (tier, rank) in
+        targets.chunk_by(|a, b| a.priority == b.priority).zip(0..=u16::MAX).collect::<Vec<_>>()
+    {
         let weights = scale(&tier.iter().map(|srv| srv.weight).collect::<Vec<_>>());
         for (chunk, weights) in
             tier.chunks(CONCURRENT_TARGETS).zip(weights.chunks(CONCURRENT_TARGETS))
@@ -118,7 +116,7 @@ async fn resolve_srv(
                         .push(format!("target {} has no address", srv.target.to_ascii()));
                     found.ttl = found.ttl.min(ASSUMED_TTL);
                 }
-                found.add(families, lookups, srv.port, *weight, backup);
+                found.add(families, lookups, srv.port, *weight, rank);
             }
         }
     }
@@ -164,14 +162,14 @@ impl Found {
         lookups: Vec<Lookup>,
         port: u16,
         weight: Option<u16>,
-        backup: bool,
+        rank: u16,
     ) {
         for (family, lookup) in families.iter().zip(lookups) {
             match lookup {
                 Ok(records) => {
                     self.ttl = records.iter().map(|record| record.ttl).fold(self.ttl, u32::min);
                     let entry =
-                        |ip: IpAddr| Entry { address: SocketAddr::new(ip, port), backup, weight };
+                        |ip: IpAddr| Entry { address: SocketAddr::new(ip, port), rank, weight };
                     self.answer.entries.extend(
                         records.iter().filter_map(|record| record.data.ip_addr()).map(entry),
                     );

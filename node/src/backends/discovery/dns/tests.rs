@@ -256,8 +256,8 @@ async fn srv_yields_ports_weights_and_backups() {
     let (answer, ttl) = query(&system, &source("_web._tcp.test"), BOTH).await.unwrap();
     assert_eq!(addresses(&answer), ["10.0.0.1:81", "10.0.0.2:82", "10.0.0.2:83"]);
     let properties: Vec<_> =
-        answer.entries.iter().map(|entry| (entry.weight, entry.backup)).collect();
-    assert_eq!(properties, [(Some(3), false), (Some(1), false), (None, true)]);
+        answer.entries.iter().map(|entry| (entry.weight, entry.rank)).collect();
+    assert_eq!(properties, [(Some(3), 0), (Some(1), 0), (None, 1)]);
     assert_eq!(answer.invalid, ["target gone.test. has no address"]);
     assert_eq!((answer.failed_lookups, ttl.as_secs()), (vec![(Family::Ipv4, 85)], 3));
 }

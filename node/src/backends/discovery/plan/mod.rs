@@ -83,6 +83,24 @@ pub fn updates(inputs: &Inputs<'_>) -> Vec<SourceUpdate> {
     updates
 }
 
+/// The amount by which the answers raise the priority of each backup target. A source's first backups get 0, so that
+/// they serve together with the declared backups of the source's priority.
+pub fn srv_ranks(cluster: &ClusterState, answers: &Answers) -> BTreeMap<BackendId, u16> {
+    let mut ranks = BTreeMap::new();
+    for ((group, source), answer) in answers {
+        let Some(group) = cluster.groups.get(group) else { continue };
+        let all_backups = group.spec.discovery.iter().any(|s| s.name == *source && s.backup);
+        for entry in &answer.entries {
+            if let Some(rank) = entry.rank.checked_sub((!all_backups).into())
+                && let Some(backend) = group.backends.get(&discovered_name(source, entry.address))
+            {
+                ranks.entry(backend.id).or_insert(rank);
+            }
+        }
+    }
+    ranks
+}
+
 struct GroupPlanner<'p> {
     inputs: &'p Inputs<'p>,
     group: &'p Group,
@@ -180,7 +198,7 @@ impl GroupPlanner<'_> {
                 None => {
                     let backend = DiscoveredBackend {
                         weight: entry.weight,
-                        backup: entry.backup,
+                        backup: entry.rank > 0,
                         vanished: false,
                     };
                     state.backends.insert(address, backend);

@@ -1,0 +1,64 @@
+//! Stops the packets of sessions whose backend is fenced: its drain deadline has passed, or it is not the active
+//! backend of a group with `single-active`.
+
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::SessionFlags;
+
+use crate::core::counters::Count;
+use crate::core::forwarding::forward::Obstacle;
+use crate::core::packet::frame::{Frame, Verdict};
+use crate::core::packet::local_reply;
+use crate::core::{BatchContext, Core};
+use crate::counter_slots::Sender;
+use crate::drop_reason::DropReason;
+use crate::session::{Side, Slot};
+use crate::tables::Fence;
+
+impl Core {
+    /// Checks that a packet's session is not fenced. `is_syn` is whether the packet begins a TCP connection.
+    #[inline(never)]
+    pub(in crate::core) fn check_fence(
+        &self,
+        ctx: &BatchContext<'_>,
+        protocol: Protocol,
+        is_syn: bool,
+        (slot, side): (Slot, Side),
+    ) -> Result<(), Obstacle> {
+        let (session, is_udp) = (self.table.session(slot), protocol == Protocol::Udp);
+        Err(match ctx.tables.fence(session.listener(), session.backend(), ctx.now_ms) {
+            None => return Ok(()),
+            Some(Fence::Suspended) => Obstacle::Drop(DropReason::NoLease),
+            Some(_) if side == Side::Client && (is_syn || is_udp) => Obstacle::Reopen,
+            Some(_) if is_udp => Obstacle::Drop(DropReason::SessionEnded),
+            Some(_) => Obstacle::Fenced,
+        })
+    }
+
+    /// Answers a segment of either end with a reset.
+    #[cold]
+    pub(in crate::core) fn reset_fenced(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        (slot, side): (Slot, Side),
+    ) -> Verdict {
+        let Some(hop) = ctx.tables.next_hop(&key.src) else {
+            return self.drop(DropReason::NoRoute);
+        };
+        let session = self.table.session(slot);
+        session.note_reset(side);
+        // The session outlasts its reset by a few seconds, in which the sweep probes the backend.
+        if side == Side::Client && !session.flags().has(SessionFlags::RESET) {
+            session.note_both_idle(ctx.now_ms);
+            session.set_flags(SessionFlags::RESET);
+            self.queue_registration(slot);
+        }
+        if local_reply::reset(frame, &hop).is_none() {
+            return self.drop(DropReason::SessionEnded); // the segment was a reset itself
+        }
+        self.counters.add(Count::AnsweredDead, 1);
+        self.table.counter_slots().count_reset(self.table.counter_slot(slot), Sender::Director);
+        Verdict::Transmit
+    }
+}

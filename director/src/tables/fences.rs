@@ -1,0 +1,137 @@
+//! Decides whether the packets of an existing session may still pass. Two features *fence* a backend: the deadline of
+//! its drain, and `single-active`, with which a director forwards only to the backend for which it holds a lease.
+//!
+//! Times are milliseconds of `CLOCK_MONOTONIC`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use holdfast_schema::cluster::{BackendId, ClusterState, GroupId, ListenerId};
+
+use super::forwarding::ForwardingTables;
+
+/// A director's permission to forward to the active backend of a group. Its end changes without new tables.
+#[derive(Debug)]
+pub struct Lease {
+    /// The active backend.
+    pub backend: BackendId,
+    since_ms: u64,
+    until_ms: AtomicU64,
+}
+
+/// The leases that a director holds.
+pub type Leases = BTreeMap<GroupId, Arc<Lease>>;
+
+impl Lease {
+    /// A lease for the time from `since_ms` until `until_ms`.
+    pub fn new(backend: BackendId, since_ms: u64, until_ms: u64) -> Arc<Lease> {
+        Arc::new(Lease { backend, since_ms, until_ms: until_ms.into() })
+    }
+
+    /// Extends or shortens the lease.
+    pub fn set_end(&self, until_ms: u64) {
+        self.until_ms.store(until_ms, Ordering::Release);
+    }
+
+    /// Whether the lease has not ended yet.
+    pub fn is_valid(&self, now_ms: u64) -> bool {
+        now_ms < self.until_ms.load(Ordering::Acquire)
+    }
+}
+
+/// The reason why a session's packets must not pass.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Fence {
+    /// The director holds no lease for the group. The session is kept, because its backend may still be active.
+    Suspended,
+    /// The session must end.
+    Ended { since_ms: u64 },
+}
+
+/// A `drain-deadline`.
+struct Deadline {
+    duration_ms: u32,
+    at_ms: u64,
+}
+
+pub(super) struct Fences {
+    /// The groups with `single-active`, and their leases.
+    leases: BTreeMap<GroupId, Option<Arc<Lease>>>,
+    deadlines: BTreeMap<BackendId, Deadline>,
+}
+
+impl Fences {
+    pub(super) fn new(cluster: &ClusterState, leases: &Leases) -> Fences {
+        let single = cluster.groups.values().filter(|group| group.spec.single_active);
+        let backends = cluster.groups.values().flat_map(|group| group.backends.values());
+        let deadlines = backends.filter(|b| b.spec.draining).filter_map(|b| {
+            Some((b.id, Deadline { duration_ms: b.spec.drain_deadline_ms?, at_ms: u64::MAX }))
+        });
+        Fences {
+            leases: single.map(|group| (group.id, leases.get(&group.id).cloned())).collect(),
+            deadlines: deadlines.collect(),
+        }
+    }
+
+    /// Starts the deadlines that are new or have another duration than in `previous`.
+    pub(super) fn start_deadlines(&mut self, now_ms: u64, previous: Option<&Fences>) {
+        for (id, new) in &mut self.deadlines {
+            let old = previous.and_then(|previous| previous.deadlines.get(id));
+            let running = old.filter(|old| old.duration_ms == new.duration_ms);
+            new.at_ms = running.map_or(now_ms + u64::from(new.duration_ms), |old| old.at_ms);
+        }
+    }
+
+    /// Whether the fast lane may have sessions that `previous` allowed, and that no current lease covers.
+    pub(super) fn revokes_since(&self, previous: &Fences) -> bool {
+        self.leases.iter().any(|(group, new)| match previous.leases.get(group) {
+            Some(Some(old)) => new.as_ref().is_none_or(|new| !Arc::ptr_eq(old, new)),
+            Some(None) => false,
+            None => true,
+        })
+    }
+}
+
+impl ForwardingTables {
+    /// Whether any session can be fenced.
+    #[inline]
+    pub(crate) fn has_fences(&self) -> bool {
+        !self.fences.leases.is_empty() || !self.fences.deadlines.is_empty()
+    }
+
+    /// The fence for the sessions of a listener and a backend, if there is one.
+    pub(crate) fn fence(
+        &self,
+        listener: ListenerId,
+        backend: BackendId,
+        now_ms: u64,
+    ) -> Option<Fence> {
+        if !self.has_fences() {
+            return None;
+        }
+        if let Some(deadline) = self.fences.deadlines.get(&backend).filter(|d| now_ms >= d.at_ms) {
+            return Some(Fence::Ended { since_ms: deadline.at_ms });
+        }
+        // Another director may have opened the session with a backend that these tables do not have yet.
+        let group = self
+            .backend(backend)
+            .map(|b| b.group)
+            .or_else(|| self.listener_by_id(listener)?.group)?;
+        match self.fences.leases.get(&group)?.as_ref().filter(|lease| lease.is_valid(now_ms)) {
+            Some(lease) if lease.backend == backend => None,
+            Some(lease) => Some(Fence::Ended { since_ms: lease.since_ms }),
+            None => Some(Fence::Suspended),
+        }
+    }
+
+    /// Whether a session of this listener and backend must end.
+    pub(crate) fn ends_sessions(
+        &self,
+        listener: ListenerId,
+        backend: BackendId,
+        now_ms: u64,
+    ) -> bool {
+        matches!(self.fence(listener, backend, now_ms), Some(Fence::Ended { .. }))
+    }
+}

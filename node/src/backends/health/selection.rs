@@ -1,0 +1,63 @@
+//! Selects the active backend of each group with `single-active`. The leader publishes the result in the health
+//! version. This module does no I/O, and the leases make any selection safe.
+
+use std::collections::BTreeMap;
+
+use holdfast_schema::availability::Transitions;
+use holdfast_schema::cluster::{BackendId, Group};
+
+/// The backend that should follow `current`. A change ends all connections, so the current backend stays unless an
+/// available backend is in a better tier, or the current one is known to be unavailable.
+pub fn select(
+    group: &Group,
+    current: Option<BackendId>,
+    healthy: &BTreeMap<BackendId, bool>,
+    transitions: &Transitions,
+) -> Option<BackendId> {
+    // The first selection waits for the checks of better backends, instead of changing again a moment later.
+    let may_be_healthy = |id| healthy.get(&id).copied().unwrap_or(current.is_none_or(|c| c == id));
+    let tier = group.serving_tier(&may_be_healthy, transitions);
+    let mut candidates = group.in_order();
+    candidates.retain(|b| b.tier(transitions) == tier && b.is_available(&may_be_healthy));
+    if candidates.iter().any(|backend| Some(backend.id) == current) {
+        return current;
+    }
+    candidates.first().map(|backend| backend.id).filter(|id| healthy.contains_key(id)).or(current)
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::cluster::{Backend, GroupId};
+    use holdfast_schema::config::{BackendSpec, GroupSpec};
+
+    use super::*;
+
+    #[test]
+    fn active_backend_changes_only_when_necessary() {
+        let backend = |id: u32| {
+            let spec = BackendSpec { priority: (id == 3).into(), ..Default::default() };
+            (id.to_string(), Backend { id: BackendId(id), spec })
+        };
+        let group = Group {
+            id: GroupId(1),
+            spec: GroupSpec::new("g"),
+            backends: (1..=3).map(backend).collect(),
+        };
+        for (current, states, expected) in [
+            (None, "?++", None),
+            (None, "+??", Some(1)),
+            (Some(1), "?++", Some(1)),
+            (Some(1), "-++", Some(2)),
+            (Some(2), "+++", Some(2)),
+            (Some(2), "---", Some(2)),
+            (Some(2), "?-+", Some(3)),
+            (Some(3), "-++", Some(2)),
+        ] {
+            let checked = (1..).map(BackendId).zip(states.chars()).filter(|(_, s)| *s != '?');
+            let healthy = checked.map(|(id, state)| (id, state == '+')).collect();
+            let selected =
+                select(&group, current.map(BackendId), &healthy, &Transitions::default());
+            assert_eq!(selected, expected.map(BackendId), "{current:?} with {states}");
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Grants directors' claims, and never has grants for two backends of one group at a time. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_schema::cluster::{BackendId, DirectorId, GroupId};
+
+use super::{Claims, LEASE_MS, View};
+
+/// How long a grant binds its grantor. The margin covers clock drift and packets in transit.
+const GRANT_MS: u64 = LEASE_MS + 500;
+
+/// The grants to one director.
+#[derive(Default)]
+struct Grants {
+    serial: (u64, u64),
+    /// The backend of each group, and the end of its grant.
+    groups: BTreeMap<GroupId, (BackendId, u64)>,
+}
+
+pub(super) struct Grantor {
+    directors: BTreeMap<DirectorId, Grants>,
+    started_ms: u64,
+}
+
+impl Grantor {
+    pub fn new(now_ms: u64) -> Grantor {
+        Grantor { directors: BTreeMap::new(), started_ms: now_ms }
+    }
+
+    /// Releases the grants that a director no longer claims, and returns the groups whose claims are granted.
+    pub fn respond(
+        &mut self,
+        view: &View,
+        from: DirectorId,
+        claims: &Claims,
+        now_ms: u64,
+    ) -> BTreeSet<GroupId> {
+        for (director, grants) in &mut self.directors {
+            // Removing a director is the operator's assurance that it has stopped.
+            let is_member = view.members.contains(director);
+            grants.groups.retain(|_, (_, until_ms)| {
+                now_ms < *until_ms && (is_member || *until_ms < u64::MAX)
+            });
+        }
+        let grants = self.directors.entry(from).or_default();
+        if claims.serial <= grants.serial {
+            return BTreeSet::new();
+        }
+        grants.serial = claims.serial;
+        grants.groups.retain(|group, (backend, _)| claims.backends.get(group) == Some(backend));
+        // The grants of this director's previous run must expire first. Unlimited leases need no such wait, because
+        // each holder is also one of the required grantors.
+        let may_grant = view.members.contains(&from)
+            && if claims.unlimited {
+                view.is_unanimous()
+            } else {
+                now_ms >= self.started_ms + GRANT_MS
+            };
+        let until_ms = if claims.unlimited { u64::MAX } else { now_ms + GRANT_MS };
+        let mut granted = BTreeSet::new();
+        for (group, backend) in claims.backends.iter().filter(|_| may_grant) {
+            let mut existing =
+                self.directors.values().filter_map(|grants| grants.groups.get(group));
+            if view.selected.get(group) == Some(backend)
+                && existing.all(|(other, _)| other == backend)
+            {
+                self.directors.entry(from).or_default().groups.insert(*group, (*backend, until_ms));
+                granted.insert(*group);
+            }
+        }
+        granted
+    }
+}

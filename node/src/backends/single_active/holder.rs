@@ -1,0 +1,151 @@
+//! Claims the selected backends, turns grants into leases, and gives leases up. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use holdfast_director::tables::{Lease, Leases};
+use holdfast_schema::cluster::{BackendId, DirectorId, GroupId};
+
+use super::{Claims, LEASE_MS, View};
+
+/// The time in which packets that were already forwarded reach the former backend.
+const TRANSIT_MS: u64 = 100;
+
+enum Stage {
+    /// Too few directors have granted the claim.
+    Waiting,
+    Held(Arc<Lease>),
+    /// Workers have stopped forwarding. The fast lane stops with the tables for this version of the leases.
+    Revoked {
+        version: u64,
+    },
+    /// Nothing is forwarded, and the claim is released at this time.
+    Stopped {
+        release_ms: u64,
+    },
+}
+
+struct Claim {
+    backend: BackendId,
+    /// The last request before this claim. Responses up to that request concern grants that were released since.
+    after: (u64, u64),
+    /// The end of each director's grant.
+    grants: BTreeMap<DirectorId, u64>,
+    /// The time until which a majority is bound.
+    until_ms: u64,
+    stage: Stage,
+}
+
+#[derive(Default)]
+pub(super) struct Holder {
+    claims: BTreeMap<GroupId, Claim>,
+    serial: (u64, u64),
+    /// Increases with each change of [`Holder::leases`].
+    pub version: u64,
+    /// The version from which the current forwarding tables were built.
+    pub installed: u64,
+}
+
+impl Holder {
+    /// Advances the claims after any change, or after time has passed.
+    pub fn step(&mut self, view: &View, now_ms: u64) {
+        // An unlimited lease becomes a limited one when a third director joins.
+        let latest_ms = if view.is_unanimous() { u64::MAX } else { now_ms + LEASE_MS };
+        self.claims.retain(|group, claim| {
+            claim.grants.retain(|director, _| view.members.contains(director));
+            claim.grants.values_mut().for_each(|end| *end = latest_ms.min(*end));
+            let mut ends: Vec<u64> = claim.grants.values().copied().collect();
+            ends.sort_unstable();
+            let granted_ms = ends.into_iter().nth_back(view.members.len() / 2).unwrap_or(0);
+            claim.until_ms = claim.until_ms.max(granted_ms).min(latest_ms);
+            let is_selected = view.selected.get(group) == Some(&claim.backend);
+            let is_valid = is_selected && now_ms < claim.until_ms;
+            match &claim.stage {
+                Stage::Waiting if is_valid => {
+                    self.version += 1;
+                    claim.stage = Stage::Held(Lease::new(claim.backend, now_ms, claim.until_ms));
+                }
+                Stage::Waiting => return is_selected,
+                Stage::Held(lease) if is_valid => lease.set_end(claim.until_ms),
+                Stage::Held(lease) => {
+                    lease.set_end(0);
+                    self.version += 1;
+                    claim.stage = Stage::Revoked { version: self.version };
+                }
+                Stage::Revoked { version } if self.installed < *version => {}
+                Stage::Revoked { .. } => {
+                    claim.stage = Stage::Stopped { release_ms: now_ms + TRANSIT_MS }
+                }
+                Stage::Stopped { release_ms } => return now_ms < *release_ms,
+            }
+            true
+        });
+        for (&group, &backend) in &view.selected {
+            let (after, grants) = (self.serial, BTreeMap::new());
+            self.claims.entry(group).or_insert(Claim {
+                backend,
+                after,
+                grants,
+                until_ms: 0,
+                stage: Stage::Waiting,
+            });
+        }
+    }
+
+    /// The next request to all directors. Call [`Holder::step`] with the same view first.
+    pub fn request(&mut self, view: &View, boot_count: u64) -> Claims {
+        self.serial = (boot_count, self.serial.1 + 1);
+        let backends = self.claims.iter().map(|(group, claim)| (*group, claim.backend)).collect();
+        Claims { serial: self.serial, backends, unlimited: view.is_unanimous() }
+    }
+
+    /// Records the response to a request. The grants count from `sent_ms`, so a delay never extends them.
+    pub fn record(
+        &mut self,
+        from: DirectorId,
+        (request, sent_ms): (&Claims, u64),
+        granted: &BTreeSet<GroupId>,
+    ) {
+        // A later request may have replaced an unlimited grant with a limited one.
+        let is_unlimited = request.unlimited && request.serial == self.serial;
+        let until_ms = if is_unlimited { u64::MAX } else { sent_ms + LEASE_MS };
+        for (group, claim) in &mut self.claims {
+            if granted.contains(group) && request.serial > claim.after {
+                let end = claim.grants.entry(from).or_default();
+                *end = until_ms.max(*end);
+            }
+        }
+    }
+
+    pub fn leases(&self) -> Leases {
+        let held = self.claims.iter().filter_map(|(group, claim)| match &claim.stage {
+            Stage::Held(lease) => Some((*group, lease.clone())),
+            _ => None,
+        });
+        held.collect()
+    }
+
+    /// The time from which the fast lane could have sessions that no grant covers.
+    pub fn fast_lane_limit_ms(&self) -> u64 {
+        let in_use = self
+            .claims
+            .values()
+            .filter(|c| matches!(c.stage, Stage::Held(_) | Stage::Revoked { .. }));
+        in_use.map(|claim| claim.until_ms).min().unwrap_or(u64::MAX)
+    }
+
+    pub fn has_claims(&self) -> bool {
+        !self.claims.is_empty()
+    }
+
+    /// Whether every claim has become a lease.
+    pub fn is_steady(&self) -> bool {
+        self.claims.values().all(|claim| matches!(claim.stage, Stage::Held(_)))
+    }
+
+    /// Whether a director has granted the claim that waits to become a group's lease.
+    pub fn has_grant(&self, group: GroupId, director: DirectorId, now_ms: u64) -> bool {
+        let waiting = self.claims.get(&group).filter(|claim| matches!(claim.stage, Stage::Waiting));
+        waiting.and_then(|claim| claim.grants.get(&director)).is_some_and(|end| now_ms < *end)
+    }
+}

@@ -1,0 +1,46 @@
+//! Ensures that no two directors forward to different backends of a group with `single-active`.
+//!
+//! The leader *selects* a backend. Each director *claims* that backend from all directors, itself included, and holds a
+//! *lease* while a majority has *granted* the claim. A director grants a claim only after all its grants for other
+//! backends of the group have expired or were released. Any two majorities share a director, so all valid leases of a
+//! group name the same backend, whatever the leaders select.
+
+mod grantor;
+mod holder;
+mod service;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_schema::cluster::{BackendId, DirectorId, GroupId};
+use serde::{Deserialize, Serialize};
+
+pub use service::{Request, SingleActive};
+
+/// The duration of a limited lease, in milliseconds.
+const LEASE_MS: u64 = 3_000;
+
+/// All claims of a director. The director has stopped forwarding to every other backend of such groups.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Claims {
+    /// The sender's boot count and a counter, which order its requests.
+    serial: (u64, u64),
+    backends: BTreeMap<GroupId, BackendId>,
+    /// Whether the grants last until they are released.
+    unlimited: bool,
+}
+
+/// A director's knowledge of the cluster.
+#[derive(Clone, Default)]
+struct View {
+    members: BTreeSet<DirectorId>,
+    selected: BTreeMap<GroupId, BackendId>,
+}
+
+impl View {
+    /// Whether a majority needs every director. No change can then bypass a holder, so leases need not expire.
+    fn is_unanimous(&self) -> bool {
+        self.members.len() <= 2
+    }
+}

@@ -1,0 +1,199 @@
+//! Exchanges claims and grants with the other directors.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use holdfast_director::tables::Leases;
+use holdfast_schema::cluster::{Backend, BackendId, ClusterState, DirectorId, Group, GroupId};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::grantor::Grantor;
+use super::holder::Holder;
+use super::{Claims, View};
+use crate::backends::health::service::Health;
+use crate::cluster::Node;
+use crate::cluster::node::Call;
+use crate::os::clock::mono_ms;
+use crate::traffic::forward::ForwarderCell;
+
+/// The interval between two requests while all leases are held.
+const RENEW_MS: u64 = 500;
+
+/// The interval between two requests during a change.
+const RETRY_MS: u64 = 100;
+
+/// The time limit for a response. With the intervals, it bounds the number of open requests.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The request for grants. The response lists the groups whose claims are granted.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Request {
+    /// The sender's claims.
+    ActiveBackends(Claims),
+}
+
+impl Call for Request {
+    type Response = BTreeSet<GroupId>;
+}
+
+struct State {
+    view: View,
+    holder: Holder,
+    grantor: Grantor,
+}
+
+/// This director's leases and grants.
+pub struct SingleActive {
+    node: Arc<Node>,
+    health: Arc<Health>,
+    state: Mutex<State>,
+}
+
+impl SingleActive {
+    /// Creates the state without leases. Nothing is granted before [`SingleActive::run`] starts.
+    pub fn new(node: Arc<Node>, health: Arc<Health>) -> SingleActive {
+        let state = State {
+            view: View::default(),
+            holder: Holder::default(),
+            grantor: Grantor::new(mono_ms()),
+        };
+        SingleActive { node, health, state: Mutex::new(state) }
+    }
+
+    /// Answers a director's request.
+    pub fn respond(
+        &self,
+        from: DirectorId,
+        Request::ActiveBackends(claims): Request,
+    ) -> BTreeSet<GroupId> {
+        self.health.claimed.lock().extend(&claims.backends);
+        let State { view, grantor, .. } = &mut *self.state.lock();
+        grantor.respond(view, from, &claims, mono_ms())
+    }
+
+    /// The version of the leases, and the leases.
+    pub fn leases(&self) -> (u64, Leases) {
+        let holder = &self.state.lock().holder;
+        (holder.version, holder.leases())
+    }
+
+    /// Records that the workers and the fast lane use tables with this version of the leases.
+    pub fn set_installed(&self, version: u64) {
+        self.state.lock().holder.installed = version;
+    }
+
+    /// The backend of a group to which this director forwards.
+    pub fn active(&self, group: GroupId) -> Option<BackendId> {
+        self.leases()
+            .1
+            .get(&group)
+            .filter(|lease| lease.is_valid(mono_ms()))
+            .map(|lease| lease.backend)
+    }
+
+    /// The reason why a group with `single-active` takes no connections, although it has available backends.
+    pub fn problem(
+        &self,
+        cluster: &ClusterState,
+        group: &Group,
+        healthy: &dyn Fn(BackendId) -> bool,
+    ) -> Option<String> {
+        let (name, is_split) = (&group.spec.name, self.health.is_split_pair(cluster));
+        let backend = |id: BackendId| group.backends.values().find(|backend| backend.id == id);
+        let active = self.active(group.id);
+        let is_available = |backend: &Backend| backend.is_available(healthy);
+        if active.and_then(backend).is_some_and(is_available)
+            || !group.backends.values().any(is_available)
+        {
+            return None;
+        }
+        if is_split {
+            return Some(format!(
+                "group {name} cannot get another active backend without the second director; start or remove that director"
+            ));
+        }
+        let State { view, holder, .. } = &*self.state.lock();
+        let Some(selected) =
+            view.selected.get(&group.id).and_then(|id| backend(*id)).filter(|_| active.is_none())
+        else {
+            return Some(format!("group {name} waits for a leader to select its active backend"));
+        };
+        let missing =
+            cluster.members.values().filter(|m| !holder.has_grant(group.id, m.id, mono_ms()));
+        Some(format!(
+            "{name}/{} becomes active once a majority of the directors confirms it; waiting for {}",
+            selected.spec.name,
+            Vec::from_iter(missing.map(|member| member.name.as_str())).join(", ")
+        ))
+    }
+
+    /// Obtains and renews the leases. The forwarder must have started, so that the XDP program of the previous run,
+    /// whose grants the first request releases, has stopped.
+    pub async fn run(self: Arc<Self>, forwarder: ForwarderCell) {
+        let (node, mut changes) = (&self.node, self.node.changes());
+        let (mut responses, mut sent_ms) = (FuturesUnordered::new(), 0);
+        loop {
+            let (now_ms, mut pause) = (mono_ms(), None);
+            if let Some(cluster) = node.cluster() {
+                let State { view, holder, .. } = &mut *self.state.lock();
+                let version = holder.version;
+                *view = self.next_view(&cluster, view);
+                holder.step(view, now_ms);
+                if let Some(fast_lane) = forwarder.get().and_then(|f| f.sessions().fast_lane()) {
+                    fast_lane.set_limit(holder.fast_lane_limit_ms());
+                }
+                if holder.version != version {
+                    log(&cluster, &holder.leases());
+                    node.notify();
+                }
+                let interval_ms = if holder.is_steady() { RENEW_MS } else { RETRY_MS };
+                if holder.has_claims() && now_ms >= sent_ms + interval_ms {
+                    sent_ms = now_ms;
+                    let claims = holder.request(view, node.store.incarnation());
+                    responses.extend(
+                        view.members.iter().map(|to| self.send(*to, claims.clone(), now_ms)),
+                    );
+                }
+                pause = holder
+                    .has_claims()
+                    .then(|| Duration::from_millis(sent_ms + interval_ms - now_ms));
+            }
+            tokio::select! {
+                () = changes.wait(pause) => {}
+                Some(()) = responses.next() => {}
+            }
+        }
+    }
+
+    /// A group keeps its selected backend while a new leader has selected none.
+    fn next_view(&self, cluster: &ClusterState, old: &View) -> View {
+        let active = &self.health.current().transitions.active;
+        let groups = cluster.groups.values().filter(|group| group.spec.single_active);
+        let selected =
+            groups.filter_map(|g| Some((g.id, *active.get(&g.id).or(old.selected.get(&g.id))?)));
+        View { members: cluster.members.keys().copied().collect(), selected: selected.collect() }
+    }
+
+    async fn send(&self, to: DirectorId, claims: Claims, sent_ms: u64) {
+        let request = Request::ActiveBackends(claims.clone());
+        match self.node.request(to, &request, RESPONSE_TIMEOUT).await {
+            Ok(granted) => self.state.lock().holder.record(to, (&claims, sent_ms), &granted),
+            Err(error) => tracing::debug!(%to, %error, "cannot claim the active backends"),
+        }
+    }
+}
+
+fn log(cluster: &ClusterState, leases: &Leases) {
+    let name = |group: &Group| {
+        let id = leases.get(&group.id)?.backend;
+        let backend = group.backends.values().find(|backend| backend.id == id)?;
+        Some(format!("{}/{}", group.spec.name, backend.spec.name))
+    };
+    let active: Vec<String> = cluster.groups.values().filter_map(name).collect();
+    tracing::info!(?active, "the active backends have changed");
+}
