@@ -9,7 +9,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use quinn::rustls::RootCertStore;
 use quinn::rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
-use quinn::{ClientConfig, Endpoint, ServerConfig};
+use quinn::{ClientConfig, Endpoint, EndpointConfig, ServerConfig, TokioRuntime};
+use tokio::runtime::Handle;
 
 use crate::netns::in_netns;
 
@@ -28,6 +29,15 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 
 /// Starts a server in a namespace and returns its certificate. The server runs until the test ends.
 pub fn serve(netns: &str, address: SocketAddr) -> Result<CertificateDer<'static>> {
+    serve_with(netns, address, EndpointConfig::default())
+}
+
+/// Like [`serve`], with settings such as the generator of connection IDs.
+pub fn serve_with(
+    netns: &str,
+    address: SocketAddr,
+    settings: EndpointConfig,
+) -> Result<CertificateDer<'static>> {
     let generated = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()])?;
     let certificate = generated.cert.der().clone();
     let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
@@ -37,7 +47,12 @@ pub fn serve(netns: &str, address: SocketAddr) -> Result<CertificateDer<'static>
     std::thread::spawn(move || {
         let served = in_netns(&netns, || {
             runtime()?.block_on(async {
-                let endpoint = Endpoint::server(config, address)?;
+                let endpoint = Endpoint::new(
+                    settings,
+                    Some(config),
+                    UdpSocket::bind(address)?,
+                    Arc::new(TokioRuntime),
+                )?;
                 ready_tx.send(())?;
                 while let Some(incoming) = endpoint.accept().await {
                     tokio::spawn(async move {
@@ -69,6 +84,8 @@ fn source_address(to: SocketAddr) -> Result<SocketAddr> {
 pub struct QuicClient {
     /// The client's address and port.
     pub client: SocketAddr,
+    endpoint: Endpoint,
+    runtime: Handle,
     rounds: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<Result<()>>>,
@@ -81,14 +98,25 @@ impl QuicClient {
         to: SocketAddr,
         trusted: &CertificateDer<'static>,
     ) -> Result<QuicClient> {
+        let from = in_netns(netns, || source_address(to))?;
+        QuicClient::start_from(netns, from, to, std::slice::from_ref(trusted))
+    }
+
+    /// Like [`QuicClient::start`], from a given address and to any of several servers.
+    pub fn start_from(
+        netns: &str,
+        from: SocketAddr,
+        to: SocketAddr,
+        trusted: &[CertificateDer<'static>],
+    ) -> Result<QuicClient> {
         let mut roots = RootCertStore::empty();
-        roots.add(trusted.clone())?;
+        trusted.iter().try_for_each(|certificate| roots.add(certificate.clone()))?;
         let config = ClientConfig::with_root_certificates(Arc::new(roots))?;
         let (rounds, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
         let (count, stop_flag, netns) = (rounds.clone(), stop.clone(), netns.to_owned());
         let (ready_tx, ready) = mpsc::channel();
         let client_loop = async move {
-            let endpoint = Endpoint::client(source_address(to)?)?;
+            let endpoint = Endpoint::client(from)?;
             let connection = endpoint.connect_with(config, to, SERVER_NAME)?;
             let connection = tokio::time::timeout(TIMEOUT, connection).await??;
             let (mut send, mut receive) = connection.open_bi().await?;
@@ -99,7 +127,7 @@ impl QuicClient {
                 receive.read_exact(&mut received).await?;
                 ensure!(sent == received, "{sent:?} came back as {received:?}");
                 if count.fetch_add(1, Ordering::Relaxed) == 0 {
-                    ready_tx.send(endpoint.local_addr()?)?;
+                    ready_tx.send((endpoint.clone(), Handle::current()))?;
                 }
                 tokio::time::sleep(PAUSE).await;
             }
@@ -110,12 +138,25 @@ impl QuicClient {
         let thread =
             std::thread::spawn(move || in_netns(&netns, || runtime()?.block_on(client_loop)));
         match ready.recv() {
-            Ok(client) => Ok(QuicClient { client, rounds, stop, thread: Some(thread) }),
+            Ok((endpoint, runtime)) => Ok(QuicClient {
+                client: endpoint.local_addr()?,
+                endpoint,
+                runtime,
+                rounds,
+                stop,
+                thread: Some(thread),
+            }),
             Err(_) => {
                 thread.join().expect("the thread panicked")?;
                 anyhow::bail!("the connection ended before its first answer")
             }
         }
+    }
+
+    /// Continues the connection from another socket.
+    pub fn migrate(&self, socket: UdpSocket) -> Result<()> {
+        let _context = self.runtime.enter();
+        Ok(self.endpoint.rebind(socket)?)
     }
 
     /// Number of completed rounds.

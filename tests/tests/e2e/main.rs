@@ -24,6 +24,7 @@ mod discovery;
 mod flood;
 mod forwarding;
 mod fragments;
+mod groups;
 mod guard;
 mod health_checks;
 mod history;

@@ -1,0 +1,229 @@
+//! Changes the writer among three Redis servers. All of them accept writes throughout, so only the directors keep
+//! clients away from a former writer. Each write stores the time of its execution, and the servers share one clock.
+
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::cluster::{Cluster, TIMEOUT};
+use holdfast_tests::numbered::paced;
+use holdfast_tests::{Background, Director, Lab, eventually, in_netns, run};
+
+use super::{FAST_CHECKS, apply, backend, backends, filter, front, service};
+
+const PORT: u16 = 6379;
+
+/// Appends the time in microseconds to the list `writes`, and returns the server's number.
+const WRITE: &str = "EVAL \"local t = redis.call('TIME'); \
+    redis.call('RPUSH', 'writes', string.format('%d%06d', t[1], t[2])); \
+    return tonumber(redis.call('GET', 'number'))\" 0\r\n";
+
+fn redis(lab: &Lab, number: u8, command: &str) -> Result<String> {
+    let mut cli = lab.command_in(&backend(lab, number, PORT)?.0, "redis-cli");
+    Ok(run(cli.args(command.split(' ')), TIMEOUT)?.ok()?.trim().to_owned())
+}
+
+/// Starts the servers and adds their listener. Server 1 is the writer.
+fn start(lab: &Lab, cluster: &Cluster) -> Result<Vec<Background>> {
+    let mut servers = Vec::new();
+    for number in 1..=3 {
+        let mut server = lab.command_in(&backend(lab, number, PORT)?.0, "redis-server");
+        server.args(["--protected-mode", "no", "--save", ""]).current_dir(lab.dir());
+        servers.push(Background::start(&mut server)?);
+        eventually("Redis has started", TIMEOUT, || {
+            redis(lab, number, &format!("SET number {number}"))
+        })?;
+    }
+    redis(lab, 1, "SET role writer")?;
+    let group = format!(
+        "single-active = true\nhealth = {{ type = 'tcp', send = \"GET role\\r\\n\", expect = 'writer', {FAST_CHECKS} }}"
+    );
+    apply(
+        cluster,
+        &(service("db", PORT, "", &group) + &backends(lab, PORT, "")?),
+        &["db/b2", "db/b3"],
+    )?;
+    Ok(servers)
+}
+
+fn connect(lab: &Lab) -> Result<TcpStream> {
+    let stream = in_netns(&lab.text("/clients/0/netns")?, || {
+        Ok(TcpStream::connect_timeout(&front(PORT), TIMEOUT)?)
+    })?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    Ok(stream)
+}
+
+/// Writes once, and returns the number of the server.
+fn write(mut stream: &TcpStream) -> Result<u8> {
+    let mut reply = String::new();
+    stream.write_all(WRITE.as_bytes())?;
+    BufReader::new(stream).read_line(&mut reply)?;
+    reply.trim_matches([':', '\r', '\n']).parse().context(reply)
+}
+
+/// Starts a client that writes, and reconnects after errors, until the result is dropped. The result holds the server
+/// of its last write.
+fn keep_writing(netns: String) -> Arc<AtomicU8> {
+    let last = Arc::new(AtomicU8::new(0));
+    let (shared, limit) = (Arc::downgrade(&last), Duration::from_millis(500));
+    std::thread::spawn(move || {
+        let session = || -> Result<()> {
+            let stream = TcpStream::connect_timeout(&front(PORT), limit)?;
+            stream.set_read_timeout(Some(2 * limit))?;
+            paced(u32::MAX, 50).try_for_each(|_| {
+                shared.upgrade().context("the test has ended")?.store(write(&stream)?, Relaxed);
+                Ok(())
+            })
+        };
+        for _ in paced(u32::MAX, 10).take_while(|_| shared.strong_count() > 0) {
+            in_netns(&netns, session).ok();
+        }
+    });
+    last
+}
+
+fn wait_for_status(lab: &Lab, director: &Director, text: &str) -> Result<()> {
+    eventually(&format!("the status of {} has {text:?}", director.id), TIMEOUT, || {
+        let listeners = lab.query(director, &["status"])?["cluster"]["listeners"].to_string();
+        ensure!(listeners.contains(text), "{listeners}");
+        Ok(())
+    })
+}
+
+fn wait_until_active(lab: &Lab, cluster: &Cluster, number: usize) -> Result<()> {
+    eventually(&format!("b{number} is active on all directors"), TIMEOUT, || {
+        cluster.live().iter().try_for_each(|director| {
+            let list = lab.query(director, &["backend", "list", "db"])?;
+            ensure!(list["backends"][number - 1]["active"] == true, "{}: {list}", director.id);
+            Ok(())
+        })
+    })
+}
+
+fn wait_until_blocked(lab: &Lab, clients: u32) -> Result<()> {
+    eventually("Redis has the expected number of idle clients", TIMEOUT, || {
+        let info = redis(lab, 1, "INFO clients")?;
+        ensure!(info.contains(&format!("blocked_clients:{clients}")), "{info}");
+        Ok(())
+    })
+}
+
+/// Cuts the leader off from the other directors. Static copies of the router's routes keep its traffic on it.
+fn isolate_leader(lab: &Lab, cluster: &Cluster) -> Result<Director> {
+    let router = lab.text("/routers/0/netns")?;
+    let ip = |command: &str| {
+        run(lab.command_in(&router, "ip").args(command.split_whitespace()), TIMEOUT)?.ok()
+    };
+    for route in ip("-oneline route show proto bird")?.lines() {
+        ip(&format!("route add {}", route.replace('\\', " ").replace("metric 32", "metric 1")))?;
+    }
+    let (name, status) = (cluster.leader()?, cluster.holdfast("status")?);
+    let leader = cluster.live().iter().find(|director| director.id == name).context("no leader")?;
+    for director in cluster.live() {
+        let mut rules = String::new();
+        for node in status["cluster"]["nodes"].as_array().context("no nodes")? {
+            let peer: SocketAddr = node["address"].as_str().context("no address")?.parse()?;
+            if (node["name"] == name) != (director.id == name) {
+                rules += &format!("ip saddr {} drop;", peer.ip());
+            }
+        }
+        filter(lab, &director.netns, &rules)?;
+    }
+    Ok(leader.clone())
+}
+
+#[test]
+fn no_write_reaches_a_former_writer() -> Result<()> {
+    let lab = Lab::up(3, 3, 1)?;
+    let cluster = Cluster::of(&lab)?;
+    let _servers = start(&lab, &cluster)?;
+    wait_until_active(&lab, &cluster, 1)?;
+    let netns = lab.text("/clients/0/netns")?;
+    let writers = [(); 16].map(|()| keep_writing(netns.clone()));
+    let wait_for_writes = |number: u8| {
+        eventually(&format!("all clients write to b{number}"), TIMEOUT, || {
+            ensure!(writers.iter().all(|last| last.load(Relaxed) == number), "{writers:?}");
+            Ok(())
+        })
+    };
+    wait_for_writes(1)?;
+    let mut idle = connect(&lab)?;
+    idle.write_all(b"BLPOP nothing 0\r\n")?;
+    wait_until_blocked(&lab, 1)?;
+
+    redis(&lab, 2, "SET role writer")?;
+    redis(&lab, 1, "DEL role")?;
+    wait_for_writes(2)?;
+    let result = idle.read(&mut [0]).map_err(|error| error.kind());
+    ensure!(result == Err(ErrorKind::ConnectionReset), "the idle client got {result:?}");
+    wait_until_blocked(&lab, 0)?;
+
+    let isolated = isolate_leader(&lab, &cluster)?;
+    redis(&lab, 3, "SET role writer")?;
+    redis(&lab, 2, "DEL role")?;
+    wait_for_writes(3)?;
+    wait_for_status(&lab, &isolated, "a majority of the directors")?;
+    let stopped = cluster
+        .metrics(&isolated)?
+        .sum("holdfast_dropped_packets_total", &["reason=\"no_lease\""])?;
+    ensure!(stopped > 0.0, "no client has used the isolated director");
+    cluster.live().iter().try_for_each(|director| filter(&lab, &director.netns, ""))?;
+    wait_until_active(&lab, &cluster, 3)?;
+
+    let time = |number, index: i8| -> Result<i64> {
+        Ok(redis(&lab, number, &format!("LINDEX writes {index}"))?.parse()?)
+    };
+    for former in 1..=2 {
+        let gap_us = time(former + 1, 0)? - time(former, -1)?;
+        println!(
+            "the first write to b{} followed the last write to b{former} by {gap_us} us",
+            former + 1
+        );
+        ensure!(gap_us > 0, "a write has reached the former writer b{former}");
+    }
+    drop(writers);
+    lab.down()
+}
+
+#[test]
+fn pair_keeps_its_writer_without_a_leader() -> Result<()> {
+    let lab = Lab::up(2, 3, 1)?;
+    let mut cluster = Cluster::of(&lab)?;
+    let _servers = start(&lab, &cluster)?;
+    redis(&lab, 2, "SET role writer")?;
+    cluster.holdfast("backend drain db b1")?;
+    wait_until_active(&lab, &cluster, 2)?;
+    cluster.holdfast("backend undrain db b1")?;
+    let stream = connect(&lab)?;
+    ensure!(write(&stream)? == 2);
+    cluster.wait_until_replicated("db")?;
+
+    let leader = cluster.kill(&cluster.leader()?)?;
+    // The writes last longer than a lease of a larger cluster.
+    for _ in paced(40, 10) {
+        ensure!(write(&stream)? == 2);
+    }
+    cluster.restart(leader)?;
+    wait_until_active(&lab, &cluster, 2)?;
+    ensure!(write(&stream)? == 2);
+
+    let leader = cluster.leader()?;
+    let other = cluster
+        .live()
+        .iter()
+        .find(|director| director.id != leader)
+        .context("no second director")?
+        .id
+        .clone();
+    cluster.kill(&other)?;
+    redis(&lab, 2, "DEL role")?;
+    wait_for_status(&lab, &cluster.live()[0], "without the second director")?;
+    cluster.holdfast(&format!("node remove {other} --force stopped"))?;
+    wait_until_active(&lab, &cluster, 1)?;
+    ensure!(write(&stream).is_err() && write(&connect(&lab)?)? == 1);
+    lab.down()
+}
