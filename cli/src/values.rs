@@ -35,7 +35,10 @@ pub fn declared_backend(text: &str) -> Result<String, String> {
 /// Parses the name of a declared or a discovered backend.
 pub fn any_backend(text: &str) -> Result<String, String> {
     match text.split_once('@') {
-        Some((source, address)) => Ok(discovered_name(&name(source)?, endpoint(address)?)),
+        Some((source, address)) => {
+            let hint = "write SOURCE@ADDRESS, as `holdfast backend list` shows it";
+            Ok(discovered_name(&name(source)?, parse_endpoint(address).map_err(|_| hint)?))
+        }
         None => name(text),
     }
 }
