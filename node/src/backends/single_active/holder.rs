@@ -40,6 +40,8 @@ struct Claim {
 pub(super) struct Holder {
     claims: BTreeMap<GroupId, Claim>,
     serial: (u64, u64),
+    /// The last request for limited grants.
+    last_limited: (u64, u64),
     /// Increases with each change of [`Holder::leases`].
     pub version: u64,
     /// The version from which the current forwarding tables were built.
@@ -95,6 +97,9 @@ impl Holder {
     /// The next request to all directors. Call [`Holder::step`] with the same view first.
     pub fn request(&mut self, view: &View, boot_count: u64) -> Claims {
         self.serial = (boot_count, self.serial.1 + 1);
+        if !view.is_unanimous() {
+            self.last_limited = self.serial;
+        }
         let backends = self.claims.iter().map(|(group, claim)| (*group, claim.backend)).collect();
         Claims { serial: self.serial, backends, unlimited: view.is_unanimous() }
     }
@@ -107,7 +112,7 @@ impl Holder {
         granted: &BTreeSet<GroupId>,
     ) {
         // A later request may have replaced an unlimited grant with a limited one.
-        let is_unlimited = request.unlimited && request.serial == self.serial;
+        let is_unlimited = request.serial > self.last_limited;
         let until_ms = if is_unlimited { u64::MAX } else { sent_ms + LEASE_MS };
         for (group, claim) in &mut self.claims {
             if granted.contains(group) && request.serial > claim.after {
