@@ -1,4 +1,4 @@
-//! Names the certificates that the imported file refers to, and writes notes with the commands that store them.
+//! Names the certificates and other files that the imported file refers to, and writes notes on how to store them.
 
 use std::collections::HashMap;
 
@@ -28,6 +28,30 @@ impl Context<'_> {
     /// Returns the name of the CA in this file.
     pub fn authority(&mut self, origin: &Origin, file: &str) -> String {
         self.stored(origin, file, format!("--ca {}", quoted(file)))
+    }
+
+    /// Returns the name of the proxies' file that replaces `source`. `task` describes how to obtain its contents.
+    pub fn proxy_file(
+        &mut self,
+        origin: &Origin,
+        source: &str,
+        extension: &str,
+        task: &str,
+    ) -> String {
+        let last = source.rsplit('/').next().unwrap_or_default();
+        let stem =
+            last.rsplit_once('.').filter(|_| !extension.is_empty()).map_or(last, |parts| parts.0);
+        let stem = String::from_iter(stem.replace('.', "-").chars().take(32));
+        let Certificates { names, by_arguments } = &mut self.certificates;
+        let name =
+            by_arguments.entry(format!("file {source}")).or_insert_with(|| names.unique(&stem));
+        let name = format!("{name}{extension}");
+        self.note(
+            origin,
+            Class::File,
+            format!("{task} to /etc/holdfast-proxy/{name} on every proxy"),
+        );
+        name
     }
 
     fn stored(&mut self, origin: &Origin, file: &str, arguments: String) -> String {

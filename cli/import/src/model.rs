@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 
 use holdfast_schema::config::{
-    CheckType, GroupSpec, HealthCheck, HealthSpec, ListenerOptions, ListenerProtocol, NoBackend,
-    NumberSet, limits,
+    CheckType, GroupSpec, HealthCheck, HealthSpec, HttpOptions, ListenerOptions, ListenerProtocol,
+    ListenerSpec, NoBackend, NumberSet, Scheduler, limits,
 };
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
@@ -158,11 +158,68 @@ impl Service {
         }
     }
 
+    /// Makes the listeners accept the client's address from these proxies. `takes_last` is true if the source program
+    /// uses the header's last address even if that is a trusted proxy. Returns false if a listener cannot do the same.
+    pub fn trust(&mut self, mut proxies: Vec<Prefix>, header: &str, takes_last: bool) -> bool {
+        let is_list = header.eq_ignore_ascii_case("x-forwarded-for");
+        // Proxies skip trusted addresses, so they would reach the part of the list that the client has written.
+        let is_forgeable = is_list && takes_last && proxies.iter().any(|p| p.length() == 0);
+        proxies.sort_unstable();
+        proxies.dedup();
+        let trusting = HttpOptions {
+            trusted_proxies: proxies.into(),
+            trusted_header: (!is_list).then(|| header.to_owned()),
+            ..Default::default()
+        };
+        let is_usable = !is_forgeable
+            && !trusting.trusted_proxies.is_empty()
+            && !header.eq_ignore_ascii_case("forwarded")
+            && accepts(trusting.clone());
+        if is_usable {
+            let http = &mut self.options.http;
+            http.trusted_only = trusting.trusts_proxy_protocol();
+            (http.trusted_proxies, http.trusted_header) =
+                (trusting.trusted_proxies, trusting.trusted_header);
+        }
+        is_usable
+    }
+
+    /// Turns a TCP service that has certificates into a `tls` service, without the options that only directors have.
+    pub fn terminate_tls(&mut self, context: &mut Context<'_>) {
+        self.protocol = Some(ListenerProtocol::Tls);
+        self.persistence_prefix = None;
+        let options = &mut self.options;
+        if options.persistence_ms.take().is_some() {
+            options.scheduler = Scheduler::SourceHash;
+            context.note(
+                &self.origin,
+                Class::Approximated,
+                "its persistence became the scheduler `source-hash`",
+            );
+        }
+        if options.reset_dead_after_ms == Some(0) {
+            context.note(
+                &self.origin,
+                Class::LeftOut,
+                "proxies do not end the connections of an unhealthy server",
+            );
+        }
+        (options.retries, options.persistence_table) = (0, None);
+        options.reset_dead_after_ms = ListenerOptions::default().reset_dead_after_ms;
+    }
+
     /// Closes the listeners because a setting is lost.
     pub fn close(&mut self, context: &mut Context<'_>, setting: &Origin, cause: &str) {
         self.is_closed = true;
         context.note_closure(setting, cause);
     }
+}
+
+/// Whether an HTTP listener accepts these settings.
+pub fn accepts(http: HttpOptions) -> bool {
+    let mut listener = ListenerSpec { protocol: ListenerProtocol::Http, ..Default::default() };
+    listener.options.http = http;
+    is_valid(&listener)
 }
 
 /// A set of servers. It becomes a group.
@@ -174,6 +231,8 @@ pub struct Pool {
     pub servers: Vec<Server>,
     pub min_healthy: Option<u32>,
     pub slow_start_ms: u32,
+    /// The setting that keeps all clients on one server.
+    pub single_active: Option<Origin>,
     /// Whether the source program answers the pool's requests itself when the pool has no servers.
     pub answers: bool,
     /// The `backend-*` keys of the group. Its other keys are not set.
@@ -190,18 +249,10 @@ impl Pool {
     }
 
     /// Translates an ordered list of standby servers, of which the source program uses only the first available one.
-    /// The first becomes the backup. The others are drained, because all backups of a group share the load.
-    pub fn stand_by(&mut self, context: &mut Context<'_>, order: impl IntoIterator<Item = usize>) {
-        let mut has_backup = false;
-        for index in order {
+    pub fn stand_by(&mut self, order: impl IntoIterator<Item = usize>) {
+        for (position, index) in order.into_iter().enumerate() {
             let server = &mut self.servers[index];
-            server.backup = true;
-            if server.is_usable() && std::mem::replace(&mut has_backup, true) {
-                server.drain = true;
-                let reason = "is drained, because backups share the load instead of taking over one by one; \
-                              remove `drain` if several servers may be used at once";
-                context.note(&server.origin, Class::LeftOut, reason);
-            }
+            (server.backup, server.priority) = (true, u16::try_from(position).unwrap_or(u16::MAX));
         }
     }
 
@@ -245,9 +296,12 @@ pub struct Server {
     pub port: u16,
     pub weight: u32,
     pub backup: bool,
+    pub priority: u16,
     pub drain: bool,
     pub max_connections: Option<u32>,
     pub health: HealthSpec,
+    /// The line of the server whose check this server follows.
+    pub tracks: Option<usize>,
 }
 
 impl Server {
@@ -262,9 +316,11 @@ impl Server {
             port,
             weight: 1,
             backup: false,
+            priority: 0,
             drain: false,
             max_connections: None,
             health,
+            tracks: None,
         }
     }
 
@@ -290,11 +346,18 @@ pub const PROCESS_REASON: &str = "concerns the process or its sockets, not the s
 pub const HTTP_REASON: &str = "has no equivalent in an HTTP listener";
 pub const FORWARDED_REASON: &str = "proxies always set X-Forwarded-For, -Proto and -Host";
 pub const CREDENTIAL_REASON: &str = "the cluster file contains this credential, so every user who may read the configuration sees it";
-pub const FORGEABLE_REASON: &str = "a listener sets only fixed values, so it removes this header, which \
-    clients could otherwise forge; X-Forwarded-For has the client's address";
+pub const FORGEABLE_REASON: &str = "a listener cannot compute this value, so it removes the header, which clients could otherwise forge";
 pub const HEADER_REASON: &str =
-    "a listener sets only fixed values, and no framing or hop-by-hop header";
-pub const REWRITE_REASON: &str = "proxies do not rewrite paths";
+    "a listener cannot compute this value, or cannot change this header";
+pub const REWRITE_REASON: &str = "proxies replace only the prefix of a path";
+pub const RATE_REASON: &str = "became a rate of the rules or of their listener; each counts separately, has one rate, \
+    and refuses with 429 instead of delaying";
+pub const RETRY_REASON: &str =
+    "proxies retry whenever that is safe, and only idempotent requests after a status";
+pub const TRUST_REASON: &str = "the client is the last address in the header that is not a trusted proxy, and \
+    X-Forwarded-Proto is accepted too";
+pub const SINGLE_CAUSE: &str =
+    "keeps different clients on one server, which this listener cannot do";
 pub const GZIP_REASON: &str = "`gzip` compresses a fixed set of text types, for the whole listener";
 pub const CIPHERS_REASON: &str = "proxies use TLS 1.2 and 1.3 with a fixed set of ciphers";
 pub const ERROR_PAGE_REASON: &str = "proxies send a short text of their own with an error status";
@@ -307,6 +370,7 @@ pub const UNKNOWN_CAUSE: &str = "may decide which clients reach which servers";
 /// The cause of a closure for a part of a health check.
 pub const CHECK_CAUSE: &str =
     "the imported check lacks this, and might pass on servers that the original excludes";
-pub const TLS_REASON: &str = "only HTTP listeners terminate or originate TLS";
+pub const TLS_REASON: &str =
+    "only HTTP listeners originate TLS, and other listeners terminate it only with a certificate";
 pub const INCOMPLETE_REASON: &str = "lists a host name or another item that is not an address, so the listener \
     denies every client that the item could affect; write the addresses";

@@ -7,6 +7,8 @@ pub enum Class {
     Placeholder,
     /// The cluster file names a certificate that the operator must store.
     Certificate,
+    /// The cluster file names a file that the operator must put on the proxies.
+    File,
     /// The cluster file lacks the setting's behaviour.
     LeftOut,
     /// The cluster file has a similar behaviour.
@@ -18,9 +20,10 @@ pub enum Class {
 }
 
 impl Class {
-    const ALL: [Class; 6] = [
+    const ALL: [Class; 7] = [
         Class::Placeholder,
         Class::Certificate,
+        Class::File,
         Class::LeftOut,
         Class::Approximated,
         Class::Network,
@@ -32,6 +35,7 @@ impl Class {
         match self {
             Class::Placeholder => "placeholder",
             Class::Certificate => "certificate",
+            Class::File => "file",
             Class::LeftOut => "left-out",
             Class::Approximated => "approximated",
             Class::Network => "network",
@@ -43,6 +47,7 @@ impl Class {
         match self {
             Class::Placeholder => "PLACEHOLDER",
             Class::Certificate => "certificate",
+            Class::File => "file",
             Class::LeftOut => "left out",
             Class::Approximated => "approximated",
             Class::Network => "network set-up",

@@ -50,6 +50,12 @@ pub fn literal_pattern(pattern: &str) -> Option<String> {
     (!pattern.is_empty() && !has_operator).then(|| pattern.to_owned())
 }
 
+/// The HTTP error statuses among the words.
+pub fn error_statuses<'w>(words: impl Iterator<Item = &'w str>) -> Option<NumberSet> {
+    let codes = words.filter_map(|word| word.parse::<u16>().ok());
+    NumberSet::new(codes.filter(|code| (400..600).contains(code)).map(|code| code..=code))
+}
+
 /// The numbers of a set that are not in `removed`, or `None` if there are none.
 pub fn without(set: &NumberSet, removed: &NumberSet) -> Option<NumberSet> {
     let mut kept = Vec::new();

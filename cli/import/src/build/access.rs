@@ -23,9 +23,7 @@ struct Matches {
 /// Addresses with the same longest matching prefix get the same verdict. The function therefore visits the prefixes
 /// from the shortest to the longest, and lists each prefix whose verdict differs from that of its enclosing prefix.
 pub fn lists(rules: &[Rule], vip: IpAddr) -> (Vec<Prefix>, Vec<Prefix>) {
-    let zero: IpAddr =
-        if vip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let everything = Prefix::containing(zero, 0);
+    let everything = Prefix::containing(vip, 0);
     let negated: Vec<usize> = (0..rules.len()).filter(|index| rules[*index].negated).collect();
     let mut entries = vec![(everything, None)];
     for (index, rule) in rules.iter().enumerate() {
@@ -73,6 +71,37 @@ pub fn lists(rules: &[Rule], vip: IpAddr) -> (Vec<Prefix>, Vec<Prefix>) {
         _ => {}
     }
     (allow, deny)
+}
+
+/// Returns the lists for clients of both address families, as rules and listeners with trusted proxies need them.
+pub fn dual_lists(rules: &[Rule]) -> (Vec<Prefix>, Vec<Prefix>) {
+    let mut families = everybody().map(|all| (all, lists(rules, all.address())));
+    if families.iter().any(|(_, (allow, _))| !allow.is_empty()) {
+        // An allow list denies the unlisted clients of the other family too.
+        for (all, (allow, deny)) in families.iter_mut().filter(|(_, (allow, _))| allow.is_empty()) {
+            if *deny == [*all] { deny.clear() } else { allow.push(*all) }
+        }
+    }
+    let [(_, ipv4), (_, ipv6)] = families;
+    ([ipv4.0, ipv6.0].concat(), [ipv4.1, ipv6.1].concat())
+}
+
+/// The clients that the rules admit, if a list without exceptions can name them.
+pub fn admitted(rules: &[Rule]) -> Option<Vec<Prefix>> {
+    if rules.iter().filter(|rule| rule.negated).count() > MAX_NEGATED {
+        return None;
+    }
+    match dual_lists(rules) {
+        (allow, deny) if allow.is_empty() && deny.iter().all(|p| p.length() == 0) => {
+            Some(everybody().into_iter().filter(|all| !deny.contains(all)).collect())
+        }
+        (allow, deny) => deny.is_empty().then_some(allow),
+    }
+}
+
+pub fn everybody() -> [Prefix; 2] {
+    [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()]
+        .map(|zero| Prefix::containing(zero, 0))
 }
 
 #[cfg(test)]

@@ -6,14 +6,14 @@ use std::net::SocketAddr;
 use holdfast_schema::config::keys::HEALTH;
 use holdfast_schema::config::{
     BackendSpec, CheckType, DiscoverySpec, DiscoveryType, Fields, GroupSpec, HealthCheck,
-    HealthSpec, Keys, ListenerSpec, Settings, format_millis, limits,
+    HealthSpec, Keys, ListenerSpec, Settings, Value, format_millis, limits,
 };
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 
 use super::{Addresses, Names, Origins, clamp};
 use crate::context::Context;
-use crate::model::{Host, Pool, Server};
+use crate::model::{Host, Pool, SINGLE_CAUSE, Server};
 use crate::{Class, Error};
 
 /// Returns the group, and whether its listeners and rules must be closed.
@@ -25,8 +25,16 @@ pub(super) fn of_pool(
     pool: Pool,
     listeners: &[&ListenerSpec],
 ) -> Result<(GroupSpec, bool), Error> {
-    let Pool { origin, mut servers, min_healthy, slow_start_ms, connection, mut is_closed, .. } =
-        pool;
+    let Pool {
+        origin,
+        mut servers,
+        min_healthy,
+        slow_start_ms,
+        single_active,
+        connection,
+        mut is_closed,
+        ..
+    } = pool;
     context.spend(origin.place, servers.len() * listeners.len() / 8)?;
     for server in &mut servers {
         if !matches!(server.host, Host::Name(_)) {
@@ -49,10 +57,22 @@ pub(super) fn of_pool(
         clamp(context, &origin, "slow-start", slow_start_ms, &limits::SLOW_START_MS);
     group.min_healthy =
         min_healthy.map(|n| clamp(context, &origin, "min-healthy", n, &limits::MIN_HEALTHY) as u16);
+    match single_active {
+        Some(setting) if listeners.iter().any(|listener| listener.protocol.is_proxied()) => {
+            context.note_closure(&setting, SINGLE_CAUSE);
+            is_closed = true;
+        }
+        Some(_) => (group.single_active, group.slow_start_ms) = (true, 0),
+        None => {}
+    }
     let mut names = Names::default();
     for server in servers {
         let Server { origin, host, port, backup, .. } = &server;
-        let (weight, health) = (server.weight as u16, overrides(&group.health, &server.health));
+        let weight = server.weight as u16;
+        let health = match server.tracks {
+            Some(line) => Fields::from_iter([("track".to_owned(), Value::Text(line.to_string()))]),
+            None => overrides(&group.health, &server.health),
+        };
         let max_connections = server
             .max_connections
             .map(|n| clamp(context, origin, "max-connections", n, &limits::CONNECTIONS));
@@ -72,6 +92,7 @@ pub(super) fn of_pool(
                 group.backends.push(BackendSpec {
                     weight,
                     draining,
+                    priority: server.priority,
                     backup,
                     max_connections,
                     health,
@@ -88,6 +109,7 @@ pub(super) fn of_pool(
                     host: Some(host.clone()),
                     port: Some(*port).filter(|port| *port != 0),
                     backup: *backup,
+                    priority: server.priority,
                     max_connections,
                     ..Default::default()
                 });
@@ -102,6 +124,11 @@ pub(super) fn of_pool(
 /// A server with a host name cannot override the group's check, so this writes a note if their checks differ. Returns
 /// whether the group's check may pass where the server's own check fails.
 fn loses_check(context: &mut Context<'_>, server: &Server, shared: &HealthSpec) -> bool {
+    if server.tracks.is_some() {
+        context
+            .note_closure(&server.origin, "a server with a host name cannot track another server");
+        return true;
+    }
     let own = &server.health;
     let differing =
         HEALTH.keys().filter(|key| !own.same(shared, key.name) && own.objection(key).is_none());
@@ -188,7 +215,9 @@ fn without_duplicates(context: &mut Context<'_>, servers: Vec<Server>) -> Vec<Se
             continue;
         };
         let repeats = format!("has the address of the server in line {}", first.origin.place.line);
-        if (first.backup, first.drain) == (server.backup, server.drain) {
+        if (first.backup, first.priority, first.drain)
+            == (server.backup, server.priority, server.drain)
+        {
             first.weight = first.weight.saturating_add(server.weight);
             context.note(
                 &server.origin,
@@ -198,7 +227,9 @@ fn without_duplicates(context: &mut Context<'_>, servers: Vec<Server>) -> Vec<Se
         } else {
             let reason = format!("{repeats}, so only the role that is used first was kept");
             context.note(&server.origin, Class::LeftOut, reason);
-            if (!server.is_usable(), server.backup) < (!first.is_usable(), first.backup) {
+            if (!server.is_usable(), server.backup, server.priority)
+                < (!first.is_usable(), first.backup, first.priority)
+            {
                 *first = server;
             }
         }

@@ -13,12 +13,15 @@ use holdfast_schema::session::ForwardingMode;
 use super::{Addresses, Claims, Names, access, check_count, clamp, valid_name};
 use crate::context::Context;
 use crate::model::{Front, Service, TLS_REASON, pool_label};
+use crate::routing::has_header_variables;
 use crate::statement::Origin;
 use crate::{Class, Error};
 
 /// Whether a listener can serve the front's use of TLS. Writes a note if TLS is passed through or unsupported.
 fn carries_application(context: &mut Context<'_>, service: &Service, front: &Front) -> bool {
-    if matches!(service.protocol, Some(ListenerProtocol::Http | ListenerProtocol::Https)) {
+    if matches!(service.protocol, Some(ListenerProtocol::Http | ListenerProtocol::Https))
+        || !service.options.http.certificates.is_empty()
+    {
         return true;
     }
     if front.tls != service.server_tls {
@@ -134,6 +137,27 @@ fn apply_settings(
     ] {
         *value = value.map(|value| clamp(context, origin, key, value, &range));
     }
+    for rule in &mut options.http.rules {
+        for (key, value, range) in [
+            ("idle-timeout", &mut rule.idle_timeout_ms, limits::IDLE_TIMEOUT_MS),
+            ("connect-timeout", &mut rule.connect_timeout_ms, limits::HTTP_TIMEOUT_MS),
+            ("response-timeout", &mut rule.response_timeout_ms, limits::HTTP_TIMEOUT_MS),
+        ] {
+            *value = value.map(|value| clamp(context, origin, key, value, &range));
+        }
+    }
+    options.http.header_variables = has_header_variables(&options.http);
+    let is_behind_proxies = !options.http.trusted_proxies.is_empty();
+    if is_behind_proxies
+        && options
+            .max_connections_per_client
+            .take()
+            .or(options.max_new_connections_per_client.take())
+            .is_some()
+    {
+        let reason = "has no connection limits for each client, because directors count a trusted proxy as one client";
+        context.note(origin, Class::LeftOut, reason);
+    }
     // The source programs count each IPv6 address as a separate client.
     let per_client = options.max_connections_per_client.or(options.max_new_connections_per_client);
     options.client_prefix6 = (listener.vip.is_ipv6() && per_client.is_some()).then_some(128);
@@ -144,7 +168,10 @@ fn apply_settings(
         context.note(origin, Class::LeftOut, "the PROXY protocol is not available for UDP");
     }
     context.spend(origin.place, service.rules.iter().map(|rule| 1 + rule.prefixes.len()).sum())?;
-    let (allow, deny) = access::lists(&service.rules, listener.vip);
+    let (allow, deny) = match is_behind_proxies {
+        true => access::dual_lists(&service.rules),
+        false => access::lists(&service.rules, listener.vip),
+    };
     (options.allow, options.deny) = (allow.into(), deny.into());
     // Keep invalid keys of level 5, so that validation removes the listener. Without them it would admit more clients.
     listener.reset_ineffective(&|key| key.name == "port" || key.since >= 5);

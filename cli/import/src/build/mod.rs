@@ -1,11 +1,12 @@
 //! Turns the readers' model into a valid cluster configuration, with a note for every adjustment.
 
-mod access;
+pub mod access;
 mod addresses;
 mod claims;
 mod groups;
 mod listeners;
 mod review;
+mod tracking;
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -95,12 +96,17 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
         spec.groups.push(group);
     }
     for listener in &mut spec.listeners {
-        let of_rules =
-            listener.options.http.rules.iter_mut().filter_map(|rule| rule.group.as_mut());
+        let of_rules = listener
+            .options
+            .http
+            .rules
+            .iter_mut()
+            .flat_map(|rule| rule.group.iter_mut().chain(&mut rule.request.forward_auth));
         for group in of_rules.chain([&mut listener.group]) {
             *group = group_names.get(group).cloned().unwrap_or_default();
         }
     }
+    tracking::resolve(&mut spec.groups, &origins);
     spec.lip_pool = addresses.lip_pool(context, &spec, &origins, model.lan.as_ref())?;
     // Free addresses are scarce on a LAN, and only full NAT needs the ports that additional LIPs provide.
     if model.lan.is_some() && spec.listeners.iter().all(|l| l.mode != ForwardingMode::FullNat) {
@@ -119,7 +125,7 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
                 .for_each(|l| l.options.address_group = Some(format!("vrrp-{number}")));
         }
     }
-    let mut repair = |spec: &mut ClusterSpec, closed: &mut Closed| {
+    let repair = |context: &mut Context<'_>, spec: &mut ClusterSpec, closed: &mut Closed| {
         for _ in 0..REPAIR_ROUNDS {
             if !remove_invalid(context, spec, &origins, closed)? {
                 break;
@@ -127,10 +133,11 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
         }
         Ok(())
     };
-    repair(&mut spec, &mut closed)?;
+    repair(context, &mut spec, &mut closed)?;
+    tracking::inherit(context, &mut spec.groups, &origins, &mut closed);
     let open_lists = review::close(&mut spec.listeners, &closed);
     // Validate again, because review rules count against the limits too.
-    repair(&mut spec, &mut closed)?;
+    repair(context, &mut spec, &mut closed)?;
     Ok(Built { spec, placeholders: addresses.placeholders, open_lists })
 }
 
@@ -217,7 +224,8 @@ fn remove_invalid(
 }
 
 fn has_backups(group: &GroupSpec) -> bool {
-    group.backends.iter().any(|b| b.backup) || group.discovery.iter().any(|source| source.backup)
+    group.backends.iter().any(|b| b.backup || b.priority > 0)
+        || group.discovery.iter().any(|s| s.backup || s.priority > 0)
 }
 
 /// Limits a value to the range of its key, with a note if that changes the value.

@@ -6,7 +6,7 @@ use std::mem::{replace, take};
 use holdfast_schema::config::{ListenerProtocol, ListenerSpec, RuleSpec, limits};
 use holdfast_schema::prefix::Prefix;
 
-use crate::routing::{REVIEW_PREFIX, status};
+use crate::routing::{number_reviews, review};
 
 /// The names of the items that must receive no clients.
 #[derive(Default)]
@@ -25,7 +25,11 @@ pub(super) fn close(listeners: &mut [ListenerSpec], closed: &Closed) -> OpenList
         if closed.listeners.contains(&listener.name)
             || uses_closed && !add_review_rules(listener, &closed.groups)
         {
-            let everybody = vec![Prefix::containing(listener.vip, 0)];
+            // A trusted proxy may name a client of the other address family.
+            let everybody = match listener.options.http.trusted_proxies.is_empty() {
+                true => vec![Prefix::containing(listener.vip, 0)],
+                false => super::access::everybody().to_vec(),
+            };
             let options = &mut listener.options;
             let open = [take(&mut options.allow), replace(&mut options.deny, everybody.into())];
             lists.insert(listener.name.clone(), open.map(|list| list.to_vec()));
@@ -39,25 +43,18 @@ fn add_review_rules(listener: &mut ListenerSpec, groups: &HashSet<String>) -> bo
     if !matches!(listener.protocol, ListenerProtocol::Http | ListenerProtocol::Https) {
         return false;
     }
-    let is_review =
-        |rule: &RuleSpec| rule.name.as_ref().is_some_and(|name| name.starts_with(REVIEW_PREFIX));
     let fallback = RuleSpec { group: Some(listener.group.clone()), ..Default::default() };
     let mut rules: Vec<RuleSpec> = Vec::new();
     for rule in listener.options.http.rules.iter().chain([&fallback]) {
-        let RuleSpec { hosts, path, path_prefix, path_start, .. } = rule.clone();
-        let review = RuleSpec { hosts, path, path_prefix, path_start, ..status(403) };
-        let is_reviewed = rules.last().is_some_and(|last| {
-            is_review(last) && RuleSpec { name: None, ..last.clone() } == review
-        });
-        if !is_reviewed && rule.groups().any(|group| groups.contains(group)) {
-            rules.push(RuleSpec { name: Some(REVIEW_PREFIX.to_owned()), ..review });
+        let is_reviewed = rules.last().is_some_and(|last| last.name.is_some());
+        let mut used = rule.groups().chain(rule.request.forward_auth.as_deref());
+        if !is_reviewed && used.any(|group| groups.contains(group)) {
+            rules.push(review(rule));
         }
         rules.push(rule.clone());
     }
     rules.pop();
-    for (number, rule) in (1..).zip(rules.iter_mut().filter(|rule| is_review(rule))) {
-        rule.name = Some(format!("{REVIEW_PREFIX}{number}"));
-    }
+    number_reviews(&mut rules);
     let fits = rules.len() <= limits::RULES;
     if fits {
         listener.options.http.rules = rules;

@@ -9,13 +9,14 @@ use holdfast_schema::prefix::Prefix;
 
 use super::conditions::{self, Acls, Facts, is_client_hello, is_or};
 use super::harmless;
-use super::sticking::{stick_table, take_table};
+use super::sticking::{period, stick_table, take_table};
+use crate::build::access::{admitted, everybody};
 use crate::context::Context;
-use crate::model::{DENIED_REASON, INCOMPLETE_REASON, Rule, Service};
+use crate::model::{DENIED_REASON, INCOMPLETE_REASON, Rule, Service, TRUST_REASON};
 use crate::routing::{Cell, Truth};
 use crate::statement::{Place, Statement, is_one_of};
 use crate::text::{excerpt, printable};
-use crate::values::{self, millis, number};
+use crate::values::{self, number};
 use crate::{Class, Error};
 
 /// The number of rule sets in a section: `tcp-request connection`, `session` and `content`, and `http-request`.
@@ -282,13 +283,64 @@ fn sources(
             items.extend(listed.map(values::prefix));
         }
     }
-    // haproxy compares an IPv4 client with an IPv6 prefix by its mapped address.
-    let mapped = Ipv4Addr::UNSPECIFIED.to_ipv6_mapped().into();
-    if items.iter().flatten().any(|prefix| prefix.contains(mapped)) {
-        items.push(values::prefix("0.0.0.0/0"));
-    }
     let is_complete = items.iter().all(Option::is_some);
-    Ok(Some(Sources { prefixes: items.into_iter().flatten().collect(), is_complete }))
+    let prefixes = with_mapped(items.into_iter().flatten().collect()).into();
+    Ok(Some(Sources { prefixes, is_complete }))
+}
+
+/// Adds all IPv4 clients if a prefix contains their mapped addresses, which haproxy compares with IPv6 prefixes.
+pub fn with_mapped(mut prefixes: Vec<Prefix>) -> Vec<Prefix> {
+    let mapped = Ipv4Addr::UNSPECIFIED.to_ipv6_mapped().into();
+    if prefixes.iter().any(|prefix| prefix.contains(mapped)) {
+        prefixes.extend(values::prefix("0.0.0.0/0"));
+    }
+    prefixes
+}
+
+/// Translates `accept-proxy`. The rules on connections select the senders of the header, and later rules its clients.
+pub fn accept_proxy(context: &mut Context<'_>, bind: &Statement, service: &mut Service) {
+    let senders = Vec::from_iter(service.rules.extract_if(.., |rule| rule.phase == 0));
+    if !admitted(&senders).is_some_and(|senders| service.trust(senders, "PROXY", false)) {
+        service.rules.extend(senders);
+        let cause = "`trusted-proxies` cannot list the senders that the rules on connections admit";
+        service.close(context, &bind.origin(), cause);
+    }
+}
+
+/// Translates `http-request set-src hdr(NAME) [if { src ... }]` if no rule precedes it, and returns its place.
+pub fn set_source(
+    context: &mut Context<'_>,
+    sections: &[&Statement],
+    acls: &Acls<'_>,
+    service: &mut Service,
+) -> Result<Option<Place>, Error> {
+    let all = |keywords| sections.iter().flat_map(move |section| section.all(keywords));
+    let first = all("tcp-request block")
+        .chain(all("http-request"))
+        .find(|rule| !is_one_of(rule.word(1), "inspect-delay capture set-var*"));
+    let is_possible = acls.facts.is_http() && !acls.facts.has_proxy_header;
+    let Some(rule) = first.filter(|rule| is_possible && rule.word(1) == "set-src") else {
+        return Ok(None);
+    };
+    let (fetch, name) = rule.word(2).split_once('(').unwrap_or_default();
+    let name = name.strip_suffix(",-1)").or(name.strip_suffix(')')).unwrap_or_default();
+    let proxies = match condition(context, rule, acls)? {
+        Some(Condition { tests, .. }) if tests.is_empty() => Some(everybody().to_vec()),
+        Some(Condition { tests, negated: false }) => {
+            tests.iter().for_each(|test| test.statement.take_all());
+            sources(context, &tests, acls.facts)?
+                .filter(|s| s.is_complete)
+                .map(|s| s.prefixes.to_vec())
+        }
+        _ => None,
+    };
+    let is_translated = is_one_of(fetch, "hdr hdr_ip req.hdr req.hdr_ip")
+        && !name.eq_ignore_ascii_case("proxy")
+        && proxies.is_some_and(|proxies| service.trust(proxies, name, true));
+    Ok(is_translated.then(|| {
+        context.explain(rule, Class::Approximated, TRUST_REASON);
+        rule.place
+    }))
 }
 
 /// Translates a test such as `sc0_conn_cur ge 10` or `src_conn_rate gt 20` into a limit per client.
@@ -317,10 +369,7 @@ fn limit(
     match counter {
         "conn_cur" => lower(&mut service.options.max_connections_per_client, allowed),
         "conn_rate" => {
-            let period = table
-                .words_from(0)
-                .find_map(|word| word.split_once("conn_rate(")?.1.split(')').next());
-            let period = period.and_then(millis).filter(|ms| *ms > 0)?;
+            let period = period(table, "conn_rate(")?;
             let per_second = (u64::from(allowed) * 1_000).div_ceil(period.into());
             let limit = &mut service.options.max_new_connections_per_client;
             lower(limit, u32::try_from(per_second).unwrap_or(u32::MAX));

@@ -27,6 +27,7 @@ pub struct Bind<'s> {
     pub fronts: Vec<Front>,
     /// Whether an option was lost that may refuse clients.
     pub is_closed: bool,
+    pub has_proxy_header: bool,
 }
 
 /// Returns a section's statements with valid addresses, each with the index of its address list and its fronts.
@@ -65,18 +66,20 @@ pub fn reserved(context: &Context<'_>, section: &Statement) -> Vec<Front> {
     addresses(context, section).into_iter().flat_map(|(_, _, fronts)| fronts).collect()
 }
 
-/// Reads the binds of a section. In HTTP mode, [`tls::terminate`] reads the TLS options. The addresses of a bind that is
+/// Reads the binds of a section. If `terminates` is set, [`tls::terminate`] reads the TLS options. `is_proxied` is set if
+/// proxies also serve the binds without TLS. The addresses of a bind that is
 /// confined to an interface are added to `reserved`.
 pub fn read<'s>(
     context: &mut Context<'_>,
     section: &'s Statement,
-    is_http: bool,
+    is_proxied: bool,
+    terminates: bool,
     reserved: &mut Vec<Front>,
 ) -> Vec<Bind<'s>> {
     let mut binds = Vec::new();
     for (statement, index, mut fronts) in addresses(context, section) {
         statement.take(index);
-        let (mut at, mut lost) = (index + 1, None);
+        let (mut at, mut lost, mut has_proxy_header) = (index + 1, None, false);
         while at < statement.len() && lost.is_none() {
             let (option, value) = (statement.word(at), statement.word(at + 1));
             let has_value = [HARMLESS, TLS, "interface namespace proto"]
@@ -94,14 +97,20 @@ pub fn read<'s>(
                         front.host = Host::Confined { scope: value.to_owned(), address };
                     }
                 }
+                "accept-proxy" if is_proxied || terminates && fronts[0].tls => {
+                    statement.take(*words.start());
+                    has_proxy_header = true;
+                }
                 "accept-proxy" => {
                     statement.take(*words.start());
                     lost = Some(
                         "directors neither require nor read a PROXY header, so any client could connect and claim any address",
                     );
                 }
-                "verify" if !is_http && tls::requires_certificate(statement) => {
-                    lost = Some("only `https` listeners verify the certificates of clients");
+                "verify" if !terminates && tls::requires_certificate(statement) => {
+                    lost = Some(
+                        "a listener that passes TLS through cannot verify the certificates of clients",
+                    );
                 }
                 "proto" if value == "h1" => {
                     context.explain_words(statement, words, Class::NotNeeded, PROCESS_REASON)
@@ -112,14 +121,14 @@ pub fn read<'s>(
                 _ if !is_one_of(option, TLS) && !is_one_of(option, TLS_FLAGS) => {
                     lost = Some(UNKNOWN_CAUSE)
                 }
-                _ if !is_http => {
+                _ if !terminates => {
                     context.explain_words(statement, words, Class::LeftOut, TLS_REASON)
                 }
                 _ => {}
             }
         }
         lost.into_iter().for_each(|cause| context.note_closure(&statement.origin(), cause));
-        binds.push(Bind { statement, fronts, is_closed: lost.is_some() });
+        binds.push(Bind { statement, fronts, is_closed: lost.is_some(), has_proxy_header });
     }
     binds
 }

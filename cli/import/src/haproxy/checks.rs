@@ -10,7 +10,7 @@ use crate::Class;
 use crate::context::Context;
 use crate::model::{CHECK_CAUSE, Pool};
 use crate::statement::{Statement, is_one_of};
-use crate::values::{self, literal_pattern, owned, without};
+use crate::values::{self, owned, without};
 
 /// The options that select a kind of check.
 pub const CHECK_OPTIONS: &str = "httpchk tcp-check mysql-check pgsql-check redis-check \
@@ -40,7 +40,7 @@ pub fn read(context: &mut Context<'_>, proxy: &Proxy<'_>, pool: &mut Pool) -> Te
             }
             http_steps(context, &steps, check);
         }
-        "tcp-check" => dialogue::read(context, &steps, check),
+        "tcp-check" => dialogue::read(&steps, check),
         // Use raw exchanges: unlike haproxy's, Holdfast's Redis and PostgreSQL checks pass on a refused login.
         "redis-check" => (check.send, check.expect) = (owned("PING\r\nQUIT\r\n"), owned("+PONG")),
         "pgsql-check" => {
@@ -194,16 +194,15 @@ fn http_steps(context: &mut Context<'_>, steps: &[&Statement], check: &mut Healt
                     step.take_first(at + 2);
                 }
             }
-            ("expect", kind @ ("string" | "rstring")) if at == 2 && check.expect.is_none() => {
-                check.expect =
-                    if kind == "string" { owned(pattern) } else { literal_pattern(pattern) };
-                step.take_first(if check.expect.is_some() { 4 } else { 0 });
-            }
             _ => {}
         }
         has_expect |= step.word(1) == "expect";
     }
-    if check.expect.is_some() && check.status.is_none() {
+    dialogue::read(
+        &Vec::from_iter(steps.iter().copied().filter(|step| step.word(1) == "expect")),
+        check,
+    );
+    if has_expect && check.status.is_none() {
         check.status = any_status;
     }
     for step in steps.iter().filter(|step| step.word(1) == "disable-on-404") {

@@ -1,13 +1,15 @@
-//! Translates haproxy's ACLs and conditions into tests on a request's host and path.
+//! Translates haproxy's ACLs and conditions into tests on a request.
 
 use std::collections::{HashMap, HashSet};
 
 use holdfast_schema::config::{ListenerProtocol, NumberSet, limits};
 
+use super::fields::{self, Patterns};
+use super::requests::RESPONSE_SET;
 use crate::context::Context;
-use crate::routing::Test;
+use crate::routing::{Field, Test};
 use crate::statement::{Place, Statement, is_one_of};
-use crate::values::{number, split_port};
+use crate::values::{self, number, split_port};
 use crate::{Class, Error};
 
 /// The samples that measure load. A rule that triggers on a high value is a load limit, not an access restriction.
@@ -30,6 +32,8 @@ pub struct Facts {
     pub lacks_content: bool,
     /// Whether the rules are those of a backend.
     pub is_backend: bool,
+    /// Whether connections begin with a PROXY header.
+    pub has_proxy_header: bool,
 }
 
 impl Facts {
@@ -51,6 +55,14 @@ pub fn start(rule: &Statement) -> usize {
     rule.words_from(0).position(|word| matches!(word, "if" | "unless")).unwrap_or(rule.len())
 }
 
+/// A fixed value for the test that begins at a word of a statement.
+#[derive(Clone, Copy)]
+pub struct Assumed<'s> {
+    pub statement: &'s Statement,
+    pub start: usize,
+    pub holds: bool,
+}
+
 /// A rule's condition.
 pub struct Condition {
     pub test: Test,
@@ -65,7 +77,7 @@ impl Condition {
             let reason = match self.counts {
                 true => "rules cannot test the load, so it is assumed to be normal",
                 false => {
-                    "rules test only host names, domains, paths and path prefixes, so it applies only where these decide"
+                    "rules cannot test a part of this condition, so it applies only where the other parts decide"
                 }
             };
             context.note(&rule.origin(), Class::LeftOut, reason);
@@ -129,11 +141,25 @@ impl<'s> Acls<'s> {
         context: &mut Context<'_>,
         rule: &Statement,
     ) -> Result<Condition, Error> {
+        self.assuming(context, rule, None)
+    }
+
+    /// Like [`Acls::condition`], with a fixed value for one test.
+    pub fn assuming(
+        &self,
+        context: &mut Context<'_>,
+        rule: &Statement,
+        assumed: Option<Assumed<'_>>,
+    ) -> Result<Condition, Error> {
         let first = start(rule);
         let unless = rule.word(first) == "unless";
         let is_early = rule.keyword() == "tcp-request" && rule.word(1) != "content";
         let sees_content = !is_early && !self.facts.lacks_content;
         let facts = Facts { protocol: self.facts.protocol.filter(|_| sees_content), ..self.facts };
+        // Rules on connections see the sender of a PROXY header, and rules on responses see the response's headers.
+        let sees_peer = facts.has_proxy_header && rule.word(1) == "connection";
+        let sees_client = self.facts.protocol.is_some() && !sees_peer;
+        let sees_fields = facts.is_http() && !is_one_of(rule.keyword(), RESPONSE_SET);
         let (mut alternatives, mut terms, mut negated, mut counts) = (vec![], vec![], false, false);
         let mut index = first + 1;
         while index < rule.len() {
@@ -159,11 +185,23 @@ impl<'s> Acls<'s> {
             };
             let mut tests = Vec::new();
             for &(statement, start, end) in &samples {
-                let needs_overload = self.needs_overload(statement, start, end);
-                counts |= needs_overload;
-                tests.push(match needs_overload {
-                    true => false.into(),
-                    false => sample(context, facts, statement, start, end)?,
+                let fixed =
+                    assumed.filter(|a| std::ptr::eq(a.statement, statement) && a.start == start);
+                let field = field_sample(statement.word(start)).filter(|_| sees_fields);
+                tests.push(if let Some(assumed) = fixed {
+                    assumed.holds.into()
+                } else if self.needs_overload(statement, start, end) {
+                    counts = true;
+                    false.into()
+                } else if statement.word(start) == "src" && sees_client {
+                    patterns(context, statement, start, end, "ip")?
+                        .and_then(clients)
+                        .unwrap_or(Test::UNKNOWN)
+                } else if let Some((fetch, name, method)) = field {
+                    let patterns = patterns(context, statement, start, end, method)?;
+                    patterns.and_then(|p| fields::test(fetch, name, &p)).unwrap_or(Test::UNKNOWN)
+                } else {
+                    sample(context, facts, statement, start, end)?
                 });
                 context.spend(
                     rule.place,
@@ -195,7 +233,11 @@ fn predefined(facts: Facts, name: &str) -> Test {
     match name {
         "TRUE" | "FALSE" => (name == "TRUE").into(),
         "HTTP" if facts.is_http() => true.into(),
-        _ => Test::UNKNOWN,
+        "METH_GET" if facts.is_http() => Field::Methods(vec!["GET".into(), "HEAD".into()]).test(),
+        _ => match name.strip_prefix("METH_").filter(|_| facts.is_http()) {
+            Some(method) => Field::Methods(vec![method.to_owned()]).test(),
+            None => Test::UNKNOWN,
+        },
     }
 }
 
@@ -214,7 +256,7 @@ fn sample(
     let host_method = sample
         .strip_suffix("(host)")
         .and_then(|fetch| fetch.strip_prefix("req.").unwrap_or(fetch).strip_prefix("hdr"));
-    let (is_path, mut method) = match (sample, host_method, sample.strip_prefix("path")) {
+    let (is_path, method) = match (sample, host_method, sample.strip_prefix("path")) {
         ("always_true" | "always_false", ..) => return Ok((sample == "always_true").into()),
         ("ssl_fc", ..) if protocol.is_some() && end == start + 1 => {
             return Ok(facts.is_https().into());
@@ -239,11 +281,52 @@ fn sample(
         _ => return Ok(Test::UNKNOWN),
     };
     // Any other suffix denotes a different sample or a converter.
-    if !matches!(method, "" | "_beg" | "_end" | "_dom" | "_reg") {
+    if !matches!(method, "" | "_beg" | "_end" | "_dom" | "_reg" | "_sub") {
         return Ok(Test::UNKNOWN);
     }
-    method = method.strip_prefix('_').unwrap_or(method);
-    let (mut any_case, mut patterns, mut index) = (is_lowered, Vec::new(), start + 1);
+    let found = patterns(context, statement, start, end, method.trim_start_matches('_'))?;
+    let Some(mut found) = found.filter(|found| !found.texts.is_empty()) else {
+        return Ok(Test::UNKNOWN);
+    };
+    found.any_case |= is_lowered;
+    if is_path && (found.any_case || matches!(found.method, "end" | "sub")) {
+        let is_unusable =
+            |text: &String| text.contains('%') || is_lowered && text.contains(char::is_uppercase);
+        // The sample of `url_beg` also has the query.
+        let reads_query = sample == "url_beg"
+            && (found.method != "beg" || found.texts.iter().any(|text| text.contains(['?', ':'])));
+        let regex =
+            found.regex("^", "$").filter(|_| !reads_query && !found.texts.iter().any(is_unusable));
+        return Ok(regex.map_or(Test::UNKNOWN, |regex| Field::PathPattern(regex).test()));
+    }
+    let Patterns { method, any_case, texts: mut patterns } = found;
+    // Rules ignore the port, so drop `HOST:PORT` if `HOST` is listed too.
+    let bare: HashSet<String> =
+        patterns.iter().filter(|p| !is_path && !p.contains(':')).cloned().collect();
+    patterns
+        .retain(|pattern| !pattern.rsplit_once(':').is_some_and(|(name, _)| bare.contains(name)));
+    let test = |pattern: &String| {
+        // Rules compare the decoded path and the lower-case host, so they cannot match `%` or capital letters.
+        let needs_capitals =
+            (is_lowered || !is_path && !any_case) && pattern.contains(char::is_uppercase);
+        match is_path {
+            _ if needs_capitals || pattern.contains('%') => Test::UNKNOWN,
+            true => path(method, pattern),
+            false => host(method, pattern, port),
+        }
+    };
+    Ok(Test::Any(patterns.iter().map(test).collect()))
+}
+
+/// Reads the flags and patterns after the sample at `start`. Returns `None` if some patterns are not known.
+fn patterns<'p>(
+    context: &mut Context<'_>,
+    statement: &'p Statement,
+    start: usize,
+    end: usize,
+    mut method: &'p str,
+) -> Result<Option<Patterns<'p>>, Error> {
+    let (mut any_case, mut patterns, mut index) = (false, Vec::new(), start + 1);
     while index < end {
         match statement.word(index) {
             "-i" => any_case = true,
@@ -256,40 +339,45 @@ fn sample(
                 index += 1;
                 let files = context.include(statement, index, statement.place.file, 0, "")?;
                 if files.is_empty() {
-                    return Ok(Test::UNKNOWN);
+                    return Ok(None);
                 }
                 let lines = files.iter().flat_map(|file| file.text.lines()).map(str::trim);
                 patterns.extend(
                     lines.filter(|l| !l.is_empty() && !l.starts_with('#')).map(String::from),
                 );
             }
-            flag if flag.starts_with('-') => return Ok(Test::UNKNOWN),
+            flag if flag.starts_with('-') => return Ok(None),
             pattern => patterns.push(pattern.to_owned()),
         }
         index += 1;
     }
-    if patterns.is_empty() {
-        return Ok(Test::UNKNOWN);
-    }
-    // Rules ignore the port, so drop `HOST:PORT` if `HOST` is listed too.
-    let bare: HashSet<String> =
-        patterns.iter().filter(|p| !is_path && !p.contains(':')).cloned().collect();
-    patterns
-        .retain(|pattern| !pattern.rsplit_once(':').is_some_and(|(name, _)| bare.contains(name)));
-    let test = |pattern: &String| {
-        let has_variable = method != "reg" && pattern.contains('$') || pattern.contains("${");
-        // Rules compare the decoded path and the lower-case host, so they cannot match `%` or capital letters.
-        let needs_capitals =
-            (is_lowered || !is_path && !any_case) && pattern.contains(char::is_uppercase);
-        match is_path {
-            _ if has_variable || needs_capitals || pattern.contains('%') => Test::UNKNOWN,
-            true => path(method, pattern),
-            false => host(method, pattern, port),
-        }
+    let has_variable = |text: &String| {
+        let mut after = text.split('$').skip(1);
+        after.any(|rest| {
+            method != "reg" || rest.starts_with(|c: char| c.is_alphabetic() || "{_".contains(c))
+        })
     };
-    let test = Test::Any(patterns.iter().map(test).collect());
-    // With case-insensitive matching, a path that differs only in case may belong to any cell.
-    Ok(if is_path && any_case { Test::Any(vec![test, Test::UNKNOWN]) } else { test })
+    Ok((!patterns.iter().any(has_variable)).then_some(Patterns {
+        method,
+        any_case,
+        texts: patterns,
+    }))
+}
+
+/// Splits a sample such as `hdr_beg(Accept)` into one of [`fields::FETCHES`], the name and the kind of comparison.
+fn field_sample(sample: &str) -> Option<(&str, &str, &str)> {
+    let sample = sample.strip_prefix("req.").unwrap_or(sample);
+    let (fetch, name) =
+        sample.strip_suffix(')').and_then(|s| s.split_once('(')).unwrap_or((sample, ""));
+    let split = fetch.split_once('_').filter(|(_, method)| is_one_of(method, "beg end sub reg"));
+    let (fetch, method) = split.unwrap_or((fetch, ""));
+    (is_one_of(fetch, fields::FETCHES) && !name.eq_ignore_ascii_case("host"))
+        .then_some((fetch, name, method))
+}
+
+fn clients(patterns: Patterns<'_>) -> Option<Test> {
+    let prefixes = patterns.texts.iter().map(|text| values::prefix(text)).collect::<Option<_>>()?;
+    (patterns.method == "ip").then(|| Field::Clients(super::access::with_mapped(prefixes)).test())
 }
 
 fn path(method: &str, pattern: &str) -> Test {

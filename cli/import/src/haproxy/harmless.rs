@@ -24,7 +24,8 @@ pub const SECTIONS: &[Explanation] = &[
         Class::LeftOut,
         "obtain the certificates with `holdfast certificate add NAME --acme HOSTS`",
     ),
-    ("userlist cache http-errors fcgi-app", Class::LeftOut, HTTP_REASON),
+    ("userlist", Class::NotNeeded, "proxies read users from the file that `basic-auth` names"),
+    ("cache http-errors fcgi-app", Class::LeftOut, HTTP_REASON),
     ("program", Class::LeftOut, "directors start no other programs"),
 ];
 

@@ -1,16 +1,17 @@
-//! Translates the timeouts, cookies, compression and logging of proxies in HTTP mode.
+//! Translates the timeouts, retries, error pages, cookies, compression and logging of proxies in HTTP mode.
+
+use std::collections::BTreeMap;
 
 use holdfast_schema::config::{
-    AccessLog, CookieMode, HttpOptions, ListenerProtocol, ListenerSpec, LogFormat,
+    AccessLog, CookieMode, HttpOptions, LogFormat, NumberSet, RuleSpec, SameSite,
 };
 
 use super::proxy::Proxy;
 use crate::Class;
 use crate::context::Context;
-use crate::model::{FORWARDED_REASON, GZIP_REASON, Service};
-use crate::routing::is_valid;
+use crate::model::{FORWARDED_REASON, GZIP_REASON, RETRY_REASON, Service, accepts};
 use crate::statement::Statement;
-use crate::values::{millis, seconds};
+use crate::values::{error_statuses, millis, seconds};
 
 impl<'s> Proxy<'s> {
     /// Returns the effective statement `KEYWORD ARGUMENT ...`, or `None` if there is none or a later `no` cancels it.
@@ -29,6 +30,55 @@ impl<'s> Proxy<'s> {
     }
 }
 
+/// The settings of the rules that forward to one backend.
+#[derive(Default)]
+pub struct Forwarding {
+    /// The values of `idle-timeout`, `response-timeout` and `connect-timeout`.
+    timeouts: [Option<u32>; 3],
+    retry_status: Option<NumberSet>,
+    pub error_pages: Vec<String>,
+}
+
+impl Forwarding {
+    pub fn apply(&self, rule: &mut RuleSpec) {
+        [rule.idle_timeout_ms, rule.response_timeout_ms, rule.connect_timeout_ms] = self.timeouts;
+        rule.request.retry_status.clone_from(&self.retry_status);
+        rule.request.error_pages.clone_from(&self.error_pages);
+    }
+}
+
+pub fn of_backend(context: &mut Context<'_>, front: &Proxy<'_>, back: &Proxy<'_>) -> Forwarding {
+    let server = back.timeout("server");
+    let idle = front.timeout("client").max(server).max(back.timeout("tunnel"));
+    let retry = back.setting("retry-on", "").filter(|_| !matches!(back.retries, Some((0, _))));
+    let retry_status = retry.and_then(|statement| {
+        context.explain(statement, Class::Approximated, RETRY_REASON);
+        let codes = |word| if word == "all-retryable-errors" { "500 502 503 504" } else { word };
+        error_statuses(statement.words_from(1).flat_map(|word| codes(word).split(' ')))
+    });
+    Forwarding {
+        timeouts: [idle, server, back.timeout("connect")],
+        retry_status,
+        error_pages: error_pages(context, back),
+    }
+}
+
+/// Translates `errorfile STATUS FILE`, except for the distribution's pages, which only repeat the status.
+fn error_pages(context: &mut Context<'_>, proxy: &Proxy<'_>) -> Vec<String> {
+    let all = proxy.sections.iter().flat_map(|section| section.all("errorfile"));
+    let effective: BTreeMap<_, _> = all.map(|statement| (statement.word(1), statement)).collect();
+    let page = |(code, statement): (&str, &Statement)| {
+        let (code, file) = (error_statuses([code].into_iter())?, statement.word(2));
+        let is_page = file.ends_with(".http") || file.ends_with(".html");
+        (is_page && file != format!("/etc/haproxy/errors/{code}.http")).then(|| {
+            statement.take_all();
+            let task = format!("copy {file}, without its status line and headers,");
+            format!("{code}: {}", context.proxy_file(&statement.origin(), file, ".html", &task))
+        })
+    };
+    effective.into_iter().filter_map(page).collect()
+}
+
 /// Applies the settings of a frontend and its backends. Where the backends differ, the first backend takes precedence.
 pub fn read(
     context: &mut Context<'_>,
@@ -36,21 +86,20 @@ pub fn read(
     backends: &[&Proxy<'_>],
     service: &mut Service,
 ) {
-    let mut longest = |name: &str| {
-        let values: Vec<_> = backends.iter().map(|backend| backend.timeout(name)).collect();
-        let longest = values.iter().copied().max().flatten();
-        let shorter = backends.iter().zip(values).filter(|(_, value)| *value != longest);
-        for statement in shorter.filter_map(|(backend, _)| backend.setting("timeout", name)) {
-            let reason = "the listener has the longest value among its backends";
-            context.note(&statement.origin(), Class::Approximated, reason);
-        }
-        longest
-    };
-    let (server, tunnel, connect) = (longest("server"), longest("tunnel"), longest("connect"));
-    service.tcp_idle_ms = front.timeout("client").max(server).max(tunnel);
+    service.tcp_idle_ms = service.tcp_idle_ms.or(front.timeout("client"));
     let http = &mut service.options.http;
-    http.response_timeout_ms = server.filter(|_| server != service.tcp_idle_ms);
-    http.connect_timeout_ms = connect.filter(|millis| *millis != http.connect_timeout_ms());
+    http.connect_timeout_ms.take_if(|ms| *ms == HttpOptions::default().connect_timeout_ms());
+    for page in error_pages(context, front) {
+        let pages = &mut http.request.error_pages;
+        if pages.iter().all(|other| other.split(':').next() != page.split(':').next()) {
+            pages.push(page);
+        }
+    }
+    if let Some(statement) = front.setting("unique-id-header", "")
+        && set_header(http, statement.word(1), "{request-id}")
+    {
+        context.explain(statement, Class::Approximated, "the ID has 32 random hexadecimal digits");
+    }
     http.header_timeout_ms =
         front.timeout("http-request").filter(|ms| *ms != http.header_timeout_ms());
 
@@ -75,10 +124,18 @@ pub fn read(
         }
         match proxy.setting("option", "forwardfor") {
             Some(statement) if statement.words_from(2).any(|word| word == "header") => {
-                let reason = "proxies send the client's address only in X-Forwarded-For, and remove this header";
-                context.explain(statement, Class::LeftOut, reason);
                 let name = statement.words_from(2).skip_while(|word| *word != "header").nth(1);
-                remove_header(http, name.unwrap_or_default());
+                let (class, reason) = match set_header(http, name.unwrap_or_default(), "{client}") {
+                    true => (
+                        Class::Approximated,
+                        "the header is replaced in every request of the listener",
+                    ),
+                    false => (
+                        Class::LeftOut,
+                        "the listener cannot set this header, or sets it to another value",
+                    ),
+                };
+                context.explain(statement, class, reason);
             }
             Some(statement) if statement.len() > 2 => {
                 let reason = "proxies set X-Forwarded-For in every request, without exceptions";
@@ -102,27 +159,23 @@ pub fn read(
     }
 }
 
-/// Whether an HTTP listener accepts these settings.
-fn accepts(http: HttpOptions) -> bool {
-    let mut listener = ListenerSpec { protocol: ListenerProtocol::Http, ..Default::default() };
-    listener.options.http = http;
-    is_valid(&listener)
-}
-
-fn remove_header(http: &mut HttpOptions, name: &str) {
-    let remove_request_headers = vec![name.to_owned()];
-    let is_new = |list: &[String]| {
-        !list
-            .iter()
-            .any(|item| item.split(':').next().is_some_and(|old| old.eq_ignore_ascii_case(name)))
-    };
-    if !name.eq_ignore_ascii_case("x-forwarded-for")
-        && is_new(&http.remove_request_headers)
-        && is_new(&http.set_request_headers)
-        && accepts(HttpOptions { remove_request_headers, ..Default::default() })
+/// Sets a request header for the whole listener. Returns false if that is impossible.
+fn set_header(http: &mut HttpOptions, name: &str, value: &str) -> bool {
+    let line = format!("{name}: {value}");
+    let has_name =
+        |item: &String| item.split(':').next().is_some_and(|old| old.eq_ignore_ascii_case(name));
+    if !http.set_request_headers.iter().any(has_name)
+        && !name.contains(':')
+        && accepts(HttpOptions { set_request_headers: vec![line.clone()], ..Default::default() })
     {
-        http.remove_request_headers.push(name.to_owned());
+        // haproxy adds the header after its rules have removed the client's.
+        let of_rules = http.rules.iter_mut().map(|rule| &mut rule.remove_request_headers);
+        of_rules
+            .chain([&mut http.remove_request_headers])
+            .for_each(|list| list.retain(|old| !has_name(old)));
+        http.set_request_headers.push(line.clone());
     }
+    http.set_request_headers.contains(&line)
 }
 
 /// Translates `cookie NAME MODE ...`. Returns false if it has no equivalent.
@@ -149,6 +202,14 @@ fn cookie(context: &mut Context<'_>, statement: &Statement, http: &mut HttpOptio
     (http.cookie, http.cookie_name) = (cookie, cookie_name);
     let lifetime = position("maxlife").and_then(|at| seconds(statement.word(at + 1)));
     http.cookie_lifetime_ms = lifetime.filter(|_| mode == CookieMode::Insert);
+    let same_site = |word: &str| match word.to_ascii_lowercase().split_once("samesite=")?.1 {
+        "strict" => Some(SameSite::Strict),
+        "lax" => Some(SameSite::Lax),
+        "none" => Some(SameSite::None),
+        _ => None,
+    };
+    http.cookie_same_site =
+        statement.words_from(2).find_map(same_site).filter(|_| mode == CookieMode::Insert);
     if let Some(at) = position("domain") {
         context.explain_words(
             statement,

@@ -7,6 +7,8 @@ mod binds;
 mod checks;
 mod conditions;
 mod dialogue;
+mod fields;
+mod guards;
 mod harmless;
 mod http_settings;
 mod proxied;
@@ -112,8 +114,10 @@ fn frontend<'s>(
 ) -> Result<(), Error> {
     let Entry { section, proxy, .. } = front;
     let kind = proxied::kind(front, file);
-    let binds =
-        binds::read(context, section, kind == Some(ListenerProtocol::Http), &mut model.reserved);
+    let mut backends = front.choices().filter_map(|choice| file.backends.get(choice.word(1)));
+    let decrypts_tcp = kind.is_none() && backends.all(|(_, backend)| !backend.tls);
+    let terminates = decrypts_tcp || kind == Some(ListenerProtocol::Http);
+    let binds = binds::read(context, section, kind.is_some(), terminates, &mut model.reserved);
     if binds.is_empty() && section.keyword() == "frontend" {
         context.explain(section, Class::LeftOut, "has no valid `bind`");
     }
@@ -128,7 +132,8 @@ fn frontend<'s>(
     for bind in &binds {
         for front in &bind.fronts {
             let port = front.ports.only().filter(|_| tests_port);
-            let key = (kind.map(|_| bind.statement.place.line), bind.is_closed, port);
+            let is_proxied = kind.is_some() || decrypts_tcp && front.tls;
+            let key = (is_proxied.then_some(bind.statement.place.line), bind.is_closed, port);
             let position = *positions.entry(key).or_insert(shares.len());
             if position == shares.len() {
                 shares.push((bind, Vec::new()));
@@ -148,9 +153,13 @@ fn frontend<'s>(
         let is_https = first.tls && kind == Some(ListenerProtocol::Http);
         let facts = Facts {
             protocol: if is_https { Some(ListenerProtocol::Https) } else { kind },
-            port: first.ports.only().filter(|_| fronts.iter().all(|f| f.ports == first.ports)),
+            // A PROXY header replaces the destination port.
+            port: first.ports.only().filter(|_| {
+                !bind.has_proxy_header && fronts.iter().all(|f| f.ports == first.ports)
+            }),
             lacks_content,
             is_backend: false,
+            has_proxy_header: bind.has_proxy_header,
         };
         let mut service = Service::new(section.origin(), section.word(1), 0);
         (service.fronts, service.protocol) = (fronts, facts.protocol);
@@ -170,6 +179,19 @@ fn frontend<'s>(
             );
             model.reserved.append(&mut service.fronts);
             continue;
+        }
+        if decrypts_tcp && service.fronts[0].tls {
+            service.terminate_tls(context);
+            if tls::terminate(context, file.sections, bind.statement, &mut service) {
+                service.close(
+                    context,
+                    &bind.statement.origin(),
+                    "the listener would accept more client certificates",
+                );
+            }
+        }
+        if bind.has_proxy_header {
+            access::accept_proxy(context, bind.statement, &mut service);
         }
         model.services.push(service);
     }

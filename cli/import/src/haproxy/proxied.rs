@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_schema::config::{ClientAddress, ListenerProtocol, Scheduler};
 
 use super::conditions::{self, Acls, Facts, SERVER_NAME};
-use super::requests::{Steps, truth};
+use super::requests::Steps;
 use super::servers::Backend;
-use super::{Entry, File, access, http_settings, proxy, sticking};
+use super::{Entry, File, access, http_settings, proxy};
 use crate::context::Context;
 use crate::model::Service;
 use crate::routing::{self, Cell, Cells, Outcome, Test, Truth, status};
@@ -72,7 +72,8 @@ pub fn translate<'s>(
     }
 
     let mut in_lists = access::read(context, &front.proxy.sections, file.tables, facts, service)?;
-    let mut steps = Vec::new();
+    in_lists.extend(access::set_source(context, &front.proxy.sections, &acls, service)?);
+    let (mut steps, mut settings) = (Vec::new(), Vec::new());
     for (back, _) in &used {
         context.spend(front.section.place, back.proxy.words())?;
         let sections = if std::ptr::eq(*back, front) { &[][..] } else { &back.proxy.sections };
@@ -96,10 +97,21 @@ pub fn translate<'s>(
         }
         let sections = if facts.is_http() { sections } else { &[] };
         let listed = if used.len() == 1 { &in_lists } else { &BTreeSet::new() };
-        steps.push(Steps::read(context, sections, facts.of_backend(), listed, &mut cells)?);
+        steps.push(Steps::read(
+            context,
+            sections,
+            file.tables,
+            facts.of_backend(),
+            listed,
+            &mut cells,
+        )?);
+        settings.push(match facts.is_http() {
+            true => http_settings::of_backend(context, &front.proxy, &back.proxy),
+            false => Default::default(),
+        });
     }
     let sections = if facts.is_http() { &front.proxy.sections[..] } else { &[] };
-    let own = Steps::read(context, sections, facts, &in_lists, &mut cells)?;
+    let own = Steps::read(context, sections, file.tables, facts, &in_lists, &mut cells)?;
 
     let restricts = |index: usize| steps[index].restricts() || !used[index].1.is_open;
     let closers = RefCell::new(BTreeMap::new());
@@ -113,13 +125,18 @@ pub fn translate<'s>(
             Some(index) if steps[index].request(cell, &mut outcome) => {}
             Some(index) if used[index].1.has_servers || !facts.is_http() => {
                 outcome.forward(used[index].1.pool);
+                settings[index].apply(&mut outcome.rule);
                 steps[index].response(cell, &mut outcome);
                 own.response(cell, &mut outcome);
             }
-            _ if facts.is_http() => outcome.answer(&status(503)),
+            chosen if facts.is_http() => {
+                outcome.answer(&status(503));
+                outcome.rule.request.error_pages =
+                    chosen.map(|index| settings[index].error_pages.clone()).unwrap_or_default();
+            }
             _ => {}
         }
-        if !facts.is_http() {
+        if !facts.is_http() && !cell.assumptions.is_some_and(|known| known.are_incomplete()) {
             closers.borrow_mut().extend(outcome.closed_by.drain(..).map(|rule| (rule.place, rule)));
         }
         outcome
@@ -166,7 +183,7 @@ fn choose<'s>(
     let restricts = |route: &Route<'_>| route.target.is_none_or(|index| restricted[index]);
     let (mut chosen, mut undecided) = (None, Vec::new());
     for (position, route) in routes.iter().enumerate() {
-        let truth = truth(&route.test, cell, outcome);
+        let truth = route.test.after(outcome, cell);
         // A host that merely contains a domain, such as `example.com.test`, may reach a different backend than in
         // haproxy. Close the cell only if such a request would evade a restriction.
         let evades = match truth {
@@ -206,11 +223,10 @@ fn shared_settings(
     };
     let schedulers: Vec<Scheduler> = used.iter().map(|(entry, _)| scheduler(entry)).collect();
     let Some((first, main)) = used.first() else { return };
-    service.options.scheduler = schedulers[0];
+    // With `first`, the other backends would use only one server each.
+    service.options.scheduler =
+        schedulers.iter().copied().find(|s| *s != Scheduler::First).unwrap_or(Scheduler::First);
     for ((entry, backend), scheduler) in used.iter().zip(schedulers) {
-        for rule in sticking::shared_rules(entry.section) {
-            service.close(context, &rule.origin(), sticking::SHARED_CAUSE);
-        }
         if !facts.is_http() && entry.proxy.http {
             service.close(
                 context,
@@ -224,7 +240,7 @@ fn shared_settings(
         }
         let mut note = |class, reason: &str| context.note(&entry.section.origin(), class, reason);
         if scheduler != service.options.scheduler {
-            note(Class::Approximated, "gets the scheduler of its listener's default backend");
+            note(Class::Approximated, "gets the scheduler of another backend of its listener");
         }
         if backend.resets_dead {
             note(Class::LeftOut, "proxies do not end connections for `on-marked-down`");

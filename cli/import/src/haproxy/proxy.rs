@@ -29,8 +29,6 @@ pub struct Proxy<'s> {
     /// Whether a condition tests the port to which the client has connected.
     pub tests_port: bool,
     pub scheduler: Option<Scheduler>,
-    /// Whether the scheduler is `first`, which fills the servers in order.
-    pub fills_in_order: bool,
     pub max_connections: Option<u32>,
     pub rate_limit: Option<u32>,
     pub retries: Option<(u32, &'s Statement)>,
@@ -153,7 +151,6 @@ impl<'s> Proxy<'s> {
 
     fn balance(&mut self, context: &mut Context<'_>, statement: &Statement) {
         let algorithm = statement.take(1);
-        self.fills_in_order = algorithm == "first";
         let (scheduler, difference) = match algorithm {
             "" | "roundrobin" | "static-rr" => (Scheduler::RoundRobin, None),
             "leastconn" => (Scheduler::LeastConnections, None),
@@ -161,7 +158,7 @@ impl<'s> Proxy<'s> {
             "hash" if statement.value(2, |sample| (sample == "src").then_some(())).is_some() => {
                 (Scheduler::SourceHash, None)
             }
-            "first" => (Scheduler::LeastConnections, None),
+            "first" => (Scheduler::First, None),
             _ if algorithm.starts_with("random") => (
                 Scheduler::Maglev,
                 Some((Class::Approximated, "became `maglev`, which hashes address and port")),

@@ -1,17 +1,19 @@
 //! Translates the rules of a proxy that refuse, redirect, answer or change HTTP requests and responses.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
-use holdfast_schema::config::{RuleSpec, split_header};
+use holdfast_schema::config::{RequestOptions, RuleSpec};
 
-use super::conditions::{self, Acls, Condition, Facts};
+use super::conditions::{self, Acls, Assumed, Condition, Facts};
+use super::guards::{self, Guard};
 use super::harmless;
 use crate::context::Context;
 use crate::model::{
     CREDENTIAL_REASON, FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, REWRITE_REASON,
     UNKNOWN_CAUSE,
 };
-use crate::routing::{self, Cell, Cells, Edit, Outcome, Test, Truth, status};
+use crate::routing::patterns::literal_start;
+use crate::routing::{self, Cell, Cells, Edit, Outcome, Rewrite, Test, Truth, status};
 use crate::statement::{Place, Statement, is_one_of};
 use crate::{Class, Error};
 
@@ -27,33 +29,36 @@ const REQUEST_SETS: [(&str, &str); 9] = [
     ("req*", "*"),
     ("redirect", "*"),
 ];
-const RESPONSE_SET: &str = "http-response http-after-response rsp*";
+pub const RESPONSE_SET: &str = "http-response http-after-response rsp*";
 
 /// The URI of the statistics page, which every `stats` statement enables, in a section without `stats uri`.
 const STATS_URI: &str = "/haproxy?stats";
 
-enum Action {
+enum Action<'s> {
     /// Skips the remaining rules of the set.
     Allow,
     Answer(Box<RuleSpec>),
     /// An action that may refuse the request, and that has no equivalent.
     Close,
-    /// A path rewrite. Without it, clients may reach other resources on the servers.
-    Rewrite,
+    /// A rewrite, and the test for the paths that it changes.
+    Rewrite(Test, Rewrite<'s>),
+    /// The keys of a [`Guard`].
+    Guard(Box<RequestOptions>),
     Edit(Edit),
 }
 
 struct Step<'s> {
     statement: &'s Statement,
     test: Test,
-    action: Action,
+    action: Action<'s>,
 }
 
 impl Step<'_> {
     fn restricts(&self) -> bool {
         match &self.action {
-            Action::Answer(_) | Action::Close => true,
-            Action::Allow | Action::Rewrite | Action::Edit(_) => false,
+            Action::Answer(_) | Action::Close | Action::Rewrite(..) => true,
+            Action::Guard(options) => options.rate().is_none(),
+            Action::Allow | Action::Edit(_) => false,
         }
     }
 }
@@ -69,6 +74,7 @@ impl<'s> Steps<'s> {
     pub fn read(
         context: &mut Context<'_>,
         sections: &[&'s Statement],
+        tables: &HashMap<&str, &'s Statement>,
         facts: Facts,
         in_lists: &BTreeSet<Place>,
         cells: &mut Cells,
@@ -84,14 +90,17 @@ impl<'s> Steps<'s> {
                     if facts.is_backend && is_for_frontend {
                         continue;
                     }
-                    let Some(action) = action(context, statement, facts) else { continue };
                     let is_listed = in_lists.contains(&statement.place);
-                    if is_listed && !matches!(action, Action::Allow) {
+                    if is_listed && statement.word(1) != "allow" && statement.word(2) != "accept" {
                         continue;
                     }
+                    let Some(action) = action(context, statement, facts) else { continue };
+                    let guard = guards::find(context, sections, tables, &acls, statement);
                     let condition = match uri_test(statement) {
                         Some(test) => Condition { test, counts: false },
-                        None => acls.condition(context, statement)?,
+                        None => {
+                            acls.assuming(context, statement, guard.as_ref().map(|g| g.passing))?
+                        }
                     };
                     if !is_listed {
                         condition.note(context, statement);
@@ -100,15 +109,28 @@ impl<'s> Steps<'s> {
                     (conditions::start(statement)..statement.len())
                         .for_each(|at| _ = statement.take(at));
                     cells.add(&condition.test);
-                    if let Action::Edit(edit) = &action {
-                        cells.edits += edit.size();
+                    let mut test = condition.test;
+                    match &action {
+                        Action::Edit(edit) => cells.edits += edit.size(),
+                        Action::Rewrite(paths, rewrite) => {
+                            cells.add(paths);
+                            rewrite.add_cells(cells);
+                            test = Test::All(vec![test, paths.clone()]);
+                        }
+                        _ => {}
                     }
-                    steps.push(Step { statement, test: condition.test, action });
+                    steps.push(Step { statement, test, action });
+                    // The guard applies wherever the rule would refuse a request that fails it.
+                    if let Some(Guard { passing, options }) = guard {
+                        let failing = Assumed { holds: !passing.holds, ..passing };
+                        let test = acls.assuming(context, statement, Some(failing))?.test;
+                        steps.push(Step { statement, test, action: Action::Guard(options.into()) });
+                    }
                 }
                 let last_restriction = steps.iter().rposition(Step::restricts).unwrap_or(0);
                 for step in steps[..last_restriction]
                     .iter()
-                    .filter(|s| in_lists.contains(&s.statement.place))
+                    .filter(|s| in_lists.contains(&s.statement.place) && s.test.has_unknown_part())
                 {
                     let reason =
                         "does not exempt its clients from the later rules on hosts and paths";
@@ -120,7 +142,7 @@ impl<'s> Steps<'s> {
         Ok(Steps { requests, responses: read((RESPONSE_SET, "*"))? })
     }
 
-    /// Whether the rules may refuse a request.
+    /// Whether the rules may refuse a request or change its path.
     pub fn restricts(&self) -> bool {
         self.requests.iter().flatten().any(Step::restricts)
     }
@@ -159,21 +181,16 @@ fn uri_test(statement: &Statement) -> Option<Test> {
     })
 }
 
-/// Evaluates a test for a cell. A host test is unknown if `outcome` has replaced the `Host` header.
-pub fn truth(test: &Test, cell: &Cell<'_>, outcome: &Outcome<'_>) -> Truth {
-    let sets_host = |line: &String| {
-        split_header(line).is_some_and(|(name, _)| name.eq_ignore_ascii_case("host"))
-    };
-    match outcome.rule.set_request_headers.iter().any(sets_host) && test.has_host() {
-        true => Truth::Unknown,
-        false => test.at(cell),
-    }
+/// Whether a text has a variable whose value an earlier rule has changed. Variables describe the client's request.
+fn is_outdated(text: &Option<String>, outcome: &Outcome<'_>) -> bool {
+    let has = |variable| text.as_ref().is_some_and(|text| text.contains(variable));
+    has("{host}") && outcome.edits("host") || has("{path}") && outcome.rewrite.is_some()
 }
 
 /// Applies one set of rules. Returns true if a rule answers the requests.
 fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bool {
     for (index, step) in steps.iter().enumerate() {
-        let truth = truth(&step.test, cell, outcome);
+        let truth = step.test.after(outcome, cell);
         match &step.action {
             _ if truth == Truth::No => {}
             Action::Allow if truth.holds() => {
@@ -182,11 +199,32 @@ fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bo
                 }
                 return false;
             }
+            // The requests that this rule admits would keep their path.
+            Action::Allow
+                if steps[index..].iter().any(|s| matches!(s.action, Action::Rewrite(..))) =>
+            {
+                outcome.closed_by.push(step.statement)
+            }
+            Action::Answer(answer) if is_outdated(&answer.redirect, outcome) => {
+                outcome.closed_by.push(step.statement)
+            }
+            Action::Edit(edit) if is_outdated(&edit.value, outcome) => {
+                outcome.closed_by.push(step.statement)
+            }
+            Action::Rewrite(_, rewrite) if truth == Truth::Yes => {
+                outcome.rewrite = Some(rewrite.clone())
+            }
+            Action::Guard(options) => {
+                let is_applied = truth.holds() && guards::apply(options, outcome);
+                outcome
+                    .closed_by
+                    .extend((!is_applied && step.restricts()).then_some(step.statement));
+            }
             Action::Answer(answer) if truth.holds() => {
                 outcome.answer(answer);
                 return true;
             }
-            Action::Answer(_) | Action::Close | Action::Rewrite => {
+            Action::Answer(_) | Action::Close | Action::Rewrite(..) => {
                 outcome.closed_by.push(step.statement)
             }
             Action::Edit(edit) if truth.holds() => outcome.edit(edit),
@@ -206,7 +244,7 @@ fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bo
 }
 
 /// Translates the action of a rule. Returns `None` for a harmless action that has no translation.
-fn action(context: &mut Context<'_>, rule: &Statement, facts: Facts) -> Option<Action> {
+fn action<'s>(context: &mut Context<'_>, rule: &'s Statement, facts: Facts) -> Option<Action<'s>> {
     let (keyword, end) = (rule.keyword(), conditions::start(rule));
     let in_response = is_one_of(keyword, RESPONSE_SET);
     let at = match keyword {
@@ -231,9 +269,15 @@ fn action(context: &mut Context<'_>, rule: &Statement, facts: Facts) -> Option<A
             }
             Action::Answer(status(code.unwrap_or(403)).into())
         }
-        "auth" => return close("proxies do not authenticate users, except by client certificates"),
+        "auth" => Action::Close,
         "set-path" | "set-pathq" | "set-uri" | "replace-path" | "replace-pathq" | "replace-uri" => {
-            return close(REWRITE_REASON).and(Some(Action::Rewrite));
+            let Some((paths, rewrite)) = rewrite(rule) else { return close(REWRITE_REASON) };
+            context.explain(
+                rule,
+                Class::Approximated,
+                "proxies also change the prefix back in redirects and cookies",
+            );
+            Action::Rewrite(paths, rewrite)
         }
         "monitor-uri" => {
             rule.take(1);
@@ -283,6 +327,49 @@ fn action(context: &mut Context<'_>, rule: &Statement, facts: Facts) -> Option<A
     Some(action)
 }
 
+/// Translates a rule that adds, removes or replaces a prefix of the path.
+fn rewrite(rule: &Statement) -> Option<(Test, Rewrite<'_>)> {
+    let value = rule.word(2);
+    let rewrite = match (rule.word(1), value.strip_suffix("%[path]")) {
+        ("replace-path", _) => return Rewrite::of_pattern(rule, value, rule.word(3), '\\'),
+        ("set-path", Some(prefix)) => Rewrite::new(rule, "/", &format!("{prefix}/"))?,
+        ("set-path", None) => {
+            let arguments = value.strip_prefix("%[path,regsub(^")?.strip_suffix(")]")?;
+            let (from, rest) = literal_start(arguments);
+            let to =
+                rest.strip_prefix(',').or(rest.strip_prefix("/?,").filter(|to| to.ends_with('/')));
+            Rewrite::new(rule, &from, to.filter(|to| !to.contains([',', ')', '"', '\'']))?)?
+        }
+        _ => return None,
+    };
+    Some((rewrite.test(), rewrite))
+}
+
+/// Translates a text in haproxy's log format.
+fn template(text: &str, facts: Facts) -> Option<String> {
+    let port = facts.port.map_or("{port}".to_owned(), |port| port.to_string());
+    let known = [
+        ("[src]", "{client}"),
+        ("ci", "{client}"),
+        ("[src_port]", "{client-port}"),
+        ("cp", "{client-port}"),
+        ("[dst_port]", &port),
+        ("fp", &port),
+        ("[hdr(host)]", "{host}"),
+        ("[req.hdr(host)]", "{host}"),
+        ("[hdr(Host)]", "{host}"),
+        ("[req.hdr(Host)]", "{host}"),
+        ("[capture.req.uri]", "{path}{query}"),
+        ("[pathq]", "{path}{query}"),
+        ("[path]", "{path}"),
+        ("[ssl_fc]", if facts.is_https() { "1" } else { "0" }),
+        ("[ssl_fc,iif(https,http)]", if facts.is_https() { "https" } else { "http" }),
+        ("[unique-id]", "{request-id}"),
+        ("ID", "{request-id}"),
+    ];
+    routing::template(text, '%', &known)
+}
+
 /// The header that a rule such as `reqidel ^Name:` removes.
 fn deleted_header(rule: &Statement) -> Option<&str> {
     let name = rule.word(1).strip_prefix('^')?.trim_end_matches(".*").trim_end_matches([':', ' ']);
@@ -298,18 +385,9 @@ fn redirect(
     facts: Facts,
 ) -> Option<RuleSpec> {
     let at = (at..rule.len()).find(|at| is_one_of(rule.word(*at), "location prefix scheme"))?;
-    let mut text = rule.option(at, Some).filter(|text| !text.contains(['{', '}']))?.to_owned();
-    for (sample, placeholder) in [
-        ("%[hdr(host)]", "{host}"),
-        ("%[req.hdr(host)]", "{host}"),
-        ("%[hdr(Host)]", "{host}"),
-        ("%[req.hdr(Host)]", "{host}"),
-        ("%[capture.req.uri]", "{path}{query}"),
-        ("%[pathq]", "{path}{query}"),
-        ("%[path]", "{path}"),
-    ] {
-        text = text.replace(sample, placeholder);
-    }
+    let text = rule.option(at, Some).filter(|text| !text.contains(['{', '}']))?;
+    // A target without variables may have percent-encoded characters.
+    let text = template(text, facts).unwrap_or_else(|| text.to_owned());
     let query = drop_query.map_or("{query}", |at| &rule.take(at)[..0]);
     let target = match (rule.word(at), text.as_str()) {
         ("location", _) => text,
@@ -327,7 +405,7 @@ fn edit(
     in_response: bool,
     name: &str,
     value: Option<&str>,
-) -> Option<Action> {
+) -> Option<Action<'static>> {
     let scheme = if facts.is_https() { "https" } else { "http" };
     let is_automatic = match (name.to_ascii_lowercase().as_str(), value.unwrap_or_default()) {
         ("x-forwarded-for", "%[src]" | "%ci") => true,
@@ -339,14 +417,9 @@ fn edit(
         context.explain(rule, Class::NotNeeded, FORWARDED_REASON);
         return None;
     }
-    let port = facts.port.map(|port| port.to_string());
-    let literal = value.map(|value| match value {
-        "%[dst_port]" | "%fp" => port.as_deref(),
-        _ => Some(value).filter(|value| !value.contains('%')),
-    });
-    let exact = match literal {
+    let exact = match value.map(|value| template(value, facts)) {
         Some(None) => None,
-        value => Edit::new(in_response, name, value.flatten()),
+        value => Edit::new(in_response, name, value.flatten().as_deref()),
     };
     // Close the rule, because `Host` selects the virtual host on the server, and later rules may test it.
     if exact.is_none() && !in_response && name.eq_ignore_ascii_case("host") {

@@ -1,16 +1,18 @@
 //! Reads the servers of a `backend` or `listen` section.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
+use std::rc::Rc;
 
-use holdfast_schema::config::{CheckProxyHeader, CheckType, ClientAddress, HealthSpec};
+use holdfast_schema::config::{CheckProxyHeader, CheckType, ClientAddress, HealthSpec, Scheduler};
 
 use super::proxy::{Proxy, endpoint};
-use super::{checks, tls};
+use super::{checks, sticking, tls};
 use crate::context::Context;
 use crate::model::{
     CHECK_CAUSE, CIPHERS_REASON, PROCESS_REASON, Pool, Server, UNKNOWN_CAUSE, check_count,
 };
-use crate::statement::{Statement, is_one_of};
+use crate::statement::{Origin, Statement, is_one_of};
 use crate::values::{self, millis, number};
 use crate::{Class, Error};
 
@@ -57,9 +59,10 @@ const HARMLESS: &[(&str, bool, Class, &str)] = &[
 ];
 
 /// The options of `server` and `default-server`.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 pub struct ServerOptions {
     check: bool,
+    track: Option<Rc<str>>,
     check_port: Option<u16>,
     check_address: Option<IpAddr>,
     check_tls: Option<bool>,
@@ -75,6 +78,7 @@ pub struct ServerOptions {
     tls: bool,
     proxy: Option<ClientAddress>,
     resets_dead: bool,
+    resets_backups: bool,
     /// Whether an option was lost that may keep clients from a server.
     is_closed: bool,
 }
@@ -99,6 +103,7 @@ impl ServerOptions {
                 "addr" => self.check_address = statement.option(index, values::address),
                 "inter" => self.interval = statement.option(index, millis),
                 "slowstart" => self.slow_start = statement.option(index, millis),
+                "track" => self.track = statement.option(index, |name| Some(name.into())),
                 "rise" => self.rise = count(),
                 "fall" => self.fall = count(),
                 "weight" => self.weight = count(),
@@ -106,6 +111,9 @@ impl ServerOptions {
                 _ if is_one_of(name, tls::SERVER_OPTIONS) => {
                     index += 2;
                     continue;
+                }
+                "on-marked-up" if statement.word(index + 1) == "shutdown-backup-sessions" => {
+                    self.resets_backups = statement.option(index, Some).is_some()
                 }
                 "on-marked-down" => {
                     self.resets_dead = statement
@@ -124,7 +132,7 @@ impl ServerOptions {
                 }
             }
             if !statement.is_used(index) {
-                let cause = if is_one_of(name, "track observe agent-check") {
+                let cause = if is_one_of(name, "observe agent-check") {
                     CHECK_CAUSE
                 } else {
                     UNKNOWN_CAUSE
@@ -175,8 +183,9 @@ impl ServerOptions {
         };
         // `timeout check` limits the wait for a reply. Without it, a check may take a whole interval.
         let interval_ms = self.interval.unwrap_or(2_000);
-        let only_connects =
-            check.kind == CheckType::Tcp && check.expect.is_none() && check.expect_hex.is_none();
+        let only_connects = check.kind == CheckType::Tcp
+            && check.expected_bytes().is_none()
+            && !check.needs_whole_body();
         let timeout_ms = match proxy.check_timeout {
             Some(_) if only_connects => {
                 proxy.connect_timeout.unwrap_or(interval_ms).min(interval_ms)
@@ -204,31 +213,31 @@ pub struct Backend {
 }
 
 /// Translates the order in which `balance first` and backups without `option allbackups` use the servers.
-fn order_servers(context: &mut Context<'_>, proxy: &Proxy<'_>, pool: &mut Pool) {
-    let with_role = |backup| {
-        let servers = pool.servers.iter().enumerate();
-        Vec::from_iter(
-            servers.filter(|(_, s)| s.is_usable() && s.backup == backup).map(|(at, _)| at),
-        )
-    };
-    let (mut primaries, backups) = (with_role(false), with_role(true));
-    if !proxy.fills_in_order {
-        if !proxy.all_backups {
-            pool.stand_by(context, backups);
-        }
-        return;
+fn order_servers(proxy: &Proxy<'_>, pool: &mut Pool) {
+    let fills = proxy.scheduler == Some(Scheduler::First);
+    let mut next = [0u16; 2];
+    for server in pool.servers.iter_mut().filter(|server| server.is_usable()) {
+        let priority = &mut next[usize::from(server.backup)];
+        server.priority = *priority;
+        // A server without `maxconn` is never full. Priorities keep the later servers unused with any scheduler.
+        let hides_rest =
+            fills && server.max_connections.is_none() || server.backup && !proxy.all_backups;
+        *priority = priority.saturating_add(hides_rest.into());
     }
-    // A server without `maxconn` is never full, so the servers after it are only standbys.
-    let unlimited = primaries.iter().position(|at| pool.servers[*at].max_connections.is_none());
-    let standing_by =
-        primaries.split_off(unlimited.map_or(primaries.len(), |position| position + 1));
-    if primaries.len() > 1 {
-        let reason = "the servers that `balance first` fills in order share the load from the start; if only one may \
-                      receive clients, set `backup` on the others";
-        context.note(&pool.origin, Class::LeftOut, reason);
+}
+
+/// Translates `on-marked-up shutdown-backup-sessions`, which leaves one server in use if no servers share the load.
+fn end_backup_sessions(context: &mut Context<'_>, setting: Origin, pool: &mut Pool) {
+    let mut tiers = HashSet::new();
+    if pool.servers.iter().filter(|s| s.is_usable()).all(|s| tiers.insert((s.backup, s.priority))) {
+        pool.single_active = Some(setting);
+    } else {
+        pool.close(
+            context,
+            &setting,
+            "`on-marked-up` has an equivalent only if one server at a time is used",
+        );
     }
-    pool.servers.iter_mut().for_each(|server| server.weight = server.weight.min(1));
-    pool.stand_by(context, standing_by.into_iter().chain(backups));
 }
 
 /// Adds the pool of a section to `pools`.
@@ -242,8 +251,8 @@ pub fn read(
     let mut pool =
         Pool { origin: section.origin(), name: section.word(1).to_owned(), ..Default::default() };
     pool.is_closed = proxy.is_closed;
-    let (mut defaults, mut first, mut template) = (proxy.server_options, None, None);
-    let mut lost_server = None;
+    let (mut defaults, mut first, mut template) = (proxy.server_options.clone(), None, None);
+    let (mut lost_server, mut resets_backups) = (None, None);
     for statement in section.all("default-server server server-template") {
         let address_at = match statement.keyword() {
             "default-server" => {
@@ -265,14 +274,16 @@ pub fn read(
             continue;
         };
         statement.take_first(address_at);
-        let mut options = defaults;
+        let mut options = defaults.clone();
         options.read(context, statement, address_at + 1);
         let mut server = Server::new(statement.origin(), host, port);
         server.name = statement.word(1).trim_end_matches(['-', '_']).to_owned();
         server.weight = options.weight.unwrap_or(1);
         server.backup = options.backup;
         pool.is_closed |= options.is_closed;
-        if proxy.fills_in_order && statement.words_from(address_at).any(|word| word == "id") {
+        if proxy.scheduler == Some(Scheduler::First)
+            && statement.words_from(address_at).any(|word| word == "id")
+        {
             pool.close(context, &server.origin, "`id` changes the order of the servers");
         }
         (server.drain, server.max_connections) = (options.disabled, options.max_connections);
@@ -285,7 +296,22 @@ pub fn read(
             let template = template.get_or_insert_with(|| checks::read(context, proxy, &mut pool));
             server.health = options.health(proxy, template);
         }
-        let first = first.get_or_insert(options);
+        if let Some(track) = &options.track {
+            let (backend, name) = track.split_once('/').unwrap_or((section.word(1), track));
+            let other = sections
+                .iter()
+                .find(|s| s.word(1) == backend && is_one_of(s.keyword(), "backend listen"));
+            context.spend(
+                statement.place,
+                (sections.len() + other.map_or(0, |s| s.children.len())) / 16,
+            )?;
+            let tracked = other.and_then(|other| other.all("server").find(|s| s.word(1) == name));
+            server.tracks = tracked.map(|tracked| tracked.place.line);
+            if tracked.is_none() {
+                pool.close(context, &server.origin, "tracks no server of this file");
+            }
+        }
+        let first = first.get_or_insert_with(|| options.clone());
         if (first.proxy, first.tls) != (options.proxy, options.tls) {
             pool.close(
                 context,
@@ -299,17 +325,23 @@ pub fn read(
             context.note(&server.origin, Class::Approximated, reason);
         }
         first.resets_dead |= options.resets_dead;
+        resets_backups = resets_backups.or(options.resets_backups.then_some(statement));
         pool.servers.push(server);
     }
-    order_servers(context, proxy, &mut pool);
-    if let Some(statement) = lost_server.filter(|_| pool.servers.iter().any(|server| server.backup))
-    {
+    order_servers(proxy, &mut pool);
+    if let Some(statement) = resets_backups {
+        end_backup_sessions(context, statement.origin(), &mut pool);
+    }
+    if let Some(statement) = lost_server.filter(|_| {
+        proxy.scheduler == Some(Scheduler::First) || pool.servers.iter().any(|server| server.backup)
+    }) {
         pool.close(
             context,
             &statement.origin(),
             "without this server, the backups would be used too early",
         );
     }
+    sticking::single_server(context, section, &mut pool);
     let others = pool.servers.len().saturating_sub(1).min(u8::MAX.into()) as u32;
     if let Some((_, statement)) =
         proxy.retries.filter(|(count, _)| *count > 0 && !proxy.redispatch && !proxy.http)

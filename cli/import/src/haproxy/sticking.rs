@@ -6,7 +6,7 @@ use holdfast_schema::config::limits;
 
 use crate::Class;
 use crate::context::Context;
-use crate::model::Service;
+use crate::model::{Pool, SINGLE_CAUSE, Service};
 use crate::statement::{Statement, is_one_of};
 use crate::values::{millis, prefix_length};
 
@@ -16,10 +16,6 @@ const CLIENT_SAMPLES: &str = "src src_port cook* req.cook* res.cook* scook* hdr*
 /// The samples that are equal for all clients of a listener.
 const SHARED_SAMPLES: &str =
     "dst dst_port be_id be_name fe_id fe_name always_true int(* str(* bool(*";
-
-/// The cause of a closure for a rule that keeps different clients on one server.
-pub const SHARED_CAUSE: &str =
-    "keeps different clients on one server, which this listener cannot do";
 
 /// The length of the client prefix on which a rule sticks. `Some(None)` means single addresses.
 fn prefix(rule: &Statement) -> Option<Option<u8>> {
@@ -38,7 +34,7 @@ fn lookups(backend: &Statement) -> impl Iterator<Item = &Statement> {
 }
 
 /// The rules that may keep all clients on one server, as for a database with one writer.
-pub fn shared_rules(backend: &Statement) -> impl Iterator<Item = &Statement> {
+fn shared_rules(backend: &Statement) -> impl Iterator<Item = &Statement> {
     lookups(backend).filter(|rule| match prefix(rule) {
         Some(length) => length == Some(0),
         None => {
@@ -65,20 +61,38 @@ pub fn stick_table<'s>(
     }
 }
 
-/// Translates the rules that keep a client's address, or all clients, on one server.
+/// Translates the rules that keep all clients on one server.
+pub fn single_server(context: &mut Context<'_>, backend: &Statement, pool: &mut Pool) {
+    for rule in shared_rules(backend) {
+        let is_plain = rule.word(1) == "on" && rule.len() == 3 && prefix(rule).is_some();
+        let Some(table) = backend.last("stick-table").filter(|_| is_plain) else {
+            pool.close(context, &rule.origin(), SINGLE_CAUSE);
+            continue;
+        };
+        take_table(table);
+        let reason = "became `single-active`; drain the other servers during the switch, so that the current server is chosen";
+        context.explain(rule, Class::Approximated, reason);
+        pool.single_active = Some(rule.origin());
+        // Clients stick to a backup too, whereas a group would return to its primary.
+        pool.servers.sort_by_key(|server| server.backup);
+        pool.servers.iter_mut().for_each(|server| (server.backup, server.priority) = (false, 0));
+    }
+}
+
+/// Translates the rules that keep a client's address on one server.
 pub fn persistence(
     context: &mut Context<'_>,
     backend: &Statement,
     tables: &HashMap<&str, &Statement>,
     service: &mut Service,
 ) {
+    if shared_rules(backend).next().is_some() {
+        return;
+    }
     let rules = || backend.all("stick").filter(|rule| prefix(rule).is_some());
     let lookup = lookups(backend)
         .filter_map(|rule| Some((rule, prefix(rule)?, stick_table(backend, Some(rule), tables)?)))
         .min_by_key(|(_, length, _)| length.unwrap_or(u8::MAX));
-    if lookup.is_none_or(|(_, length, _)| length != Some(0)) {
-        shared_rules(backend).for_each(|rule| service.close(context, &rule.origin(), SHARED_CAUSE));
-    }
     let Some((lookup, length, (name, table))) = lookup else {
         for rule in rules().filter(|_| lookups(backend).next().is_none()) {
             let reason =
@@ -89,11 +103,6 @@ pub fn persistence(
     };
     for rule in rules().filter(|rule| rule.word(2) == lookup.word(2)) {
         rule.take_first(if rule.word(3) == "table" && rule.word(4) == name { 5 } else { 3 });
-    }
-    if length == Some(0) {
-        let reason = "became persistence for all clients together; drain the other servers during the switch, so that \
-                      the current server is chosen";
-        context.note(&lookup.origin(), Class::Approximated, reason);
     }
     let expiry = word_after(table, "expire").and_then(millis);
     if expiry.is_none() {
@@ -116,4 +125,10 @@ pub fn take_table(table: &Statement) {
     {
         table.option(index, Some);
     }
+}
+
+/// The milliseconds over which a table measures a rate. `counter` ends with `(`.
+pub fn period(table: &Statement, counter: &str) -> Option<u32> {
+    let period = table.words_from(0).find_map(|word| word.split_once(counter)?.1.split(')').next());
+    period.and_then(millis).filter(|ms| *ms > 0)
 }

@@ -1,6 +1,6 @@
 //! Translates the TLS and protocol options of `bind` and `server`.
 
-use holdfast_schema::config::{BackendProtocol, BackendSni};
+use holdfast_schema::config::{BackendProtocol, BackendSni, ListenerProtocol};
 
 use super::proxy::Proxy;
 use crate::Class;
@@ -57,7 +57,7 @@ pub fn requires_certificate(bind: &Statement) -> bool {
     (2..bind.len()).any(|at| (bind.word(at), bind.word(at + 1)) == ("verify", "required"))
 }
 
-/// Applies the TLS options of a `bind` in HTTP mode. Returns true if haproxy refuses clients that the listener admits.
+/// Applies the TLS options of a `bind`. Returns true if haproxy refuses clients that the listener admits.
 pub fn terminate(
     context: &mut Context<'_>,
     sections: &[Statement],
@@ -94,6 +94,14 @@ pub fn terminate(
             ("crl-file", _) => {
                 is_weaker = is_required;
                 explain(at + 1, Class::LeftOut, "proxies do not read revocation lists");
+            }
+            ("alpn", names) if service.protocol == Some(ListenerProtocol::Tls) => {
+                http.alpn = names.split(',').map(str::to_owned).collect();
+                explain(
+                    at + 1,
+                    Class::Approximated,
+                    "clients that offer only other protocols are refused",
+                );
             }
             ("alpn" | "npn", _) => {
                 explain(at + 1, Class::NotNeeded, "proxies offer HTTP/2 and HTTP/1.1")

@@ -113,8 +113,7 @@ fn fail_over(context: &mut Context<'_>, origin: &Origin, pool: &mut Pool) {
     let servers = &pool.servers;
     let mut order: Vec<usize> = (0..servers.len()).filter(|at| servers[*at].is_usable()).collect();
     order.sort_by_key(|at| (servers[*at].backup, Reverse(servers[*at].weight)));
-    let ranks: Vec<_> =
-        order.iter().take(3).map(|at| (servers[*at].backup, servers[*at].weight)).collect();
+    let ranks: Vec<_> = order.iter().map(|at| (servers[*at].backup, servers[*at].weight)).collect();
     if ranks.windows(2).any(|pair| pair[0] == pair[1]) {
         let cause = "the choice between servers of equal weight depends on the order in which they were added";
         pool.close(context, origin, cause);
@@ -122,7 +121,7 @@ fn fail_over(context: &mut Context<'_>, origin: &Origin, pool: &mut Pool) {
     context.note(
         origin,
         Class::Approximated,
-        "the heaviest server is the primary, and the next one is its backup",
+        "the heaviest server is the primary, and the others are its backups, in the order of their weights",
     );
-    pool.stand_by(context, order.into_iter().skip(1));
+    pool.stand_by(order.into_iter().skip(1));
 }

@@ -1,12 +1,14 @@
-//! Translates single directives of nginx's `http` blocks: `return`, `rewrite` and `if`.
+//! Translates single directives of nginx's `http` blocks: `return`, `rewrite`, `if` and `limit_except`.
 
 use holdfast_schema::config::RuleSpec;
 
-use super::harmless::Module;
+use super::harmless::{Module, denies_methods};
+use super::locations::arguments;
+use super::{access, conditions};
 use crate::Class;
 use crate::context::Context;
 use crate::model::REWRITE_REASON;
-use crate::routing::{self, Cell, Cells, Outcome, Test, Truth};
+use crate::routing::{self, Cell, Cells, Field, Outcome, Rewrite, Test, Truth};
 use crate::statement::Statement;
 
 /// A block and the blocks that enclose it, from the outside in.
@@ -19,6 +21,8 @@ pub struct Levels<'s> {
     pub server_name: &'s str,
     /// Whether the server has a name without a wildcard.
     pub has_exact_name: bool,
+    /// The directive by which nginx may determine another client address than the listener does.
+    pub lost_real_ip: Option<&'s Statement>,
     pub tls: bool,
     /// The listener's port, if it has only one.
     pub port: Option<u16>,
@@ -29,6 +33,7 @@ impl<'s> Levels<'s> {
         let mut levels = self.clone();
         levels.blocks.push(&block.children);
         levels.restrictions = Module::Http.restrictions(&block.children, &self.restrictions);
+        levels.lost_real_ip = self.lost_real_ip.or(block.last(access::REAL_IP));
         levels
     }
 
@@ -53,33 +58,54 @@ impl<'s> Levels<'s> {
         if self.tls { "https" } else { "http" }
     }
 
-    /// Replaces the variables whose values are the same for all requests. Returns `None` if other variables remain.
-    pub fn constant(&self, text: &str) -> Option<String> {
-        let mut text =
-            text.replace("$scheme", self.scheme()).replace("$server_name", self.server_name);
-        if let Some(port) = self.port {
-            text = text.replace("$server_port", &port.to_string());
-        }
-        (!text.contains('$')).then_some(text)
+    /// Replaces the variables whose values are the same for all requests.
+    fn with_constants(&self, text: &str) -> String {
+        let text = text.replace("$scheme", self.scheme()).replace("$server_name", self.server_name);
+        self.port.map(|port| text.replace("$server_port", &port.to_string())).unwrap_or(text)
     }
 
-    fn redirect(&self, code: u16, target: &str) -> Option<RuleSpec> {
-        let mut target =
-            target.replace("${request_uri}", "$request_uri").replace("${host}", "$host");
-        if target.contains(['{', '}']) {
-            return None;
+    /// The value of a text, if it is the same for all requests.
+    pub fn constant(&self, text: &str) -> Option<String> {
+        Some(self.with_constants(text)).filter(|text| !text.contains('$'))
+    }
+
+    /// Translates a text with variables. `further` has those that are available only for this text.
+    pub fn template(&self, text: &str, further: &[(&str, &str)]) -> Option<String> {
+        let mut known = vec![
+            ("host", "{host}"),
+            ("server_port", "{port}"),
+            ("request_uri", "{path}{query}"),
+            ("is_args$args", "{query}"),
+            ("request_id", "{request-id}"),
+        ];
+        if self.lost_real_ip.is_none() {
+            known.extend([("remote_addr", "{client}"), ("remote_port", "{client-port}")]);
+            let header = self
+                .last("real_ip_header")
+                .filter(|s| s.is_handled() && s.word(1) == "proxy_protocol");
+            known.extend(header.map(|_| ("proxy_protocol_addr", "{client}")));
         }
-        for (variable, placeholder) in [
-            ("$hostname", "$"),
-            ("$http_host", "{host}"),
-            ("$host", "{host}"),
-            ("$request_uri", "{path}{query}"),
-            ("$uri", "{path}"),
-            ("$is_args$args", "{query}"),
-        ] {
-            target = target.replace(variable, placeholder);
+        // Clients omit the port from `Host` only if it is the default.
+        if self.port == Some(if self.tls { 443 } else { 80 }) {
+            known.push(("http_host", "{host}"));
         }
-        routing::redirect(code, &self.constant(&target)?, self.tls)
+        known.extend(further);
+        routing::template(&self.with_constants(text), '$', &known)
+    }
+
+    pub fn redirect(&self, code: u16, target: &str) -> Option<RuleSpec> {
+        let target = self.template(target, &[("http_host", "{host}"), ("uri", "{path}")])?;
+        routing::redirect(code, &target, self.tls)
+    }
+
+    /// The server's location of exactly this path, with its settings, unless a regular expression may take precedence.
+    pub fn location(&self, path: &str) -> Option<(&'s Statement, Levels<'s>)> {
+        let all = || self.blocks[1].iter().filter(|s| s.keyword() == "location");
+        let find = |modifier| all().find(|block| arguments(block) == (modifier, path));
+        let has_patterns = all().any(|block| arguments(block).0.starts_with('~'));
+        let block = find("=").or(find("^~")).or(find("").filter(|_| !has_patterns))?;
+        let server = Levels { blocks: self.blocks[..2].to_vec(), ..self.clone() };
+        Some((block, server.inside(block)))
     }
 }
 
@@ -87,8 +113,9 @@ impl<'s> Levels<'s> {
 pub struct Script<'s> {
     statement: &'s Statement,
     test: Test,
-    /// `None` if the statement has no equivalent.
+    /// The statement has no equivalent if it has neither an answer nor a rewrite.
     answer: Option<RuleSpec>,
+    pub rewrite: Option<Rewrite<'s>>,
 }
 
 impl Script<'_> {
@@ -109,9 +136,34 @@ pub fn scripts<'s>(
     cells: &mut Cells,
 ) -> Vec<Script<'s>> {
     let mut scripts = Vec::new();
+    for statement in block.children.iter().filter(|statement| denies_methods(statement)) {
+        statement.cover();
+        let mut methods = Vec::from_iter(statement.words_from(1).map(str::to_ascii_uppercase));
+        if methods.iter().any(|method| method == "GET") {
+            methods.push("HEAD".to_owned());
+        }
+        let test = !Field::Methods(methods).test();
+        cells.add(&test);
+        scripts.push(Script { statement, test, answer: Some(routing::status(403)), rewrite: None });
+    }
+    // `break` skips a later rewrite, and a `proxy_pass` with variables may ignore it.
+    let may_rewrite =
+        block.last("proxy_pass grpc_pass").is_some_and(|pass| !pass.word(1).contains('$'))
+            && block.all("if").chain([block]).all(|block| block.last("break").is_none());
     for outer in block.all("if return rewrite") {
+        if may_rewrite
+            && (outer.keyword(), outer.word(3)) == ("rewrite", "break")
+            && let Some((test, rewrite)) =
+                Rewrite::of_pattern(outer, outer.word(1), outer.word(2), '$')
+        {
+            outer.take_all();
+            cells.add(&test);
+            rewrite.add_cells(cells);
+            scripts.push(Script { statement: outer, test, answer: None, rewrite: Some(rewrite) });
+            continue;
+        }
         let (condition, statements) = match outer.keyword() {
-            "if" => (condition(levels, outer), outer.all("return rewrite").collect()),
+            "if" => (conditions::read(levels, outer), outer.all("return rewrite").collect()),
             _ => (true.into(), vec![outer]),
         };
         if outer.keyword() == "if" {
@@ -120,7 +172,12 @@ pub fn scripts<'s>(
                 outer.all("proxy_pass grpc_pass allow deny if").chain(restrictions).next()
             {
                 cells.add(&condition);
-                scripts.push(Script { statement, test: condition.clone(), answer: None });
+                scripts.push(Script {
+                    statement,
+                    test: condition.clone(),
+                    answer: None,
+                    rewrite: None,
+                });
             }
         }
         for statement in statements {
@@ -140,16 +197,12 @@ pub fn scripts<'s>(
                 };
                 context.note(&statement.origin(), Class::LeftOut, reason);
             } else if test.has_unknown_part() {
-                context.note(
-                    &outer.origin(),
-                    Class::LeftOut,
-                    "rules test only the host and the path",
-                );
+                context.note(&outer.origin(), Class::LeftOut, "rules cannot test this condition");
             } else if let Some(reason) = test.approximation() {
                 context.note(&outer.origin(), Class::Approximated, reason);
             }
             cells.add(&test);
-            scripts.push(Script { statement, test, answer });
+            scripts.push(Script { statement, test, answer, rewrite: None });
         }
     }
     scripts
@@ -160,6 +213,10 @@ pub fn run<'s>(scripts: &[Script<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s
     for script in scripts {
         match (script.test.at(cell), &script.answer) {
             (Truth::No, _) => {}
+            (Truth::Yes, None) if script.rewrite.is_some() => {
+                outcome.rewrite.clone_from(&script.rewrite);
+                return false;
+            }
             (truth, Some(answer)) if truth.holds() => {
                 outcome.answer(answer);
                 return true;
@@ -168,31 +225,6 @@ pub fn run<'s>(scripts: &[Script<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s
         }
     }
     false
-}
-
-/// Translates `if (VARIABLE OPERATOR VALUE)`.
-fn condition(levels: &Levels<'_>, statement: &Statement) -> Test {
-    let text = statement.words_from(1).collect::<Vec<_>>().join(" ");
-    let inner = text.strip_prefix('(').and_then(|text| text.strip_suffix(')')).unwrap_or_default();
-    let [variable, operator, value] = inner.split_whitespace().collect::<Vec<_>>()[..] else {
-        return Test::UNKNOWN;
-    };
-    let is_name = !value.contains(|c: char| c == '*' || c.is_ascii_uppercase());
-    let test = match (variable, operator.trim_start_matches('!')) {
-        ("$host", "=") if is_name => Test::host(value),
-        // Unlike `$host`, the header may have a port or capital letters.
-        ("$http_host", "=") if is_name => {
-            Test::All(vec![Test::host(value), Test::Constant(Truth::MostlyYes)])
-        }
-        ("$uri", "=") if !value.contains(['%', '$']) => Test::path(value),
-        ("$uri", "~") => Test::path_pattern(value).exactly(),
-        (_, "=") => match levels.constant(variable).zip(levels.constant(value)) {
-            Some((left, right)) => (left == right).into(),
-            None => Test::UNKNOWN,
-        },
-        _ => Test::UNKNOWN,
-    };
-    if operator.starts_with('!') { !test } else { test }
 }
 
 /// Translates `return CODE [TEXT]`, `return CODE URL` or `return URL`.

@@ -50,12 +50,12 @@ const COMMON: &[Explanation] = &[
     (
         "map geo geoip* split_clients set set_by_lua* js_set keyval* ancient_browser* modern_browser*",
         Class::LeftOut,
-        "listeners have no variables",
+        "listeners cannot define variables",
     ),
     (
         "set_real_ip_from real_ip_*",
         Class::LeftOut,
-        "the client's address is always that of its connection",
+        "needs an HTTP listener whose servers all trust the same proxies, and these must not be all addresses",
     ),
     (
         "health_check* match",
@@ -82,6 +82,11 @@ const STREAM: &[Explanation] = &[
         "ssl_preread",
         Class::LeftOut,
         "a `tls` listener needs a `map` of `$ssl_preread_server_name` in `proxy_pass`",
+    ),
+    (
+        "ssl_protocols ssl_ciphers ssl_prefer_* ssl_ecdh_curve ssl_dhparam ssl_session_*",
+        Class::Approximated,
+        CIPHERS_REASON,
     ),
     (TLS, Class::LeftOut, TLS_REASON),
     ("proxy_download_rate proxy_upload_rate", Class::LeftOut, "listeners do not limit bandwidth"),
@@ -128,7 +133,7 @@ const HTTP: &[Explanation] = &[
     ),
     (
         "proxy_set_header grpc_set_header add_header proxy_hide_header grpc_hide_header proxy_read_timeout \
-         grpc_read_timeout proxy_connect_timeout grpc_connect_timeout",
+         grpc_read_timeout proxy_connect_timeout grpc_connect_timeout client_max_body_size",
         Class::NotNeeded,
         "no imported location inherits it",
     ),
@@ -192,6 +197,12 @@ const EXCEPTIONS: &str =
 const SWITCHES: &str =
     "auth_* modsecurity ssl_ocsp ssl_reject_handshake app_protect_enable testcookie";
 
+/// Whether a statement is `limit_except METHOD... { deny all; }`.
+pub fn denies_methods(statement: &Statement) -> bool {
+    statement.keyword() == "limit_except"
+        && matches!(&statement.children[..], [rule] if rule.words_from(0).eq(["deny", "all"]))
+}
+
 impl Module {
     fn translated(self) -> &'static str {
         match self {
@@ -229,7 +240,8 @@ impl Module {
     fn is_harmless(self, statement: &Statement) -> bool {
         let keyword = statement.keyword();
         match (keyword, statement.word(1)) {
-            ("set", "$args") => false,
+            ("set", name) if is_one_of(name, "$args $arg_* $http_* $cookie_*") => false,
+            _ if denies_methods(statement) => self == Module::Http,
             ("proxy_pass_request_headers" | "proxy_pass_request_body", value) => value == "on",
             _ if is_one_of(keyword, EXCEPTIONS) => false,
             _ => self.lists(keyword),

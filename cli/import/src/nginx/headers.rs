@@ -1,10 +1,12 @@
 //! Translates the directives of nginx's `http` blocks that change headers.
 
+use holdfast_schema::config::{RequestOptions, Template, Variable, split_header};
+
 use super::directives::Levels;
 use crate::Class;
 use crate::context::Context;
 use crate::model::{CREDENTIAL_REASON, FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, Host};
-use crate::routing::Edit;
+use crate::routing::{Edit, Outcome};
 use crate::statement::Statement;
 use crate::values::split_port;
 
@@ -14,7 +16,7 @@ pub fn added_headers(context: &mut Context<'_>, levels: &Levels<'_>) -> Vec<Edit
     for statement in levels.all("add_header") {
         let name = statement.word(1);
         let edit = levels
-            .constant(statement.word(2))
+            .template(statement.word(2), &[])
             .and_then(|value| Edit::new(true, name, Some(&value)));
         match edit {
             Some(_) if edits.iter().any(|other| other.name.eq_ignore_ascii_case(name)) => {
@@ -43,6 +45,7 @@ pub fn proxy_headers<'s>(
     levels: &Levels<'s>,
     module: &str,
     authority: &str,
+    login: &RequestOptions,
     closed_by: &mut Vec<&'s Statement>,
 ) -> Vec<Edit> {
     let statements = levels.all(&format!("{module}_set_header"));
@@ -50,8 +53,17 @@ pub fn proxy_headers<'s>(
         statements.iter().any(|statement| statement.word(1).eq_ignore_ascii_case("host"));
     let mut edits =
         Vec::from_iter(Edit::new(false, "Host", Some(authority)).filter(|_| !sets_host));
+    let mut identities =
+        Vec::from_iter(login.basic_auth.as_ref().map(|_| ("remote_user", "{user}")));
+    if levels.last("ssl_verify_client").is_some_and(|statement| statement.word(1) == "on") {
+        identities.push(("ssl_client_s_dn", "{certificate-subject}"));
+    }
     for statement in statements {
         let (name, value) = (statement.word(1), statement.word(2));
+        if login.forward_auth_headers.iter().any(|copied| copied == name) {
+            statement.take_all();
+            continue;
+        }
         let not_needed = match (name.to_ascii_lowercase().as_str(), value) {
             ("host", _) if matches!(split_port(value).0, "$host" | "$http_host") => {
                 Some("proxies keep the client's Host")
@@ -69,7 +81,7 @@ pub fn proxy_headers<'s>(
             context.explain(statement, Class::NotNeeded, reason);
             continue;
         }
-        let value = levels.constant(&value.replace("$proxy_host", authority));
+        let value = levels.template(&value.replace("$proxy_host", authority), &identities);
         let exact =
             value.and_then(|value| Edit::new(false, name, Some(&*value).filter(|v| !v.is_empty())));
         let removal = Edit::new(false, name, None);
@@ -97,6 +109,17 @@ pub fn proxy_headers<'s>(
     edits
 }
 
+/// Removes the request headers that would hold the subject of a client's certificate, for a listener that has none.
+pub fn remove_subjects(outcome: &mut Outcome<'_>) {
+    let removal = |line: &String| {
+        let (name, value) = split_header(line)?;
+        Template::parse(value).ok()?.variables().find(|v| *v == Variable::CertificateSubject)?;
+        Edit::new(false, name, None)
+    };
+    let removals = Vec::from_iter(outcome.rule.set_request_headers.iter().filter_map(removal));
+    removals.iter().for_each(|edit| outcome.edit(edit));
+}
+
 /// Whether a directive merely passes on the client's own header, as proxies do anyway. `name` is in lower case.
 fn repeats_client(name: &str, value: &str) -> bool {
     let variable = name.replace('-', "_");
@@ -107,8 +130,8 @@ fn repeats_client(name: &str, value: &str) -> bool {
 
 /// Decides whether the requests for a server's own names keep their `Host`, although nginx replaces it.
 ///
-/// A server builds its redirects from the `Host` that it receives. nginx rewrites them by default, whereas proxies do
-/// not, so clients would be redirected to the upstream's name. All other requests get nginx's `Host`, so that clients
+/// A server builds its redirects from the `Host` that it receives. nginx rewrites them by default, whereas rules without
+/// `rewrite` do not, so clients would be redirected to the upstream's name. All other requests get nginx's `Host`, so that clients
 /// cannot choose a virtual host that the file does not name.
 pub fn keeps_named_hosts(
     context: &mut Context<'_>,

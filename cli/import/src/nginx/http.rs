@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use holdfast_schema::config::limits::NAME_CHARS;
 use holdfast_schema::config::{AccessLog, ListenerProtocol, LogFormat};
 
 use super::directives::{self, Levels, Script};
@@ -9,7 +10,7 @@ use super::harmless::Module;
 use super::locations::{Kind, Location, Reader};
 use super::selection::{self, Names, Server};
 use super::sockets::{self, Listen};
-use super::{Scope, access};
+use super::{Scope, access, limits};
 use crate::context::Context;
 use crate::model::{Front, GZIP_REASON, MONITORING_REASON, Model, Rule, Service, UNKNOWN_CAUSE};
 use crate::routing::{self, Cells, Test};
@@ -17,16 +18,13 @@ use crate::statement::Statement;
 use crate::values::seconds;
 use crate::{Class, Error};
 
-/// nginx's defaults of `proxy_read_timeout` and `keepalive_timeout`.
-const READ_TIMEOUT_MS: u32 = 60_000;
-const KEEP_ALIVE_MS: u32 = 75_000;
-
 /// An address, and the servers that listen on it. The parameters of each `listen` apply to all of them.
 struct Socket<'s> {
     front: Front,
     blocks: Vec<&'s Statement>,
     /// The index of the default server.
     default: usize,
+    has_proxy_header: bool,
     closed_by: Vec<&'s Statement>,
 }
 
@@ -39,7 +37,7 @@ pub fn read<'s>(
     let (mut sockets, mut positions) = (Vec::<Socket<'s>>::new(), HashMap::new());
     for block in blocks() {
         let has_tls = block.last("ssl").is_some_and(|switch| switch.take(1) == "on");
-        for Listen { front, is_default, closed_by } in
+        for Listen { front, is_default, has_proxy_header, closed_by } in
             sockets::of_server(context, block, Module::Http)
         {
             let tls = has_tls || front.tls;
@@ -50,11 +48,13 @@ pub fn read<'s>(
                     front,
                     blocks: Vec::new(),
                     default: 0,
+                    has_proxy_header,
                     closed_by: Vec::new(),
                 });
             }
             let socket = &mut sockets[position];
             socket.front.tls |= tls;
+            socket.has_proxy_header |= has_proxy_header;
             socket.closed_by.extend(closed_by);
             if is_default {
                 socket.default = socket.blocks.len();
@@ -87,18 +87,21 @@ pub fn read<'s>(
 fn service<'s>(
     context: &mut Context<'_>,
     scope: &Scope<'s>,
-    Socket { front, blocks, default, closed_by }: &Socket<'s>,
+    Socket { front, blocks, default, has_proxy_header, closed_by }: &Socket<'s>,
     model: &mut Model,
 ) -> Result<Option<Service>, Error> {
+    let mut service = Service::new(blocks[*default].origin(), "", 0);
+    context.spend(front.origin.place, blocks.len() * (scope.statements.len() / 8))?;
+    let is_trusting =
+        access::trust(context, scope.statements, blocks, *has_proxy_header, &mut service).is_some();
     let mut reader = Reader { scope, model, cells: Cells::default(), forwarding: Vec::new() };
     let (mut servers, mut names) = (Vec::new(), HashSet::new());
     let mut cells = Cells::default();
     for (index, block) in blocks.iter().enumerate() {
-        let inherited = scope.statements.len() / 8 + scope.settings.rules.len();
-        context.spend(block.place, inherited + block.children.len() / 4 + 200)?;
+        context.spend(block.place, scope.settings.rules.len() + block.children.len() / 4 + 200)?;
         let names = Names::read(context, block, &mut names);
         let only_names = names.exact().filter(|_| index != *default);
-        servers.push(server(context, &mut reader, front, block, names)?);
+        servers.push(server(context, &mut reader, front, block, names, is_trusting)?);
         cells.merge(std::mem::take(&mut reader.cells), only_names);
     }
     let is_useful = |server: &Server<'_>| {
@@ -111,7 +114,11 @@ fn service<'s>(
     blocks.iter().for_each(|block| _ = block.take(0));
     let main = servers[*default].levels.clone();
     let name = Some(main.server_name).filter(|name| name.contains(char::is_alphanumeric));
-    let mut service = Service::new(blocks[*default].origin(), name.unwrap_or_default(), 0);
+    service.name = name.unwrap_or_default().chars().take(NAME_CHARS).collect();
+    if *has_proxy_header && !is_trusting {
+        let cause = "a PROXY header needs `real_ip_header proxy_protocol` and the same `set_real_ip_from` in all servers";
+        service.close(context, &front.origin, cause);
+    }
     service.fronts = vec![front.clone()];
     service.protocol =
         Some(if front.tls { ListenerProtocol::Https } else { ListenerProtocol::Http });
@@ -122,8 +129,13 @@ fn service<'s>(
     closed_by.iter().for_each(|listen| service.close(context, &listen.origin(), UNKNOWN_CAUSE));
     settings(context, &reader, &main, &servers, &mut service);
     scope.limit(main.last("limit_conn"), &mut service);
+    let has_client_ca = service.options.http.client_ca.is_some();
     routing::apply(context, &mut service, &cells, |cell| {
-        selection::decide(&servers, *default, cell)
+        let mut outcome = selection::decide(&servers, *default, cell);
+        if !has_client_ca {
+            super::headers::remove_subjects(&mut outcome);
+        }
+        outcome
     })?;
     Ok(Some(service))
 }
@@ -134,11 +146,13 @@ fn server<'s>(
     front: &Front,
     block: &'s Statement,
     names: Names<'s>,
+    is_trusting: bool,
 ) -> Result<Server<'s>, Error> {
     names.tests.iter().for_each(|test| reader.cells.add(test));
     names.others.iter().for_each(|_| reader.cells.add(&Test::UNKNOWN));
     let first_name = block.all("server_name").next().map_or("", |statement| statement.word(1));
-    let levels = Levels {
+    let mut levels = Levels {
+        lost_real_ip: None,
         blocks: vec![reader.scope.statements, &block.children],
         restrictions: Module::Http.restrictions(&block.children, &reader.scope.restrictions),
         server_name: first_name.trim_start_matches('.'),
@@ -146,6 +160,7 @@ fn server<'s>(
         tls: front.tls,
         port: front.ports.only(),
     };
+    levels.lost_real_ip = levels.last("set_real_ip_from").filter(|_| !is_trusting);
     let mut rules = access::rules(context, &block.children);
     if rules.is_empty() {
         rules.clone_from(&reader.scope.settings.rules);
@@ -223,31 +238,9 @@ fn settings(
     servers: &[Server<'_>],
     service: &mut Service,
 ) {
-    let mut longest = |keywords: [&str; 2], default: Option<u32>| {
-        let find = |levels: &Levels<'_>| {
-            let statement = keywords.iter().find_map(|keyword| levels.last(keyword));
-            statement.and_then(|s| Some((s.origin(), s.value(1, seconds)?)))
-        };
-        let found: Vec<_> = reader.forwarding.iter().map(|(levels, ..)| find(levels)).collect();
-        let longest =
-            found.iter().map(|found| found.as_ref().map(|found| found.1).or(default)).max()?;
-        for (origin, _) in found.iter().flatten().filter(|found| Some(found.1) != longest) {
-            context.note(
-                origin,
-                Class::Approximated,
-                "the listener has the longest value among its locations",
-            );
-        }
-        longest
-    };
-    let read = longest(["proxy_read_timeout", "grpc_read_timeout"], Some(READ_TIMEOUT_MS));
-    let connect = longest(["proxy_connect_timeout", "grpc_connect_timeout"], None);
-    let duration = |keyword| main.last(keyword).and_then(|statement| statement.value(1, seconds));
-    service.tcp_idle_ms = read.max(duration("keepalive_timeout").or(Some(KEEP_ALIVE_MS)));
+    service.tcp_idle_ms = Some(limits::keep_alive_ms(main));
     let http = &mut service.options.http;
-    http.response_timeout_ms = read.filter(|_| read != service.tcp_idle_ms);
-    (http.connect_timeout_ms, http.header_timeout_ms) =
-        (connect, duration("client_header_timeout"));
+    http.header_timeout_ms = main.last("client_header_timeout").and_then(|s| s.value(1, seconds));
     for (levels, ..) in &reader.forwarding {
         if let Some(statement) = levels.last("gzip").filter(|switch| switch.take(1) == "on") {
             http.gzip = true;

@@ -1,14 +1,15 @@
 //! Reads the locations of an nginx server.
 
-use holdfast_schema::config::{BackendProtocol, Scheduler};
+use holdfast_schema::config::{BackendProtocol, RuleSpec, Scheduler};
 
 use super::directives::{self, Levels, Script};
 use super::harmless::Module;
-use super::{Scope, access, headers, variables};
+use super::{Scope, access, headers, limits, logins, variables};
+use crate::build::access::{admitted, dual_lists};
 use crate::certificates::SYSTEM_CA;
 use crate::context::Context;
 use crate::model::{MONITORING_REASON, Model, Pool, REWRITE_REASON, Rule};
-use crate::routing::{Cell, Cells, Edit, Outcome, Test, refuses, status};
+use crate::routing::{Cell, Cells, Edit, Field, Outcome, Rewrite, Test, Truth, refuses, status};
 use crate::statement::Statement;
 use crate::{Class, Error};
 
@@ -34,10 +35,16 @@ pub struct Location<'s> {
     pub attracts_parent: bool,
     scripts: Vec<Script<'s>>,
     pub rules: Vec<Rule>,
-    /// The restrictions that rules cannot express, and any `proxy_pass` that changes the path.
+    /// The restrictions that rules cannot express.
     closed_by: Vec<&'s Statement>,
     /// The pool, or `None` if nginx serves the requests itself.
     pool: Option<usize>,
+    /// The limits, address lists and authentication of the forwarded requests.
+    settings: RuleSpec,
+    /// The clients that `satisfy any` exempts from authentication, and their settings.
+    exempt: Option<(Test, RuleSpec)>,
+    /// The change of the path that `proxy_pass` makes.
+    rewrite: Option<Rewrite<'s>>,
     edits: Vec<Edit>,
     /// See [`headers::keeps_named_hosts`].
     keeps_named_hosts: bool,
@@ -70,14 +77,14 @@ impl<'s> Reader<'_, 's> {
                 "" => (Kind::Prefix, literal(path, Test::prefix)),
                 "^~" => (Kind::FinalPrefix, literal(path, Test::prefix)),
                 "~" => (Kind::Pattern, Test::path_pattern(path).exactly()),
-                "~*" => (Kind::Pattern, Test::path_pattern(path).exactly().or_similar()),
+                "~*" => (Kind::Pattern, Test::path_regex(&format!("(?i){path}"))),
                 "@" => continue,
                 _ => (Kind::Pattern, Test::UNKNOWN),
             };
             statement.take_first(3);
             if test.has_unknown_part() {
                 let reason =
-                    "rules match only a literal path or prefix, so no rule selects this location";
+                    "rules cannot match this path or expression, so no rule selects this location";
                 context.note(&statement.origin(), Class::LeftOut, reason);
             } else if let Some(reason) = test.approximation() {
                 context.note(&statement.origin(), Class::Approximated, reason);
@@ -100,8 +107,7 @@ impl<'s> Reader<'_, 's> {
             }
             let mut closed_by = levels.restrictions.clone();
             if access::verdict(&rules).is_none() {
-                // nginx then tests an address from a header, whereas a listener's lists test the connection's address.
-                closed_by.extend(levels.last("set_real_ip_from"));
+                closed_by.extend(levels.lost_real_ip);
             }
             let mut location = Location {
                 scripts: directives::scripts(context, &levels, statement, &mut self.cells),
@@ -110,6 +116,9 @@ impl<'s> Reader<'_, 's> {
                 keeps_named_hosts: false,
                 closed_by,
                 pool: None,
+                settings: RuleSpec::default(),
+                exempt: None,
+                rewrite: None,
                 edits: Vec::new(),
                 statement,
                 kind,
@@ -145,6 +154,9 @@ impl<'s> Reader<'_, 's> {
             rules,
             closed_by: levels.restrictions.clone(),
             pool: None,
+            settings: RuleSpec::default(),
+            exempt: None,
+            rewrite: None,
             edits: Vec::new(),
             keeps_named_hosts: false,
             nested: Vec::new(),
@@ -174,7 +186,7 @@ impl<'s> Reader<'_, 's> {
             levels = levels.inside(named);
             location.closed_by.push(try_files);
             location.closed_by.extend(&levels.restrictions);
-            location.closed_by.extend(named.all("if return rewrite internal"));
+            location.closed_by.extend(named.all("if return rewrite internal limit_except"));
             if block.last("allow deny").or(named.last("allow deny")).is_some() {
                 location.closed_by.extend(levels.all("deny"));
             }
@@ -182,9 +194,56 @@ impl<'s> Reader<'_, 's> {
         self.content(context, &levels, named.map_or(block, |(_, named)| named), location)?;
         location.edits.extend(headers::added_headers(context, &levels));
         named.inspect(|(_, named)| Module::Http.explain_rest(context, &named.children));
-        let edits = location.edits.iter().map(Edit::size).sum();
+        let edits =
+            location.edits.iter().map(Edit::size).sum::<usize>() + location.rules.len() / 16;
         self.cells.edits = self.cells.edits.max(edits);
         context.spend(block.place, edits)
+    }
+
+    /// Reads the limits, the authentication and the address lists of a location that forwards requests.
+    fn restrict(
+        &mut self,
+        context: &mut Context<'_>,
+        levels: &Levels<'s>,
+        module: &str,
+        location: &mut Location<'s>,
+    ) -> Result<(), Error> {
+        let lookups = levels.all("error_page").len() + levels.all("limit_req").len();
+        let searched: usize = levels.blocks.iter().map(|block| block.len()).sum();
+        context.spend(location.statement.place, lookups * (1 + searched / 16))?;
+        let anonymous = limits::read(context, levels, module);
+        let Location { settings, closed_by, rules, .. } = location;
+        settings.clone_from(&anonymous);
+        logins::read(context, self, levels, settings, closed_by)?;
+        let satisfy = levels.last("satisfy").filter(|statement| statement.take(1) == "any");
+        if let Some(statement) = satisfy.filter(|_| *settings != anonymous) {
+            let has_both =
+                settings.request.basic_auth.is_some() && settings.request.forward_auth.is_some();
+            // Only an explicit `allow` replaces the authentication.
+            let allowed = admitted(&[&rules[..], &[Rule::deny_all(0)]].concat());
+            let names_user = levels
+                .all(&format!("{module}_set_header"))
+                .iter()
+                .any(|s| s.word(2).contains("remote_user"));
+            match allowed.filter(|_| !has_both && !names_user && levels.lost_real_ip.is_none()) {
+                Some(clients) => {
+                    let test = Field::Clients(clients).test();
+                    self.cells.add(&test);
+                    let remove_request_headers = settings.request.forward_auth_headers.clone();
+                    location.exempt =
+                        Some((test, RuleSpec { remove_request_headers, ..anonymous }));
+                    rules.clear();
+                }
+                None => context.note(
+                    &statement.origin(),
+                    Class::LeftOut,
+                    "clients must pass all checks",
+                ),
+            }
+        }
+        let (allow, deny) = dual_lists(rules);
+        (settings.allow, settings.deny) = (allow.into(), deny.into());
+        Ok(())
     }
 
     /// Reads where `block` sends the requests of a location.
@@ -200,6 +259,10 @@ impl<'s> Reader<'_, 's> {
         else {
             if let Some(statement) = block.last("stub_status") {
                 context.explain(statement, Class::NotNeeded, MONITORING_REASON);
+            } else if block.last("internal").is_some()
+                && logins::is_requested(levels.blocks[1], location.path)
+            {
+                context.explain(block, Class::NotNeeded, "serves only `auth_request`");
             } else if let Some(statement) = block.last("internal") {
                 for statement in block.all("proxy_pass grpc_pass").chain([statement]) {
                     context.explain(
@@ -247,9 +310,24 @@ impl<'s> Reader<'_, 's> {
             false => resolved.is_none() && path == location.path,
         };
         if !path.is_empty() && !is_same {
-            context.note(&pass.origin(), Class::LeftOut, REWRITE_REASON);
-            location.closed_by.push(pass);
+            let has_prefix = resolved.is_none() && location.kind != Kind::Pattern;
+            location.rewrite = match keeps_target {
+                true => Rewrite::new(pass, "/", &format!("{path}/")),
+                false => Rewrite::new(pass, location.path, path).filter(|_| has_prefix),
+            };
+            match &location.rewrite {
+                Some(rewrite) => {
+                    rewrite.add_cells(&mut self.cells);
+                    self.cells
+                        .add(&Test::prefix(&format!("{}/", location.path.trim_end_matches('/'))));
+                }
+                None => {
+                    context.note(&pass.origin(), Class::LeftOut, REWRITE_REASON);
+                    location.closed_by.push(pass);
+                }
+            }
         }
+        self.restrict(context, levels, module, location)?;
         let mut wanted = Pool { origin: pass.origin(), ..Default::default() };
         if module == "grpc" {
             wanted.connection.backend_protocol = BackendProtocol::Http2;
@@ -270,10 +348,17 @@ impl<'s> Reader<'_, 's> {
         }
         location.pool =
             Some(self.scope.variant(context, upstream.pool, wanted.connection, self.model)?);
-        location.edits =
-            headers::proxy_headers(context, levels, module, authority, &mut location.closed_by);
+        location.edits = headers::proxy_headers(
+            context,
+            levels,
+            module,
+            authority,
+            &location.settings.request,
+            &mut location.closed_by,
+        );
         // nginx does not rewrite redirects by default if `proxy_pass` has variables.
         location.keeps_named_hosts = resolved.is_none()
+            && location.rewrite.is_none()
             && headers::keeps_named_hosts(context, levels, pass, authority, &location.edits);
         self.forwarding.push((levels.clone(), pass, upstream.scheduler));
         Ok(())
@@ -294,7 +379,7 @@ fn fallback<'s>(
 }
 
 /// Splits the arguments of `location` into modifier and path. nginx needs no space between them.
-fn arguments(statement: &Statement) -> (&str, &str) {
+pub fn arguments(statement: &Statement) -> (&str, &str) {
     if statement.len() > 2 {
         return (statement.word(1), statement.word(2));
     }
@@ -321,12 +406,16 @@ impl<'s> Location<'s> {
             || self.nested.iter().any(Location::is_useful)
     }
 
-    /// Whether the location passes every request of a cell to the same servers as `other`, with the same headers.
+    /// Whether the location passes every request of a cell to the same servers as `other`, with the same path,
+    /// headers and limits.
     pub fn forwards_like(&self, other: &Location<'_>, cell: &Cell<'_>) -> bool {
         let [own, others] =
             [&self.edits, &other.edits].map(|edits| edits.iter().filter(|e| !e.in_response));
         self.pool.is_some()
             && self.pool == other.pool
+            && (&self.settings.request, &self.exempt, &self.rewrite)
+                == (&other.settings.request, &other.exempt, &other.rewrite)
+            && other.scripts.iter().all(|script| script.rewrite.is_none())
             && self.closed_by.is_empty()
             && !self.scripts.iter().any(|script| script.may_apply(cell))
             && access::verdict(&self.rules) == Some(true)
@@ -340,9 +429,19 @@ impl<'s> Location<'s> {
                 (Some(false), _) => outcome.answer(&status(403)),
                 (_, None) => outcome.answer(&status(404)),
                 (verdict, Some(pool)) => {
+                    let exempt =
+                        self.exempt.as_ref().filter(|(test, _)| test.at(cell) == Truth::Yes);
+                    outcome
+                        .rule
+                        .clone_from(exempt.map_or(&self.settings, |(_, settings)| settings));
+                    // The rules admit everybody, or have become the listener's lists.
+                    if verdict.is_some() {
+                        (outcome.rule.allow, outcome.rule.deny) = Default::default();
+                    }
+                    // nginx ignores the path in `proxy_pass` after a `rewrite`.
+                    outcome.rewrite = outcome.rewrite.take().or_else(|| self.rewrite.clone());
                     outcome.forward(pool);
                     outcome.closed_by.extend(self.closed_by.iter().take(MAX_CLOSERS));
-                    outcome.closed_by.extend(verdict.is_none().then_some(self.statement));
                 }
             }
         }

@@ -1,11 +1,14 @@
 //! Reads the `stream` and `http` blocks of nginx.conf.
 
 mod access;
+mod conditions;
 mod directives;
 mod harmless;
 mod headers;
 mod http;
+mod limits;
 mod locations;
+mod logins;
 mod selection;
 mod sockets;
 mod stream;
@@ -120,6 +123,16 @@ impl Scope<'_> {
         *field = limit.option(1, number);
         zone.take_first(3);
     }
+}
+
+/// A server's statements with this keyword, or else those among `outer`.
+fn inherited<'s>(
+    outer: &'s [Statement],
+    server: &'s Statement,
+    keyword: &'s str,
+) -> impl Iterator<Item = &'s Statement> {
+    let block = if server.last(keyword).is_some() { &server.children[..] } else { outer };
+    block.iter().filter(move |statement| statement.keyword() == keyword)
 }
 
 pub fn read(context: &mut Context<'_>, statements: &[Statement]) -> Result<Model, Error> {

@@ -17,6 +17,7 @@ const HARMLESS_PARAMETERS: &str = "reuseport bind deferred backlog=* rcvbuf=* sn
 pub struct Listen<'s> {
     pub front: Front,
     pub is_default: bool,
+    pub has_proxy_header: bool,
     /// The statement itself, if one of its parameters may refuse clients.
     pub closed_by: Option<&'s Statement>,
 }
@@ -29,7 +30,7 @@ pub fn of_server<'s>(
 ) -> Vec<Listen<'s>> {
     if module == Module::Http && block.last("listen").is_none() {
         let front = Front::new(block.origin(), Host::parse("*"), 80, Protocol::Tcp);
-        return vec![Listen { front, is_default: false, closed_by: None }];
+        return vec![Listen { front, is_default: false, has_proxy_header: false, closed_by: None }];
     }
     block.all("listen").filter_map(|statement| listen(context, statement, module)).collect()
 }
@@ -50,7 +51,7 @@ fn listen<'s>(
     })?;
     let mut front = Front::new(statement.origin(), host, ports.first(), Protocol::Tcp);
     front.ports = ports;
-    let mut closed_by = None;
+    let (mut closed_by, mut has_proxy_header) = (None, false);
     for index in 2..statement.len() {
         let mut explain =
             |class, reason| context.explain_words(statement, index..=index, class, reason);
@@ -66,13 +67,14 @@ fn listen<'s>(
             option if is_one_of(option, HARMLESS_PARAMETERS) => {
                 explain(Class::NotNeeded, PROCESS_REASON)
             }
+            "proxy_protocol" if http => has_proxy_header = statement.value(index, Some).is_some(),
             "proxy_protocol" => {
-                explain(Class::LeftOut, "listeners neither require nor read a PROXY header");
+                explain(Class::LeftOut, "directors neither require nor read a PROXY header");
                 closed_by = Some(statement);
             }
             _ => closed_by = Some(statement),
         }
     }
     let is_default = statement.words_from(2).any(|word| word.starts_with("default"));
-    Some(Listen { front, is_default, closed_by })
+    Some(Listen { front, is_default, has_proxy_header, closed_by })
 }

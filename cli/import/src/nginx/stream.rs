@@ -69,7 +69,12 @@ pub fn read(context: &mut Context<'_>, scope: &Scope<'_>, model: &mut Model) -> 
     for block in scope.statements.iter().filter(|statement| statement.keyword() == "server") {
         let listens = sockets::of_server(context, block, Module::Stream);
         listens.iter().for_each(|listen| *counts.entry(address(&listen.front)).or_insert(0) += 1);
-        servers.push((block, listens));
+        // The addresses with TLS may need another kind of listener.
+        let (secure, plain): (Vec<_>, Vec<_>) =
+            listens.into_iter().partition(|listen| listen.front.tls);
+        let has_plain = !plain.is_empty() || secure.is_empty();
+        servers.extend((!secure.is_empty()).then_some((block, secure)));
+        servers.extend(has_plain.then_some((block, plain)));
     }
     for (block, listens) in servers {
         // Each server processes the inherited statements again.
@@ -141,11 +146,16 @@ fn server<'s>(
             (servers.name.chars().take(limits::NAME_CHARS).collect(), Some(pool));
     }
     service.server_tls = settings.tls == Some(true);
-    if let Some(statement) = settings.verify_client.filter(|_| fronts.iter().any(|f| f.tls)) {
+    if !service.server_tls && fronts.iter().all(|f| f.tls && f.protocol == Protocol::Tcp) {
+        context.spend(block.place, scope.statements.len() / 8)?;
+        terminate_tls(context, scope, block, settings.verify_client, &mut service);
+    }
+    let is_unverified = fronts[0].tls && service.options.http.client_ca.is_none();
+    if let Some(statement) = settings.verify_client.filter(|_| is_unverified) {
         service.close(
             context,
             &statement.origin(),
-            "a TCP listener cannot require client certificates",
+            "this listener cannot require client certificates",
         );
     }
     let timeout =
@@ -167,6 +177,29 @@ fn server<'s>(
     scope.limit(settings.limit, &mut service);
     Module::Stream.explain_rest(context, &block.children);
     Ok(Some(service))
+}
+
+fn terminate_tls(
+    context: &mut Context<'_>,
+    scope: &Scope<'_>,
+    block: &Statement,
+    verify_client: Option<&Statement>,
+    service: &mut Service,
+) {
+    let all = |keyword| super::inherited(scope.statements, block, keyword);
+    service.terminate_tls(context);
+    let http = &mut service.options.http;
+    for (chain, key) in all("ssl_certificate").zip(all("ssl_certificate_key")) {
+        http.certificates.push(context.certificate(&chain.origin(), chain.take(1), key.take(1)));
+    }
+    if let Some((switch, ca)) = verify_client.zip(all("ssl_client_certificate").last()) {
+        switch.take(1);
+        http.client_ca = Some(context.authority(&ca.origin(), ca.take(1)));
+    }
+    for statement in all("ssl_alpn") {
+        statement.take_all();
+        http.alpn = statement.words_from(1).map(str::to_owned).collect();
+    }
 }
 
 fn target(

@@ -1,11 +1,13 @@
 //! Defines conditions on a request, and evaluates them for whole sets of requests.
 
 use std::collections::{BTreeSet, HashMap};
+use std::rc::Rc;
 
 use holdfast_schema::config::RuleSpec;
 
-use super::is_valid;
-use super::patterns::alternatives;
+use super::fields::{Assumptions, Field};
+use super::patterns::{END, alternatives, literal_start, portable};
+use super::{Outcome, is_valid};
 
 /// The extent to which the requests of a [`Cell`] meet a condition. The variants are ordered so that AND is the minimum
 /// of its operands, and OR is the maximum.
@@ -39,6 +41,8 @@ pub struct Cell<'c> {
     /// A path, a prefix without its final `/`, or the value of `path-start` followed by `*`.
     pub path: &'c str,
     pub is_exact: bool,
+    /// Without assumptions, every [`Field`] is unknown.
+    pub assumptions: Option<&'c Assumptions>,
 }
 
 /// The hosts and paths that some conditions distinguish. Each pair of a host and a path is a [`Cell`].
@@ -71,6 +75,7 @@ pub enum Test {
     Prefix(String),
     /// Like `Prefix`, but translated exactly, to `path-start`.
     Start(String),
+    Field(Rc<Field>),
     Not(Box<Test>),
     All(Vec<Test>),
     Any(Vec<Test>),
@@ -124,38 +129,33 @@ impl Test {
         }
     }
 
-    /// Tests the path with a regular expression. Only alternatives of literal text after `^` are understood.
-    pub fn path_pattern(pattern: &str) -> Test {
-        match alternatives(pattern) {
-            Some(all) => Test::Any(all.iter().map(|one| Test::path_branch(one)).collect()),
-            None => Test::path_branch(pattern),
-        }
+    /// Tests the path with `path-regex`.
+    pub fn path_regex(pattern: &str) -> Test {
+        portable(pattern, END).map_or(Test::UNKNOWN, |pattern| Field::PathPattern(pattern).test())
     }
 
-    fn path_branch(pattern: &str) -> Test {
-        let Some(mut rest) = pattern.strip_prefix('^').filter(|_| !pattern.contains('|')) else {
-            return Test::UNKNOWN;
-        };
-        let mut literal = String::new();
-        loop {
-            let escaped = rest.strip_prefix('\\').filter(|tail| tail.starts_with(['/', '.', '-']));
-            let plain = rest.starts_with(|c: char| c.is_ascii_alphanumeric() || "/_-~".contains(c));
-            let Some(tail) = escaped.or(plain.then_some(rest)) else { break };
-            literal.push_str(&tail[..1]);
-            rest = &tail[1..];
-        }
-        match rest {
-            "$" => Test::path(&literal),
-            "" | ".*" | ".*$" | "(.*)" | "(.*)$" => Test::prefix(&literal),
-            _ => {
-                // A quantifier may make the last character optional, so only the segments before it are certain.
-                if rest.starts_with(['?', '*', '{']) {
-                    literal.pop();
+    /// Tests the path with a regular expression. Alternatives of literal text after `^` need no `path-regex`.
+    pub fn path_pattern(pattern: &str) -> Test {
+        let whole = std::cell::LazyCell::new(|| Test::path_regex(pattern));
+        let branch = |one: &String| {
+            let anchored = one.strip_prefix('^').filter(|_| !one.contains('|'));
+            match anchored.map(literal_start).filter(|(literal, _)| !literal.is_empty()) {
+                None => whole.clone(),
+                Some((literal, "$")) => Test::path(&literal),
+                Some((literal, "" | ".*" | ".*$" | "(.*)" | "(.*)$"))
+                    if !literal.ends_with("/.") =>
+                {
+                    Test::prefix(&literal)
                 }
-                let parent = literal.rfind('/').map_or("/", |at| &literal[..=at]);
-                Test::All(vec![Test::prefix(parent), Test::UNKNOWN])
+                Some((literal, _)) => {
+                    let parent = literal.rfind('/').map_or("/", |at| &literal[..=at]);
+                    Test::All(vec![Test::prefix(parent), whole.clone()])
+                }
             }
-        }
+        };
+        Test::Any(
+            alternatives(pattern).unwrap_or(vec![pattern.to_owned()]).iter().map(branch).collect(),
+        )
     }
 
     /// Converts each prefix that ends within a segment to [`Test::Start`], which `path-start` matches exactly.
@@ -172,7 +172,34 @@ impl Test {
         Test::Any(vec![self, Test::Constant(Truth::MostlyNo)])
     }
 
+    /// Evaluates the test. If the result depends on a [`Field`], the cell will be divided by that field.
     pub fn at(&self, cell: &Cell<'_>) -> Truth {
+        let truth = self.value(cell);
+        match (self, cell.assumptions.filter(|_| truth == Truth::Unknown)) {
+            (Test::Field(field), Some(assumptions)) => assumptions.want(field),
+            (Test::Not(test), Some(_)) => _ = test.at(cell),
+            (Test::All(tests) | Test::Any(tests), Some(_)) => {
+                tests.iter().for_each(|test| _ = test.at(cell))
+            }
+            _ => {}
+        }
+        truth
+    }
+
+    /// Like [`Test::at`], but unknown if `outcome` has changed a part of the request that the test reads.
+    pub fn after(&self, outcome: &Outcome<'_>, cell: &Cell<'_>) -> Truth {
+        let is_changed = |leaf: &Test| match leaf {
+            Test::Constant(_) => false,
+            Test::Host(_) | Test::Subdomain(_) => outcome.edits("host"),
+            Test::Field(field) if !matches!(**field, Field::PathPattern(_)) => {
+                field.header().is_some_and(|name| outcome.edits(name))
+            }
+            _ => outcome.rewrite.is_some(),
+        };
+        if self.count(is_changed) > 0 { Truth::Unknown } else { self.at(cell) }
+    }
+
+    fn value(&self, cell: &Cell<'_>) -> Truth {
         let truth = |holds| if holds { Truth::Yes } else { Truth::No };
         match self {
             Test::Constant(truth) => *truth,
@@ -186,9 +213,12 @@ impl Test {
                 Some((parent, _)) if !cell.is_exact && parent == cell.path => Truth::MostlyNo,
                 _ => Truth::No,
             },
-            Test::Not(test) => test.at(cell).negated(),
-            Test::All(tests) => tests.iter().map(|t| t.at(cell)).min().unwrap_or(Truth::Yes),
-            Test::Any(tests) => tests.iter().map(|t| t.at(cell)).max().unwrap_or(Truth::No),
+            Test::Field(field) => {
+                cell.assumptions.and_then(|known| known.get(field)).unwrap_or(Truth::Unknown)
+            }
+            Test::Not(test) => test.value(cell).negated(),
+            Test::All(tests) => tests.iter().map(|t| t.value(cell)).min().unwrap_or(Truth::Yes),
+            Test::Any(tests) => tests.iter().map(|t| t.value(cell)).max().unwrap_or(Truth::No),
         }
     }
 
@@ -209,7 +239,11 @@ impl Test {
 
     /// The number of comparisons that are needed to evaluate the test.
     pub fn size(&self) -> usize {
-        self.count(|_| true).max(1)
+        let mut size = 0;
+        self.visit(&mut |leaf| {
+            size += if let Test::Field(field) = leaf { field.size() } else { 1 }
+        });
+        size.max(1)
     }
 
     /// Ranks host tests: an exact name ranks highest, and a longer wildcard ranks above a shorter one.
@@ -238,7 +272,7 @@ impl Test {
             );
         }
         (self.count(|leaf| *leaf == Test::Constant(Truth::MostlyNo)) > 0)
-            .then_some("the rule compares hosts by whole labels, and paths with their exact case")
+            .then_some("the rule compares hosts by whole labels, and the names of cookies and parameters exactly")
     }
 }
 

@@ -1,25 +1,34 @@
 //! Converts the source program's request routing to an ordered list of rules.
 //!
 //! For each cell, a reader computes the outcome in the source program, using that program's order of evaluation.
-//! [`apply`] then lists one rule for each cell, from the most to the least specific. It omits a rule if a later, less
-//! specific rule already gives the same outcome.
+//! [`apply`] then lists the rules of each cell, from the most to the least specific. It omits a cell if a later, less
+//! specific one already has the same outcome.
 //!
 //! The source program may refuse some requests of a cell by a test that rules cannot express. A review rule then
 //! precedes the cell's rule, so the result never admits more requests than the original.
 
 mod conditions;
+mod fields;
 mod outcome;
-mod patterns;
+pub mod patterns;
+mod rewrite;
+mod shared;
+mod variables;
 
 use std::collections::BTreeMap;
 
-use holdfast_schema::config::{Keys, ListenerProtocol, RuleSpec, Settings, limits};
+use holdfast_schema::config::{RuleSpec, Settings, limits};
 
 use super::context::Context;
 use super::model::Service;
+use super::statement::Statement;
 use super::{Class, Error};
 pub use conditions::{Cell, Cells, Test, Truth};
-pub use outcome::{Edit, Outcome, redirect, refuses, response, status};
+pub use fields::Field;
+use fields::{Branch, Division};
+pub use outcome::{Edit, Outcome, redirect, refuses, response, review, status};
+pub use rewrite::Rewrite;
+pub use variables::{has_header_variables, template};
 
 /// The name prefix of review rules.
 pub const REVIEW_PREFIX: &str = "review-";
@@ -27,19 +36,70 @@ pub const REVIEW_PREFIX: &str = "review-";
 const CLOSED_REASON: &str = "without it clients might reach more than before, so the rules named `review-N` \
     answer all requests that it may affect with 403; delete them once the servers no longer rely on it";
 
+const PARTIAL_REASON: &str = "some requests depend on two regular expressions for the path, or on too many conditions, \
+    so the further conditions count as untranslatable";
+
 /// The number of comparisons that cost one item of the budget.
 const COMPARISONS_PER_ITEM: usize = 64;
 
-/// One rule in a host's table: a path condition and its action.
-#[derive(Clone, PartialEq)]
+/// The rules of one cell in a host's table.
 struct Entry<'c> {
     path: &'c str,
     is_exact: bool,
-    action: RuleSpec,
-    is_closed: bool,
+    /// The branches, if the rules are also correct for each more specific cell that has the same branches.
+    branches: Option<Vec<Branch<'c>>>,
+    /// The rules, without their hosts.
+    rules: Vec<RuleSpec>,
 }
 
-impl Entry<'_> {
+impl PartialEq for Entry<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.rules == other.rules
+    }
+}
+
+/// Adds the condition for a cell's path to an action.
+fn with_path(&Cell { path, is_exact, .. }: &Cell<'_>, action: RuleSpec) -> RuleSpec {
+    RuleSpec {
+        path: is_exact.then(|| path.to_owned()),
+        path_prefix: (!is_exact && !path.is_empty() && !path.ends_with('*'))
+            .then(|| path.to_owned()),
+        path_start: path.strip_suffix('*').map(str::to_owned),
+        ..action
+    }
+}
+
+impl<'c> Entry<'c> {
+    /// Builds the rules of a cell. `close` receives the rewrites that a rule for this cell cannot make.
+    fn new(
+        cell: &Cell<'c>,
+        branches: Vec<Branch<'c>>,
+        mut close: impl FnMut(&'c Statement),
+    ) -> Entry<'c> {
+        let (mut rules, mut is_general) = (Vec::new(), true);
+        for Branch { fields, outcome } in &branches {
+            let mut rule = with_path(cell, outcome.rule.clone());
+            fields.iter().for_each(|field| _ = field.narrow(&mut rule));
+            let mut is_closed = !outcome.closed_by.is_empty();
+            if let Some(rewrite) = &outcome.rewrite {
+                if !rewrite.apply(cell, &mut rule) {
+                    is_closed = true;
+                    close(rewrite.statement);
+                }
+                is_general &=
+                    rule.rewrite.as_ref().is_some_and(|to| to == "/" || !to.ends_with('/'));
+            }
+            rules.extend(is_closed.then(|| review(&rule)));
+            rules.push(rule);
+        }
+        Entry {
+            path: cell.path,
+            is_exact: cell.is_exact,
+            branches: is_general.then_some(branches),
+            rules,
+        }
+    }
+
     fn matches(&self, cell: &Cell<'_>) -> bool {
         if let Some(start) = self.path.strip_suffix('*') {
             return cell.path.starts_with(start);
@@ -81,29 +141,39 @@ pub fn apply<'s>(
     for host in hosts {
         let paths = paths(cells, host);
         let cost = (comparisons + paths.len()) / COMPARISONS_PER_ITEM + cells.edits / 4 + 1;
-        context
-            .spend(service.origin.place, paths.len().saturating_mul(cost).min(usize::MAX / 2))?;
         let is_wider =
             |other: &str| other.is_empty() || other.starts_with('.') && host.ends_with(other);
         let wider = tables.iter().filter(|(other, _)| is_wider(other));
         let inherited: Vec<&Entry<'_>> = wider.flat_map(|(_, entries)| entries).collect();
         let mut own: Vec<Entry<'_>> = Vec::new();
         for &(is_exact, path) in &paths {
-            let cell = Cell { host, path, is_exact };
-            let Outcome { rule: action, closed_by } = decide(&cell);
-            let is_closed = !closed_by.is_empty() && !refuses(&action);
-            for statement in closed_by.into_iter().filter(|_| is_closed) {
-                closers.insert(std::ptr::from_ref(statement), statement);
+            let cell = Cell { host, path, is_exact, assumptions: None };
+            let mut division = Division::default();
+            let branches =
+                division.branches(&cell, &with_path(&cell, RuleSpec::default()), &decide);
+            context.spend(service.origin.place, division.cost(cost))?;
+            if division.is_partial {
+                context.note(&service.origin, Class::LeftOut, PARTIAL_REASON);
             }
+            let mut close = |statement| {
+                _ = closers.insert(std::ptr::from_ref::<Statement>(statement), statement)
+            };
+            branches
+                .iter()
+                .flat_map(|branch| &branch.outcome.closed_by)
+                .copied()
+                .for_each(&mut close);
             let mut later = own.iter().rev().chain(inherited.iter().rev().copied());
             let current = later.find(|entry| entry.matches(&cell));
-            if !current.is_some_and(|entry| entry.action == action && entry.is_closed == is_closed)
-            {
-                own.push(Entry { path, is_exact, action, is_closed });
+            if current.and_then(|entry| entry.branches.as_ref()) != Some(&branches) {
+                own.push(Entry::new(&cell, branches, close));
             }
         }
         if !own.is_empty() {
-            context.spend(service.origin.place, own.len() * 16)?;
+            context.spend(
+                service.origin.place,
+                own.iter().map(|entry| entry.rules.len() * 16).sum(),
+            )?;
             tables.push((host, own));
         }
     }
@@ -111,7 +181,7 @@ pub fn apply<'s>(
         context.note(&statement.origin(), Class::LeftOut, CLOSED_REASON);
     }
     service.options.http.rules = list(tables);
-    move_to_listener(service);
+    shared::move_to_listener(service);
     Ok(())
 }
 
@@ -147,49 +217,18 @@ fn list(tables: Vec<(&str, Vec<Entry<'_>>)>) -> Vec<RuleSpec> {
             entries,
         ));
     }
-    let (mut rules, mut reviews) = (Vec::new(), 0);
+    let mut rules = Vec::new();
     for (hosts, entries) in merged {
-        for Entry { path, is_exact, action, is_closed } in entries.into_iter().rev() {
-            let with_conditions = |action| RuleSpec {
-                hosts: hosts.clone(),
-                path: is_exact.then(|| path.to_owned()),
-                path_prefix: (!is_exact && !path.is_empty() && !path.ends_with('*'))
-                    .then(|| path.to_owned()),
-                path_start: path.strip_suffix('*').map(str::to_owned),
-                ..action
-            };
-            if is_closed {
-                reviews += 1;
-                let name = Some(format!("{REVIEW_PREFIX}{reviews}"));
-                rules.push(with_conditions(RuleSpec { name, ..status(403) }));
-            }
-            rules.push(with_conditions(action));
-        }
+        let own = entries.into_iter().rev().flat_map(|entry| entry.rules);
+        rules.extend(own.map(|rule| RuleSpec { hosts: hosts.clone(), ..rule }));
     }
+    number_reviews(&mut rules);
     rules
 }
 
-/// Moves the header edits that all forwarding rules share to the listener. If the last rule only names a group, that
-/// group becomes the listener's group instead.
-fn move_to_listener(service: &mut Service) {
-    let http = &mut service.options.http;
-    type List = fn(&mut RuleSpec) -> &mut Vec<String>;
-    let lists: [(&mut Vec<String>, List); 4] = [
-        (&mut http.set_request_headers, |rule| &mut rule.set_request_headers),
-        (&mut http.remove_request_headers, |rule| &mut rule.remove_request_headers),
-        (&mut http.set_response_headers, |rule| &mut rule.set_response_headers),
-        (&mut http.remove_response_headers, |rule| &mut rule.remove_response_headers),
-    ];
-    for (shared, of) in lists {
-        let mut forwarding = http.rules.iter_mut().filter(|rule| rule.group.is_some()).map(of);
-        *shared = forwarding.next().cloned().unwrap_or_default();
-        forwarding.for_each(|list| shared.retain(|item| list.contains(item)));
-        http.rules.iter_mut().map(of).for_each(|list| list.retain(|item| !shared.contains(item)));
+/// Numbers the review rules, which are the only rules with a name.
+pub fn number_reviews(rules: &mut [RuleSpec]) {
+    for (number, name) in (1..).zip(rules.iter_mut().filter_map(|rule| rule.name.as_mut())) {
+        *name = format!("{REVIEW_PREFIX}{number}");
     }
-    let is_plain = |rule: &mut RuleSpec| {
-        let mut keys = 0;
-        rule.for_each_newer_key(&mut |key, _| keys += usize::from(key != "group"));
-        keys == 0 && (rule.group.is_some() || service.protocol == Some(ListenerProtocol::Tls))
-    };
-    service.pool = http.rules.pop_if(is_plain).and_then(|rule| rule.group?.parse().ok());
 }

@@ -2,7 +2,7 @@
 
 use holdfast_schema::config::{RuleSpec, limits, split_header};
 
-use super::is_valid;
+use super::{REVIEW_PREFIX, Rewrite, is_valid};
 use crate::model::pool_label;
 use crate::statement::Statement;
 
@@ -13,6 +13,15 @@ pub struct Outcome<'s> {
     pub rule: RuleSpec,
     /// The untranslatable statements that may refuse some of these requests. They close the cell.
     pub closed_by: Vec<&'s Statement>,
+    pub rewrite: Option<Rewrite<'s>>,
+}
+
+/// Outcomes are equal if they give the same rules.
+impl PartialEq for Outcome<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.rule, &self.rewrite) == (&other.rule, &other.rewrite)
+            && self.closed_by.is_empty() == other.closed_by.is_empty()
+    }
 }
 
 /// A change of one header.
@@ -20,7 +29,7 @@ pub struct Outcome<'s> {
 pub struct Edit {
     pub in_response: bool,
     pub name: String,
-    /// `None` removes the header.
+    /// A [`super::template`]. `None` removes the header.
     pub value: Option<String>,
 }
 
@@ -59,15 +68,25 @@ impl Outcome<'_> {
         }
     }
 
+    /// Whether a request header is set or removed.
+    pub fn edits(&self, name: &str) -> bool {
+        let mut lines =
+            self.rule.set_request_headers.iter().chain(&self.rule.remove_request_headers);
+        lines.any(|line| line.split(':').next().is_some_and(|own| own.eq_ignore_ascii_case(name)))
+    }
+
     pub fn forward(&mut self, pool: usize) {
         self.rule.group = Some(pool_label(pool));
     }
 
-    /// Sets the action to a redirect or a fixed response. The edits of response headers are kept.
+    /// Sets the action to a redirect or a fixed response. The limits, the authentication and the edits of response
+    /// headers are kept.
     pub fn answer(&mut self, answer: &RuleSpec) {
-        let RuleSpec { set_response_headers, remove_response_headers, .. } =
+        let RuleSpec { set_response_headers, remove_response_headers, request, .. } =
             std::mem::take(&mut self.rule);
-        self.rule = RuleSpec { set_response_headers, remove_response_headers, ..answer.clone() };
+        self.rule =
+            RuleSpec { set_response_headers, remove_response_headers, request, ..answer.clone() };
+        self.rewrite = None;
     }
 }
 
@@ -92,4 +111,22 @@ pub fn redirect(code: u16, target: &str, tls: bool) -> Option<RuleSpec> {
 /// Whether the rule answers with an error.
 pub fn refuses(rule: &RuleSpec) -> bool {
     rule.status.is_some_and(|status| status >= 400)
+}
+
+/// The review rule that precedes a rule. [`super::number_reviews`] completes its name.
+pub fn review(rule: &RuleSpec) -> RuleSpec {
+    RuleSpec {
+        name: Some(REVIEW_PREFIX.to_owned()),
+        hosts: rule.hosts.clone(),
+        path: rule.path.clone(),
+        path_prefix: rule.path_prefix.clone(),
+        path_start: rule.path_start.clone(),
+        path_regex: rule.path_regex.clone(),
+        methods: rule.methods.clone(),
+        headers: rule.headers.clone(),
+        cookies: rule.cookies.clone(),
+        query: rule.query.clone(),
+        clients: rule.clients.clone(),
+        ..status(403)
+    }
 }

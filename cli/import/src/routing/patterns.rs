@@ -1,4 +1,7 @@
-//! Expands the groups and alternatives of a regular expression.
+//! Analyses the regular expressions of the source programs, and converts them to Holdfast's syntax.
+
+/// The meaning of `$` in PCRE, which also matches before a final line feed.
+pub const END: &str = r"\n?$";
 
 const MAX_ALTERNATIVES: usize = 64;
 const MAX_LENGTH: usize = 1024;
@@ -50,4 +53,64 @@ fn group(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
             return None;
         }
     }
+}
+
+/// The regular expression that matches this text.
+pub fn escape(text: &str) -> String {
+    let backslash = |c| r"\^$.|?*+()[]{}".contains(c).then_some('\\');
+    text.chars().flat_map(|c| backslash(c).into_iter().chain([c])).collect()
+}
+
+/// Splits a regular expression into the literal text with which each match begins, and the rest.
+pub fn literal_start(mut rest: &str) -> (String, &str) {
+    let mut literal = String::new();
+    loop {
+        let escaped = rest.strip_prefix('\\').filter(|tail| tail.starts_with(['/', '.', '-']));
+        let plain = rest.starts_with(|c: char| c.is_ascii_alphanumeric() || "/_-~".contains(c));
+        let next = escaped.or(plain.then_some(rest)).map(|tail| tail.split_at(1));
+        match next.filter(|(_, tail)| !tail.starts_with(['?', '*', '{'])) {
+            Some((character, tail)) => (literal, rest) = (literal + character, tail),
+            None => return (literal, rest),
+        }
+    }
+}
+
+/// Converts a PCRE expression, with `end` in place of `$`. Returns `None` for syntax that Holdfast would accept with
+/// another meaning, such as possessive quantifiers and operators in classes.
+pub fn portable(pattern: &str, end: &str) -> Option<String> {
+    let (mut out, mut in_class, mut chars) = (String::new(), false, pattern.chars());
+    while let Some(c) = chars.next() {
+        let rest = chars.as_str();
+        let continues = |starts: &[&str]| starts.iter().any(|start| rest.starts_with(start));
+        match (c, in_class) {
+            ('\\', _) => {
+                let is_common = |c: &char| match c {
+                    '<' | '>' | '\\' => false,
+                    _ => !c.is_alphanumeric() || "dDsSwWbBAznrtx".contains(*c),
+                };
+                out.extend([c, chars.next().filter(is_common)?]);
+                continue;
+            }
+            ('$', false) => {
+                out += end;
+                continue;
+            }
+            ('[', false) if !continues(&["]", "^]"]) => in_class = true,
+            ('[', _) => return None,
+            (']', true) => in_class = false,
+            ('&' | '-' | '~', true) if rest.starts_with(c) => return None,
+            ('*' | '+' | '?' | '}', false) if rest.starts_with('+') => return None,
+            ('{', false)
+                if !rest.split('}').next()?.chars().all(|c| c.is_ascii_digit() || c == ',') =>
+            {
+                return None;
+            }
+            ('(', false) if continues(&["?"]) && !continues(&["?:", "?i)", "?i:", "?<", "?P<"]) => {
+                return None;
+            }
+            _ => {}
+        }
+        out.push(c);
+    }
+    Some(out).filter(|out| out.is_ascii())
 }

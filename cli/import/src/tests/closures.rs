@@ -41,7 +41,8 @@ fn assert_open(input: &str, result: &Outcome) {
     assert!(is_open, "{input}\n{}{}", result.text, report(&result.notes));
 }
 
-/// Each backend of the first group as `p` for a primary, `b` for a backup or `d` if it is drained.
+/// Each backend of the first group as `p` for a primary, `b` for a backup or `d` if it is drained, with its
+/// priority unless that is 0.
 fn roles(result: &Outcome) -> String {
     let role = |b: &BackendSpec| {
         if b.draining {
@@ -52,7 +53,11 @@ fn roles(result: &Outcome) -> String {
             'p'
         }
     };
-    result.spec.groups[0].backends.iter().map(role).collect()
+    result.spec.groups[0]
+        .backends
+        .iter()
+        .map(|b| format!("{}{}", role(b), b.priority).replace('0', ""))
+        .collect()
 }
 
 fn fronts(result: &Outcome) -> Vec<String> {
@@ -215,12 +220,27 @@ fn disabled_defaults_disable_their_proxies() {
 #[test]
 fn stick_on_dst_keeps_all_clients_on_one_server() {
     let stick = "stick-table type ip size 1\nstick on dst";
-    listen(stick).has(r#"persistence-prefix = 0"#).notes(4, Approximated, "all clients");
-    assert_closed(
-        "IPv6",
-        &imported(&format!("listen a\nbind [fd00::1]:80\n{stick}\nserver s 10.9.1.1:80")),
-    );
-    assert_closed("HTTP", &listen(&format!("mode http\n{stick}")));
+    let result = listen(&format!("{stick}\nserver t 10.9.1.2:80 backup"));
+    result.has("single-active = true").notes(4, Approximated, "single-active");
+    assert_eq!((&*roles(&result), &*result.spec.groups[0].backends[0].name), ("pp", "s"));
+    listen(&format!("mode http\n{stick}")).routes(80, &[("h/", "review")]);
+}
+
+#[test]
+fn ended_backup_sessions_need_single_primary() {
+    let lines = "server t 10.9.1.2:80 on-marked-up shutdown-backup-sessions";
+    assert_closed(lines, &listen(lines));
+    let result = listen(&format!("{lines}\ndefault-server backup"));
+    assert_eq!(roles(result.has("single-active = true")), "pb");
+}
+
+#[test]
+fn tracking_server_follows_state_and_closure() {
+    let with =
+        |lines: &str| listen(&format!("server t 10.9.1.2:80 track b:1/s\nbackend b:1\n{lines}"));
+    assert_open("", with("").has(r#"health = { track = "b-1/s" }"#));
+    assert_eq!(roles(&with("default-server disabled")), "d");
+    assert_closed("agent", &with("default-server agent-check"));
 }
 
 #[test]
@@ -233,17 +253,18 @@ fn ordered_standby_servers_do_not_share_load() {
             String::from_iter(servers)
         )))
     };
-    assert_eq!(with("", ["", "backup disabled", "backup", "backup"]), "pdbd");
+    assert_eq!(with("", ["", "backup disabled", "backup", "backup"]), "pdbb1");
     assert_eq!(with("option allbackups", ["", "", "backup", "backup"]), "ppbb");
-    assert_eq!(with("balance first", ["backup", "", "", ""]), "dpbd");
+    assert_eq!(with("balance first", ["backup", "", "", ""]), "bpp1p2");
     assert_eq!(with("balance first", ["maxconn 2"; 4]), "pppp");
-    assert_eq!(with("balance first", ["maxconn 2", "", "maxconn 2", ""]), "ppbd");
+    assert_eq!(with("balance first", ["maxconn 2", "", "maxconn 2", ""]), "ppp1p1");
+    listen("balance first").has(r#"scheduler = "first""#);
     let fail_over = |weights: [u8; 3]| {
         let servers =
             (1..).zip(weights).map(|(n, w)| format!("-a -t 10.9.0.1:80 -r 10.9.1.{n} -w {w}\n"));
         imported(&format!("-A -t 10.9.0.1:80 -s fo\n{}", String::from_iter(servers)))
     };
-    assert_eq!(roles(&fail_over([1, 3, 2])), "dpb");
+    assert_eq!(roles(&fail_over([1, 3, 2])), "b1pb");
     assert_closed("equal weights", &fail_over([3, 3, 1]));
 }
 
@@ -251,13 +272,10 @@ fn ordered_standby_servers_do_not_share_load() {
 fn weaker_haproxy_check_closes_listener() {
     let (tcp, http) = ("option tcp-check\ntcp-check", "option httpchk GET /\nhttp-check");
     for lines in [
-        format!("{tcp} expect string a\ntcp-check send b\ntcp-check expect string c"),
-        format!("{tcp} expect rstring role:(master|main)"),
-        format!("{tcp} expect ! string down"),
+        format!("{tcp} expect rstring role:(?!slave)"),
+        format!("{tcp} expect ! binary 00"),
         format!("{tcp} connect\ntcp-check connect port 81"),
         format!("{tcp} send AUTH\\ hunter2\\r\\n\ntcp-check expect string +OK"),
-        format!("{http} expect ! string down"),
-        format!("{http} expect string a\nhttp-check expect string b"),
         format!("{http} send hdr Authorization hunter2"),
         format!("{http} send meth POST body role"),
         format!("{http} send meth HEAD\nhttp-check expect string up"),
@@ -281,7 +299,16 @@ fn haproxy_checks_exclude_the_same_servers() {
     };
     let role = "option tcp-check\ntcp-check send PING\\r\\n\ntcp-check expect string +PONG\n\
                 tcp-check send info\\ replication\\r\\n\ntcp-check expect string role:master";
-    assert_eq!(check(role).expect.as_deref(), Some("+PONG\r\n*3\r\n$6\r\nmaster"));
+    let steps =
+        check(role).steps.into_iter().map(|step| step.send.unwrap() + &step.expect.unwrap());
+    assert_eq!(Vec::from_iter(steps), ["PING\r\n+PONG", "info replication\r\nrole:master"]);
+    let body =
+        check("option httpchk\nhttp-check expect ! string down\nhttp-check expect rstring a|b")
+            .steps;
+    assert_eq!(
+        (body[0].reject.as_deref(), body[1].expect_regex.as_deref()),
+        (Some("down"), Some("a|b"))
+    );
     assert_eq!(check("option redis-check").expect.as_deref(), Some("+PONG"));
     let status =
         |rules: &str| check(&format!("option httpchk\n{rules}")).status.unwrap().to_string();

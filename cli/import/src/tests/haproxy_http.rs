@@ -8,7 +8,7 @@ use super::Class::{Approximated, Certificate, LeftOut};
 use super::{HAPROXY_HTTP, Outcome, imported};
 
 /// Imports a frontend whose rules begin in line 5, with the backends `a`, `b` and `locked`.
-fn frontend(rules: &str) -> Outcome {
+pub fn frontend(rules: &str) -> Outcome {
     let backend = |name: &str, n| format!("backend {name}\nserver s 10.9.1.{n}:80\n");
     imported(&format!(
         "defaults\nmode http\nfrontend f\nbind 10.9.0.1:80\n{rules}\ndefault_backend a\n{}{}{}\
@@ -44,17 +44,14 @@ fn http_frontend_keeps_its_meaning() {
 #[test]
 fn inexpressible_restriction_gets_review_rule() {
     for (rules, closed, open) in [
-        ("http-request deny if { path_beg /x/ } !{ src 10.1.0.0/16 }", "h/x/y", Some("h/y")),
         ("http-request deny if { hdr(host) h } { src bad.test }", "h/", Some("i/")),
-        ("http-request auth if { path_beg /x/ } !{ http_auth(users) }", "h/x/", Some("h/x")),
-        ("use_backend b if { path_beg -i /x/ }", "h/X/", None),
-        ("http-request deny if { path -i /x }", "h/X", None),
-        ("http-request deny if { path_reg ^/x/.*\\.bak }", "h/x/a.bak", Some("h/a.bak")),
-        ("http-request redirect location /login unless { req.cook(id) -m found }", "h/", None),
-        ("http-request set-path /public%[path] if { hdr(host) h }", "h/", Some("i/")),
-        ("use_backend locked if { path_end .cgi }", "h/a.cgi", None),
-        ("use_backend b if { hdr(host) h } { src 10.1.0.0/16 }", "h/", Some("i/")),
+        (
+            "http-request auth if { path_beg /x/ } !{ http_auth_group(users) a }",
+            "h/x/",
+            Some("h/x"),
+        ),
         ("use_backend b if { hdr(host) h:8080 }", "h/", Some("i/")),
+        ("http-request set-path /public if { hdr(host) h }", "h/", Some("i/")),
         ("http-request shiny if { hdr(host) h }", "h/", Some("i/")),
         ("http-request set-src hdr(x-forwarded-for)", "h/", None),
         ("http-request set-header Host %[path,field(2,/)]", "h/", None),
@@ -65,7 +62,7 @@ fn inexpressible_restriction_gets_review_rule() {
         result.routes(80, Vec::from_iter(open.map(|request| (request, "a"))).as_slice());
     }
     let result = frontend("use_backend locked if { hdr(host) h }");
-    result.routes(80, &[("h/", "review"), ("i/", "a")]).has(r#"host = ["h"]; group = "locked""#);
+    result.routes(80, &[("h/", "403"), ("h/ 10.1.0.1", "locked"), ("i/", "a")]);
     assert!(result.spec.listeners[0].options.allow.is_empty());
 }
 
@@ -131,21 +128,22 @@ fn tls_listener_closes_for_untestable_choice() {
     let by_name = "use_backend b if { req_ssl_sni b.test }";
     assert!(!with(&format!("{wait}{by_name}\ndefault_backend a")).is_closed());
     assert!(with(&format!("{by_name}\ndefault_backend a")).is_closed());
-    assert!(with(&format!("{wait}{by_name} {{ src 10.1.0.0/16 }}\ndefault_backend a")).is_closed());
+    let by_client = with(&format!("{wait}{by_name} {{ src 10.1.0.0/16 }}\ndefault_backend a"));
+    assert!(!by_client.routes(443, &[("b.test/ 10.1.0.1", "b"), ("b.test/", "a")]).is_closed());
+    assert!(with(&format!("{wait}{by_name} {{ src_port 9 }}\ndefault_backend a")).is_closed());
     assert!(with(&format!("{wait}use_backend a unless {{ req_ssl_sni b.test }}")).is_closed());
 }
 
 #[test]
-fn untranslated_allow_rule_keeps_later_deny_rule() {
+fn allow_rule_exempts_only_its_own_requests() {
     frontend("http-request allow if { path /open }\nhttp-request deny")
         .routes(80, &[("h/open", "a"), ("h/", "403")]);
     frontend("http-request allow if { src 10.1.0.0/16 }\nhttp-request deny if { path /x }")
-        .routes(80, &[("h/x", "403")])
-        .notes(5, LeftOut, "does not exempt");
+        .routes(80, &[("h/x", "403"), ("h/x 10.1.0.1", "a")]);
 }
 
 #[test]
-fn rate_limit_is_left_out_without_closing() {
+fn untracked_rate_is_left_out_without_closing() {
     frontend("http-request deny deny_status 429 if { sc_http_req_rate(0) gt 9 }")
         .routes(80, &[("h/", "a")])
         .notes(5, LeftOut, "deny_status");
@@ -153,7 +151,7 @@ fn rate_limit_is_left_out_without_closing() {
 
 #[test]
 fn computed_request_header_cannot_be_forged() {
-    frontend("http-request set-header X-Client %[src]\nhttp-request set-header X-Staff 1 if { src 10.1.0.0/16 }")
+    frontend("http-request set-header X-Client %[src,crc32]\nhttp-request set-header X-Staff 1 if { src_port 9 }")
         .has(r#"remove-request-headers = ["X-Client", "X-Staff"]"#)
         .notes(5, LeftOut, "forge");
 }

@@ -8,10 +8,14 @@ mod nginx_http;
 mod nginx_restrictions;
 mod nginx_sites;
 mod programs;
+mod requests;
 mod saved_files;
 mod vrrp;
 
-use holdfast_schema::config::{ClusterSpec, ListenerSpec, parse_cluster};
+use holdfast_schema::config::{
+    ClusterSpec, FieldCondition, FieldTest, ListenerSpec, parse_cluster,
+};
+use holdfast_schema::pattern::compile;
 
 use super::{Class, Error, Files, Note, Options, import};
 
@@ -68,16 +72,32 @@ impl Outcome {
         self
     }
 
-    /// Describes how the listener on a port treats a request for `HOST/PATH`: by its group, its status and redirect, or
-    /// as `review`.
+    /// Describes how the listener on a port treats a request for `HOST/PATH`: by its group, status, redirect, rewrite
+    /// and password file, or as `review`. A method, a client and fields as `NAME=VALUE` may follow the path.
     fn route(&self, port: u16, request: &str) -> String {
         let listener = self.spec.listeners.iter().find(|l| l.port == port).expect(&self.text);
+        let words = Vec::from_iter(request.split(' '));
+        let request = words[0];
+        let method =
+            words.iter().find(|word| word.chars().all(char::is_uppercase)).unwrap_or(&"GET");
+        let client =
+            words.iter().find_map(|word| word.parse().ok()).unwrap_or([192, 0, 2, 9].into());
+        let finds = |pattern: &str, text: &str| compile(pattern).unwrap().is_match(text.as_bytes());
+        let has_field = |condition: &String| {
+            let FieldCondition { name, test, .. } = FieldCondition::parse(condition, '=');
+            let value = words.iter().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
+            value.is_some_and(|value| !matches!(test, FieldTest::Matches(p) if !finds(p, value)))
+        };
         let (host, path) = request.split_at(request.find('/').unwrap());
         let has_host = |pattern: &String| {
             pattern.strip_prefix('*').map_or(pattern == host, |end| host.ends_with(end))
         };
         let rule = listener.options.http.rules.iter().find(|rule| {
             (rule.hosts.is_empty() || rule.hosts.iter().any(has_host))
+                && (rule.methods.is_empty() || rule.methods.iter().any(|own| own == method))
+                && (rule.clients.is_empty() || rule.clients.iter().any(|own| own.contains(client)))
+                && rule.headers.iter().chain(&rule.cookies).chain(&rule.query).all(has_field)
+                && rule.path_regex.as_ref().is_none_or(|pattern| finds(pattern, path))
                 && rule.path.as_ref().is_none_or(|exact| exact == path)
                 && rule.path_start.as_ref().is_none_or(|start| path.starts_with(start))
                 && rule
@@ -89,8 +109,13 @@ impl Outcome {
             None => listener.group.clone(),
             Some(rule) if rule.name.is_some() => "review".to_owned(),
             Some(rule) => {
-                let parts =
-                    [rule.group.clone(), rule.status.map(|s| s.to_string()), rule.redirect.clone()];
+                let parts = [
+                    rule.group.clone(),
+                    rule.status.map(|s| s.to_string()),
+                    rule.redirect.clone(),
+                    rule.rewrite.clone(),
+                    rule.request.basic_auth.clone(),
+                ];
                 parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
             }
         }

@@ -4,7 +4,7 @@ use super::Class::{Certificate, LeftOut};
 use super::{NGINX_HTTP, Outcome, imported};
 
 /// Imports a server whose further directives are in line 2.
-fn server(directives: &str) -> Outcome {
+pub fn server(directives: &str) -> Outcome {
     imported(&format!(
         "http {{ upstream a {{ server 10.9.1.1; }} server {{ location / {{ proxy_pass http://a; }}\n{directives} }} }}"
     ))
@@ -20,7 +20,7 @@ fn http_servers_keep_their_meaning() {
         .routes(443, &[("media.test/ping", "api"), ("x.media.test/", "api"), ("www.media.test/ping", "200")])
         .routes(443, &[("old.media.test/x", "308 https://media.test{path}")])
         .has(r#"idle-timeout = "2m"; scheduler = "least-connections""#)
-        .has(r#"certificates = ["shop", "media"]; gzip = true; access-log = "files"; access-log-format = "combined""#)
+        .has(r#"certificates = ["shop", "media"]; gzip = true; response-timeout = "2m"; access-log = "files"; access-log-format = "combined""#)
         .has(r#"status = 200; body = "up\n"; content-type = "text/html""#)
         .has(r#"remove-response-headers = ["Server"]"#)
         .has(r#"set-request-headers = ["Host: api"]"#)
@@ -37,7 +37,6 @@ fn http_servers_keep_their_meaning() {
 fn inexpressible_restriction_gets_review_rule() {
     let pass = "proxy_pass http://a;";
     for (directives, closed, open) in [
-        (format!("location /x/ {{ allow 10.1.0.0/16; deny all; {pass} }}"), "h/x/y", Some("h/y")),
         (format!("location /x/ {{ auth_basic staff; {pass} }}"), "h/x/", Some("h/y")),
         (
             format!("auth_request /who; location /x/ {{ auth_request off; {pass} }}"),
@@ -45,13 +44,11 @@ fn inexpressible_restriction_gets_review_rule() {
             Some("h/x/"),
         ),
         (
-            format!("location /x/ {{ limit_except GET {{ deny all; }} {pass} }}"),
+            format!("location /x/ {{ limit_except GET {{ deny 10.1.0.1; }} {pass} }}"),
             "h/x/",
             Some("h/y"),
         ),
-        ("location ~ \\.git { deny all; }".to_owned(), "h/a/.git", None),
-        ("if ($http_user_agent ~ bot) { return 403; }".to_owned(), "h/", None),
-        ("location /x/ { proxy_pass http://a/public/; }".to_owned(), "h/x/", Some("h/y")),
+        ("location /x/ { proxy_pass http://a/$arg_a/; }".to_owned(), "h/x/", Some("h/y")),
         ("} server { server_name ~^in; location / { return 403; }".to_owned(), "in.test/", None),
     ] {
         let result = server(&directives);
@@ -63,7 +60,7 @@ fn inexpressible_restriction_gets_review_rule() {
 #[test]
 fn rewritten_path_closes_only_its_location() {
     server("location /x { proxy_pass http://a/; } location /y { rewrite ^ /z break; proxy_pass http://a; }")
-        .routes(80, &[("h/x/1", "review"), ("h/y/1", "review"), ("h/", "a")]);
+        .routes(80, &[("h/x1", "review"), ("h/y/1", "review"), ("h/", "a")]);
 }
 
 #[test]

@@ -41,7 +41,6 @@ fn unlisted_directive_closes_its_location() {
         "if ($arg_debug) { proxy_pass http://b; }",
         "if ($arg_debug) { auth_pam staff; }",
         "if ($http_host != h) { return 403; }",
-        "if ($request_method = OPTIONS) { return 204; }",
     ] {
         server(&format!("location /x/ {{ {directive} {TO_A} }}"))
             .routes(80, &[("h/x/y", "review"), ("h/y", "a")])
@@ -93,12 +92,12 @@ fn ordinary_site_stays_open() {
 #[test]
 fn unmatchable_location_closes_other_groups() {
     for rival in [
-        format!("location ~ \\.php$ {{ {TO_B} }}"),
-        format!("location ~* ^/x/ {{ {TO_B} }}"),
+        format!("location ~ (?<!x)php$ {{ {TO_B} }}"),
+        format!("location ~* ^/(?!x) {{ {TO_B} }}"),
         format!("location /a%20b {{ {TO_B} }}"),
-        format!("location ~ php {{ {TO_A} location ~ old {{ {TO_B} }} }}"),
-        format!("location ~ php {{ {TO_A} proxy_set_header X-Role ''; }}"),
-        "location ~ \\.css$ { root /srv; }".to_owned(),
+        format!("location ~ (?<!x)php {{ {TO_A} location ~ (?<!x)old {{ {TO_B} }} }}"),
+        format!("location ~ (?<!x)php {{ {TO_A} proxy_set_header X-Role ''; }}"),
+        "location ~ (?<!x)css$ { root /srv; }".to_owned(),
     ] {
         server(&format!("{rival} location ^~ /y/ {{ {TO_A} }}"))
             .routes(80, &[("h/z", "review"), ("h/y/z", "a")])
@@ -120,8 +119,7 @@ fn modifiers_need_no_space() {
         "location ^~/x/ {{ {TO_B} }} location ~^/y/ {{ {TO_B} }} location =/z {{ {TO_B} }}"
     ))
     .routes(80, &[("h/x/1", "b"), ("h/y/1", "b"), ("h/z", "b"), ("h/w", "a")]);
-    server(&format!("location ~*^/x/ {{ {TO_B} }}"))
-        .routes(80, &[("h/x/1", "b"), ("h/X/1", "review")]);
+    server(&format!("location ~*^/x/ {{ {TO_B} }}")).routes(80, &[("h/x/1", "b"), ("h/X/1", "b")]);
 }
 
 #[test]
@@ -158,9 +156,15 @@ fn status_server_keeps_its_name() {
 }
 
 #[test]
-fn rules_on_forwarded_address_close_location() {
-    server("set_real_ip_from 10.0.0.5; allow 10.0.0.0/8; deny all;")
-        .routes(80, &[("h/", "review")]);
+fn rules_on_lost_real_ip_close_location() {
+    for trust in [
+        "cdn.test;",
+        "0.0.0.0/0; real_ip_header X-Forwarded-For;",
+        "10.0.0.5; } server { server_name i;",
+    ] {
+        server(&format!("allow 10.0.0.0/8; deny all; set_real_ip_from {trust}"))
+            .routes(80, &[("h/", "review")]);
+    }
 }
 
 #[test]

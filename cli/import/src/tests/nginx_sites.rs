@@ -43,16 +43,17 @@ fn alternatives_of_literal_paths_become_rules() {
     }
     with("^/(x|y(1|2))").routes(80, &[("h/xz", "b"), ("h/y2z", "b"), ("h/y3", "a")]);
     let many = format!("^/{}", "(x|y)".repeat(20));
-    for pattern in [
-        "^/(x|y)+/",
-        "^/(x|y)*z",
-        "^/x|y",
-        "^/(?!x|y)",
-        "^/[(]x|y[)]",
-        "^/\\(x|y\\)",
-        "^/(x|y",
-        &many,
+    for (pattern, path) in [
+        ("^/(x|y)+/", "h/xy/"),
+        ("^/(x|y)*w", "h/w"),
+        ("^/x|y", "h/zy"),
+        ("^/[(]x|y[)]", "h/zy)"),
+        ("^/\\(x|y\\)", "h/zy)"),
+        (&many, &format!("h/{}", "xy".repeat(10))),
     ] {
+        with(pattern).routes(80, &[("h/z", "a"), (path, "b")]);
+    }
+    for pattern in ["^/(?!x|y)", "^/(x|y"] {
         with(pattern).routes(80, &[("h/z", "review")]);
     }
 }

@@ -137,24 +137,22 @@ fn haproxy_proxies_keep_their_meaning() {
 }
 
 #[test]
-fn tcp_check_dialogue_becomes_one_exchange() {
+fn tcp_check_dialogue_becomes_steps() {
     let text = "listen a\nbind 10.9.0.1:1\noption tcp-check\ntcp-check connect port 7\ntcp-check send A\\n\n\
                 tcp-check send B\\n\ntcp-check expect rstring b\ntcp-check send QUIT\\n\n\
                 tcp-check expect string bye\nserver s 10.9.1.1:1 check";
     let result = imported(text);
     let check = &result.spec.groups[0].health.check;
-    assert_eq!(
-        (check.port, check.send.as_deref(), check.expect.as_deref()),
-        (Some(7), Some("A\nB\n"), Some("b"))
-    );
-    assert_eq!((result.lines_of(Approximated), result.lines_of(LeftOut)), (vec![8, 9], vec![]));
+    let steps =
+        check.steps.iter().map(|step| (step.send.as_deref().unwrap(), step.expect.as_deref()));
+    assert_eq!(Vec::from_iter(steps), [("A\n", None), ("B\n", Some("b")), ("QUIT\n", Some("bye"))]);
+    assert_eq!((check.port, result.lines_of(LeftOut)), (Some(7), vec![]));
 }
 
 #[test]
-fn terminated_tls_in_tcp_mode_gets_no_listener() {
-    let result = imported(
-        "listen a\nbind 10.9.0.1:80\nbind 10.9.0.1:443 ssl crt a.pem\nserver s 10.9.1.1:80",
-    );
+fn tls_without_certificate_gets_no_listener() {
+    let result =
+        imported("listen a\nbind 10.9.0.1:80\nbind 10.9.0.1:443 ssl\nserver s 10.9.1.1:80");
     result.has("port = 80").notes(3, LeftOut, "has no listener");
 }
 

@@ -1,0 +1,65 @@
+//! Translates haproxy's tests of a request's method, headers, cookies and query.
+
+use crate::routing::patterns::{escape, portable};
+use crate::routing::{Field, Test};
+
+/// The flags and patterns that follow a sample.
+pub struct Patterns<'p> {
+    /// The kind of comparison, such as `beg`. It is empty for the sample's default.
+    pub method: &'p str,
+    pub any_case: bool,
+    pub texts: Vec<String>,
+}
+
+impl Patterns<'_> {
+    /// One regular expression for all patterns. `start` and `end` match the boundaries of a value.
+    pub fn regex(&self, start: &str, end: &str) -> Option<String> {
+        let (start, end) = match self.method {
+            "" | "str" => (start, end),
+            "beg" => (start, ""),
+            "end" => ("", end),
+            "sub" | "reg" => ("", ""),
+            _ => return None,
+        };
+        let item = |text: &String| match self.method {
+            // A flag would extend to the later alternatives.
+            "reg" if self.texts.len() > 1 => Some(format!("({})", portable(text, "$")?)),
+            "reg" => portable(text, "$"),
+            _ => Some(escape(text)),
+        };
+        let flags = if self.any_case { "(?i)" } else { "" };
+        match &self.texts.iter().map(item).collect::<Option<Vec<_>>>()?[..] {
+            [] => None,
+            [one] => Some(format!("{flags}{start}{one}{end}")),
+            all => Some(format!("{flags}{start}({}){end}", all.join("|"))),
+        }
+    }
+}
+
+/// The fetches that [`test`] translates.
+pub const FETCHES: &str = "method hdr fhdr cook urlp url_param";
+
+/// Translates a test of `FETCH(NAME)`.
+pub fn test(fetch: &str, name: &str, patterns: &Patterns<'_>) -> Option<Test> {
+    let has = |chars: &[char]| patterns.texts.iter().any(|text| text.contains(chars));
+    let named = |kind, start, end| match patterns.method {
+        "found" => Some(Field::named(kind, name, None)),
+        _ => Some(Field::named(kind, name, Some(&patterns.regex(start, end)?))),
+    };
+    match fetch {
+        "method" if matches!(patterns.method, "" | "str") && !patterns.any_case => {
+            Some(Field::Methods(patterns.texts.clone()).test())
+        }
+        // An earlier rule that sets such a header has no translation, because proxies set it anyway.
+        _ if name.to_ascii_lowercase().starts_with("x-forwarded-") => None,
+        "fhdr" => named(Field::Header, "^", "$"),
+        // `hdr` compares each item of a list that is separated by commas.
+        "hdr" if !has(&[',', '^', '$']) => named(Field::Header, r"(^|,)\s*", r"\s*(,|$)"),
+        "cook" => named(Field::Cookie, "^", "$"),
+        // haproxy does not decode a query, and also splits it at semicolons.
+        "urlp" | "url_param" if !has(&['%', '+']) => {
+            named(Field::Query, "^", "$").map(Test::or_similar)
+        }
+        _ => None,
+    }
+}

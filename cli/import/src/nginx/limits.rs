@@ -1,0 +1,103 @@
+//! Translates a location's timeouts, limits, retries and error pages.
+
+use holdfast_schema::config::{NumberSet, RuleSpec, parse_size};
+
+use super::directives::Levels;
+use crate::Class;
+use crate::context::Context;
+use crate::model::{RATE_REASON, RETRY_REASON};
+use crate::routing::is_valid;
+use crate::statement::Statement;
+use crate::values::{error_statuses, number, seconds};
+
+/// nginx's defaults of `proxy_read_timeout`, `keepalive_timeout` and `client_max_body_size`.
+const READ_TIMEOUT_MS: u32 = 60_000;
+const KEEP_ALIVE_MS: u32 = 75_000;
+const MAX_BODY: &str = "1m";
+
+pub fn keep_alive_ms(levels: &Levels<'_>) -> u32 {
+    levels.last("keepalive_timeout").and_then(|s| s.value(1, seconds)).unwrap_or(KEEP_ALIVE_MS)
+}
+
+/// Returns the keys for the requests that `module` (`proxy` or `grpc`) forwards.
+pub fn read(context: &mut Context<'_>, levels: &Levels<'_>, module: &str) -> RuleSpec {
+    let setting = |name: &str| levels.last(&format!("{module}_{name}"));
+    let duration = |name: &str| setting(name)?.value(1, seconds);
+    let mut limits = levels.all("limit_req").into_iter();
+    let mut rule = limits.find_map(|limit| rate(context, levels, limit)).unwrap_or_default();
+    let read = duration("read_timeout").unwrap_or(READ_TIMEOUT_MS);
+    rule.response_timeout_ms = Some(read);
+    rule.idle_timeout_ms = Some(read.max(keep_alive_ms(levels)));
+    rule.connect_timeout_ms = duration("connect_timeout");
+    let size = levels.last("client_max_body_size").and_then(|statement| {
+        statement.value(1, |size| match (size, parse_size(size)) {
+            ("0", _) | (_, Some(0)) => Some("unlimited"),
+            (_, bytes) => bytes.map(|_| size),
+        })
+    });
+    rule.request.max_body = Some(size.unwrap_or(MAX_BODY).to_owned());
+    let tries_once = setting("next_upstream_tries").is_some_and(|tries| tries.word(1) == "1");
+    if let Some(statement) = setting("next_upstream").filter(|_| !tries_once) {
+        let codes = statement.words_from(1).filter_map(|word| word.strip_prefix("http_"));
+        rule.request.retry_status = error_statuses(codes);
+        context.explain(statement, Class::Approximated, RETRY_REASON);
+    }
+    for statement in levels.all("error_page") {
+        let pages = &mut rule.request.error_pages;
+        let page = error_page(context, levels, statement).filter(|page| !pages.contains(page));
+        pages.extend(page);
+    }
+    rule
+}
+
+fn parameter<'s>(statement: &'s Statement, name: &str) -> Option<&'s str> {
+    statement.words_from(1).find_map(|word| word.strip_prefix(name))
+}
+
+/// Translates `limit_req zone=NAME [burst=NUMBER]`.
+fn rate(context: &mut Context<'_>, levels: &Levels<'_>, limit: &Statement) -> Option<RuleSpec> {
+    let name = parameter(limit, "zone=").filter(|_| !levels.is_on("limit_req_dry_run"))?;
+    let zone = levels.all("limit_req_zone").into_iter().find(|zone| {
+        parameter(zone, "zone=").and_then(|value| value.split(':').next()) == Some(name)
+    })?;
+    let mut rule = RuleSpec::default();
+    let request = &mut rule.request;
+    request.rate_header = match zone.word(1) {
+        "$binary_remote_addr" | "$remote_addr" if levels.lost_real_ip.is_none() => None,
+        key => Some(key.strip_prefix("$http_").filter(|n| !n.contains('$'))?.replace('_', "-")),
+    };
+    match parameter(zone, "rate=")?.split_once("r/")? {
+        (count, "s") => request.requests_per_second = Some(number(count)?),
+        (count, _) => request.requests_per_minute = Some(number(count)?),
+    }
+    // nginx's burst does not include the first request.
+    request.request_burst = parameter(limit, "burst=").map_or(Some(0), number)?.checked_add(1);
+    is_valid(&rule).then(|| {
+        zone.take_all();
+        for statement in levels.last("limit_req_status").into_iter().chain([limit]) {
+            context.explain(statement, Class::Approximated, RATE_REASON);
+        }
+        rule
+    })
+}
+
+/// Translates `error_page STATUS... PATH`, if a location of that path serves a file.
+fn error_page(
+    context: &mut Context<'_>,
+    levels: &Levels<'_>,
+    statement: &Statement,
+) -> Option<String> {
+    let words = Vec::from_iter(statement.words_from(1));
+    let (path, codes) = words.split_last()?;
+    let codes = NumberSet::parse(&codes.join(","), &(400..=599)).ok()?;
+    let (block, inner) = levels.location(path)?;
+    let extension =
+        [".html", ".htm", ".json", ".txt", ".xml"].into_iter().find(|e| path.ends_with(e))?;
+    let file = format!("{}{path}", inner.last("root").map_or("html", |root| root.word(1)));
+    if file.contains('$') || block.last("proxy_pass fastcgi_pass return rewrite alias").is_some() {
+        return None;
+    }
+    statement.take_all();
+    let name = context.proxy_file(&statement.origin(), &file, extension, &format!("copy {file}"));
+    Some(format!("{codes}: {name}"))
+}

@@ -1,0 +1,215 @@
+//! Defines the conditions that cells do not express, and divides a cell's requests by them.
+//!
+//! A reader decides a cell under [`Assumptions`]. If it needs a further condition, it is run again for both values. The
+//! branches in which a condition holds come first and cover all such requests, so no rule needs a negation.
+
+use std::cell::OnceCell;
+use std::rc::Rc;
+
+use holdfast_schema::config::{FieldCondition, RuleSpec};
+use holdfast_schema::pattern::compile;
+use holdfast_schema::prefix::Prefix;
+
+use super::{Cell, Outcome, Test, Truth, is_valid, refuses};
+
+/// The number of decisions for one cell after which further conditions count as unknown.
+const MAX_DECISIONS: usize = 256;
+/// The budget cost of compiling a regular expression.
+const PATTERN_ITEMS: usize = 64;
+
+/// A condition of a rule. The texts have the syntax of the rule's key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Field {
+    Methods(Vec<String>),
+    Header(String),
+    Cookie(String),
+    Query(String),
+    Clients(Vec<Prefix>),
+    PathPattern(String),
+}
+
+impl Field {
+    /// The test for this condition, which is unknown if no rule can have it.
+    pub fn test(mut self) -> Test {
+        if let Field::Methods(methods) = &mut self {
+            methods.sort();
+            methods.dedup();
+        }
+        let mut rule = RuleSpec::default();
+        match self.narrow(&mut rule) {
+            Some(truth) => Test::Constant(truth),
+            None if is_valid(&rule) => Test::Field(Rc::new(self)),
+            None => Test::UNKNOWN,
+        }
+    }
+
+    /// Tests that a header, cookie or parameter is present, and that its value matches `pattern`.
+    pub fn named(kind: fn(String) -> Field, name: &str, pattern: Option<&str>) -> Test {
+        if !name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
+            return Test::UNKNOWN;
+        }
+        kind(match pattern {
+            Some(pattern) if pattern.trim() != pattern => format!("{name} ~ (?:{pattern})"),
+            Some(pattern) => format!("{name} ~ {pattern}"),
+            None => name.to_owned(),
+        })
+        .test()
+    }
+
+    /// The header that the condition reads.
+    pub(super) fn header(&self) -> Option<&str> {
+        match self {
+            Field::Header(text) => Some(FieldCondition::parse(text, ':').name),
+            Field::Cookie(_) => Some("cookie"),
+            _ => None,
+        }
+    }
+
+    /// The budget cost of the condition.
+    pub(super) fn size(&self) -> usize {
+        if let Field::Clients(prefixes) = self { prefixes.len() } else { PATTERN_ITEMS }
+    }
+
+    /// Adds the condition to a rule. Returns a truth instead if the rule decides the condition, or cannot have it.
+    pub(super) fn narrow(&self, rule: &mut RuleSpec) -> Option<Truth> {
+        fn replace<T: PartialEq>(old: &mut T, new: T, is_empty: bool) -> Option<Truth> {
+            if is_empty {
+                return Some(Truth::No);
+            }
+            (std::mem::replace(old, new) == *old).then_some(Truth::Yes)
+        }
+        match self {
+            Field::Header(text) => rule.headers.push(text.clone()),
+            Field::Cookie(text) => rule.cookies.push(text.clone()),
+            Field::Query(text) => rule.query.push(text.clone()),
+            Field::PathPattern(pattern) => match (&rule.path, &rule.path_regex) {
+                (None, None) => rule.path_regex = Some(pattern.clone()),
+                (Some(path), _) if !path.contains('%') => {
+                    let matches = compile(pattern).is_ok_and(|p| p.is_match(path.as_bytes()));
+                    return Some(if matches { Truth::Yes } else { Truth::No });
+                }
+                _ => return Some(Truth::Unknown),
+            },
+            Field::Methods(methods) => {
+                let mut both = methods.clone();
+                both.retain(|method| rule.methods.is_empty() || rule.methods.contains(method));
+                let is_empty = both.is_empty();
+                return replace(&mut rule.methods, both, is_empty);
+            }
+            Field::Clients(prefixes) => {
+                let other = if rule.clients.is_empty() { &prefixes[..] } else { &rule.clients[..] };
+                let both = intersection(prefixes, other);
+                let is_empty = both.is_empty();
+                return replace(&mut rule.clients, both.into(), is_empty);
+            }
+        }
+        None
+    }
+}
+
+/// The disjoint prefixes of the addresses that are in both lists.
+fn intersection(first: &[Prefix], second: &[Prefix]) -> Vec<Prefix> {
+    let mut all =
+        Vec::from_iter(first.iter().map(|p| (*p, 0)).chain(second.iter().map(|p| (*p, 1))));
+    all.sort_unstable();
+    let (mut both, mut enclosing) = (Vec::new(), [None::<Prefix>; 2]);
+    for (prefix, list) in all {
+        let is_inside = enclosing.map(|outer| outer.is_some_and(|p| p.contains(prefix.address())));
+        if !is_inside[list] {
+            enclosing[list] = Some(prefix);
+            both.extend(is_inside[1 - list].then_some(prefix));
+        }
+    }
+    both
+}
+
+/// The values of the conditions in one branch of a cell.
+#[derive(Default, Debug)]
+pub struct Assumptions {
+    values: Vec<(Rc<Field>, Truth)>,
+    /// The first condition without a value on which a test has depended.
+    wanted: OnceCell<Rc<Field>>,
+    decisions: usize,
+}
+
+impl Assumptions {
+    pub(super) fn get(&self, field: &Rc<Field>) -> Option<Truth> {
+        self.values.iter().find(|(known, _)| known == field).map(|(_, truth)| *truth)
+    }
+
+    pub(super) fn want(&self, field: &Rc<Field>) {
+        if self.decisions < MAX_DECISIONS && self.get(field).is_none() {
+            self.wanted.get_or_init(|| field.clone());
+        }
+    }
+
+    /// Whether the current decision will be discarded, and repeated with a further assumption.
+    pub fn are_incomplete(&self) -> bool {
+        self.wanted.get().is_some()
+    }
+}
+
+/// The outcome for the requests of a cell that meet `fields` and belong to no earlier branch.
+#[derive(PartialEq)]
+pub(super) struct Branch<'s> {
+    pub fields: Vec<Rc<Field>>,
+    pub outcome: Outcome<'s>,
+}
+
+/// Finds the branches of one cell.
+#[derive(Default)]
+pub(super) struct Division {
+    assumptions: Assumptions,
+    /// The budget cost of the conditions.
+    items: usize,
+    /// Whether a condition was treated as unknown although a rule could have it alone.
+    pub is_partial: bool,
+}
+
+impl Division {
+    /// The budget cost so far, if each decision costs `each`.
+    pub fn cost(&self, each: usize) -> usize {
+        self.items + self.assumptions.decisions * each
+    }
+
+    /// Returns the branches of the requests that meet the conditions of `rule`.
+    pub fn branches<'s>(
+        &mut self,
+        cell: &Cell<'_>,
+        rule: &RuleSpec,
+        decide: &dyn Fn(&Cell<'_>) -> Outcome<'s>,
+    ) -> Vec<Branch<'s>> {
+        self.assumptions.decisions += 1;
+        self.is_partial |= self.assumptions.decisions >= MAX_DECISIONS;
+        let mut outcome = decide(&Cell { assumptions: Some(&self.assumptions), ..*cell });
+        let Some(field) = self.assumptions.wanted.take() else {
+            if refuses(&outcome.rule) {
+                outcome.closed_by.clear();
+            }
+            return vec![Branch { fields: Vec::new(), outcome }];
+        };
+        let mut narrower = rule.clone();
+        let implied = field.narrow(&mut narrower);
+        self.items += (field.size() + rule.clients.len()) / 4;
+        self.is_partial |= implied == Some(Truth::Unknown);
+        let mut assuming = |truth, rule| {
+            self.assumptions.values.push((field.clone(), truth));
+            let branches = self.branches(cell, rule, decide);
+            self.assumptions.values.pop();
+            branches
+        };
+        if let Some(truth) = implied {
+            return assuming(truth, rule);
+        }
+        let (mut met, others) = (assuming(Truth::Yes, &narrower), assuming(Truth::No, rule));
+        if met == others {
+            for (kept, other) in met.iter_mut().zip(others) {
+                kept.outcome.closed_by.extend(other.outcome.closed_by);
+            }
+            return met;
+        }
+        met.iter_mut().for_each(|branch| branch.fields.insert(0, field.clone()));
+        met.extend(others);
+        met
+    }
+}

@@ -1,0 +1,48 @@
+//! Translates the variables in header values and redirects.
+
+use holdfast_schema::config::{HttpOptions, Template};
+
+fn is_name_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
+}
+
+/// Converts a text in which `marker` begins each variable to a [`Template`]'s syntax. `known` has the names, without
+/// the marker, and their replacements. Returns `None` if the text has another variable.
+pub fn template(mut text: &str, marker: char, known: &[(&str, &str)]) -> Option<String> {
+    let mut out = String::new();
+    while let Some((before, rest)) = text.split_once(marker) {
+        let (value, after) = known.iter().find_map(|(name, value)| {
+            let braced = || rest.strip_prefix('{')?.strip_prefix(name)?.strip_prefix('}');
+            let ends = |after: &&str| name.ends_with(']') || !after.starts_with(is_name_char);
+            Some((*value, rest.strip_prefix(name).filter(ends).or_else(braced)?))
+        })?;
+        // Braces around a variable would turn it into text.
+        if before.ends_with('{') {
+            return None;
+        }
+        out.extend([&escape(before), value]);
+        text = after;
+    }
+    Some(out + &escape(text)).filter(|out| Template::parse(out).is_ok())
+}
+
+/// Doubles the braces that would form a variable.
+fn escape(text: &str) -> String {
+    let escaped = |part: &str| match part.rfind('{').map(|at| part.split_at(at)) {
+        Some((before, braced)) if !is_literal(braced) => format!("{before}{{{braced}}}"),
+        _ => part.to_owned(),
+    };
+    text.split_inclusive('}').map(escaped).collect()
+}
+
+fn is_literal(text: &str) -> bool {
+    Template::parse(text).is_ok_and(|template| template.tail == text)
+}
+
+/// Whether a header of the listener or of its rules has a variable or escaped braces.
+pub fn has_header_variables(http: &HttpOptions) -> bool {
+    let of_rules =
+        http.rules.iter().flat_map(|r| [&r.set_request_headers, &r.set_response_headers]);
+    let lists = of_rules.chain([&http.set_request_headers, &http.set_response_headers]);
+    lists.flatten().any(|line| !is_literal(line))
+}
