@@ -28,8 +28,9 @@ fn import(lab: &Lab, program: &str, text: &str, vip: &str) -> Result<()> {
     let imported = lab.query(director, &args)?;
     let file = imported["file"].as_str().context("no file was printed")?;
     ensure!(imported["from"] == program && !file.contains("PLACEHOLDER"), "{imported}");
+    let mut commands = BTreeSet::new();
     for note in imported["notes"].as_array().into_iter().flatten() {
-        if note["class"] == "certificate" {
+        if note["class"] == "certificate" && commands.insert(note["reason"].as_str()) {
             let command = note["reason"].as_str().and_then(|reason| reason.split('`').nth(1));
             let words: Vec<_> = command.context("the note has no command")?.split(' ').collect();
             lab.holdfast(director, &words[1..])?.ok()?;
@@ -150,6 +151,8 @@ fn imported_http_files_serve_sites() -> Result<()> {
         ("https://api.lab.test/", &api),
         ("https://lab.test/private/file", "[403]"),
         ("http://lab.test/a?b", "[301https://lab.test/a?b]"),
+        // This port only terminates TLS, so the server receives no X-Forwarded-For.
+        ("https://lab.test:8443/", "9083  [200]"),
     ];
 
     // haproxy keeps the chain and the key in one file.
@@ -157,12 +160,13 @@ fn imported_http_files_serve_sites() -> Result<()> {
     let combined = lab.dir().join("combined.pem");
     fs::write(&combined, fs::read_to_string(&chain)? + &fs::read_to_string(&key)?)?;
     let haproxy = format!(
-        "defaults\n mode http\nfrontend site\n bind *:80\n bind *:443 ssl crt {}\n \
+        "defaults\n mode http\nfrontend site\n bind *:80\n bind *:443 ssl crt {0}\n \
          http-request redirect scheme https code 301 unless {{ ssl_fc }}\n \
          http-request deny if {{ path_beg /private/ }}\n \
          use_backend api if {{ path_beg /api }} || {{ hdr(host) -i api.lab.test }}\n default_backend pages\n\
          backend pages\n server one {backend}:9082\n\
-         backend api\n http-request set-header X-Site api\n server one {backend}:9083\n",
+         backend api\n http-request set-header X-Site api\n server one {backend}:9083\n\
+         listen raw\n mode tcp\n bind *:8443 ssl crt {0}\n server one {backend}:9083\n",
         combined.display()
     );
     let vip = lab.text("/spare_vips/0")?;
@@ -173,11 +177,13 @@ fn imported_http_files_serve_sites() -> Result<()> {
     fs::copy(&chain, &own)?;
     let to_api = format!("proxy_pass http://{backend}:9083; proxy_set_header X-Site api;");
     let nginx = format!(
-        "http {{\n ssl_certificate {}; ssl_certificate_key {key};\n \
+        "http {{\n ssl_certificate {0}; ssl_certificate_key {key};\n \
          server {{ listen 80; return 301 https://$host$request_uri; }}\n \
          server {{ listen 443 ssl; location / {{ proxy_pass http://{backend}:9082; }}\n \
          location /api {{ {to_api} }} location /private/ {{ deny all; }} }}\n \
-         server {{ listen 443 ssl; server_name api.lab.test; location / {{ {to_api} }} }}\n}}\n",
+         server {{ listen 443 ssl; server_name api.lab.test; location / {{ {to_api} }} }}\n}}\n\
+         stream {{ ssl_certificate {0}; ssl_certificate_key {key};\n \
+         server {{ listen 8443 ssl; proxy_pass {backend}:9083; }} }}\n",
         own.display()
     );
     let vip = lab.text("/spare_vips/1")?;

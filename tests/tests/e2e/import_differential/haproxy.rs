@@ -11,6 +11,7 @@ use super::{Program, compare};
 const HAPROXY: Program = Program {
     name: "haproxy",
     generate,
+    exact: include_str!("haproxy.cfg"),
     command: |file, pid_file| {
         let [file, pid_file] = [file, pid_file].map(|path| path.to_string_lossy());
         ["haproxy", "-D", "-p", &pid_file, "-f", &file].map(String::from).into()
@@ -37,10 +38,12 @@ const HARMLESS: [&str; 6] = [
     "tcp-request connection reject if { fe_conn gt 150 }",
 ];
 
-/// The tests of a request that no rule can reproduce.
-const HAZARDOUS_TESTS: [&str; 9] = [
+/// The tests of a request that rules can reproduce only in some combinations, or not at all.
+const HAZARDOUS_TESTS: [&str; 11] = [
     "hdr(x-role) -m str staff",
     "method POST",
+    "req.cook(tier) -m beg go",
+    "req.hdr_val(content-length) gt 10",
     "path_end .php",
     "path_reg ^/api/v[0-9]",
     "path_beg -i /admin",
@@ -50,7 +53,10 @@ const HAZARDOUS_TESTS: [&str; 9] = [
     "pathq -m beg /api?",
 ];
 
-const HAZARDOUS_ACTIONS: [&str; 7] = [
+const HAZARDOUS_ACTIONS: [&str; 10] = [
+    "set-path %[path,regsub(^/api,/admin)]",
+    "set-header X-Role staff",
+    "set-header X-Seen %[src]",
     "set-src hdr_ip(x-forwarded-for)",
     "set-path /static%[path]",
     "set-header Host b.test",

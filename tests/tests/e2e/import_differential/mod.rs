@@ -2,7 +2,8 @@
 //!
 //! A grammar generates a file from a seed. The real program runs the file in one namespace of a lab, and the lab's
 //! cluster runs the result of `holdfast import`. Both receive the same probes, and the servers record which probes
-//! reach them. Holdfast may refuse more than the program, if the import has printed a note.
+//! reach them. Holdfast may refuse more than the program, if the import has printed a note. One
+//! further file for each program has only translatable settings, so Holdfast must treat every probe in the same way.
 //!
 //! `HOLDFAST_IMPORT_SEEDS=FIRST..END` selects other seeds than the first few.
 
@@ -37,6 +38,8 @@ struct Program {
     name: &'static str,
     /// Generates a file that the program accepts. Further files, such as includes, go into [`Addresses::dir`].
     generate: fn(&mut Dice, &Addresses) -> Result<String>,
+    /// A file that loses nothing in its import. `POOLn` stands for a server, and `DIR` for [`Addresses::dir`].
+    exact: &'static str,
     /// The command line for a file and a PID file. The command must exit once the program listens, and leave one
     /// process in the background.
     command: fn(file: &Path, pid_file: &Path) -> Vec<String>,
@@ -66,6 +69,7 @@ fn seeds(program: &Program) -> Result<Range<u64>> {
 /// Compares the program with its imported files, for all seeds.
 fn compare(program: &Program) -> Result<()> {
     let site = Site::up()?;
+    compare_exactly(&site, program)?;
     let (mut totals, mut failed) = (Totals::default(), Vec::new());
     let seeds = seeds(program)?;
     for seed in seeds.clone() {
@@ -91,6 +95,24 @@ fn compare(program: &Program) -> Result<()> {
         "too few probes were admitted for a comparison: {totals:?}"
     );
     site.down()
+}
+
+/// Compares the program with the import of [`Program::exact`].
+fn compare_exactly(site: &Site, program: &Program) -> Result<()> {
+    let mut text = program.exact.to_owned();
+    for pool in 0..servers::POOLS {
+        text = text.replace(&format!("POOL{pool}"), &site.addresses.server(pool, 0).to_string());
+    }
+    let original =
+        site.start(program, &text.replace("DIR", &site.addresses.dir.to_string_lossy()))?;
+    let imported = site.import(program)?;
+    ensure!(!imported.reports_loss(), "the import is not exact:\n{imported}");
+    let mut totals = Totals::default();
+    let faults = probe(site, program, &imported, &mut Dice::new(0), &mut totals)?;
+    println!("{}, exact file: {totals:?}", program.name);
+    ensure!(faults.is_empty(), "{imported}\n{}", faults.join("\n"));
+    ensure!(totals.both * 5 >= totals.sent, "too few probes were admitted: {totals:?}");
+    original.stop()
 }
 
 /// Sends probes to all endpoints of the program and of Holdfast, and describes each difference that is not permitted.
@@ -144,7 +166,10 @@ fn is_permitted(
             let replies = site.ask_original(&vec![probe.clone(); REPETITIONS])?;
             let possible: BTreeSet<Arrival> =
                 replies.into_iter().filter_map(|r| r.arrival).collect();
-            Ok(possible.contains(arrival))
+            // The importer removes a header whose value it cannot reproduce.
+            let lacks_header = |theirs: Arrival| Arrival { seen: None, ..theirs } == *arrival;
+            Ok(possible.contains(arrival)
+                || imported.reports_loss() && possible.into_iter().any(lacks_header))
         }
     }
 }

@@ -14,6 +14,7 @@ use super::{Program, compare};
 const NGINX: Program = Program {
     name: "nginx",
     generate,
+    exact: include_str!("nginx.conf"),
     command: |file, pid_file| {
         let globals = format!("master_process off; pid {};", pid_file.display());
         ["nginx", "-e", "stderr", "-g", &globals, "-c", &file.to_string_lossy()]
@@ -37,14 +38,16 @@ const HARMLESS: [&str; 8] = [
     "gzip on;",
     "expires 1h;",
     "add_header X-Frame-Options DENY;",
-    "client_max_body_size 2m;",
+    "client_max_body_size 10;",
     "proxy_buffering off;",
     "proxy_read_timeout 90s;",
     "proxy_http_version 1.1;",
     "satisfy any;",
 ];
 
-const CONDITIONS: [&str; 14] = [
+const CONDITIONS: [&str; 16] = [
+    "$cookie_tier = ''",
+    "$arg_debug != 1",
     "$host = a.test",
     "$host != b.test",
     "$host != A.test",
@@ -204,7 +207,7 @@ impl Grammar<'_> {
             3..=5 => text += &format!("  {}\n", self.access_rules()),
             6..=8 => text += &format!("  {}\n", self.dice.pick(&HARMLESS)),
             9 | 10 => text += &format!("  {}\n", self.script(false)),
-            11 if self.is_hazard() => text += "  auth_basic staff; auth_basic_user_file absent;\n",
+            11 if self.is_hazard() => text += "  auth_basic staff; auth_basic_user_file staff;\n",
             12 if self.is_hazard() => text += "  merge_slashes off;\n",
             _ => {}
         }
@@ -246,7 +249,7 @@ impl Grammar<'_> {
         let pass = format!("proxy_pass http://{upstream};");
         if self.is_hazard() {
             return match self.dice.below(11) {
-                0 => format!("auth_basic staff; auth_basic_user_file absent; {pass}"),
+                0 => format!("auth_basic staff; auth_basic_user_file staff; {pass}"),
                 1 => format!("auth_request /login; {pass}"),
                 2 => format!("limit_except GET {{ deny all; }} {pass}"),
                 3 => format!("try_files $uri =404; {pass}"),
@@ -281,6 +284,7 @@ impl Grammar<'_> {
             1 => "rewrite ^/api/(.*)$ /admin/$1 last;".to_owned(),
             2 => "rewrite ^/static /new permanent;".to_owned(),
             3 => "rewrite ^ /inner break;".to_owned(),
+            6 => "rewrite /api/(.*) /inner/$1 break;".to_owned(),
             4 | 5 if in_location => {
                 return format!(
                     "if ({}) {{ proxy_pass http://{}; }}",

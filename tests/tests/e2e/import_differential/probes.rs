@@ -30,6 +30,10 @@ const ENDINGS: [&str; 10] = ["", "", "/", "/x", "/x", "x", ".php", "/x.php", "/.
 /// The header that some probes have.
 pub const HEADER: (&str, &str) = ("X-Role", "staff");
 
+/// A password file for `alice:secret`, and the credentials of some probes: that pair, and `alice:wrong`.
+pub const USERS: &str = "alice:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\n";
+const CREDENTIALS: [&str; 2] = ["YWxpY2U6c2VjcmV0", "YWxpY2U6d3Jvbmc="];
+
 /// A client and the address that it connects to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Endpoint {
@@ -69,6 +73,7 @@ struct Request {
     target: String,
     /// Further header lines.
     headers: String,
+    body: &'static str,
 }
 
 impl Probe {
@@ -107,9 +112,10 @@ impl Probe {
         let mut bytes = self.claimed.map(header).unwrap_or_default().into_bytes();
         let (host, mark) = (self.host, format!("{MARK}{number:08}"));
         bytes.extend(match &self.request {
-            Some(Request { method, target, headers }) => format!(
+            Some(Request { method, target, headers, body }) => format!(
                 "{method} {target} HTTP/1.1\r\nHost: {host}\r\n{headers}X-Probe: {mark}\r\n\
-                 Content-Length: 0\r\nConnection: close\r\n\r\n"
+                 Content-Length: {}\r\nConnection: close\r\n\r\n{body}",
+                body.len()
             )
             .into_bytes(),
             None => client_hello(host, &mark),
@@ -143,7 +149,14 @@ impl Request {
         if dice.chance(15) {
             headers += &format!("X-Forwarded-For: {}\r\n", dice.pick(&CLIENTS));
         }
-        Request { method: dice.pick(&["GET", "GET", "GET", "POST"]), target, headers }
+        headers += dice.pick(&["", "", "Cookie: a=1; tier=gold\r\n", "Cookie: tier=golden\r\n"]);
+        if dice.chance(60) {
+            headers += &format!("Authorization: Basic {}\r\n", dice.pick(&CREDENTIALS));
+        }
+        let method = dice.pick(&["GET", "GET", "GET", "POST"]);
+        // The files limit bodies to ten bytes.
+        let body = if method == "POST" { dice.pick(&["0123456789", "0123456789a"]) } else { "" };
+        Request { method, target, headers, body }
     }
 }
 
@@ -154,7 +167,9 @@ impl fmt::Display for Probe {
             write!(f, "PROXY header for {client}, ")?;
         }
         match &self.request {
-            Some(Request { method, target, headers }) => write!(f, "{method} {target} {headers:?}"),
+            Some(Request { method, target, headers, body }) => {
+                write!(f, "{method} {target} {headers:?} {body:?}")
+            }
             None => write!(f, "TLS handshake"),
         }
     }
@@ -185,8 +200,8 @@ pub struct Reply {
 impl fmt::Display for Reply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.arrival, self.status) {
-            (Some(Arrival { pool, path }), _) => {
-                write!(f, "reached pool {pool} with the path {path:?}")
+            (Some(Arrival { pool, path, seen }), _) => {
+                write!(f, "reached pool {pool} with the path {path:?} and X-Seen {seen:?}")
             }
             (None, Some(status)) => write!(f, "status {status}"),
             (None, None) => write!(f, "no response"),

@@ -12,12 +12,15 @@ use holdfast_tests::in_netns;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Runtime;
 
+use super::probes::HEADER;
+
 pub const POOLS: usize = 6;
 pub const MEMBERS: usize = 3;
 /// A probe contains this text, followed by its number in eight digits.
 pub const MARK: &str = "probe-number-";
 
-const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+/// The path at which a server acts as an authentication server. It approves the probes that have [`HEADER`].
+const VERIFY: &str = "/verify";
 
 pub fn port(pool: usize, member: usize) -> u16 {
     assert!(pool < POOLS && member < MEMBERS);
@@ -30,6 +33,8 @@ pub struct Arrival {
     pub pool: usize,
     /// Empty for a TLS handshake.
     pub path: String,
+    /// The value of `X-Seen`, which some files set.
+    pub seen: Option<String>,
 }
 
 type Arrivals = Arc<Mutex<HashMap<u32, Arrival>>>;
@@ -77,12 +82,21 @@ async fn serve(mut stream: tokio::net::TcpStream, pool: usize, arrivals: Arrival
         if !request.map_or(number.is_some(), |(_, rest)| rest.contains("\r\n\r\n")) {
             continue;
         }
-        if let Some(number) = number {
-            let target = request.and_then(|(start, _)| start.rsplit(' ').next());
+        let target = request.and_then(|(start, _)| start.rsplit(' ').next());
+        let header = |name: &str| {
+            let mut fields = text.lines().filter_map(|line| line.split_once(": "));
+            fields.find(|field| field.0.eq_ignore_ascii_case(name)).map(|field| field.1.to_owned())
+        };
+        if let Some(number) = number.filter(|_| target != Some(VERIFY)) {
             let path = target.map(normalize).unwrap_or_default();
-            arrivals.lock().unwrap().insert(number, Arrival { pool, path });
+            arrivals.lock().unwrap().insert(number, Arrival { pool, path, seen: header("X-Seen") });
         }
-        stream.write_all(RESPONSE).await.ok();
+        let is_refused = target == Some(VERIFY) && header(HEADER.0).is_none();
+        let status = if is_refused { "401 Unauthorized" } else { "200 OK" };
+        let response = format!(
+            "HTTP/1.1 {status}\r\nX-Pool: {pool}\r\nX-Seen: alice\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+        );
+        stream.write_all(response.as_bytes()).await.ok();
         return;
     }
 }

@@ -6,6 +6,7 @@
 use std::fmt::{self, Write};
 use std::fs::{self, File};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -64,6 +65,11 @@ impl Site {
             backend: lab.text("/backends/0/addr")?.parse()?,
             dir: lab.dir().to_owned(),
         };
+        // The lab's proxies read their files from the folder that holds the machines' folders.
+        for dir in [&addresses.dir, &proxies::of(&lab)?[0].state_dir.join("../..")] {
+            fs::write(dir.join("staff"), probes::USERS)?;
+            fs::set_permissions(dir.join("staff"), PermissionsExt::from_mode(0o644))?;
+        }
         let (client_netns, original_netns) =
             (lab.text("/clients/0/netns")?, lab.text("/clients/1/netns")?);
         let router = lab.text("/routers/0/netns")?;
@@ -278,6 +284,12 @@ impl Imported {
         });
         // A listener with a single port takes precedence.
         candidates.max_by_key(|listener| listener.ports().only()).is_none_or(|listener| {
+            let http = &listener.options.http;
+            // Proxies apply the lists of such a listener.
+            if !http.trusted_proxies.is_empty() {
+                return http.trusted_only
+                    && !http.trusted_proxies.iter().any(|p| p.contains((*client).into()));
+            }
             let [allowed, denied] = [&listener.options.allow, &listener.options.deny].map(|list| {
                 list.iter()
                     .filter(|prefix| prefix.contains((*client).into()))
