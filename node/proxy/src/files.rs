@@ -130,6 +130,10 @@ impl File {
         ensure!(metadata.len() <= MAX_BYTES, "it is larger than {} MiB", MAX_BYTES >> 20);
         let mut bytes = Vec::new();
         file.take(MAX_BYTES).read_to_end(&mut bytes)?;
+        if self.kind == Kind::Passwords && !bytes.contains(&0) {
+            // A comment or a name in Latin-1 must not lock out the other users.
+            bytes = String::from_utf8_lossy(&bytes).into_owned().into();
+        }
         let text =
             decode(bytes).map_err(|_| anyhow!("it is not UTF-8 text; {}", TextError::HINT))?;
         let text = text.trim_start_matches('\u{feff}');

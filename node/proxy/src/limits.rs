@@ -68,7 +68,7 @@ pub(crate) const COMPRESSORS: usize = 128;
 pub(crate) const CREDENTIAL_BYTES: usize = 1 << 10;
 /// How long a request waits until the check of its password begins.
 pub(crate) const PASSWORD_QUEUE_TIME: Duration = Duration::from_secs(5);
-/// The time in which an authentication server must respond, including all retries.
-pub(crate) const APPROVAL_TIME: Duration = Duration::from_secs(10);
+/// The time in which an authentication server must respond. One other server is then tried.
+pub(crate) const APPROVAL_TIME: Duration = Duration::from_secs(5);
 /// How long an approved request waits for the unused body of the approval.
 pub(crate) const APPROVAL_BODY_TIME: Duration = Duration::from_millis(100);

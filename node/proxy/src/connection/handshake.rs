@@ -2,8 +2,6 @@
 
 use std::rc::Rc;
 
-use bytes::Buf;
-use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::server::TlsStream;
@@ -38,17 +36,4 @@ pub(super) async fn accept(
     });
     client.idle_since.set(Instant::now());
     Some(stream)
-}
-
-/// Answers the requests with which a PostgreSQL client precedes its handshake: GSSAPI is declined, and TLS is accepted.
-pub(super) async fn answer_postgresql(stream: &mut Rewind<TcpStream>) -> Option<()> {
-    const GSSENC_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x30];
-    const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
-    for (request, answer) in [(GSSENC_REQUEST, b"N"), (SSL_REQUEST, b"S")] {
-        if stream.begins_with(&request).await? {
-            stream.unread.advance(request.len());
-            stream.write_all(answer).await.ok()?;
-        }
-    }
-    Some(())
 }

@@ -5,6 +5,7 @@ mod handshake;
 mod http1;
 mod http2;
 mod passthrough;
+mod postgresql;
 mod proxy_header;
 mod relay;
 mod scan;
@@ -93,8 +94,14 @@ async fn open(
             return None;
         }
         ListenerProtocol::Tls if listener.terminates_tls => {
-            // The handshake reports a failure or a timeout of this step.
-            let _ = timeout_at(deadline, handshake::answer_postgresql(&mut stream)).await;
+            if listener.serves_postgresql {
+                let negotiated = timeout_at(
+                    deadline,
+                    Box::pin(postgresql::negotiate(&mut stream, &listener, &client)),
+                )
+                .await;
+                negotiated.inspect_err(|_| client.refused(Refusal::HeaderTimeout)).ok()??;
+            }
             let stream = handshake::accept(stream, &listener, &mut client, deadline).await?;
             return Some(Box::pin(passthrough::serve_decrypted(
                 Transport::Tls(stream),

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use holdfast_schema::config::{ListenerProtocol, Scheduler};
 use holdfast_schema::proxy::{ExplainedRequest, RequestBackend, RequestExplanation, RequestQuery};
-use http::header::HOST;
+use http::header::{CONTENT_LENGTH, HOST};
 use http::request::Parts;
 use http::{HeaderValue, Request, Uri};
 
@@ -42,7 +42,10 @@ fn build(query: &RequestQuery) -> Option<Parts> {
     let request =
         query.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
     let (mut parts, ()) = request.body(()).ok()?.into_parts();
-    parts.headers.entry(HOST).or_insert(HeaderValue::from_str(url.authority()?.as_str()).ok()?);
+    parts
+        .headers
+        .entry(HOST)
+        .or_insert(HeaderValue::from_str(url.authority()?.as_str().rsplit('@').next()?).ok()?);
     Some(parts)
 }
 
@@ -70,7 +73,17 @@ fn trace(
         if !restrictions.admits(client) {
             return Err(Failure::Denied);
         }
-        if restrictions.basic.as_ref().is_some_and(|auth| auth.file.passwords().is_none()) {
+        let length =
+            request.headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+        if restrictions.max_body.is_some() && length > restrictions.max_body {
+            return Err(Failure::BodyTooLarge);
+        }
+        if restrictions.basic.as_ref().is_some_and(|auth| auth.file.passwords().is_none())
+            || restrictions
+                .forward
+                .as_ref()
+                .is_some_and(|auth| auth.target.backends().all(|b| b.spec.weight == 0))
+        {
             return Err(Failure::AuthUnavailable);
         }
         if restrictions.forward.is_some() && has_parent_segment(request.uri.path()) {

@@ -49,7 +49,16 @@ pub(super) async fn forward(
     let mut selection = selection.ok_or(Failure::NoBackend)?;
     address_to(selection.group, request, valid, client.is_private())?;
 
-    let sent = retry::send(listener, rule, &mut selection, request, valid, exchange).await?;
+    let sent = retry::send(
+        listener,
+        rule,
+        &mut selection,
+        request,
+        valid,
+        exchange,
+        rule.response_timeout,
+    )
+    .await?;
     let Reply { mut head, body, mut link, lease, reusable, protocol } =
         Reply::accept(sent, request, valid, exchange)?;
     if has_credentials {

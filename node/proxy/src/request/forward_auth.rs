@@ -14,6 +14,7 @@ use super::validate::Valid;
 use super::{Download, Exchange, Failure, headers, local, retry};
 use crate::inbound::Inbound;
 use crate::limits::{APPROVAL_BODY_TIME, APPROVAL_TIME, REPLAY_BYTES};
+use crate::metrics::BackendFailure;
 use crate::routing::{ForwardAuth, Listener, Presented, Rule, has_parent_segment};
 
 /// Returns the response for the client if the server refuses the request.
@@ -31,14 +32,15 @@ pub(super) async fn check(
     // The client's body stays unread while the exchange carries the subrequest.
     let body = exchange.source.take();
     exchange.source.borrow_mut().attach(Inbound::Empty);
-    let reply = timeout(APPROVAL_TIME, send(auth, listener, rule, request, valid, exchange)).await;
+    let reply = send(auth, listener, rule, request, valid, exchange).await;
     exchange.source.replace(body);
-    let reply = reply.unwrap_or(Err(Failure::BackendTimeout)).map_err(|failure| {
+    let reply = reply.map_err(|failure| {
         exchange.explain(format!("group {}: {}", auth.group, failure.label()));
         Failure::AuthUnavailable
     });
     let Reply { head, body, link, lease, reusable, .. } = reply?;
     if head.status.as_u16() >= 500 {
+        lease.failed(BackendFailure::Response, "the authentication server sent a 5xx status");
         exchange.explain(format!("group {}: status {}", auth.group, head.status.as_u16()));
         return Err(Failure::AuthUnavailable);
     }
@@ -127,6 +129,15 @@ async fn send(
     let mut valid = valid.clone();
     (valid.upgrade, valid.awaits_continue) = (None, false);
     address_to(selection.group, &mut request, &valid, client.is_private())?;
-    let sent = retry::send(listener, rule, &mut selection, &request, &valid, exchange).await?;
-    Reply::accept(sent, &request, &valid, exchange)
+    let (time, mut may_repeat) = (APPROVAL_TIME.min(rule.response_timeout), true);
+    loop {
+        match retry::send(listener, rule, &mut selection, &request, &valid, exchange, time).await {
+            Err(Failure::BackendTimeout)
+                if selection.lease().is_ok() && std::mem::take(&mut may_repeat) =>
+            {
+                rule.report.listener.retried()
+            }
+            sent => return Reply::accept(sent?, &request, &valid, exchange),
+        }
+    }
 }

@@ -42,6 +42,7 @@ pub(super) async fn send(
     request: &Parts,
     valid: &Valid,
     exchange: &Rc<Exchange>,
+    response_timeout: Duration,
 ) -> Result<(Response<Inbound>, Link, Lease), Failure> {
     let (group, pool) = (selection.group, exchange.client.pool());
     let idempotent = request.method.is_idempotent();
@@ -69,7 +70,9 @@ pub(super) async fn send(
                 Failure::BackendUnreachable
             }
             Ok(mut link) => {
-                let broken = match attempt(&mut link, request, valid, exchange, rule).await {
+                let broken = match attempt(&mut link, request, valid, exchange, response_timeout)
+                    .await
+                {
                     Ok(response) => {
                         let status = response.status().as_u16();
                         if rule.retry_status.as_ref().is_some_and(|listed| listed.contains(status))
@@ -90,6 +93,7 @@ pub(super) async fn send(
                     Err(Setback::Timeout) => {
                         pool.discard(link, None);
                         to.failed(BackendFailure::Timeout, "the response did not begin in time");
+                        selection.exclude(&lease);
                         return Err(Failure::BackendTimeout);
                     }
                     Err(Setback::Broken(broken)) => broken,
@@ -148,7 +152,7 @@ async fn attempt(
     request: &Parts,
     valid: &Valid,
     exchange: &Rc<Exchange>,
-    rule: &Rule,
+    response_timeout: Duration,
 ) -> Result<Response<Inbound>, Setback> {
     let mut response = pin!(link.send(copy(request, valid, exchange)));
     let mut timer = Timer::default();
@@ -166,10 +170,10 @@ async fn attempt(
             Poll::Pending => {}
         }
         let deadline = if source.is_complete() {
-            exchange.last_progress() + rule.response_timeout
+            exchange.last_progress() + response_timeout
         } else {
             // The end of the body does not wake this task, so the timer must fire in time to notice it.
-            (Instant::now() + rule.response_timeout).min(exchange.idle_deadline())
+            (Instant::now() + response_timeout).min(exchange.idle_deadline())
         };
         ready!(timer.poll_until(cx, deadline));
         Poll::Ready(Err(match source.waits_for_client() {

@@ -294,6 +294,7 @@ impl Compiler {
             default,
             matcher,
             trust,
+            serves_postgresql: http.alpn.iter().any(|name| name == "postgresql"),
             terminates_tls: crate::tls::terminates(spec),
             scheduler: spec.options.scheduler,
             hash_key: leading(&derive(&common.secret, "scheduler", &[])),

@@ -1,7 +1,7 @@
 //! Holds a listener's settings and finds the rule for a request.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +35,7 @@ pub(crate) struct Listener {
     pub timeouts: Timeouts,
     pub cookie: Option<Cookie>,
     pub gzip: bool,
+    pub serves_postgresql: bool,
     pub terminates_tls: bool,
     /// `None` also while the listener has no usable certificate.
     pub tls: Option<Arc<ListenerTls>>,
@@ -111,6 +112,19 @@ impl Listener {
             let first = rules.iter().position(|rule| rule.hold_except_path(subject));
             first.is_none_or(|index| rules[index].ignore_path()).then_some(RuleIndex(first))
         })
+    }
+
+    /// The backends of all rules whose lists admit the client, each once.
+    pub fn backends_open_to(&self, client: IpAddr) -> Vec<&Arc<Backend>> {
+        let mut backends = BTreeMap::new();
+        for rule in self.rules.iter().chain([&self.default]) {
+            if let Action::Forward(target) = &rule.action
+                && rule.restrictions.as_ref().is_none_or(|restrictions| restrictions.admits(client))
+            {
+                backends.extend(target.backends().map(|backend| (backend.spec.id, backend)));
+            }
+        }
+        backends.into_values().collect()
     }
 
     /// The answer to an HTTP-01 challenge, if `path` names a pending one.

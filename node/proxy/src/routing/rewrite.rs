@@ -14,6 +14,13 @@ pub(crate) struct Rewrite {
     internal: Template,
 }
 
+/// The backend's side of a rewrite, for one response.
+struct Internal {
+    prefix: String,
+    /// Whether a path below the public prefix comes from an application that knows its public URL.
+    may_be_public: bool,
+}
+
 /// The rest of a path or URL that begins with the whole segments in `prefix`.
 fn below<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     path.strip_prefix(prefix)
@@ -53,7 +60,12 @@ impl Rewrite {
 
     /// Corrects a response. `backend` has the authorities by which the backend may refer to itself.
     pub fn restore(&self, headers: &mut HeaderMap, variables: Variables, backend: &[&str]) {
-        let internal = variables.in_url(&self.internal);
+        let prefix = variables.in_url(&self.internal);
+        // After a request for `/wiki/wiki/a`, a path below `/wiki` is the backend's own.
+        let is_nested =
+            self.target(variables).is_some_and(|sent| below(sent.path(), &self.public).is_some());
+        let internal =
+            Internal { may_be_public: self.public.len() > prefix.len() && !is_nested, prefix };
         for (name, value) in headers.iter_mut() {
             let Ok(text) = std::str::from_utf8(value.as_bytes()) else { continue };
             let restored = match *name {
@@ -67,19 +79,19 @@ impl Rewrite {
         }
     }
 
-    fn public_path(&self, path: &str, internal: &str) -> Option<String> {
-        // An application that knows its public URL has already added the prefix.
-        if self.public.len() > internal.len() && below(path, &self.public).is_some() {
+    fn public_path(&self, path: &str, internal: &Internal) -> Option<String> {
+        if internal.may_be_public && below(path, &self.public).is_some() {
             return None;
         }
-        let rest = below(path, internal).filter(|rest| !self.is_exact || !rest.starts_with('/'))?;
+        let rest = below(path, &internal.prefix)
+            .filter(|rest| !self.is_exact || !rest.starts_with('/'))?;
         Some(join(&self.public, rest))
     }
 
     fn public_url(
         &self,
         url: &str,
-        internal: &str,
+        internal: &Internal,
         variables: Variables,
         backend: &[&str],
     ) -> Option<String> {
@@ -100,7 +112,7 @@ impl Rewrite {
         Some(site + self.public_path(path, internal).as_deref().unwrap_or(path))
     }
 
-    fn public_cookie(&self, cookie: &str, internal: &str) -> Option<String> {
+    fn public_cookie(&self, cookie: &str, internal: &Internal) -> Option<String> {
         // Browsers reject a `__Host-` cookie whose path is not `/`.
         if self.is_exact || cookie.starts_with("__Host-") {
             return None;
@@ -110,7 +122,7 @@ impl Rewrite {
             let path = Some(path.trim())
                 .filter(|path| path.starts_with('/') && name.trim().eq_ignore_ascii_case("path"))?;
             // `Path=/` becomes `/wiki`, because a cookie for `/wiki/` would not be sent to `/wiki`.
-            let path = if path == "/" && internal.is_empty() { "" } else { path };
+            let path = if path == "/" && internal.prefix.is_empty() { "" } else { path };
             Some(format!("{name}={}", self.public_path(path, internal)?))
         };
         let (pair, attributes) = cookie.split_once(';')?;

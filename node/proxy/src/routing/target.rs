@@ -75,6 +75,10 @@ impl Target {
         Some(Selection { group, named, scheduler, hash, tried: Vec::new() })
     }
 
+    pub fn backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
+        self.shares.iter().flat_map(|(group, _)| &group.backends)
+    }
+
     /// The backends that a request may get. `hashed` is the client if its hash is known and decides.
     pub fn candidates(
         &self,

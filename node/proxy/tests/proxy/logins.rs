@@ -46,7 +46,7 @@ async fn missing_file_and_removed_user_fail_closed() {
     let proxy = Proxy::start(site([Echo::start("a").await.spec()], keys));
     let status = async || log_in(&proxy, "u:pä:ss word 0123456789").await.status();
     assert_eq!(status().await, 503);
-    proxy.write("staff", format!("u:{}", HASHES[0]));
+    proxy.write("staff", [b"# caf\xe9\nu:", HASHES[0].as_bytes()].concat());
     assert_eq!(status().await, 200);
     for (path, status) in [("/open", 200), ("/open/../b", 400), ("/a", 401)] {
         assert_eq!(proxy.get(path, &[]).await.status(), status);
@@ -96,7 +96,11 @@ async fn approval_passes_the_body_the_identity_and_the_cookies() {
 #[tokio::test]
 async fn request_without_approval_reaches_no_backend() {
     let auth = Scripted::start().await;
-    let (proxy, backend) = guarded(auth.spec(), "forward-auth-login = '/start?rd={url}'").await;
+    let (proxy, backend) = guarded(
+        auth.spec(),
+        "forward-auth-login = '/start?rd={url}'\nrule = [{ path = '/start', public = true }]",
+    )
+    .await;
     for (answer, status, location) in [
         ("303 See Other\r\nLocation: /portal", 303, Some("/portal")),
         ("401 Unauthorized", 302, Some("/start?rd=http%3A%2F%2Fexample.com%2F%3Fa%26b")),
@@ -116,4 +120,13 @@ async fn request_without_approval_reaches_no_backend() {
     assert_eq!(backend.connections(), 0);
     let absent = Unreachable::reserve();
     assert_eq!(guarded(absent.spec(), "").await.0.get("/", &[]).await.status(), 503);
+}
+
+#[tokio::test]
+async fn hanging_server_is_counted_as_failed_and_another_is_tried() {
+    let (hanging, working) = (Scripted::start().await, Echo::start("auth").await);
+    let (mut proxy, _) = guarded(hanging.spec(), "scheduler = 'first'").await;
+    proxy.change(|config| config.groups.get_mut("other").unwrap().backends.push(working.spec()));
+    assert_eq!(proxy.get("/", &[]).await.backend(), "a");
+    assert_eq!((working.requests(), proxy.metric("backend_failures_total", "timeout")), (1, 1));
 }

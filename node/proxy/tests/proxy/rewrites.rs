@@ -43,6 +43,7 @@ async fn locations_and_cookie_paths_get_the_public_prefix() {
         ("/wiki/a", "location", "/login?next=/a", "/wiki/login?next=/a"),
         ("/wiki/a", "location", "/", "/wiki/"),
         ("/wiki/a", "location", "/wiki/login", "/wiki/login"),
+        ("/wiki/wiki/a", "location", "/wiki/a/", "/wiki/wiki/a/"),
         ("/wiki/a", "location", "?page=2", "?page=2"),
         ("/wiki/a", "location", "https://example.com/b", "https://example.com/wiki/b"),
         ("/wiki/a", "location", "//other.test/b", "//other.test/b"),

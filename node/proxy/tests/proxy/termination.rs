@@ -16,7 +16,7 @@ fn serving(ca: &Ca, backend: ProxyBackend, keys: &str) -> Proxy {
 #[tokio::test]
 async fn backend_receives_plain_data_and_may_send_first() {
     let (ca, backend) = (Ca::generate("CA"), Scripted::start().await);
-    let keys = "protocol = 'tls'\nalpn = 'mqtt'\nrule = [{ host = 'closed.test', allow = ['10.0.0.0/8'] }]";
+    let keys = "protocol = 'tls'\nalpn = ['mqtt', 'postgresql']\nrule = [{ host = 'closed.test', allow = ['10.0.0.0/8'] }]";
     let proxy = serving(&ca, backend.spec(), keys);
     for preamble in [&[][..], &[(80_877_104, b'N'), (80_877_103, b'S')]] {
         let mut stream = proxy.stream(80).await;
@@ -61,4 +61,18 @@ async fn subject_of_a_client_certificate_is_escaped() {
         assert_eq!(format!("SHA256:{}", request.field("hash").unwrap()), format!("{digest:?}"));
     }
     assert_eq!(proxy.metric("tls_handshakes_total", "resumed"), 1);
+}
+
+#[tokio::test]
+async fn plain_cancel_request_reaches_postgresql_without_further_data() {
+    let backend = Scripted::start().await;
+    let proxy =
+        serving(&Ca::generate("CA"), backend.spec(), "protocol = 'tls'\nalpn = 'postgresql'");
+    let request = b"\0\0\0\x10\x04\xd2\x16\x2epid key more";
+    let mut client = proxy.connect().await;
+    client.send(request).await;
+    let mut server = backend.accept().await;
+    assert_eq!(server.bytes(16).await, request[..16]);
+    server.0.shutdown().await.unwrap();
+    assert_eq!(server.rest().await + &client.rest().await, "");
 }

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
 use holdfast_schema::admin::ErrorCode;
 use holdfast_schema::cluster::ClusterState;
-use holdfast_schema::config::{ListenerProtocol, ListenerSpec};
+use holdfast_schema::config::{ListenerOptions, ListenerProtocol, ListenerSpec};
 use holdfast_schema::proxy::{RequestExplanation, RequestQuery};
 use holdfast_state_store::StoreError;
 use http::Uri;
@@ -30,7 +30,8 @@ pub async fn explain(
     }
     let cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
     let (listener, front) = find_listener(&cluster, &query)?;
-    let explanation =
+    let source = query.client.map(|client| client.address);
+    let mut explanation =
         api.proxies.relay.explain(front, query, cluster.revision).await.ok_or_else(|| {
             let hint = "`holdfast proxy list` shows the proxies; they need release 0.4.0 or later";
             ApiError::new(
@@ -39,7 +40,47 @@ pub async fn explain(
                 hint,
             )
         })?;
-    Ok(Json(RequestExplanation { listener: listener.name.clone(), ..explanation }))
+    explanation.listener.clone_from(&listener.name);
+    let certificate = listener
+        .options
+        .http
+        .client_ca
+        .as_ref()
+        .map(|ca| format!("a client certificate from the CA {ca}"));
+    explanation.restrictions.splice(0..0, certificate);
+    Ok(Json(with_director_lists(explanation, listener, source)))
+}
+
+/// Adds the effect of the lists that directors apply before a connection reaches a proxy.
+fn with_director_lists(
+    mut explanation: RequestExplanation,
+    listener: &ListenerSpec,
+    source: Option<IpAddr>,
+) -> RequestExplanation {
+    let ListenerOptions { allow, deny, .. } = listener.lowered().options;
+    if allow.is_empty() && deny.is_empty() {
+        return explanation;
+    }
+    let is_dropped = source.is_some_and(|source| {
+        let [allowed, denied] = [&allow, &deny]
+            .map(|list| list.iter().filter(|p| p.contains(source)).map(|p| p.length()).max());
+        denied > allowed || allowed.is_none() && !allow.is_empty()
+    });
+    if is_dropped {
+        let error = Some("Directors drop the packets of this source.".to_owned());
+        explanation = RequestExplanation {
+            listener: explanation.listener,
+            client: source,
+            error,
+            ..Default::default()
+        };
+    }
+    let needed = match listener.options.http.trusted_only {
+        true => "a connection from a trusted proxy",
+        false => "a source that the listener's `allow` and `deny` admit",
+    };
+    explanation.restrictions.insert(0, needed.to_owned());
+    explanation
 }
 
 fn find_listener<'a>(

@@ -25,6 +25,10 @@ impl Key {
                 let list = DeValue::parse(text).map_err(|e| e.message().to_owned())?;
                 self.read(list.get_ref()).map_err(|problem| format!("it {}", problem.message))?
             }
+            // The statuses of one page are separated by commas too.
+            Kind::Texts if self.name == "error-page" && text.matches(':').count() == 1 => {
+                Value::List(vec![Value::text(text)])
+            }
             Kind::Texts => Value::List(items().map(Value::text).collect()),
             Kind::Bool => Value::Bool(text.parse().map_err(|_| "it must be true or false")?),
             Kind::Integer(_) => Value::Number(self.number(text)?),

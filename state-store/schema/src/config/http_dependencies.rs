@@ -4,7 +4,9 @@ use super::http_rules::rule_text;
 use super::http_syntax::texts;
 use super::validate::{Location, Validator};
 use super::values::{ValueError, problem};
-use super::{HttpOptions, Keys, ListenerProtocol, ListenerSpec, Template, Variable, split_header};
+use super::{
+    HttpOptions, Keys, ListenerProtocol, ListenerSpec, RuleSpec, Template, Variable, split_header,
+};
 
 const TEMPLATE_KEYS: [&str; 5] =
     ["set-request-headers", "set-response-headers", "redirect", "rewrite", "forward-auth-login"];
@@ -59,6 +61,20 @@ impl Validator<'_> {
                     "omit it; the listener has no authentication",
                 );
             }
+        }
+        let is_exempt = |rule: &RuleSpec| rule.public || rule.request.forward_auth.is_some();
+        if http.request.forward_auth_login.as_ref().is_some_and(|target| target.starts_with('/'))
+            && !http.rules.iter().any(is_exempt)
+        {
+            let message = format!(
+                "`forward-auth-login` of {} leads to a page that needs a login itself",
+                item()
+            );
+            self.add(
+                Location::Listener(index, "forward-auth-login"),
+                message,
+                "add a rule with public = true for that path",
+            );
         }
         if listener.protocol == ListenerProtocol::Tls && !http.certificates.is_empty() {
             let names = listener.groups();

@@ -41,7 +41,9 @@ pub(super) fn check(settings: &impl Keys, key: &str) -> Option<ValueError> {
         "redirect" | "forward-auth-login" => redirect,
         "rewrite" => rewrite,
         "forward-auth-path" => authentication_path,
-        "path-regex" => |_| None,
+        "path-regex" => {
+            |text| text.is_empty().then_some(("is empty", super::values::EMPTY_CONDITION_HINT))
+        }
         "method" => method,
         "header" => header_condition,
         "cookie" | "query" => pair_condition,
@@ -50,7 +52,8 @@ pub(super) fn check(settings: &impl Keys, key: &str) -> Option<ValueError> {
         "basic-auth-realm" => realm,
         "alpn" => alpn,
         "rate-header" => removed_header,
-        "trusted-header" | "forward-auth-headers" => removed_request_header,
+        "trusted-header" => trusted_header,
+        "forward-auth-headers" => removed_request_header,
         "cookie-name" => cookie_name,
         "content-type" => content_type,
         "certificates" => certificate,
@@ -270,6 +273,17 @@ fn error_page(text: &str) -> Option<Fault> {
         "is not \"STATUSES: FILE\"",
         "for example \"502-504: sorry.html\": statuses from 400 to 599, and a .html, .json, .txt or .xml file without its folder",
     ))
+}
+
+fn trusted_header(name: &str) -> Option<Fault> {
+    let name = name.to_ascii_lowercase().replace('_', "-");
+    if matches!(&*name, "proxy-v1" | "proxy-v2" | "proxy-protocol") {
+        return Some((
+            "is not a header",
+            "write \"PROXY\" for both versions of the PROXY protocol",
+        ));
+    }
+    removed_request_header(&name)
 }
 
 fn realm(text: &str) -> Option<Fault> {

@@ -446,6 +446,9 @@ impl<'r, 'd> Table<'r, 'd> {
                         let hint = "to admit all clients, omit it; to admit none, deny \"0.0.0.0/0\" or \"::/0\"";
                         self.invalid(key.name, "is empty", hint.to_owned());
                     }
+                    if key.name == "client" && items.is_some_and(|items| items.is_empty()) {
+                        self.invalid(key.name, "is empty", super::values::EMPTY_CONDITION_HINT);
+                    }
                     let texts = all.into_iter().map(|(prefix, _)| Value::text(prefix.unmapped()));
                     Value::List(texts.collect())
                 }),

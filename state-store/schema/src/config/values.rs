@@ -47,6 +47,9 @@ pub(super) fn type_name(value: &DeValue<'_>) -> &'static str {
     }
 }
 
+pub(super) const EMPTY_CONDITION_HINT: &str =
+    "to match every request, omit it; to match none, remove the rule";
+
 const NUMBERS_HINT: &str =
     "write a number, a range in quotes such as \"200-299\", or a list of both";
 
@@ -212,6 +215,10 @@ impl Key {
                     false => "write it in brackets",
                 };
                 let items = value.as_array().ok_or_else(|| problem(message(), hint))?;
+                if items.is_empty() && matches!(self.name, "method" | "header" | "cookie" | "query")
+                {
+                    return Err(problem("is empty", EMPTY_CONDITION_HINT));
+                }
                 Value::List(
                     items
                         .iter()
@@ -260,7 +267,16 @@ impl Key {
     pub fn check(&self, value: &Value) -> Result<(), ValueError> {
         match (&self.kind, value) {
             (Kind::Name, Value::Text(text)) => {
-                check_name(text).map_err(|e| problem(e, "for example `web-1`"))
+                let hint = match self.name {
+                    "basic-auth" => {
+                        "write the name of a file in the proxies' /etc/holdfast-proxy, without the folder"
+                    }
+                    "forward-auth" => {
+                        "name a [[group]] with the servers, and set `forward-auth-path`"
+                    }
+                    _ => "for example `web-1`",
+                };
+                check_name(text).map_err(|e| problem(e, hint))
             }
             (Kind::Text | Kind::Texts, Value::Text(text)) if text.len() > limits::TEXT_BYTES => {
                 Err(problem(

@@ -388,6 +388,9 @@ fn invalid_restrictions_get_line_cause_and_remedy() {
         ("set-request-headers = ['A: {certificate-subject}']", "always empty"),
     ];
     let of_rules = [
+        ("client = []", "is empty"),
+        ("method = []", "is empty"),
+        ("path-regex = ''", "is empty"),
         ("method = 'get'", "is not a method"),
         ("header = 'A=1'", "is not a condition"),
         ("query = 'a!=1'", "is not a condition"),
@@ -415,9 +418,15 @@ fn invalid_restrictions_get_line_cause_and_remedy() {
         ("tls", "trusted-proxies = ['10.0.0.1']", "needs the PROXY protocol"),
         ("tls", "client-ca = 'a'", "without `certificates`"),
         ("http", "trusted-header = 'A'", "without `trusted-proxies`"),
+        ("http", "trusted-header = 'proxy-v2'\ntrusted-proxies = ['::1']", "is not a header"),
+        ("http", "forward-auth-login = '/a'\nforward-auth = 'web'", "needs a login itself"),
         ("http", "cookie-same-site = 'lax'", "without `cookie`"),
     ] {
-        assert_error(&file(protocol, &format!("group = 'web'\n{key}")), key, cause);
+        assert_error(
+            &file(protocol, &format!("group = 'web'\n{key}")),
+            key.lines().next().unwrap(),
+            cause,
+        );
     }
 }
 

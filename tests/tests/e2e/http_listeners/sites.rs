@@ -193,9 +193,14 @@ impl Site<'_> {
             &["--interface", &client, "--connect-timeout", "1"],
         );
         ensure!(direct.is_err());
-        let other =
-            self.cluster.holdfast(&format!("explain http://{}/ --from 192.0.2.66", self.vip))?;
-        ensure!(other["status"] == 403, "{other}");
+        let explain = |from: &str| {
+            self.cluster.holdfast(&format!(
+                "explain http://{}/ --from {from} --header X-Forwarded-For:192.0.2.66",
+                self.vip
+            ))
+        };
+        ensure!(explain(&self.cdn)?["status"] == 403);
+        ensure!(explain(&client)?["error"] == "Directors drop the packets of this source.");
         Ok(())
     }
 }
