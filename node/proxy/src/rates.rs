@@ -19,6 +19,8 @@ const WAYS: usize = 8;
 struct Slot {
     key: u64,
     repaid_ns: u64,
+    /// The allowance that has recently lapsed here. The client may have used it at other proxies in the meantime.
+    lapsed_ns: u64,
 }
 
 #[derive(Default)]
@@ -30,15 +32,18 @@ struct Shard {
 
 impl Shard {
     /// The state of a key. A new key replaces the one with the least debt, so a flood cannot free a limited client.
-    fn repaid_ns(&mut self, key: u64) -> &mut u64 {
+    fn slot(&mut self, key: u64, now: Duration) -> &mut Slot {
         self.sets.resize(SETS, Default::default());
         let set = self.sets[(key >> 32) as usize % SETS].iter_mut();
         let slot =
             set.min_by_key(|slot| (slot.key != key, slot.repaid_ns)).expect("a set has slots");
         if slot.key != key {
-            *slot = Slot { key, repaid_ns: 0 };
+            *slot = Slot { key, ..Slot::default() };
         }
-        &mut slot.repaid_ns
+        let idle_ns = nanos(now).saturating_sub(slot.repaid_ns);
+        slot.repaid_ns += idle_ns;
+        slot.lapsed_ns = (slot.lapsed_ns + idle_ns).min(nanos(CHARGE_INTERVAL));
+        slot
     }
 }
 
@@ -64,8 +69,8 @@ impl Rates {
         now: Duration,
     ) -> Result<(), Duration> {
         let mut shard = self.shards[key as usize % SHARDS].lock();
-        let repaid = shard.repaid_ns(key);
-        let next = Duration::from_nanos(*repaid).max(now) + interval;
+        let repaid = &mut shard.slot(key, now).repaid_ns;
+        let next = Duration::from_nanos(*repaid) + interval;
         let wait = next.saturating_sub(now + interval * burst);
         if !wait.is_zero() {
             return Err(wait);
@@ -88,13 +93,14 @@ impl Rates {
         Charges { nanoseconds: unsent.collect() }
     }
 
-    /// Applies the charges of another proxy. They are backdated, because their requests arrived during an interval.
+    /// Applies the charges of another proxy.
     pub fn charge(&self, charges: &Charges, now: Duration) {
-        let start = nanos(now.saturating_sub(CHARGE_INTERVAL));
         for (key, time) in &charges.nanoseconds {
             let mut shard = self.shards[*key as usize % SHARDS].lock();
-            let repaid = shard.repaid_ns(*key);
-            *repaid = start.max(*repaid).saturating_add(*time);
+            let slot = shard.slot(*key, now);
+            let covered_ns = slot.lapsed_ns.min(*time);
+            slot.lapsed_ns -= covered_ns;
+            slot.repaid_ns = slot.repaid_ns.saturating_add(time - covered_ns);
         }
     }
 }
