@@ -21,7 +21,7 @@ const WIDTH: usize = 100;
 #[derive(Args, Debug)]
 pub struct ExplainArgs {
     /// The client's address as the directors see it; without a port, all its recent connections are shown. Or the URL of an HTTP request
-    #[arg(value_name = "CLIENT[:PORT]|URL", value_parser = subject)]
+    #[arg(value_name = "CLIENT[:PORT]", value_parser = subject)]
     client: Subject,
     /// The address and port that the client connects to; may be omitted if only one listener fits
     #[arg(value_name = "VIP:PORT")]

@@ -209,7 +209,7 @@ fn invalid_rule_keys_get_line_cause_and_remedy() {
         ("redirect = 'example.com'", "not a URL"),
         ("redirect = 'https://{path}'", "has no host"),
         ("redirect = 'https://$host/'", "unknown placeholder"),
-        ("redirect = 'https://a{uri}'", "unknown placeholder"),
+        ("redirect = 'https://a{uri}'", "unknown variable"),
         ("redirect = '/{path}'", "begins with `//`"),
         (r#"redirect = "/a\nSet-Cookie: b""#, "control character"),
         ("redirect = '/a'\ngroup = 'web'", "cannot be combined"),

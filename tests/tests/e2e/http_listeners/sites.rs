@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Background, Lab, eventually, proxies, run, web};
+use holdfast_tests::{Background, Lab, binary, eventually, proxies, run, web};
 
 use super::field;
 
@@ -110,7 +110,9 @@ impl Site<'_> {
             field(&page, "location")?.starts_with("/graphs/") && page.contains("<title>Prometheus"),
             "{page}"
         );
-        let text = self.lab.holdfast(&self.cluster.live()[0], &["explain", &query])?.ok()?;
+        let mut explain = std::process::Command::new(binary("holdfast"));
+        explain.arg("--socket").arg(&self.cluster.live()[0].admin_socket).args(["explain", &query]);
+        let text = run(&mut explain, TIMEOUT)?.ok()?;
         let expected = [
             "rule      graphs\n",
             "request   GET /api/v1/query?query=40%2B2\n",
