@@ -266,7 +266,11 @@ impl Grammar<'_> {
         }
         match self.dice.below(14) {
             0 => {}
-            1 => lines.extend(self.servers(mode).into_iter().chain(["disabled".to_owned()])),
+            1 => {
+                lines.extend(self.servers(mode).into_iter().chain(["disabled".to_owned()]));
+                // haproxy 2.6 crashes if such a rule matches in a disabled default backend.
+                lines.retain(|line| !line.starts_with("use-server"));
+            }
             _ => lines.extend(self.servers(mode)),
         }
         let body = self.body(lines);
