@@ -83,14 +83,16 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             if wait {
                 return backend_drain::run(context, &id, deadline, timeout, note).await;
             }
+            let ending =
+                deadline.as_ref().map_or("", |_| ", and loses its sessions at the deadline");
             let message = format!(
-                "backend {id} gets no new sessions; `holdfast session count --backend {id}` counts those left"
+                "backend {id} gets no new sessions{ending}; `holdfast session count --backend {id}` counts those left"
             );
             change(context, note, &message, |spec| drain(spec, &id, deadline)).await
         }
         BackendCommand::Undrain { id, note } => {
             let id = BackendId::from(id);
-            let message = format!("backend {id} gets new sessions again");
+            let message = format!("backend {id} is no longer draining");
             change(context, note, &message, |spec| undrain(spec, &id)).await
         }
         BackendCommand::Remove { id, force, note } => {

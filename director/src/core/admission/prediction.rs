@@ -15,7 +15,7 @@ use crate::core::recovery::unknown_session::may_be_client;
 use crate::drop_reason::DropReason;
 use crate::load::{Cell, Counted};
 use crate::session::SessionTable;
-use crate::tables::{BackendEntry, Bound, ForwardingTables, ListenerEntry};
+use crate::tables::{BackendEntry, Bound, Fence, ForwardingTables, ListenerEntry};
 
 /// How often a persistence entry is looked up while another thread holds its lock.
 const LOOKUP_TRIES: usize = 1_000;
@@ -162,6 +162,12 @@ impl Inquiry<'_> {
             Some(Bound::Released) | None => Method::of(tables, listener, key),
         };
         let backend = self.first_reachable(method)?;
+        if matches!(
+            tables.fence(listener.id, backend, self.now_ns / 1_000_000),
+            Some(Fence::Suspended)
+        ) {
+            return Err(DropReason::NoLease);
+        }
         if listener.mode == ForwardingMode::FullNat && tables.own_lips().is_empty() {
             return Err(DropReason::NoLip);
         }

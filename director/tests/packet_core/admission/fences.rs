@@ -2,6 +2,7 @@
 
 use std::net::SocketAddrV4;
 
+use holdfast_director::core::{Forecast, Inquiry};
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_director::tables::Lease;
 
@@ -86,6 +87,16 @@ fn expired_lease_suspends_sessions_without_new_tables() {
         director.lab.advance_ms(3_000);
         assert_eq!(director.resume(FROM), Err(DropReason::NoLease));
         assert_eq!(director.open(client(5, 2_000)), Err(DropReason::NoLease));
+        let (key, tables) = (director.session(FROM).key, &director.lab.tables);
+        let listener = tables.listener(&key.dst, key.dst_port, key.protocol).unwrap();
+        let inquiry = Inquiry {
+            tables,
+            sessions: &director.lab.table,
+            listener,
+            key,
+            now_ns: director.now_ms() * 1_000_000,
+        };
+        assert_eq!(inquiry.forecast(), Forecast::Refused(DropReason::NoLease));
         assert_eq!(sweep(&mut director), []);
         activate(&mut director, 1);
         keep_busy(&mut director);
