@@ -262,7 +262,7 @@ fn discovered_backends_serve_drain_and_survive_failures() -> Result<()> {
     scene.reaches("file", &[1])?;
     let sessions = scene.holdfast(&format!("session list --backend file/{name}"))?;
     ensure!(sessions["sessions"][0]["state"] == "established", "{sessions}");
-    scene.refused(&format!("backend drain file {name}"), "holdfast discovery set")?;
+    scene.refused(&format!("backend set file {name} --weight 1"), "holdfast discovery set")?;
     scene.refused("discovery remove file app", "live sessions")?;
     // A backend without sessions is removed when its lease ends. That takes as long as removing the other one would.
     scene.etcdctl(&format!("lease revoke {lease}"))?;
