@@ -434,7 +434,7 @@ impl<'s> Location<'s> {
                     outcome
                         .rule
                         .clone_from(exempt.map_or(&self.settings, |(_, settings)| settings));
-                    // The rules admit everybody, or have become the listener's lists.
+                    // The rules admit all clients, or have become the listener's lists.
                     if verdict.is_some() {
                         (outcome.rule.allow, outcome.rule.deny) = Default::default();
                     }
