@@ -34,15 +34,18 @@ if [ ! -x "$bin/holdfastd" ] || [ ! -x "$bin/holdfast-guard" ] || [ ! -x "$bin/h
     rocksdb=$(deploy/rocksdb.sh "$target")
     eval "$rocksdb"
     # The current profile, and the selection of tests/run.sh, which determines the features, make the dependencies
-    # reusable. The first release uses other features, so it compiles most dependencies again.
+    # reusable. The first release uses other features, so it compiles most dependencies again. Those that handle
+    # no sessions are not optimised.
     sed -n '/^\[profile/,$p' Cargo.toml >"$out/profile.toml"
     profile=--config=profile.release.package
     if [ -d "$out/source/node/proxy" ]; then
         select=(--workspace --exclude holdfast-simulation --features holdfast-tests/lab
-            --test e2e --bin=holdfast{,d,-guard,-proxy})
+            --test e2e --bin=holdfast{,d,-guard,-proxy} "$profile".{regex-automata,tracing-subscriber}.opt-level=0)
     else
         select=(-p holdfast-node -p holdfast-cli --bins
-            "$profile".{aya,netlink-packet-route,nix,prometheus,toml,tracing-subscriber}.opt-level=0)
+            "$profile".{aya,aya-obj,netlink-packet-route,netlink-proto,nix,prometheus,rustix,toml}.opt-level=0
+            "$profile".{asn1-rs,der-parser,oid-registry,rustls,rustls-webpki,x509-parser}.opt-level=0
+            "$profile".{futures-util,hyper,hyper-util,regex-automata,regex-syntax,tower,tracing-subscriber}.opt-level=0)
     fi
     (cd "$out/source" && CARGO_TARGET_DIR=$out/target "${CARGO:-cargo}" build --release --locked --quiet \
         --config "$out/profile.toml" "$profile".holdfast-director.codegen-units=1 \

@@ -90,7 +90,8 @@ stage_deny() { CARGO=$CARGO tests/deny.sh "$TARGET_DIR"; }
 
 # This selection changes the dependencies' features, so they are compiled again. The models do not run these crates.
 LOOM=(-p holdfast-director --lib --features loom
-    --config=profile.release.package.{aya,aya-obj,holdfast-schema,proptest,serde_json,toml,tracing-subscriber}.opt-level=0)
+    --config=profile.release.package.{aya,aya-obj,holdfast-schema,proptest,serde_json,toml,tracing-subscriber}.opt-level=0
+    --config=profile.release.package.{nix,rand,rustix,serde_core,tempfile,zerocopy}.opt-level=0)
 
 stage_checked() { checked test --workspace --tests --no-run --quiet; }
 
