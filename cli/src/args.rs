@@ -14,7 +14,8 @@ use crate::values;
 
 /// Layer-4 load balancing whose connections do not break
 ///
-/// Connects to a director's admin API over its unix socket. You can use any director of the cluster.
+/// Connects to a director's admin API over its unix socket, or from another machine with a token. You can use any director
+/// of the cluster.
 #[derive(Parser, Debug)]
 #[command(name = "holdfast", version = holdfast_version::version!(), max_term_width = 100)]
 #[command(after_long_help = crate::failure::exit_codes())]
@@ -25,6 +26,10 @@ pub struct Arguments {
     /// The director's admin socket [default: $HOLDFAST_SOCKET, else /run/holdfast/admin.sock]
     #[arg(long, global = true, value_name = "PATH")]
     pub socket: Option<PathBuf>,
+    /// Use this context instead of the socket [default: the token in $HOLDFAST_TOKEN, else $HOLDFAST_CONTEXT, else the
+    /// context that `holdfast context use` selected]
+    #[arg(long, global = true, value_name = "NAME", conflicts_with = "socket")]
+    pub context: Option<String>,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -63,6 +68,11 @@ pub enum Command {
     Status(StatusArgs),
     /// Show directors, listeners, backends and problems live, with their rates
     Top(crate::commands::top::TopArgs),
+    /// Serve the web console
+    ///
+    /// Listens on loopback and prints a link that works once. With `--listen` and a certificate it serves a team, whose
+    /// members log in with their tokens. See docs/console.md.
+    Console(crate::console::ConsoleArgs),
     /// Collect what a bug report needs into one file, without secrets
     ///
     /// Also works while the daemon is down. Lists the sources that could not be collected. See docs/support-bundle.md.
@@ -118,6 +128,12 @@ pub enum Command {
     /// Persistence entries, which keep clients on their backends: list, clear
     #[command(subcommand)]
     Persistence(crate::commands::persistence::PersistenceCommand),
+    /// Tokens for remote administration: list, add, remove
+    #[command(subcommand)]
+    Token(crate::commands::token::TokenCommand),
+    /// Contexts, which are the tokens saved on this machine: list, add, use, show, remove
+    #[command(subcommand)]
+    Context(crate::commands::context::ContextCommand),
     /// Print the version of this client; `holdfast status` shows the director's version
     Version,
     /// Print completions for a shell

@@ -15,6 +15,8 @@
 mod args;
 mod client;
 mod commands;
+mod console;
+mod contexts;
 mod coverage;
 mod diff;
 mod doctor;

@@ -7,6 +7,7 @@ pub mod capture;
 pub mod certificate;
 mod cluster;
 pub mod config;
+pub mod context;
 pub mod discovery;
 mod drain;
 pub mod explain;
@@ -23,6 +24,7 @@ mod recovery;
 mod session;
 mod status;
 pub mod support_bundle;
+pub mod token;
 pub mod top;
 
 use std::path::PathBuf;
@@ -60,6 +62,7 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Cluster(command) => cluster::run(&context, command).await,
         Command::Status(args) => status::run(&context, &args).await,
         Command::Top(args) => top::run(&context, args).await,
+        Command::Console(args) => crate::console::run(&context, args).await,
         Command::SupportBundle(args) => support_bundle::run(&context, args).await,
         Command::Node(command) => node::run(&context, command).await,
         Command::Proxy(command) => proxy::run(&context, command).await,

@@ -31,8 +31,10 @@ impl Format {
     pub const FIFTH: Format = Format(5);
     /// Adds the configuration's history and changes that await confirmation.
     pub const SIXTH: Format = Format(6);
+    /// Adds the admin API's tokens, and commands that change a single listener, group or backend.
+    pub const SEVENTH: Format = Format(7);
     /// The newest format that this release reads and writes.
-    pub const NEWEST: Format = Format::SIXTH;
+    pub const NEWEST: Format = Format::SEVENTH;
 }
 
 impl Default for Format {

@@ -9,6 +9,7 @@
 //! `tests/history.rs` checks that it stays the same within each format. Rules that may differ between releases, such as
 //! which configurations are valid, are checked by the leader ([`objection`]).
 
+mod access;
 mod certificates;
 mod configure;
 mod discovery;
@@ -195,6 +196,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
             discovery::discover(cluster, (*revision, *version), updates)
         }
         ControlCommand::Revision(command) => revisions::apply(record, command),
+        ControlCommand::Access(command) => access::apply(cluster, command),
         ControlCommand::Proxy(command) => proxies::apply(record, command),
         ControlCommand::Certificates(change) => {
             certificates::change(&mut cluster.certificates, change)
@@ -271,6 +273,8 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
             cluster.ca_certificate.clone_from(certificate);
             cluster.ca_key.clone_from(key);
             cluster.tokens.clear();
+            // Clients verify directors by the old CA, whose key may have leaked.
+            cluster.access.clear();
             Ok(None)
         }
     }

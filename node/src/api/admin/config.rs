@@ -9,7 +9,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
-use axum::extract::{ConnectInfo, State};
+use axum::extract::State;
 use holdfast_schema::admin::{
     ChangeNote, ChangeResponse, ConfigChange, ConfigDocument, ErrorCode, SessionCount,
 };
@@ -55,7 +55,7 @@ pub async fn read(State(api): State<Api>) -> Result<Json<ConfigDocument>, ApiErr
 /// `PUT /v1/config`
 pub async fn change(
     State(api): State<Api>,
-    ConnectInfo(caller): ConnectInfo<Caller>,
+    caller: Caller,
     request: Result<Bytes, BytesRejection>,
 ) -> Result<Json<ChangeResponse>, ApiError> {
     let (cluster, command) =
@@ -71,7 +71,7 @@ pub async fn change(
 /// `POST /v1/config/check`: a dry run that validates a change without applying it.
 pub async fn check(
     State(api): State<Api>,
-    ConnectInfo(caller): ConnectInfo<Caller>,
+    caller: Caller,
     request: Result<Bytes, BytesRejection>,
 ) -> Result<Json<ChangeResponse>, ApiError> {
     let (cluster, command) =

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
-use axum::extract::{ConnectInfo, Path, State};
+use axum::extract::{Path, State};
 use holdfast_schema::admin::{
     ChangeResponse, ConfigChange, ConfigDocument, ConfirmRequest, ErrorCode, RevisionList,
     RollbackRequest,
@@ -90,7 +90,7 @@ pub async fn read(
 /// `POST /v1/config/rollback`
 pub async fn roll_back(
     State(api): State<Api>,
-    ConnectInfo(caller): ConnectInfo<Caller>,
+    caller: Caller,
     request: Result<Json<RollbackRequest>, JsonRejection>,
 ) -> Result<Json<ChangeResponse>, ApiError> {
     let RollbackRequest { revision: to, expected_revision, dry_run, force, note } = body(request)?;
@@ -137,7 +137,7 @@ fn explain_refusal(error: ApiError, to: u64) -> ApiError {
 /// `POST /v1/config/confirm`
 pub async fn confirm(
     State(api): State<Api>,
-    ConnectInfo(caller): ConnectInfo<Caller>,
+    caller: Caller,
     request: Result<Json<ConfirmRequest>, JsonRejection>,
 ) -> Result<Json<ChangeResponse>, ApiError> {
     let ConfirmRequest { revision, sudo_user } = body(request)?;

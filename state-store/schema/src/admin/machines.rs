@@ -1,7 +1,7 @@
 //! Defines the admin API's description of the directors' machines, which `holdfast doctor` and `holdfast router-config`
 //! use.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +39,9 @@ pub struct Machine {
     pub announce: Option<crate::config::AnnounceMode>,
     /// The machine's wall clock, in milliseconds since the Unix epoch.
     pub unix_ms: u64,
+    /// The address at which the director serves the admin API over TLS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub admin_address: Option<SocketAddr>,
 }
 
 /// An interface that carries VIP and LIP traffic.

@@ -1,52 +1,4 @@
-//! Defines the request and response types of the admin API, which is JSON over HTTP/1.1 on a unix socket.
-//!
-//! | method and path | body | response |
-//! |---|---|---|
-//! | `GET /v1/status` | | [`Status`] |
-//! | `GET /v1/status/all` | | [`DirectorReports`] of [`Status`] |
-//! | `GET /v1/traffic` | | [`DirectorReports`] of [`Traffic`] |
-//! | `GET /v1/metrics` | | the responding director's metrics, in Prometheus' text format |
-//! | `POST /v1/cluster/init` | [`InitRequest`] | [`ChangeResponse`] |
-//! | `PUT /v1/cluster/format` | [`HoldRequest`] | [`ChangeResponse`] |
-//! | `POST /v1/cluster/authority` | | [`ChangeResponse`] |
-//! | `POST /v1/cluster/take-over` | | [`ChangeResponse`] |
-//! | `GET /v1/cluster/recover` | | [`RecoveryPlan`] |
-//! | `POST /v1/cluster/recover` | [`RecoverRequest`] | [`ChangeResponse`] |
-//! | `POST /v1/cluster/backup` | [`BackupRequest`] | [`BackupResponse`] |
-//! | `POST /v1/cluster/restore` | [`RestoreRequest`] | [`RestoreResponse`] |
-//! | `POST /v1/cluster/backend-certificates` | [`CertificateRequest`] | [`BackendCertificate`] |
-//! | `POST /v1/nodes` | [`NodeAddRequest`] | [`NodeAdded`] |
-//! | `POST /v1/nodes/NAME/drain` | [`DrainRequest`] | [`DrainStatus`] (202: the drain continues in the background) |
-//! | `GET /v1/nodes/NAME/drain` | | [`DrainStatus`] |
-//! | `POST /v1/nodes/NAME/undrain` | | [`ChangeResponse`] |
-//! | `DELETE /v1/nodes/NAME` | [`ForceRequest`] | [`ChangeResponse`] |
-//! | `GET /v1/machines` | | [`MachineList`] |
-//! | `GET /v1/proxies` | | [`ProxyList`] |
-//! | `POST /v1/proxies` | [`NodeAddRequest`] | [`NodeAdded`] |
-//! | `GET /v1/proxies/NAME` | | [`ProxyStatus`] |
-//! | `POST /v1/proxies/NAME/drain` | [`DrainRequest`] | [`ProxyStatus`] (202: the drain continues in the background) |
-//! | `POST /v1/proxies/NAME/undrain` | | [`ChangeResponse`] |
-//! | `DELETE /v1/proxies/NAME` | [`ForceRequest`] | [`ChangeResponse`] |
-//! | `GET /v1/discovery` | | [`SourceList`] |
-//! | `GET /v1/certificates` | | [`CertificateList`] |
-//! | `POST /v1/certificates` | [`CertificateAddRequest`] | [`CertificateChanged`] |
-//! | `PUT /v1/certificates/NAME` | [`CertificateReplaceRequest`] | [`CertificateChanged`] |
-//! | `DELETE /v1/certificates/NAME` | | [`CertificateChanged`] |
-//! | `GET /v1/config` | | [`ConfigDocument`] |
-//! | `PUT /v1/config` | [`ConfigChange`] | [`ChangeResponse`] |
-//! | `POST /v1/config/check` | [`ConfigChange`] | [`ChangeResponse`], or the error that `PUT` would return; changes nothing |
-//! | `GET /v1/config/history` | | [`RevisionList`] |
-//! | `GET /v1/config/history/REVISION` | | [`ConfigDocument`] |
-//! | `POST /v1/config/rollback` | [`RollbackRequest`] | [`ChangeResponse`] |
-//! | `POST /v1/config/confirm` | [`ConfirmRequest`] | [`ChangeResponse`] |
-//! | `GET /v1/sessions?client=&vip=&backend=&state=&limit=` ([`SessionQuery`]) | | [`SessionList`], of all live directors |
-//! | `GET /v1/sessions/count?client=&vip=&backend=&state=` ([`SessionQuery`]) | | [`SessionCount`] |
-//! | `GET /v1/explain?client=&vip=&protocol=` ([`ExplainQuery`]) | | [`Explanation`] |
-//! | `POST /v1/explain/request` | [`RequestQuery`](crate::proxy::RequestQuery) | [`RequestExplanation`](crate::proxy::RequestExplanation) |
-//! | `POST /v1/captures` | [`CaptureRequest`] | [`CaptureStarted`] |
-//! | `POST /v1/captures/read` | [`CaptureRead`] | [`CaptureBatch`] |
-//! | `GET /v1/persistence?table=&client=&backend=&limit=` | | [`BindingList`](crate::persistence::BindingList) |
-//! | `DELETE /v1/persistence?table=&client=&backend=` | | [`BindingsCleared`](crate::persistence::BindingsCleared) |
+//! Defines the request and response types of the admin API, which is JSON over HTTP/1.1. [`Route`] lists the routes.
 //!
 //! Keys that were added after release 0.1.0 may be absent from a [`ConfigChange`]. If a listener, group or backend of
 //! the same name exists, it keeps its current values for the absent keys, unless the change names its `key_level`. A
@@ -54,10 +6,12 @@
 //!
 //! Every error is an [`ErrorBody`], with an HTTP status that indicates its class.
 
+mod access;
 mod capture;
 mod certificates;
 mod directors;
 mod discovery;
+mod edits;
 mod explain;
 mod history;
 mod lan;
@@ -66,13 +20,16 @@ mod outage;
 mod proxies;
 pub(crate) mod query;
 mod recovery;
+mod routes;
 mod sessions;
 mod status;
 
+pub use access::*;
 pub use capture::*;
 pub use certificates::*;
 pub use directors::*;
 pub use discovery::*;
+pub use edits::*;
 pub use explain::*;
 pub use history::*;
 pub use lan::*;
@@ -81,6 +38,7 @@ pub use outage::*;
 pub use proxies::*;
 pub use query::*;
 pub use recovery::*;
+pub use routes::*;
 use serde::{Deserialize, Serialize};
 pub use sessions::*;
 pub use status::*;
@@ -105,6 +63,8 @@ pub struct ErrorBody {
 pub enum ErrorCode {
     /// The request is malformed (HTTP 400, exit code 2).
     BadRequest,
+    /// The token is missing, unknown or expired (HTTP 401, exit code 4).
+    Unauthenticated,
     /// The request is not permitted (HTTP 403, exit code 4).
     NotAllowed,
     /// The named object does not exist (HTTP 404, exit code 1).
@@ -128,6 +88,7 @@ impl ErrorCode {
     pub fn http_status(self) -> u16 {
         match self {
             ErrorCode::BadRequest => 400,
+            ErrorCode::Unauthenticated => 401,
             ErrorCode::NotAllowed => 403,
             ErrorCode::NotFound => 404,
             ErrorCode::RevisionConflict => 409,
@@ -143,7 +104,7 @@ impl ErrorCode {
     pub fn exit_code(self) -> u8 {
         match self {
             ErrorCode::BadRequest => 2,
-            ErrorCode::NotAllowed => 4,
+            ErrorCode::Unauthenticated | ErrorCode::NotAllowed => 4,
             ErrorCode::NotFound
             | ErrorCode::Invalid
             | ErrorCode::Unsupported

@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    CertificateChange, DirectorId, JoinSlot, MemberState, PlannedKind, ProxyCommand,
+    AccessCommand, CertificateChange, DirectorId, JoinSlot, MemberState, PlannedKind, ProxyCommand,
     RevisionCommand, SourceUpdate,
 };
 use crate::config::ClusterSpec;
@@ -161,6 +161,8 @@ pub enum ControlCommand {
     Certificates(Box<CertificateChange>),
     /// Create or confirm a revision of the configuration. From format 6, this command replaces `Configure`.
     Revision(RevisionCommand),
+    /// Change the admin API's tokens. This command was added in format 7.
+    Access(AccessCommand),
 }
 
 impl ControlCommand {
@@ -174,6 +176,7 @@ impl ControlCommand {
             ControlCommand::Discover { .. } => Format::FOURTH,
             ControlCommand::Proxy(_) | ControlCommand::Certificates(_) => Format::FIFTH,
             ControlCommand::Revision(_) => Format::SIXTH,
+            ControlCommand::Access(_) => Format::SEVENTH,
             _ => Format::FIRST,
         }
     }

@@ -15,6 +15,9 @@ use crate::layout;
 impl ClusterState {
     /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
+        if !self.access.is_empty() {
+            return Format::SEVENTH;
+        }
         if self.pending.is_some() {
             return Format::SIXTH;
         }
@@ -63,6 +66,9 @@ impl Encode for ClusterState {
         if layout >= Format::SIXTH {
             self.pending.encode(to)?;
         }
+        if layout >= Format::SEVENTH {
+            self.access.encode(to)?;
+        }
         Ok(())
     }
 }
@@ -71,7 +77,7 @@ bincode::impl_borrow_decode!(ClusterState);
 
 impl<Context> Decode<Context> for ClusterState {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (layout, cluster_id) = layout::read_header(Format::SIXTH, "the cluster's state", from)?;
+        let (layout, cluster_id) = layout::read_header(Format::SEVENTH, "the cluster's state", from)?;
         let mut cluster = ClusterState {
             cluster_id,
             bucket_key: Decode::decode(from)?,
@@ -96,6 +102,7 @@ impl<Context> Decode<Context> for ClusterState {
             proxies: Default::default(),
             certificates: Default::default(),
             pending: None,
+            access: Default::default(),
         };
         if layout > Format::FIRST {
             cluster.format = Decode::decode(from)?;
@@ -110,6 +117,9 @@ impl<Context> Decode<Context> for ClusterState {
         }
         if layout >= Format::SIXTH {
             cluster.pending = Decode::decode(from)?;
+        }
+        if layout >= Format::SEVENTH {
+            cluster.access = Decode::decode(from)?;
         }
         Ok(cluster)
     }

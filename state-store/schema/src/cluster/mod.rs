@@ -3,6 +3,7 @@
 //! The control group replicates [`ClusterState`]. A [`ControlCommand`] changes the state, and every replica applies the
 //! commands deterministically.
 
+mod access;
 mod certificates;
 mod command;
 mod coverage;
@@ -14,6 +15,7 @@ mod revisions;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+pub use access::*;
 use bincode::{Decode, Encode};
 pub use certificates::*;
 pub use command::*;
@@ -125,6 +127,9 @@ pub struct ClusterState {
     /// The change that is rolled back unless an operator confirms it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending: Option<PendingChange>,
+    /// The admin API's tokens, by name. They are never written as JSON.
+    #[serde(skip)]
+    pub access: BTreeMap<String, Grant>,
 }
 
 /// Records how the control group was last created, and which of its replicas have been replaced.
@@ -348,6 +353,7 @@ impl ClusterState {
             proxies: Proxies::default(),
             certificates: Certificates::default(),
             pending: None,
+            access: BTreeMap::new(),
         }
     }
 

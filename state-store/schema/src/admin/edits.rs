@@ -1,0 +1,92 @@
+//! Defines the admin API's types for reading and changing a single listener, group or backend.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ChangeNote, SessionCount};
+
+/// A listener, group or backend.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ItemDocument<T> {
+    /// The configuration's revision.
+    pub revision: u64,
+    /// Identifies the item's settings. It changes only when they change.
+    pub version: String,
+    /// The item's settings.
+    pub spec: T,
+    /// The key level of the responding director.
+    pub key_level: u16,
+}
+
+/// The options of a change to a single item.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct EditOptions {
+    /// If set, the change is refused unless the item still has this `version`. The empty string requires that the item
+    /// does not exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected_version: Option<String>,
+    /// Whether to validate the change without making it.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// The operator's reason for removing listeners or backends with live sessions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub force: Option<String>,
+    /// The description of the new revision.
+    #[serde(default)]
+    pub note: ChangeNote,
+}
+
+/// Request to create or replace a listener, group or backend.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ItemChange<T> {
+    /// The item's new settings.
+    pub spec: T,
+    /// The client's key level. If it is given, an absent key of at most that level is reset to its default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_level: Option<u16>,
+    /// The options.
+    #[serde(flatten)]
+    pub options: EditOptions,
+}
+
+/// The settings of a backend that a deployment changes. Absent settings keep their values.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackendAdjustment {
+    /// The backend's weight.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub weight: Option<u16>,
+    /// Whether the backend is drained. If this field is present, it also resets an absent `drain_deadline_ms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub draining: Option<bool>,
+    /// The time after which a draining backend's sessions are ended. It requires that `draining` is true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain_deadline_ms: Option<u32>,
+}
+
+/// Request to drain, undrain or weight some backends of a group, in one revision.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BackendAdjustments {
+    /// The changes, by the backend's name.
+    pub backends: BTreeMap<String, BackendAdjustment>,
+    /// The options. `expected_version` refers to the group.
+    #[serde(flatten)]
+    pub options: EditOptions,
+}
+
+/// The result of a change of the configuration, or of its dry run.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct EditResponse {
+    /// The configuration's revision after the change.
+    pub revision: u64,
+    /// One sentence that describes what was done.
+    pub message: String,
+    /// Whether the configuration already had the requested content, so that no revision was created.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unchanged: bool,
+    /// The live sessions that the change would end. Only a dry run that removes listeners or backends reports them, and
+    /// it needs `force` if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended_sessions: Option<SessionCount>,
+}

@@ -1,0 +1,44 @@
+//! Defines the cluster's records of the admin API's tokens.
+
+use std::collections::BTreeSet;
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use crate::admin::Role;
+
+/// The maximum number of tokens in a cluster.
+pub const MAX_ACCESS_TOKENS: usize = 1_000;
+
+/// The maximum number of groups that a deployer's token names.
+pub const MAX_TOKEN_GROUPS: usize = 100;
+
+/// The rights of a token's holder.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+pub struct Grant {
+    /// SHA-256 of the token's secret.
+    pub secret_hash: [u8; 32],
+    /// The holder's role.
+    pub role: Role,
+    /// The groups in which a deployer may change backends.
+    pub groups: BTreeSet<String>,
+    /// The expiry time in seconds since the Unix epoch. Each director compares it with its own clock.
+    pub expires_at_s: Option<u64>,
+}
+
+/// A command that changes the tokens.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+pub enum AccessCommand {
+    /// Add a token.
+    Add {
+        /// The token's name.
+        name: String,
+        /// The holder's rights.
+        grant: Grant,
+    },
+    /// Remove a token.
+    Remove {
+        /// The token's name.
+        name: String,
+    },
+}
