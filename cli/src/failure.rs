@@ -34,7 +34,7 @@ pub fn exit_codes() -> String {
 }
 
 /// The reason why a command failed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Failure {
     exit: u8,
     /// The machine-readable error code.
@@ -167,11 +167,7 @@ impl Failure {
 
     /// The director rejected the request.
     pub fn refused(body: ErrorBody) -> Failure {
-        let code = match serde_json::to_value(body.code) {
-            Ok(Value::String(code)) => Box::leak(code.into_boxed_str()),
-            _ => "error",
-        };
-        Failure::new(body.code.exit_code(), code, body.message, body.hint)
+        Failure::new(body.code.exit_code(), body.code.name(), body.message, body.hint)
     }
 
     /// Standard output cannot be written. If the cause is a closed pipe (`holdfast ... | head`), the command succeeds

@@ -1,4 +1,4 @@
-//! The `holdfast` command, a client of a director's admin API on its unix socket.
+//! The `holdfast` command, a client of the directors' admin API.
 //!
 //! [`args`] defines the command line, [`client`] implements HTTP, [`commands`] has a module for each family of
 //! commands, and [`failure`] defines the errors and exit codes.

@@ -55,7 +55,8 @@ impl Drop for EchoGuard {
     }
 }
 
-async fn prompt(label: &str) -> Result<Secret, Failure> {
+/// Reads a line from the terminal without showing it.
+pub async fn prompt(label: &str) -> Result<Secret, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(
             "there is no terminal to ask for the passphrase",

@@ -222,6 +222,9 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
         newer_keys += &format!("backends-address = \"{addr}:{BACKENDS_PORT}\"\n");
         newer_keys += &format!("discovery-dir = \"{}\"\n", path("discovery"));
     }
+    if plan.older_bin_dir.is_none() {
+        newer_keys += &format!("admin-address = \"{addr}:{}\"\n", super::plan::ADMIN_PORT);
+    }
     let announce = match plan.topology.is_lan() {
         true => "mode = \"lan\"".to_owned(),
         false => format!("bird-socket = \"{}\"", path("bird.ctl")),

@@ -32,6 +32,8 @@ pub const LIP_POOL: &str = "198.51.100.0/26";
 pub const PEER_PORT: u16 = 7400;
 /// Port of the directors' metrics.
 pub const METRICS_PORT: u16 = 9600;
+/// The port on which directors serve the admin API over TLS.
+pub const ADMIN_PORT: u16 = 7402;
 
 /// The port on which directors serve the cluster's addresses and VIPs to backends.
 pub const BACKENDS_PORT: u16 = 7443;

@@ -27,14 +27,13 @@ pub mod support_bundle;
 pub mod token;
 pub mod top;
 
-use std::path::PathBuf;
-
 use clap::CommandFactory;
-use holdfast_schema::config::{DEFAULT_ADMIN_SOCKET, closest, list_existing};
+use holdfast_schema::config::{closest, list_existing};
 use serde_json::json;
 
 use crate::args::{Arguments, Command};
 use crate::client::Client;
+use crate::contexts;
 use crate::failure::Failure;
 use crate::output::Output;
 
@@ -49,12 +48,15 @@ pub struct Context {
 
 /// Runs the parsed command.
 pub async fn run(arguments: Arguments) -> Result<(), Failure> {
-    let socket = arguments.socket.unwrap_or_else(|| {
-        let from_env = std::env::var_os("HOLDFAST_SOCKET").filter(|path| !path.is_empty());
-        PathBuf::from(from_env.unwrap_or_else(|| DEFAULT_ADMIN_SOCKET.into()))
-    });
+    let client = match (&arguments.command, &arguments.context) {
+        (Command::Setup(_), Some(_)) => {
+            return Err(Failure::usage("`holdfast setup` sets up this machine", "omit --context"));
+        }
+        (Command::Setup(_), None) => contexts::local(arguments.socket),
+        _ => contexts::select(arguments.socket, arguments.context).unwrap_or_else(Client::unusable),
+    };
     let output = Output { format: arguments.output };
-    let context = Context { output, client: Client::new(socket) };
+    let context = Context { output, client };
     match arguments.command {
         Command::Setup(args) => crate::setup::run(&context, args).await,
         Command::RouterConfig(args) => crate::router_config::run(&context, args).await,
@@ -78,6 +80,8 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Explain(args) => explain::run(&context, args).await,
         Command::Capture(args) => capture::run(&context, args).await,
         Command::Persistence(command) => persistence::run(&context, command).await,
+        Command::Token(command) => token::run(&context, command).await,
+        Command::Context(command) => context::run(&context, command).await,
         Command::Version => {
             let (version, commit) = (env!("CARGO_PKG_VERSION"), holdfast_version::commit!());
             output.result(&json!({ "version": version, "commit": commit }), || {

@@ -66,6 +66,12 @@ pub fn token_peers(token: &TokenFields) -> Vec<(String, SocketAddr)> {
 }
 
 pub async fn run(context: &Context, options: &Options) -> Result<(), Failure> {
+    let Options { config, interface, join, lan, bgp } = options;
+    let is_local = config.is_some() || interface.is_some() || join.is_some() || *lan || *bgp;
+    if is_local && context.client.socket().is_none() {
+        let message = format!("these options check this machine, but {} is remote", context.client.target());
+        return Err(Failure::usage(message, "omit them, or select this machine with --socket PATH"));
+    }
     let token = options.join.as_deref().map(token::from_argument).transpose()?;
     let report = match &token {
         Some(token) => examine_with(&context.client, options, Some(token)).await,
@@ -96,10 +102,13 @@ pub async fn examine_machine(facts: &Facts, subject: &Subject) -> Report {
 }
 
 async fn examine_with(client: &Client, options: &Options, token: Option<&TokenFields>) -> Report {
+    if client.socket().is_none() {
+        return examine_remotely(client).await;
+    }
     let mut report = Report::default();
     let node = node_file(options.config.as_deref(), &mut report);
     let client = match &node {
-        Some(node) if client.socket() == Path::new(DEFAULT_ADMIN_SOCKET) => {
+        Some(node) if client.socket() == Some(Path::new(DEFAULT_ADMIN_SOCKET)) => {
             Client::new(node.admin_socket.clone())
         }
         _ => client.clone(),
@@ -131,6 +140,23 @@ async fn examine_with(client: &Client, options: &Options, token: Option<&TokenFi
     report.finish()
 }
 
+/// Checks only the cluster, because this machine is not one of its directors.
+async fn examine_remotely(client: &Client) -> Report {
+    let mut report = Report::default();
+    let reason = format!("{} is remote; run `holdfast doctor` on a director to check its machine", client.target());
+    report.skipped(Check::Interface, reason);
+    match client.get_parsed::<Status>("/v1/status").await {
+        Ok(status) => {
+            let machines = client.get_parsed::<MachineList>("/v1/machines").await.ok();
+            let own = machines.as_ref().and_then(|list| list.machines.first());
+            cluster::check(&status, own.and_then(|entry| entry.machine.announce), &mut report);
+            cluster::clocks(machines.as_ref(), &mut report);
+        }
+        Err(failure) => report.problem(Check::Daemon, failure.message(), failure.hint()),
+    }
+    report.finish()
+}
+
 fn node_file(given: Option<&Path>, report: &mut Report) -> Option<NodeSpec> {
     let path = given.unwrap_or(Path::new(NODE_FILE));
     if given.is_none() && matches!(path.try_exists(), Ok(false)) {
@@ -152,7 +178,7 @@ async fn daemon_status(client: &Client, is_set_up: bool, report: &mut Report) ->
         Err(failure) => failure,
     };
     let (message, hint) = (failure.message(), failure.hint());
-    let is_expected = is_set_up || client.socket() != Path::new(DEFAULT_ADMIN_SOCKET);
+    let is_expected = is_set_up || client.socket() != Some(Path::new(DEFAULT_ADMIN_SOCKET));
     match failure.code() {
         "unreachable" if is_expected => report.problem(
             Check::Daemon,

@@ -63,6 +63,9 @@ pub struct SetupArgs {
     /// The size of the session table [default: 100000 with --lan, otherwise 1000000; less with little memory]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(i64::from(*limits::MAX_SESSIONS.start())..=i64::from(*limits::MAX_SESSIONS.end())))]
     pub max_sessions: Option<u32>,
+    /// Serve the admin API over TLS on this address, to clients with a token
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = socket)]
+    pub admin_address: Option<SocketAddr>,
     /// Serve Prometheus metrics, without authentication, on this address
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = socket)]
     pub metrics_address: Option<SocketAddr>,

@@ -74,6 +74,9 @@ pub fn node(settings: &Settings, host: &Host) -> String {
     if settings.max_sessions != DEFAULT_SESSIONS {
         let _ = writeln!(text, "max-sessions = {}", settings.max_sessions);
     }
+    if let Some(address) = settings.admin_address {
+        let _ = writeln!(text, "admin-address = \"{address}\"");
+    }
     if let Some(address) = settings.metrics_address {
         let _ = writeln!(text, "metrics-address = \"{address}\"");
     }

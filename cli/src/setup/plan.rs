@@ -209,8 +209,8 @@ fn configuration(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<()
     let kept = host.node.as_ref().filter(|node| {
         has_same_network(node, settings)
             && (&node.id, node.workers) == (&settings.name, settings.workers)
-            && (node.metrics_address, &node.admin_socket)
-                == (settings.metrics_address, &host.admin_socket)
+            && (node.admin_address, node.metrics_address, &node.admin_socket)
+                == (settings.admin_address, settings.metrics_address, &host.admin_socket)
     });
     if kept.is_none() {
         let text = files::node(settings, host);

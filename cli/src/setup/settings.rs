@@ -33,6 +33,7 @@ pub struct Settings {
     pub workers: u16,
     pub max_sessions: u32,
     pub metrics_address: Option<SocketAddr>,
+    pub admin_address: Option<SocketAddr>,
     /// The BGP settings; `None` in LAN mode.
     pub peering: Option<Peering>,
 }
@@ -106,6 +107,7 @@ impl Settings {
             workers: workers(args, facts, host, link)?,
             max_sessions: (args.max_sessions.or(node.map(|node| node.max_sessions)))
                 .unwrap_or_else(|| max_sessions(facts.memory_bytes, peering.is_none())),
+            admin_address: args.admin_address.or(node.and_then(|node| node.admin_address)),
             metrics_address: args.metrics_address.or(node.and_then(|node| node.metrics_address)),
             link: link.clone(),
             peering,

@@ -158,6 +158,16 @@ fn edited_files_are_kept_while_they_agree() {
 }
 
 #[test]
+fn admin_address_is_added_and_then_kept() {
+    let args = SetupArgs { admin_address: "127.0.0.1:7402".parse().ok(), ..SetupArgs::default() };
+    let host = director(&lan(), &facts());
+    let host = interrupted(&try_plan(&args, &facts(), &host).unwrap(), host);
+    assert_eq!(host.node.as_ref().unwrap().admin_address, args.admin_address);
+    let settings = Settings::derive(&SetupArgs::default(), None, &facts(), &host).ok().unwrap();
+    assert_eq!(settings.admin_address, args.admin_address);
+}
+
+#[test]
 fn interrupted_change_still_restarts_its_services() {
     let host = director(&lan(), &facts());
     let args = SetupArgs { metrics_address: "127.0.0.1:9600".parse().ok(), ..SetupArgs::default() };

@@ -137,11 +137,30 @@ impl File {
         let text =
             decode(bytes).map_err(|_| anyhow!("it is not UTF-8 text; {}", TextError::HINT))?;
         let text = text.trim_start_matches('\u{feff}');
+        let (passwords, problem) = Passwords::parse(text);
         if self.kind == Kind::Page {
+            // The role `editor` chooses the pages, and must not be able to publish the hashes in the same folder.
+            ensure!(passwords.is_empty(), "it is a password file");
             return Ok(Content { page: Some(text.to_owned().into()), ..Content::default() });
         }
-        let (passwords, problem) = Passwords::parse(text);
         let problem = problem.map(|problem| format!("{}: {problem}", self.path.display()));
         Ok(Content { passwords: Some(Arc::new(passwords)), problem, ..Content::default() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn password_file_is_not_served_as_a_page() {
+        let folder = tempfile::tempdir().unwrap();
+        let hash = bcrypt::hash("secret", 4).unwrap();
+        std::fs::write(folder.path().join("users.txt"), format!("ada:{hash}\n")).unwrap();
+        std::fs::write(folder.path().join("sorry.txt"), "Sorry: maintenance\n").unwrap();
+        let files = Files::new(folder.path().to_owned());
+        let pages = ["users.txt", "sorry.txt"].map(|name| files.page(name).unwrap());
+        assert_eq!(pages.each_ref().map(|file| file.page().is_some()), [false, true]);
+        assert!(files.reload()[0].ends_with("it is a password file"));
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use super::requests::Requests;
 use crate::backends::health::service::Health;
 use crate::backends::single_active::SingleActive;
 use crate::cluster::Node;
@@ -17,9 +18,6 @@ use crate::traffic::inspect::Inspector;
 use crate::traffic::lan::Lan;
 use crate::traffic::persistence::service::Persistence;
 use crate::traffic::sessions::Sessions;
-
-/// Maximum number of concurrent admin requests. Further requests are refused with 503.
-pub const MAX_CONCURRENT_REQUESTS: usize = 32;
 
 /// The state passed to handlers.
 pub type Api = Arc<Features>;
@@ -42,14 +40,5 @@ pub struct Features {
     pub(crate) announcer: Arc<Announcer>,
     pub(crate) summary: Arc<SummaryBuilder>,
     pub(crate) outages: Arc<Outages>,
-    pub(crate) requests: RequestCounters,
-}
-
-/// The numbers of admin requests.
-#[derive(Default)]
-pub(crate) struct RequestCounters {
-    pub received: AtomicU64,
-    /// Requests that were refused because too many were in progress.
-    pub busy: AtomicU64,
-    pub in_progress: AtomicU64,
+    pub(crate) requests: Requests,
 }

@@ -4,3 +4,4 @@ pub mod admin;
 pub mod features;
 pub mod metrics;
 pub mod notifications;
+pub mod requests;

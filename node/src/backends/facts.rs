@@ -7,7 +7,7 @@ use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -20,21 +20,17 @@ use holdfast_schema::session::ForwardingMode;
 use holdfast_state_store::pki::backends;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::{Instant, timeout};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
+use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
 use crate::cluster::Node;
+use crate::cluster::endpoint::EndpointTls;
 
 /// The time limit for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of concurrent handshakes. Further connections wait.
 const MAX_HANDSHAKES: usize = 64;
-
-/// How long the endpoint's certificate is used before a new certificate is issued.
-const CERTIFICATE_RENEWAL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Extracts the information that backends need from the cluster state.
 pub fn from_cluster(cluster: &ClusterState) -> BackendFacts {
@@ -105,16 +101,10 @@ async fn get_facts(State(node): State<Arc<Node>>) -> Result<Json<BackendFacts>, 
         .ok_or(StatusCode::SERVICE_UNAVAILABLE)
 }
 
-/// Builds the TLS configuration, with a certificate issued by the cluster's current CA.
-fn config(node: &Node) -> Result<Arc<ServerConfig>, String> {
-    let authority = node.store.authority().map_err(|e| e.to_string())?;
-    backends::server(&authority, SystemTime::now()).map_err(|e| e.to_string())
-}
-
 /// Accepts connections and runs their TLS handshakes concurrently, so that a slow client does not block others.
 async fn accept_tls(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<TlsConnection>) {
     let permits = Arc::new(Semaphore::new(MAX_HANDSHAKES));
-    let mut cached: Option<(String, Instant, Arc<ServerConfig>)> = None;
+    let mut tls = EndpointTls::default();
     loop {
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
         let (stream, from) = match listener.accept().await {
@@ -125,21 +115,8 @@ async fn accept_tls(listener: TcpListener, node: Arc<Node>, ready: mpsc::Sender<
                 continue;
             }
         };
-        let Some(cluster) = node.cluster() else { continue };
-        let is_current = |(ca, since, _): &(String, Instant, _)| {
-            *ca == cluster.ca_certificate && since.elapsed() < CERTIFICATE_RENEWAL
-        };
-        if !cached.as_ref().is_some_and(is_current) {
-            cached = match config(&node) {
-                Ok(config) => Some((cluster.ca_certificate.clone(), Instant::now(), config)),
-                Err(error) => {
-                    tracing::error!(%error, "cannot configure TLS for the backend-facts server");
-                    continue;
-                }
-            };
-        }
-        let Some((.., config)) = &cached else { continue };
-        let (acceptor, ready) = (TlsAcceptor::from(config.clone()), ready.clone());
+        let Some(acceptor) = tls.get(&node, None, backends::server) else { continue };
+        let ready = ready.clone();
         tokio::spawn(async move {
             match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
                 // Sending fails only if the server has stopped.

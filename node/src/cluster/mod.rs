@@ -3,6 +3,7 @@
 pub mod broadcast;
 pub mod certificates;
 pub mod confirmation;
+pub mod endpoint;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub mod format;

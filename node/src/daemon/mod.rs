@@ -162,6 +162,12 @@ impl Tasks {
             .with_context(|| format!("admin socket {}", socket.display()))?;
         running.admin = true;
         tokio::spawn(admin::server::run(listener, api.clone()));
+        if let Some(address) = spec.admin_address {
+            let listener = tokio::net::TcpListener::bind(address)
+                .await
+                .with_context(|| format!("admin address {address}"))?;
+            tokio::spawn(admin::tls::run(listener, api.clone()));
+        }
         if let Some(address) = spec.metrics_address {
             let listener = tokio::net::TcpListener::bind(address)
                 .await

@@ -3,11 +3,12 @@
 use holdfast_director::core::CoreConfig;
 use holdfast_director::steering::MAX_ADDRESSES;
 use holdfast_director::tables::CLASS_PORTS;
-use holdfast_node::api::admin::MAX_TOKEN_LIFETIME_S;
-use holdfast_node::api::admin::server::DEADLINE;
-use holdfast_node::api::features::MAX_CONCURRENT_REQUESTS;
+use holdfast_node::api::admin::{MAX_TOKEN_LIFETIME_S, tls};
+use holdfast_node::api::admin::guard::DEADLINE;
+use holdfast_node::api::requests::{MAX_CONCURRENT_REQUESTS, MAX_REQUESTS_OF_TOKEN};
+use holdfast_schema::access_token;
 use holdfast_schema::bucket::BUCKETS;
-use holdfast_schema::cluster::MAX_LAN_DIRECTORS;
+use holdfast_schema::cluster::{MAX_ACCESS_TOKENS, MAX_LAN_DIRECTORS, MAX_TOKEN_GROUPS};
 use holdfast_schema::config::{limits, parse_node};
 use holdfast_state_store::control::proxies::MAX_PROXIES;
 use holdfast_state_store::control::{
@@ -34,7 +35,7 @@ fn numbers(cell: &str) -> Vec<u64> {
 fn documented_limits_match_the_code() {
     let node = parse_node(NODE, "node.toml").expect("the smallest node file is valid");
     let core = CoreConfig::for_workers(node.max_sessions, 1);
-    let rows: [(&str, Vec<u64>); 25] = [
+    let rows: [(&str, Vec<u64>); 27] = [
         (
             "sessions of a director",
             vec![node.max_sessions.into(), (*limits::MAX_SESSIONS.end()).into()],
@@ -85,6 +86,14 @@ fn documented_limits_match_the_code() {
             vec![Limits::default().registrations_per_witness as u64],
         ),
         ("requests to the admin API", vec![MAX_CONCURRENT_REQUESTS as u64, DEADLINE.as_secs()]),
+        (
+            "[remote requests](remote-access.md)",
+            [MAX_CONCURRENT_REQUESTS, MAX_REQUESTS_OF_TOKEN, tls::MAX_CONNECTIONS].map(|n| n as u64).into(),
+        ),
+        (
+            "tokens of the admin API",
+            [MAX_ACCESS_TOKENS, MAX_TOKEN_GROUPS, access_token::MAX_ADDRESSES].map(|n| n as u64).into(),
+        ),
         ("[captures](capture.md#limits)", vec![]),
         (
             "[revisions in the history](history.md#size)",

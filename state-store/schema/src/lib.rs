@@ -21,11 +21,13 @@
 //! - *Proxy*: the program `holdfast-proxy`, which serves `http`, `https` and `tls` listeners behind the directors.
 #![forbid(unsafe_code)]
 
+pub mod access_token;
 pub mod admin;
 pub mod availability;
 pub mod bucket;
 pub mod cluster;
 pub mod config;
+mod envelope;
 pub mod facts;
 pub mod flow;
 pub mod format;
@@ -36,5 +38,6 @@ pub mod pattern;
 pub mod persistence;
 pub mod prefix;
 pub mod proxy;
+pub mod redact;
 pub mod session;
 pub mod witness;

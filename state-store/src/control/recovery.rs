@@ -278,6 +278,8 @@ pub fn remove_all_members(record: &mut ControlRecord) -> Vec<String> {
     cluster.planned.clear();
     cluster.tokens.clear();
     cluster.proxies.tokens.clear();
+    // Tokens may have been revoked after the backup was made.
+    cluster.access.clear();
     cluster.requests.clear();
     cluster.control.seats.clear();
     // Directors may have joined after the backup was made.

@@ -1,12 +1,13 @@
 //! Implements the cluster's certificate authority (CA), which signs the certificates of directors and backends.
 
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use holdfast_schema::cluster::DirectorId;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256, PublicKeyData, SerialNumber,
+    PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber,
 };
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
@@ -178,10 +179,11 @@ impl Authority {
 }
 
 impl Authority {
-    /// Generates a key and a certificate for a backend, or for the endpoint that backends connect to.
+    /// Generates a key and a certificate for a backend, or for an endpoint of a director. `address` is a further name.
     pub(super) fn issue(
         &self,
         name: &str,
+        address: Option<IpAddr>,
         purpose: Purpose,
         validity: Duration,
         now: SystemTime,
@@ -195,6 +197,7 @@ impl Authority {
         params.distinguished_name = distinguished_name(name);
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.subject_alt_names.extend(address.map(SanType::IpAddress));
         params.extended_key_usages = vec![match purpose {
             Purpose::Server => ExtendedKeyUsagePurpose::ServerAuth,
             Purpose::Client => ExtendedKeyUsagePurpose::ClientAuth,

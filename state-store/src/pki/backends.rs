@@ -18,7 +18,7 @@ use super::{Authority, PkiError, create_error, parse_error};
 const BACKEND_VALIDITY: Duration = Duration::from_secs(2 * 365 * 24 * 60 * 60);
 
 /// The validity period of the endpoint's certificate. The certificate is reissued at every start and once a month.
-const SERVER_VALIDITY: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+pub(super) const SERVER_VALIDITY: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 /// A certificate with its key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,7 +46,7 @@ pub fn for_backend(
     name: &str,
     now: SystemTime,
 ) -> Result<Credentials, PkiError> {
-    authority.issue(&format!("{name}.backend"), Purpose::Client, BACKEND_VALIDITY, now)
+    authority.issue(&format!("{name}.backend"), None, Purpose::Client, BACKEND_VALIDITY, now)
 }
 
 /// The TLS configuration of the endpoint for backends. It accepts only clients certified by the cluster's CA.
@@ -55,7 +55,7 @@ pub fn server(
     now: SystemTime,
 ) -> Result<Arc<rustls::ServerConfig>, PkiError> {
     let item = "the endpoint for backends";
-    let credentials = authority.issue("facts", Purpose::Server, SERVER_VALIDITY, now)?;
+    let credentials = authority.issue("facts", None, Purpose::Server, SERVER_VALIDITY, now)?;
     let certificate = |pem: &str| {
         CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|e| parse_error("certificate", e))
     };

@@ -12,6 +12,7 @@
 //!
 //! To let a new machine join the cluster, an operator copies a [`JoinToken`] to that machine.
 
+pub mod admin;
 mod authority;
 pub mod backends;
 pub(crate) mod files;

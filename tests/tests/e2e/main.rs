@@ -53,6 +53,7 @@ mod proxy_management;
 mod quickstart;
 mod real_clients;
 mod recovery;
+mod remote_access;
 mod scenario;
 mod schedulers;
 mod setup;

@@ -80,9 +80,16 @@ pub async fn run(context: &Context, args: BundleArgs) -> Result<(), Failure> {
     }
     let at = Instant::now() + Duration::from_millis(args.timeout.into());
     let deadline = Deadline { at, timeout_ms: args.timeout };
-    let (node_file, node) = machine::node_file(&args.node_file);
+    let is_local = context.client.socket().is_some();
+    let (node_file, node) = match is_local {
+        true => machine::node_file(&args.node_file),
+        false => {
+            let reason = "only a bundle that is made on a director has its node file, logs and interfaces";
+            (("machine".to_owned(), Err(reason.to_owned())), None)
+        }
+    };
     let (local, remote) = tokio::join!(
-        machine::collect(&args, node.as_ref(), deadline),
+        async { if is_local { machine::collect(&args, node.as_ref(), deadline).await } else { Vec::new() } },
         cluster::collect(&context.client, &args.node_file, node.as_ref(), deadline),
     );
     let items = [node_file].into_iter().chain(local).chain(remote);

@@ -1,124 +1,14 @@
-//! Removes secrets from the files of a support bundle. This module does no I/O.
-//!
-//! Configuration files keep only the values that are known to be harmless, so a key that is added later is redacted
-//! until it is listed here. Logs and reports lose the text after the phrases that can introduce a secret.
+//! Removes secrets from the files of a support bundle, by the rules of [`holdfast_schema::redact`]. This module does no
+//! I/O.
 
-use holdfast_schema::config::keys::{
-    ANNOUNCE, BACKEND, DISCOVERY, GROUP, HEALTH, Kind, LISTENER, NODE, RULE, SPLIT,
-};
+use holdfast_schema::config::keys::{ANNOUNCE, NODE};
+pub use holdfast_schema::redact::text;
+use holdfast_schema::redact::{self, REDACTED, value};
 use serde_json::Value;
-
-const REDACTED: &str = "[redacted]";
-
-/// The keys of a cluster file whose values are free text, but cannot be secret.
-const PUBLIC_TEXT_KEYS: [&str; 24] = [
-    "alpn",
-    "backend-server-name",
-    "ca-file",
-    "certificate-file",
-    "certificates",
-    "content-type",
-    "cookie-name",
-    "error-page",
-    "file",
-    "forward-auth-headers",
-    "host",
-    "key-file",
-    "max-body",
-    "method",
-    "path-prefix",
-    "path-start",
-    "prefix",
-    "rate-header",
-    "remove-request-headers",
-    "remove-response-headers",
-    "resolvers",
-    "service",
-    "trusted-header",
-    "user",
-];
-
-/// The phrases after which the result of a health check quotes the check's settings, or a reply that may echo them.
-const QUOTING_PHRASES: [&str; 4] = [
-    "the body does not contain ",
-    "; received ",
-    "the connection was closed after ",
-    "unexpected reply ",
-];
-
-/// The phrases that are followed by a number, a colon and the output of a check program.
-const PROGRAM_PHRASES: [&str; 2] = ["the program exited with ", "the program was ended by signal "];
-
-/// The words that name a secret if `=`, `:` or a quotation mark follows them.
-const SECRET_WORDS: [&str; 9] = [
-    "password",
-    "passwd",
-    "passphrase",
-    "secret",
-    "token",
-    "authorization",
-    "api-key",
-    "api_key",
-    "apikey",
-];
-
-/// The prefixes of the tokens for directors and proxies, and of HTTP's bearer tokens.
-const TOKEN_PREFIXES: [&str; 3] = ["hfj1-", "hfp1-", "bearer "];
-
-/// Returns the position in a lower-case line at which a secret may begin.
-fn secret_start(line: &str) -> Option<usize> {
-    let ends =
-        |phrase: &'static str| line.match_indices(phrase).map(|(at, found)| at + found.len());
-    let quoted = QUOTING_PHRASES
-        .into_iter()
-        .flat_map(ends)
-        .filter(|end| line[*end..].starts_with(['"', '\\']));
-    let outputs = PROGRAM_PHRASES.into_iter().flat_map(ends).filter_map(|end| {
-        let rest =
-            line[end..].trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix(": ")?;
-        Some(line.len() - rest.len())
-    });
-    let values = SECRET_WORDS.into_iter().flat_map(ends).filter_map(|end| {
-        let rest = line[end..].trim_start_matches(' ').strip_prefix(['=', ':', '"', '\\'])?;
-        Some(line.len() - rest.len())
-    });
-    let credentials = ends("://").filter(|end| {
-        line[*end..].split(['/', ' ']).next().is_some_and(|authority| authority.contains('@'))
-    });
-    let tokens = TOKEN_PREFIXES.into_iter().flat_map(ends);
-    quoted.chain(outputs).chain(values).chain(credentials).chain(tokens).min()
-}
-
-/// Redacts a log or a report.
-pub fn text(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    let mut in_key = false;
-    for line in text.split_inclusive('\n') {
-        let lower = line.to_ascii_lowercase();
-        let marks_key = |marker| lower.contains(marker) && lower.contains("private key");
-        in_key |= marks_key("-----begin ");
-        match if in_key { Some(0) } else { secret_start(&lower) } {
-            None => out += line,
-            Some(start) => {
-                out.extend([&line[..start], REDACTED, if line.ends_with('\n') { "\n" } else { "" }])
-            }
-        }
-        in_key &= !marks_key("-----end ");
-    }
-    out
-}
 
 /// Redacts every string in a response, and formats the response.
 pub fn json(mut value: Value) -> String {
-    fn visit(value: &mut Value) {
-        match value {
-            Value::String(string) => *string = text(string),
-            Value::Array(items) => items.iter_mut().for_each(visit),
-            Value::Object(fields) => fields.values_mut().for_each(visit),
-            _ => {}
-        }
-    }
-    visit(&mut value);
+    redact::json(&mut value);
     format!("{value:#}\n")
 }
 
@@ -132,28 +22,6 @@ fn split_string(text: &str) -> (&str, &str) {
         escaped = c == '\\' && !escaped;
     }
     (&text[1..], "")
-}
-
-fn is_free_text(key: &str) -> bool {
-    let sections = [&LISTENER, &RULE, &SPLIT, &GROUP, &HEALTH, &BACKEND, &DISCOVERY];
-    let mut keys = sections.into_iter().filter_map(|section| section.key(key));
-    keys.any(|key| matches!(key.kind, Kind::Text | Kind::Texts))
-}
-
-/// Redacts one string of a cluster file.
-fn value(key: &str, value: &str) -> String {
-    let keep_through = |end: Option<usize>| match end {
-        Some(end) => format!("{}{REDACTED}", &value[..=end]),
-        None => value.to_owned(),
-    };
-    match key {
-        "set-request-headers" | "set-response-headers" if value.contains(':') => {
-            keep_through(value.find(':'))
-        }
-        "path" | "redirect" | "endpoints" => text(&keep_through(value.find(['?', '#']))),
-        _ if is_free_text(key) && !PUBLIC_TEXT_KEYS.contains(&key) => REDACTED.to_owned(),
-        _ => value.to_owned(),
-    }
 }
 
 /// Redacts a cluster file in the form in which Holdfast writes it: without comments, and with basic strings only.
@@ -238,37 +106,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_lines_are_cut_at_the_first_secret() {
-        for (line, kept) in [
-            ("join with hfj1-AbC now", "join with hfj1-"),
-            ("GET /x?Token=abc ok", "GET /x?Token="),
-            ("to https://ada:pw@etcd:2379/", "to https://"),
-            (
-                r#"reason="the body does not contain \"x\"""#,
-                r#"reason="the body does not contain "#,
-            ),
-            ("é the program exited with 12: -p x", "é the program exited with 12: "),
-        ] {
-            assert_eq!(text(&format!("{line}\nnext")), format!("{kept}[redacted]\nnext"));
-        }
-        let harmless = "the token has expired; received 3 packets from https://a/b@c\nthe program exited with 1\n";
-        assert_eq!(text(harmless), harmless);
-        let key = "a\n-----BEGIN EC PRIVATE KEY-----\nMHc\n-----END EC PRIVATE KEY-----\nb";
-        assert_eq!(text(key), "a\n[redacted]\n[redacted]\n[redacted]\nb");
-    }
-
-    #[test]
     fn strings_cannot_pose_as_public_keys() {
         let line = r#"health = { send = "x\\", arguments = ["a\", host = \"b", "c"], host = "h", path = "/p?q" }"#;
         assert_eq!(
             cluster_file(line),
             r#"health = { send = "[redacted]", arguments = ["[redacted]", "[redacted]"], host = "h", path = "/p?[redacted]" }"#
         );
-    }
-
-    #[test]
-    fn public_keys_exist_and_are_free_text() {
-        PUBLIC_TEXT_KEYS.iter().for_each(|key| assert!(is_free_text(key), "{key}"));
     }
 
     #[test]

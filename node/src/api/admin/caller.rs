@@ -1,48 +1,136 @@
-//! Identifies the user who sent an admin request, from the credentials that the kernel reports for the socket's peer.
+//! Describes the client that sent an admin request, and checks the rights that depend on the request's content.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use axum::extract::FromRequestParts;
 use axum::extract::connect_info::Connected;
+use axum::http::request::Parts;
 use axum::serve::IncomingStream;
-use holdfast_schema::admin::ErrorCode;
+use holdfast_schema::admin::{ErrorCode, Identity, Role};
 use holdfast_schema::cluster::{Author, check_message};
+use holdfast_schema::config::GroupSpec;
 use nix::unistd::{Uid, User};
 use tokio::net::UnixListener;
 
 use super::error::ApiError;
+use super::exposure;
 use crate::cluster::Node;
 use crate::os::clock::unix_ms;
 
 /// The time limit for looking up a user's name. The user database may be on a server that does not respond.
 const LOOKUP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// The process at the other end of an admin connection.
-#[derive(Clone, Copy, Debug)]
-pub struct Caller {
-    uid: Option<u32>,
+/// The other end of an admin connection.
+#[derive(Clone, Debug)]
+pub enum Origin {
+    /// A process on this machine.
+    Socket {
+        /// The process's user, as the kernel reports it.
+        uid: Option<u32>,
+    },
+    /// A client of `admin-address`.
+    Tls {
+        /// The client's address.
+        address: SocketAddr,
+        /// Set when the client has presented a valid token.
+        authenticated: Arc<AtomicBool>,
+    },
 }
 
-impl Connected<IncomingStream<'_, UnixListener>> for Caller {
-    fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Caller {
-        Caller { uid: stream.io().peer_cred().ok().map(|credentials| credentials.uid()) }
+impl Connected<IncomingStream<'_, UnixListener>> for Origin {
+    fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Origin {
+        Origin::Socket { uid: stream.io().peer_cred().ok().map(|credentials| credentials.uid()) }
+    }
+}
+
+impl std::fmt::Display for Origin {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Origin::Socket { uid: Some(uid) } => write!(f, "uid:{uid}"),
+            Origin::Socket { uid: None } => f.write_str("socket"),
+            Origin::Tls { address, .. } => address.fmt(f),
+        }
+    }
+}
+
+/// An authenticated client.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// The client's connection.
+    pub origin: Origin,
+    /// The client's rights.
+    pub identity: Identity,
+}
+
+impl<S: Sync> FromRequestParts<S> for Caller {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Caller, ApiError> {
+        let missing = || ApiError::new(ErrorCode::Internal, "the request was not authenticated", "");
+        parts.extensions.get().cloned().ok_or_else(missing)
     }
 }
 
 impl Caller {
     /// Describes the caller for the history. `sudo_user` is the name that the client has reported.
-    pub async fn author(self, node: &Node, sudo_user: Option<String>) -> Result<Author, ApiError> {
+    pub async fn author(&self, node: &Node, sudo_user: Option<String>) -> Result<Author, ApiError> {
         if sudo_user.as_deref().is_some_and(|name| check_message(name).is_err()) {
             let message = "`sudo_user` must be one short line without control characters";
             return Err(ApiError::new(ErrorCode::BadRequest, message, "nothing was changed"));
         }
+        // A token's holder must not be able to attribute a change to a user.
+        let sudo_user = sudo_user.filter(|_| self.identity.token.is_none());
         let (user, director) = (self.name().await, node.spec.id.clone());
         Ok(Author { user, sudo_user, director, time_s: unix_ms() / 1_000 })
     }
 
-    async fn name(self) -> String {
-        let Some(uid) = self.uid else { return "unknown".to_owned() };
+    async fn name(&self) -> String {
+        let uid = match (&self.identity.token, &self.origin) {
+            (Some(token), _) => return format!("token {token}"),
+            (None, Origin::Socket { uid: Some(uid) }) => *uid,
+            (None, _) => return "unknown".to_owned(),
+        };
         let lookup = tokio::task::spawn_blocking(move || User::from_uid(Uid::from_raw(uid)));
         match tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await {
             Ok(Ok(Ok(Some(user)))) => user.name,
             _ => format!("uid {uid}"),
         }
+    }
+
+    /// Fails unless the caller has at least this role. `operation` is the subject of the error message.
+    pub fn require(&self, role: Role, operation: &str) -> Result<(), ApiError> {
+        if self.identity.role >= role {
+            return Ok(());
+        }
+        let (token, has) = (self.identity.token.as_deref().unwrap_or_default(), self.identity.role);
+        Err(ApiError::new(
+            ErrorCode::NotAllowed,
+            format!("{operation} needs the role {role}, and token {token} has the role {has}"),
+            format!("an admin can create such a token with `holdfast token add NAME --role {role}`"),
+        ))
+    }
+
+    /// Fails unless the caller may drain the backends of a group and change their weights.
+    pub fn permit_deployment(&self, group: &str) -> Result<(), ApiError> {
+        if self.identity.may_deploy(group) {
+            return Ok(());
+        }
+        let token = self.identity.token.as_deref().unwrap_or_default();
+        let groups: Vec<&str> = self.identity.groups.iter().map(String::as_str).collect();
+        Err(ApiError::new(
+            ErrorCode::NotAllowed,
+            format!("token {token} may not change the backends of group {}", group.escape_debug()),
+            format!("the token is limited to these groups: {}", groups.join(", ")),
+        ))
+    }
+
+    /// Fails if a group's new settings could reveal a secret of the directors' machines, unless the caller is an admin.
+    pub fn permit_group(&self, old: Option<&GroupSpec>, new: &GroupSpec) -> Result<(), ApiError> {
+        if self.identity.role == Role::Admin {
+            return Ok(());
+        }
+        exposure::added(old, new).map_or(Ok(()), |change| self.require(Role::Admin, &change))
     }
 }

@@ -101,9 +101,14 @@ fn hold_released_message(director: &str, format: Format, others: &[String]) -> S
 /// `POST /v1/cluster/authority`
 pub async fn rotate_ca(State(api): State<Api>) -> Result<Json<ChangeResponse>, ApiError> {
     quorum::require(&api.node).await?;
+    let tokens = api.node.cluster().map_or(0, |cluster| cluster.access.len());
     let invalidated = api.node.store.replace_authority(COMMAND_TIMEOUT).await?;
     let revision = api.node.cluster().map_or(0, |cluster| cluster.revision);
     let mut message = ca_rotated_message(&invalidated);
+    if tokens > 0 {
+        message += "; all tokens of the admin API were removed, because they trust the old CA: create new ones \
+                    with `holdfast token add` on a director";
+    }
     // A stolen disk exposes this secret together with the CA's key.
     if let Some(key) =
         api.node.cluster().and_then(|c| Some(c.certificates.proxy_secret.as_ref()?.key))

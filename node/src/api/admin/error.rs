@@ -1,8 +1,9 @@
 //! Defines the admin API's error type and converts the store's errors to it.
 
-use axum::Json;
 use axum::http::StatusCode;
+use axum::http::header::WWW_AUTHENTICATE;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use holdfast_schema::admin::{ErrorBody, ErrorCode};
 use holdfast_schema::cluster::{ControlOutcome, Refusal, RefusalCode};
 use holdfast_state_store::StoreError;
@@ -22,7 +23,10 @@ impl ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.0.code.http_status());
-        (status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), Json(self.0)).into_response()
+        let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let challenge = (status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
+        // The audit log reads the extension.
+        (status, challenge, Extension(self.0.clone()), Json(self.0)).into_response()
     }
 }
 

@@ -67,6 +67,10 @@ pub fn describe(node: &Node) -> Machine {
         workers: node.spec.workers,
         announce: node.spec.announce.as_ref().map(|announce| announce.mode),
         unix_ms: unix_ms(),
+        admin_address: node.spec.admin_address.map(|address| match address.ip().is_unspecified() {
+            true => (node.spec.peer_address.ip(), address.port()).into(),
+            false => address,
+        }),
     }
 }
 

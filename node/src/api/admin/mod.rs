@@ -1,18 +1,23 @@
-//! Implements the admin API, which is served on a Unix socket. Any process that can open the socket has full
-//! administrative access.
+//! Implements the admin API. Any process that can open its Unix socket has full administrative access. Clients of
+//! `admin-address` need a token, and have the rights of its role.
 
+mod audit;
 mod backup;
 mod caller;
 mod certificates;
 mod change_summary;
+mod changed_items;
 mod cluster;
 mod config;
 pub mod directors;
 mod discovery;
 pub mod error;
 mod explain_request;
+mod exposure;
+pub mod guard;
 mod history;
 mod inspect;
+mod items;
 pub mod key_support;
 pub mod machines;
 mod omitted_keys;
@@ -26,6 +31,8 @@ mod services;
 mod sessions;
 pub mod settled;
 pub mod status;
+pub mod tls;
+mod tokens;
 mod tunnel_mtu;
 
 pub use cluster::MAX_TOKEN_LIFETIME_S;

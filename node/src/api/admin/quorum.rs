@@ -20,6 +20,14 @@ pub async fn require(node: &Node) -> Result<(), ApiError> {
     check_majority(node).map_err(|reason| refusal(&reason, is_pair(node)))
 }
 
+/// Whether this director learns of the control group's changes: it has a leader that is up, and so is a majority.
+pub fn is_current(node: &Node) -> bool {
+    let (groups, peers) = (node.store.groups(), node.store.peers());
+    let leader = groups.first().filter(|control| control.halted.is_none()).and_then(|c| c.leader);
+    let is_up = |id| node.me() == Some(id) || peers.iter().any(|peer| peer.id == id && peer.up);
+    leader.is_some_and(is_up) && check_majority(node).is_ok()
+}
+
 /// The remedy while the voting director of a pair is down.
 const PAIR_HINT: &str = "start the other director, or run `holdfast cluster take-over` on this one";
 

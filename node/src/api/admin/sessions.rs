@@ -4,12 +4,13 @@ use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use holdfast_schema::admin::{
-    ErrorCode, ProxyCondition, ProxyStatus, SESSION_STATES, SessionCount, SessionList, SessionQuery,
+    ErrorCode, Route, ProxyCondition, ProxyStatus, SESSION_STATES, SessionCount, SessionList, SessionQuery,
 };
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::list_existing;
 use holdfast_state_store::StoreError;
 
+use super::caller::Caller;
 use super::error::ApiError;
 use crate::api::features::Api;
 use crate::http::proxies;
@@ -68,9 +69,13 @@ pub async fn list(
 /// `GET /v1/sessions/count`
 pub async fn count(
     State(api): State<Api>,
+    caller: Caller,
     query: Result<Query<SessionQuery>, QueryRejection>,
 ) -> Result<Json<SessionCount>, ApiError> {
     let query = validate_query(&api, query)?;
+    if query.client.is_some() {
+        caller.require(Route::Sessions.role(), "counting the sessions of a client")?;
+    }
     let is_filtered = query.client.is_some() || query.vip.is_some() || query.state.is_some();
     let backend = query.backend.clone().filter(|_| !is_filtered);
     let mut count = gather::count(&api.sessions, query).await;

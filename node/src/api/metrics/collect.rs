@@ -13,7 +13,8 @@ use holdfast_state_store::peer::{HandshakeFailure, NetMetrics};
 use super::names;
 use super::per_service;
 use super::scrape::Scrape;
-use crate::api::features::{Api, MAX_CONCURRENT_REQUESTS};
+use crate::api::features::Api;
+use crate::api::requests::MAX_CONCURRENT_REQUESTS;
 use crate::backends::health::aggregate::HealthVersion;
 use crate::cluster::Node;
 use crate::cluster::certificates;
@@ -120,8 +121,12 @@ fn own_counters(api: &Api, out: &mut Scrape) {
         out.count("holdfast_notifications_total", &[result], get(count));
     }
     out.count("holdfast_admin_requests_total", &[], get(&api.requests.received));
-    out.count("holdfast_admin_under_way", &[], get(&api.requests.in_progress));
+    out.count("holdfast_admin_under_way", &[], api.requests.in_progress());
     out.count("holdfast_admin_busy_total", &[], get(&api.requests.busy));
+    let refused = "holdfast_admin_refused_total";
+    out.count(refused, &["unauthenticated"], get(&api.requests.unauthenticated));
+    out.count(refused, &["not_allowed"], get(&api.requests.not_allowed));
+    out.count("holdfast_admin_evicted_total", &[], get(&api.requests.evicted));
 }
 
 fn limits(node: &Node, out: &mut Scrape) {

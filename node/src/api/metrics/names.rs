@@ -276,6 +276,10 @@ definitions! {
         "Failed handshakes of outgoing and incoming connections between directors, by reason.";
     counter "holdfast_admin_requests_total" [] "Requests to the admin API.";
     counter "holdfast_admin_busy_total" [] "Admin API requests refused because too many were in progress.";
+    counter "holdfast_admin_refused_total" [reason]
+        "Admin API requests refused because they had no valid token (`unauthenticated`), or because the operation was \
+         not permitted (`not_allowed`).";
+    counter "holdfast_admin_evicted_total" [] "Connections to `admin-address` that were closed to admit newer ones.";
 }
 
 /// Returns all metrics, in the order in which docs/metrics.md lists them.

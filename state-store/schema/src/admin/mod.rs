@@ -84,6 +84,22 @@ pub enum ErrorCode {
 }
 
 impl ErrorCode {
+    /// The code's name in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            ErrorCode::BadRequest => "bad-request",
+            ErrorCode::Unauthenticated => "unauthenticated",
+            ErrorCode::NotAllowed => "not-allowed",
+            ErrorCode::NotFound => "not-found",
+            ErrorCode::RevisionConflict => "revision-conflict",
+            ErrorCode::Precondition => "precondition",
+            ErrorCode::Invalid => "invalid",
+            ErrorCode::Unsupported => "unsupported",
+            ErrorCode::Unavailable => "unavailable",
+            ErrorCode::Internal => "internal",
+        }
+    }
+
     /// The HTTP status.
     pub fn http_status(self) -> u16 {
         match self {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::admin::Role;
+use crate::admin::{Identity, Role};
 
 /// The maximum number of tokens in a cluster.
 pub const MAX_ACCESS_TOKENS: usize = 1_000;
@@ -24,6 +24,18 @@ pub struct Grant {
     pub groups: BTreeSet<String>,
     /// The expiry time in seconds since the Unix epoch. Each director compares it with its own clock.
     pub expires_at_s: Option<u64>,
+}
+
+impl Grant {
+    /// Describes the rights of the token with this name.
+    pub fn identity(&self, name: &str, now_s: u64) -> Identity {
+        Identity {
+            token: Some(name.to_owned()),
+            role: self.role,
+            groups: self.groups.clone(),
+            expires_in_s: self.expires_at_s.map(|at_s| at_s.saturating_sub(now_s)),
+        }
+    }
 }
 
 /// A command that changes the tokens.

@@ -30,6 +30,8 @@ pub struct NodeSpec {
     pub fast_lane: bool,
     /// Unix socket of the admin API.
     pub admin_socket: PathBuf,
+    /// The address on which the admin API is served over TLS, if any.
+    pub admin_address: Option<SocketAddr>,
     /// The address on which `/metrics` is served, if any.
     pub metrics_address: Option<SocketAddr>,
     /// The address from which backends fetch the cluster's addresses and listeners, if any.

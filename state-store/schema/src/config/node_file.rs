@@ -34,6 +34,7 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
     });
     let fast_lane = top.boolean("fast-lane");
     let admin_socket = socket_path(top, "admin-socket");
+    let admin_address = top.socket("admin-address");
     let metrics_address = top.socket("metrics-address");
     let backends_address = top.socket("backends-address");
     let discovery_dir = top.path("discovery-dir");
@@ -84,6 +85,7 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
         xdp_mode: xdp_mode?,
         fast_lane: fast_lane?,
         admin_socket: admin_socket?,
+        admin_address,
         metrics_address,
         backends_address,
         discovery_dir: discovery_dir?,

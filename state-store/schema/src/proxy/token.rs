@@ -1,19 +1,13 @@
 //! Encodes and parses the one-time tokens with which proxies enrol.
-//!
-//! A token is `hfp1-` followed by the base64url encoding of its fields and a checksum.
 
 use std::str::FromStr;
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use siphasher::sip::SipHasher13;
-
 use super::{DirectorContact, Secret};
+use crate::envelope;
 
 const PREFIX: &str = "hfp1-";
 /// The prefix of the tokens with which directors join.
 const JOIN_PREFIX: &str = "hfj1-";
-const MAX_BYTES: usize = 4_096;
 
 /// A one-time permission to enrol a proxy. Its text form is a secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,18 +36,10 @@ pub enum ProxyTokenError {
     Damaged,
 }
 
-fn checksum(bytes: &[u8]) -> [u8; 8] {
-    SipHasher13::new().hash(bytes).to_le_bytes()
-}
-
 impl ProxyToken {
     /// Encodes the token in its text form.
     pub fn encode(&self) -> String {
-        let fields = (&self.name, &self.secret.0, &self.directors);
-        let mut bytes = bincode::encode_to_vec(fields, bincode::config::standard())
-            .expect("encoding into a vector cannot fail");
-        bytes.extend(checksum(&bytes));
-        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+        envelope::seal(PREFIX, (&self.name, &self.secret.0, &self.directors))
     }
 }
 
@@ -62,17 +48,12 @@ impl FromStr for ProxyToken {
 
     /// Ignores a byte order mark, and the white space that terminals and editors insert.
     fn from_str(text: &str) -> Result<ProxyToken, ProxyTokenError> {
-        let text: String = text.trim_start_matches('\u{feff}').split_whitespace().collect();
+        let text = envelope::clean(text);
         if text.starts_with(JOIN_PREFIX) {
             return Err(ProxyTokenError::JoinToken);
         }
         let encoded = text.strip_prefix(PREFIX).ok_or(ProxyTokenError::Prefix)?;
-        let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| ProxyTokenError::Damaged)?;
-        let checked = bytes.split_last_chunk().filter(|(fields, sum)| checksum(fields) == **sum);
-        let (fields, _) = checked.ok_or(ProxyTokenError::Damaged)?;
-        let limited = bincode::config::standard().with_limit::<MAX_BYTES>();
-        let ((name, secret, directors), _) =
-            bincode::decode_from_slice(fields, limited).map_err(|_| ProxyTokenError::Damaged)?;
+        let (name, secret, directors) = envelope::open(encoded).ok_or(ProxyTokenError::Damaged)?;
         Ok(ProxyToken { name, secret: Secret(secret), directors })
     }
 }

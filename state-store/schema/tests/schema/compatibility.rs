@@ -8,6 +8,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use holdfast_schema::admin::Route;
+
 fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
@@ -46,20 +48,8 @@ fn rows(page: &str) -> BTreeSet<String> {
 
 /// Lists every route of the admin API as `METHOD PATH`.
 fn routes() -> BTreeSet<String> {
-    let code = read("node/src/api/admin/server.rs");
-    let mut routes = BTreeSet::new();
-    for route in code.split(".route(").skip(1) {
-        let (path, handlers) = route.split_once(',').expect("a route has a path and handlers");
-        let handlers = handlers.split('\n').next().unwrap_or(handlers);
-        for method in ["get", "post", "put", "delete"] {
-            let begins = |at: usize| !handlers[..at].ends_with(|c: char| c.is_alphanumeric());
-            if handlers.match_indices(&format!("{method}(")).any(|(at, _)| begins(at)) {
-                let path = path.trim().trim_matches('"');
-                routes.insert(format!("admin API: {} {path}", method.to_uppercase()));
-            }
-        }
-    }
-    routes
+    let name = |route: &Route| format!("admin API: {} {}", route.method(), route.path());
+    Route::ALL.iter().map(name).collect()
 }
 
 #[test]

@@ -64,6 +64,11 @@ pub static NODE: Section = Section {
              control of the cluster.",
         ).default("\"/run/holdfast/admin.sock\""),
         Key::new(
+            "admin-address",
+            Kind::Socket,
+            "The address on which the admin API is served over TLS, to clients with a token. See docs/remote-access.md.",
+        ).absent("only `admin-socket` serves the API"),
+        Key::new(
             "metrics-address",
             Kind::Socket,
             "The address on which Prometheus metrics are served over HTTP, at `/metrics`.",
@@ -115,8 +120,8 @@ pub static NODE: Section = Section {
         Key::new(
             "check-programs",
             Kind::Path,
-            "The folder of the programs that health checks of type `program` may run. Whoever can change the cluster's \
-             configuration can run them with any arguments. See docs/health-checks.md.",
+            "The folder of the programs that health checks of type `program` may run. The role `admin` \
+             can run them with any arguments. See docs/health-checks.md.",
         ).absent("no program is run"),
         Key::new(
             "check-user",
@@ -126,8 +131,8 @@ pub static NODE: Section = Section {
         Key::new(
             "check-passwords",
             Kind::Path,
-            "The folder with the files that the key `password-file` of health checks names. Whoever can change the \
-             cluster's configuration can have them sent to any server. The cluster file cannot name a file outside it.",
+            "The folder with the files that the key `password-file` of health checks names. The role \
+             `admin` can have them sent to any server. The cluster file cannot name a file outside it.",
         ).default("\"/etc/holdfast/passwords\""),
         Key::new(
             "notify-program",

@@ -1,0 +1,89 @@
+//! Logs every change and every refusal of the admin API, with the client's token and address.
+
+use std::net::IpAddr;
+use std::sync::atomic::Ordering;
+
+use axum::extract::Request;
+use axum::response::Response;
+use holdfast_schema::access_token::CLIENT_ADDRESS_HEADER;
+use holdfast_schema::admin::{ErrorBody, ErrorCode, Route};
+
+use super::caller::Origin;
+use crate::api::features::Api;
+use crate::os::clock::mono_ms;
+
+/// The longest path that is logged.
+const MAX_PATH_CHARS: usize = 200;
+
+/// The record of one request. It is logged when it is dropped, so that a client cannot avoid the line by disconnecting.
+pub struct Record {
+    api: Api,
+    origin: Origin,
+    /// The address that a relay has reported for its own client.
+    relayed_for: Option<IpAddr>,
+    request: String,
+    is_change: bool,
+    /// The name of the token that the client presented, even if it is not valid.
+    pub token: Option<String>,
+    outcome: Option<(u16, Option<ErrorBody>)>,
+}
+
+impl Record {
+    /// Begins the record of a request.
+    pub fn new(api: &Api, route: Option<Route>, origin: &Origin, request: &Request) -> Record {
+        let reported = request.headers().get(CLIENT_ADDRESS_HEADER);
+        let path: String = request.uri().path().chars().take(MAX_PATH_CHARS).collect();
+        // These routes have a body, but change nothing.
+        let reads = [Route::CheckConfig, Route::ExplainRequest, Route::ReadCapture];
+        Record {
+            api: api.clone(),
+            origin: origin.clone(),
+            relayed_for: reported.and_then(|value| value.to_str().ok()?.parse().ok()),
+            request: format!("{:.16} {path}", request.method().as_str()),
+            is_change: route.is_some_and(|r| r.method() != "GET" && !reads.contains(&r)),
+            token: None,
+            outcome: None,
+        }
+    }
+
+    /// Ends the record.
+    pub fn finish(mut self, response: &Response) {
+        self.outcome = Some((response.status().as_u16(), response.extensions().get().cloned()));
+    }
+}
+
+impl Drop for Record {
+    fn drop(&mut self) {
+        macro_rules! log {
+            ($level:ident, $($rest:tt)*) => {
+                tracing::$level!(
+                    target: "audit",
+                    token = self.token.as_deref(),
+                    from = %self.origin,
+                    relayed_for = self.relayed_for.map(tracing::field::display),
+                    request = self.request.as_str(),
+                    $($rest)*
+                )
+            };
+        }
+        let counters = &self.api.requests;
+        match &self.outcome {
+            Some((status, Some(ErrorBody { code: ErrorCode::Unauthenticated, message, .. }))) => {
+                counters.unauthenticated.fetch_add(1, Ordering::Relaxed);
+                if let Some(omitted) = counters.anonymous_lines.lock().admit(mono_ms()) {
+                    let omitted = Some(omitted).filter(|lines| *lines > 0);
+                    log!(warn, status, reason = message.as_str(), omitted, "refused");
+                }
+            }
+            Some((status, Some(ErrorBody { code: ErrorCode::NotAllowed, message, .. }))) => {
+                counters.not_allowed.fetch_add(1, Ordering::Relaxed);
+                log!(warn, status, reason = message.as_str(), "refused");
+            }
+            _ if !self.is_change => {}
+            // The message is omitted, because it may quote the configuration.
+            Some((status, Some(_))) => log!(info, status, "failed"),
+            Some((status, None)) => log!(info, status, "done"),
+            None => log!(info, "the client disconnected; the request may still take effect"),
+        }
+    }
+}

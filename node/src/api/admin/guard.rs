@@ -1,0 +1,211 @@
+//! Admits a request to its handler: authenticates the client, checks the route's role, limits the number and duration
+//! of requests, and removes secrets from the response. All of this precedes the reading of the request's body.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{ConnectInfo, Request, State};
+use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
+use axum::http::{HeaderMap, HeaderValue};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use holdfast_schema::access_token::{AccessToken, STALE_HEADER};
+use holdfast_schema::admin::{ErrorCode, Identity, Role, Route};
+use holdfast_schema::cluster::Grant;
+use holdfast_schema::redact;
+
+use super::audit::Record;
+use super::caller::{Caller, Origin};
+use super::error::ApiError;
+use super::quorum;
+use crate::api::features::Api;
+use crate::os::clock::unix_ms;
+
+/// The time limit for one request.
+pub const DEADLINE: Duration = Duration::from_secs(60);
+
+/// The time for which a request waits for contact with the cluster. It covers an election.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The middleware of one route. `route` is `None` for a request that matches no route.
+pub async fn admit(
+    State((api, route)): State<(Api, Option<Route>)>,
+    ConnectInfo(origin): ConnectInfo<Origin>,
+    request: Request,
+    next: Next,
+) -> Response {
+    api.requests.received.fetch_add(1, Ordering::Relaxed);
+    let mut record = Record::new(&api, route, &origin, &request);
+    let response = async {
+        let token = bearer_token(request.headers())?;
+        record.token = token.as_ref().map(|token| token.name.clone());
+        let identity = authenticate(&api, &origin, token.as_ref())?;
+        serve(&api, route, Caller { origin, identity }, request, next).await
+    };
+    let mut response = response.await.into_response();
+    if record.token.is_some() && !quorum::is_current(&api.node) {
+        // Only a request that cannot have had an effect may be repeated elsewhere.
+        let is_read = route.is_some_and(|route| route.method() == "GET");
+        if is_read || response.extensions().get::<Executed>().is_none() {
+            response.headers_mut().insert(STALE_HEADER, HeaderValue::from_static("true"));
+        }
+    }
+    record.finish(&response);
+    response
+}
+
+/// Marks the response to a request that has reached its handler.
+#[derive(Clone)]
+struct Executed;
+
+fn unauthenticated(message: impl Into<String>) -> ApiError {
+    let hint = "`holdfast token add` creates a token; send it as `Authorization: Bearer TOKEN`";
+    ApiError::new(ErrorCode::Unauthenticated, message, hint)
+}
+
+fn bearer_token(headers: &HeaderMap) -> Result<Option<AccessToken>, ApiError> {
+    let Some(value) = headers.get(AUTHORIZATION) else { return Ok(None) };
+    match value.to_str().ok().and_then(|value| value.split_once(' ')) {
+        Some((scheme, text)) if scheme.eq_ignore_ascii_case("bearer") => {
+            text.parse::<AccessToken>().map(Some).map_err(|e| unauthenticated(e.to_string()))
+        }
+        _ => Err(unauthenticated("the header `Authorization` contains no bearer token")),
+    }
+}
+
+fn authenticate(
+    api: &Api,
+    origin: &Origin,
+    token: Option<&AccessToken>,
+) -> Result<Identity, ApiError> {
+    let token = match (token, origin) {
+        (Some(token), _) => token,
+        (None, Origin::Socket { .. }) => return Ok(Identity::local()),
+        (None, Origin::Tls { .. }) => return Err(unauthenticated("the request has no token")),
+    };
+    let cluster = api.node.cluster().filter(|_| api.node.store.eviction_reason().is_none());
+    let cluster = cluster.ok_or_else(|| unauthenticated("this director belongs to no cluster"))?;
+    let identity = verify(&cluster.access, token, unix_ms() / 1_000)?;
+    if let Origin::Tls { authenticated, .. } = origin {
+        authenticated.store(true, Ordering::Relaxed);
+    }
+    Ok(identity)
+}
+
+fn verify(
+    grants: &BTreeMap<String, Grant>,
+    token: &AccessToken,
+    now_s: u64,
+) -> Result<Identity, ApiError> {
+    let name = &token.name;
+    // The comparison's duration reveals nothing useful, because it compares hashes.
+    match grants.get(name).filter(|grant| grant.secret_hash == token.secret_hash()) {
+        None => Err(unauthenticated(format!("token {name} is unknown, or was removed"))),
+        Some(grant) if grant.expires_at_s.is_some_and(|at_s| at_s <= now_s) => {
+            Err(unauthenticated(format!("token {name} has expired")))
+        }
+        Some(grant) => Ok(grant.identity(name, now_s)),
+    }
+}
+
+async fn serve(
+    api: &Api,
+    route: Option<Route>,
+    caller: Caller,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    if let Some(route) = route {
+        caller.require(route.role(), &format!("{} {}", route.method(), route.path()))?;
+    }
+    let _permit = api.requests.permit(caller.identity.token.as_deref()).map_err(|message| {
+        ApiError::new(ErrorCode::Unavailable, message, "try again")
+    })?;
+    let reads_secrets = match caller.identity.token {
+        Some(_) => !limit_if_stale(api, route, &caller).await? && caller.identity.role.reads_secrets(),
+        None => true,
+    };
+    request.extensions_mut().insert(caller);
+    let late = |_| {
+        let message = format!("the request did not finish within {} s", DEADLINE.as_secs());
+        ApiError::new(ErrorCode::Unavailable, message, "see `holdfast status`").into_response()
+    };
+    let mut response = tokio::time::timeout(DEADLINE, next.run(request)).await.unwrap_or_else(late);
+    if !reads_secrets && route != Some(Route::OpenApi) {
+        response = without_secrets(response).await.into_response();
+    }
+    response.extensions_mut().insert(Executed);
+    Ok(response)
+}
+
+/// A director without contact to the cluster does not learn that a token was removed, so it grants every token only the
+/// rights of a viewer. Returns whether this limit applies.
+async fn limit_if_stale(api: &Api, route: Option<Route>, caller: &Caller) -> Result<bool, ApiError> {
+    let Some(route) = route else { return Ok(false) };
+    let is_privileged = route.role() > Role::Viewer;
+    let returns_settings =
+        [Route::Config, Route::Revision, Route::Listener, Route::Group, Route::Backend];
+    let waits =
+        is_privileged || caller.identity.role.reads_secrets() && returns_settings.contains(&route);
+    let is_current = || quorum::is_current(&api.node);
+    if is_current() || waits && api.node.wait_until(CONTACT_TIMEOUT, is_current).await {
+        return Ok(false);
+    }
+    match is_privileged {
+        false => Ok(true),
+        true => Err(ApiError::new(
+            ErrorCode::Unavailable,
+            format!(
+                "nothing was changed: director {} has no contact with a leader, so it cannot verify that the \
+                 token is still valid",
+                api.node.spec.id
+            ),
+            "see `holdfast status`; to recover the cluster, run `holdfast` on a director, where it needs no token",
+        )),
+    }
+}
+
+async fn without_secrets(response: Response) -> Result<Response, ApiError> {
+    let (mut parts, body) = response.into_parts();
+    // The metrics are the only other kind of content, and contain only names and addresses.
+    if parts.headers.get(CONTENT_TYPE).is_none_or(|kind| kind != "application/json") {
+        return Ok(Response::from_parts(parts, body));
+    }
+    let internal = |cause: String| ApiError::new(ErrorCode::Internal, cause, "");
+    let bytes = axum::body::to_bytes(body, usize::MAX).await.map_err(|e| internal(e.to_string()))?;
+    let redacted = tokio::task::spawn_blocking(move || {
+        let mut json = serde_json::from_slice(&bytes)?;
+        redact::json(&mut json);
+        serde_json::to_vec(&json)
+    });
+    let redacted = redacted.await.map_err(|e| internal(e.to_string()))?;
+    parts.headers.remove(CONTENT_LENGTH);
+    Ok(Response::from_parts(parts, Body::from(redacted.map_err(|e| internal(e.to_string()))?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_needs_its_secret_and_must_not_be_expired() {
+        let token =
+            AccessToken { name: "ci".to_owned(), secret: [1; 32], authority: [0; 32], addresses: vec![] };
+        let grant = Grant {
+            secret_hash: token.secret_hash(),
+            role: Role::Editor,
+            groups: [].into(),
+            expires_at_s: Some(100),
+        };
+        let grants = [("ci".to_owned(), grant)].into();
+        let identity = verify(&grants, &token, 99).unwrap();
+        assert_eq!((identity.role, identity.expires_in_s), (Role::Editor, Some(1)));
+        let refusal = |token: &AccessToken, now_s| verify(&grants, token, now_s).unwrap_err().0.message;
+        assert_eq!(refusal(&token, 100), "token ci has expired");
+        // A token that was removed and added again has a new secret.
+        let previous = AccessToken { secret: [2; 32], ..token };
+        assert_eq!(refusal(&previous, 100), "token ci is unknown, or was removed");
+    }
+}

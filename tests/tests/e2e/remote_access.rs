@@ -1,0 +1,299 @@
+//! Tests the admin API over TLS from a client's machine: roles, secrets, the audit log, contexts and a deployment.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Context, Result, ensure};
+use holdfast_schema::admin::{Role, Route};
+use holdfast_tests::cluster::{Cluster, FAST_CHECKS, TIMEOUT};
+use holdfast_tests::manual::{Page, repository};
+use holdfast_tests::{
+    Background, CommandOutput, Director, Lab, binary, eventually, in_netns, run, script, web,
+};
+
+const SECRET: &str = "hunter2";
+
+/// The routes below the role `admin`. The list repeats the product's table, so that lowering a role needs two edits.
+const ROUTES: [(Role, &str); 3] = [
+    (
+        Role::Viewer,
+        "OpenApi Identity Status AllStatuses Traffic Metrics Machines Discovery Config History Revision Listener \
+         Group Backend CountSessions Certificates NodeDrain Proxies Proxy RecoveryPlan",
+    ),
+    (Role::Deployer, "AdjustBackends"),
+    (
+        Role::Editor,
+        "PutConfig CheckConfig Rollback Confirm PutListener RemoveListener PutGroup RemoveGroup PutBackend \
+         RemoveBackend Sessions Explain ExplainRequest Persistence ClearPersistence",
+    ),
+];
+
+/// An operator's machine.
+struct Laptop<'a> {
+    lab: &'a Lab,
+    netns: String,
+    addresses: Vec<SocketAddr>,
+}
+
+impl Laptop<'_> {
+    fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
+        let mut command = self.lab.command_in(&self.netns, program);
+        let path = [self.lab.dir(), binary("holdfast").parent().expect("a file is in a folder")]
+            .map(|folder| folder.display().to_string());
+        let path = format!("{}:{}", path.join(":"), std::env::var("PATH").unwrap_or_default());
+        command.env("XDG_CONFIG_HOME", self.lab.dir()).env("PATH", path).current_dir(self.lab.dir());
+        command
+    }
+
+    /// Runs a shell command with a token in the environment.
+    fn shell(&self, token: &str, line: &str) -> Result<CommandOutput> {
+        run(self.command("sh").env("HOLDFAST_TOKEN", token).args(["-c", line]), TIMEOUT)
+    }
+
+    fn expect(&self, token: &str, line: &str, code: i32, text: &str) -> Result<()> {
+        let output = self.shell(token, line)?;
+        let has_text = output.stdout.contains(text) || output.stderr.contains(text);
+        ensure!(output.code == code && has_text, "expected {code} and `{text}`: {output:?}");
+        Ok(())
+    }
+
+    /// Sends a request with curl, which verifies the director's certificate. Returns the status and the body.
+    fn request(&self, token: Option<&str>, method: &str, path: &str) -> Result<(u16, String)> {
+        let mut curl = self.command("curl");
+        curl.args(["-sS", "--cacert", "ca.pem", "-w", "%{http_code}", "-X", method]);
+        curl.args(token.map(|token| format!("-HAuthorization: Bearer {token}")));
+        if method != "GET" {
+            // A permitted request fails on this body, so it changes nothing.
+            curl.args(["-HContent-Type: application/json", "-d["]);
+        }
+        let mut body = run(curl.arg(format!("https://{}{path}", self.addresses[0])), TIMEOUT)?.ok()?;
+        Ok((body.split_off(body.len() - 3).parse()?, body))
+    }
+}
+
+fn token(cluster: &Cluster, arguments: &str) -> Result<String> {
+    let added = cluster.holdfast(&format!("token add {arguments}"))?;
+    Ok(added["token"].as_str().context("no token was printed")?.to_owned())
+}
+
+fn log(director: &Director) -> Result<String> {
+    Ok(std::fs::read_to_string(Path::new(&director.admin_socket).with_file_name("holdfastd.log"))?)
+}
+
+#[test]
+fn roles_limit_remote_clients_and_contexts_survive_directors() -> Result<()> {
+    let lab = Lab::up(3, 3, 1)?;
+    let mut cluster = Cluster::of(&lab)?;
+    let laptop =
+        Laptop { lab: &lab, netns: lab.text("/clients/0/netns")?, addresses: lab.admin_addresses()? };
+    let _servers = serve_site(&lab, &cluster)?;
+    let tokens = [
+        token(&cluster, "viewer --role viewer")?,
+        token(&cluster, "ci --role deployer --group site")?,
+        token(&cluster, "editor --role editor")?,
+        token(&cluster, "ada --role admin --expires never")?,
+    ];
+    let [viewer, deployer, editor, admin] = &tokens;
+    laptop.shell(viewer, "holdfast context show --ca >ca.pem")?.ok()?;
+
+    deployment_fails_no_request(&laptop, &cluster, deployer)?;
+    secrets_stay_hidden(&laptop, &cluster, &tokens)?;
+    every_route_has_its_role(&laptop, &cluster, &tokens)?;
+    idle_connections_block_no_client(&laptop, &cluster, viewer)?;
+    contexts_skip_failed_directors(&laptop, &mut cluster, editor, admin)?;
+    lab.down()
+}
+
+/// Starts a web server on each backend, and adds the listener `site`.
+fn serve_site(lab: &Lab, cluster: &Cluster) -> Result<Vec<Background>> {
+    cluster.holdfast(&format!("group add site --health http --path /?key={SECRET} {FAST_CHECKS}"))?;
+    let mut servers = Vec::new();
+    for name in ["b1", "b2", "b3"] {
+        let text = |key| lab.text(&format!("/backends/{}/{key}", servers.len()));
+        let (netns, address, www) = (text("netns")?, text("addr")?, lab.dir().join(format!("www-{name}")));
+        std::fs::create_dir_all(&www)?;
+        std::fs::write(www.join("version"), "old")?;
+        // While a release is installed, its server fails all requests.
+        let directives = "if (!-f $document_root/version) { return 503; } index version;";
+        servers.push(web::nginx(lab, &netns, &www, "8090", directives)?);
+        cluster.holdfast(&format!("backend add site {name} {address}:8090"))?;
+    }
+    let vip = lab.text("/spare_vips/0")?;
+    cluster.holdfast(&format!("listener add site --vip {vip} --port 80 --group site"))?;
+    cluster.wait_until_applied(&[])?;
+    cluster.wait_until_routed(&vip)?;
+    Ok(servers)
+}
+
+fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) -> Result<()> {
+    let page = Page::read(&repository().join("docs/remote-access.md"))?;
+    let block = page.blocks.iter().find(|block| block.text.starts_with("#!/bin/sh"));
+    let folder = laptop.lab.dir();
+    script(&folder.join("deploy"), &block.context("the manual has no script")?.text)?;
+    let install = "#!/bin/sh\nrm www-$1/version\n\
+                   until holdfast backend list site | grep -q \"/$1 .*UNHEALTHY\"; do sleep 0.1; done\n\
+                   printf new >www-$1/version\n";
+    script(&folder.join("ssh"), install)?;
+
+    let vip: SocketAddr = format!("{}:80", laptop.lab.text("/spare_vips/0")?).parse()?;
+    let get = || -> Result<String> {
+        let (mut stream, mut response) = (TcpStream::connect_timeout(&vip, TIMEOUT)?, String::new());
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+        stream.read_to_string(&mut response)?;
+        ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
+        Ok(response.split_off(response.len() - 3))
+    };
+    let (is_done, netns) = (AtomicBool::new(false), &laptop.netns);
+    let (deployed, versions) = std::thread::scope(|scope| {
+        let client = scope.spawn(|| {
+            in_netns(netns, || {
+                let pace = holdfast_tests::numbered::paced(60_000, 100);
+                let requests = pace.take_while(|_| !is_done.load(Ordering::Relaxed));
+                requests.map(|_| get()).collect::<Result<BTreeSet<String>>>()
+            })
+        });
+        let deployed = laptop.shell(token, "deploy site b1 b2 b3");
+        is_done.store(true, Ordering::Relaxed);
+        (deployed, client.join().expect("the client does not panic"))
+    });
+    deployed?.ok()?;
+    ensure!(Vec::from_iter(versions?) == ["new", "old"]);
+
+    laptop.expect(token, "holdfast backend set site b1 --weight 50", 0, "revision")?;
+    laptop.expect(token, "holdfast config history", 0, "token ci")?;
+    laptop.expect(token, "holdfast backend set site b1 --backup", 4, "needs the role editor")?;
+    let status = cluster.holdfast("status")?;
+    let other = &status["cluster"]["backends"][0];
+    let line = format!("holdfast backend drain {} {}", other["group"], other["name"]);
+    laptop.expect(token, &line, 4, "limited to these groups: site")?;
+    let (log, from) = (log(&cluster.live()[0])?, laptop.lab.text("/clients/0/addr")?);
+    for event in ["done", "refused"] {
+        let line = format!("audit: {event} token=\"ci\" from={from}:");
+        ensure!(log.contains(&line), "no `{line}` in {log}");
+    }
+    Ok(())
+}
+
+fn secrets_stay_hidden(laptop: &Laptop, cluster: &Cluster, tokens: &[String; 4]) -> Result<()> {
+    let [viewer, deployer, editor, admin] = tokens;
+    // The failure of this check quotes its settings.
+    let backend = laptop.lab.text("/backends/0/addr")?;
+    cluster.holdfast(&format!("group add quoted --health http --expect {SECRET} {FAST_CHECKS}"))?;
+    cluster.holdfast(&format!("backend add quoted b1 {backend}:8090"))?;
+    eventually("the check fails", TIMEOUT, || {
+        laptop.expect(editor, "holdfast backend list quoted", 0, SECRET)
+    })?;
+    let revision = cluster.holdfast("status")?["cluster"]["revision"].to_string();
+    for token in [viewer, deployer] {
+        for route in Route::ALL.iter().filter(|route| route.method() == "GET") {
+            let path = route.path().replace("{group}", "site").replace("{name}", "b1");
+            let (_, body) = laptop.request(Some(token), "GET", &path.replace("{revision}", &revision))?;
+            ensure!(!body.contains(SECRET), "{path}: {body}");
+        }
+    }
+    let bundle = laptop.shell(admin, "holdfast support-bundle b.tgz >&2 && tar -xzOf b.tgz")?.ok()?;
+    ensure!(bundle.contains("/?[redacted]") && !bundle.contains(SECRET), "{bundle}");
+    laptop.shell(viewer, "holdfast config show >redacted.toml")?.ok()?;
+    laptop.expect(editor, "holdfast apply --yes redacted.toml", 1, "[redacted]")?;
+    let password = "holdfast group set quoted --health redis --password-file db";
+    laptop.expect(editor, password, 4, "`password-file` for backend quoted/b1 needs the role admin")?;
+    laptop.expect(admin, password, 0, "revision")?;
+    let recipient = format!("holdfast backend add quoted b2 {backend}:1");
+    laptop.expect(editor, &recipient, 4, "needs the role admin")?;
+    laptop.expect(editor, "holdfast group remove quoted", 0, "revision")?;
+    laptop.expect(viewer, "holdfast session count --client 192.0.2.1", 4, "needs the role editor")
+}
+
+fn every_route_has_its_role(laptop: &Laptop, cluster: &Cluster, tokens: &[String; 4]) -> Result<()> {
+    let expired = token(cluster, "expired --role admin --expires 1s")?;
+    let removed = token(cluster, "removed --role admin")?;
+    laptop.expect(&removed, "holdfast token remove removed", 0, "removed")?;
+    laptop.expect(&removed, "holdfast status", 4, "was removed")?;
+    eventually("the token expires", TIMEOUT, || {
+        laptop.expect(&expired, "holdfast status", 4, "has expired")
+    })?;
+    for &route in Route::ALL {
+        let is_listed = |names: &str| names.split(' ').any(|name| name == format!("{route:?}"));
+        let lowest = ROUTES.iter().find(|(_, names)| is_listed(names)).map_or(Role::Admin, |r| r.0);
+        let path = route.path().replace("{group}", "site").replace(['{', '}'], "");
+        let status = |token| anyhow::Ok(laptop.request(token, route.method(), &path)?.0);
+        for invalid in [None, Some(&*expired), Some(&*removed)] {
+            ensure!(status(invalid)? == 401, "{route:?} accepts an invalid token");
+        }
+        for (role, token) in Role::ALL.into_iter().zip(tokens) {
+            // This route needs no body and removes all tokens, so the last step of the test uses it.
+            if (route, role) != (Route::RotateCa, Role::Admin) {
+                let status = status(Some(token))?;
+                let is_expected = (status == 403) == (role < lowest) && status != 401 && status < 500;
+                ensure!(is_expected, "{route:?} responds with {status} to the role {role}");
+            }
+        }
+    }
+    for (method, path) in [("GET", "/v1/absent"), ("POST", "/v1/status")] {
+        ensure!(laptop.request(None, method, path)?.0 == 401, "{path} responds without a token");
+    }
+    ensure!(cluster.total("holdfast_admin_refused_total", &["unauthenticated"])? > 150.0);
+
+    // The refusal arrives although the announced body never does.
+    let unsent = format!(
+        "curl -sS --cacert ca.pem -m 30 -X PUT -H 'Content-Length: 1000000' -d x https://{}/v1/config",
+        laptop.addresses[0]
+    );
+    laptop.expect("", &unsent, 0, "unauthenticated")
+}
+
+fn idle_connections_block_no_client(laptop: &Laptop, cluster: &Cluster, token: &str) -> Result<()> {
+    let connect = || (0..300).map(|_| Ok(TcpStream::connect(laptop.addresses[0])?)).collect();
+    let _idle: Vec<TcpStream> = in_netns(&laptop.netns, connect)?;
+    ensure!(laptop.request(Some(token), "GET", "/v1/status")?.0 == 200);
+    ensure!(cluster.total("holdfast_admin_evicted_total", &[])? > 0.0);
+    Ok(())
+}
+
+fn contexts_skip_failed_directors(
+    laptop: &Laptop,
+    cluster: &mut Cluster,
+    editor: &str,
+    admin: &str,
+) -> Result<()> {
+    let holdfast = |line: &str| format!("unset HOLDFAST_TOKEN; holdfast --context prod {line}");
+    laptop.expect(editor, "echo $HOLDFAST_TOKEN | holdfast context add prod", 0, "role editor")?;
+    let file: PathBuf = laptop.lab.dir().join("holdfast/contexts/prod");
+    laptop.expect("", &format!("stat -c %a {}", file.display()), 0, "600")?;
+    laptop.expect("", &holdfast("doctor || true"), 0, "context prod is remote")?;
+
+    // The token's first director is the one that issued it.
+    let first = cluster.live()[0].clone();
+    let nft = |rules: &str| run(laptop.lab.command_in(&first.netns, "nft").arg(rules), TIMEOUT)?.ok();
+    nft("table inet cut { chain in { type filter hook input priority 0; udp dport 7400 drop; }; \
+         chain out { type filter hook output priority 0; udp sport 7400 drop; }; }")?;
+    eventually("the isolated director refuses privileged requests", TIMEOUT, || {
+        let (status, body) = laptop.request(Some(admin), "GET", "/v1/tokens")?;
+        ensure!(status == 503 && body.contains("no contact with a leader"), "{status} {body}");
+        Ok(())
+    })?;
+    let (status, body) = laptop.request(Some(admin), "GET", "/v1/groups/site")?;
+    ensure!(status == 200 && !body.contains(SECRET), "{status} {body}");
+    eventually("another director makes the change", TIMEOUT, || {
+        laptop.shell("", &holdfast("backend set site b1 --weight 10"))?.ok()
+    })?;
+    nft("delete table inet cut")?;
+
+    run(Command::new("kill").args(["-STOP", &first.daemon.to_string()]), TIMEOUT)?.ok()?;
+    let result = laptop.expect("", &holdfast("backend set site b1 --weight 20"), 0, "revision");
+    cluster.kill(&first.id)?;
+    result?;
+    laptop.expect("", &holdfast("context show"), 0, "Connection refused")?;
+
+    laptop.expect(admin, "holdfast cluster rotate-ca", 0, "all tokens of the admin API were removed")?;
+    eventually("the directors present the new CA", TIMEOUT, || {
+        laptop.expect("", &holdfast("status"), 3, "the cluster's CA was replaced")
+    })?;
+    ensure!(cluster.holdfast("token list")?["tokens"] == serde_json::json!([]));
+    Ok(())
+}
