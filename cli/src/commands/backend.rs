@@ -2,21 +2,20 @@
 
 use std::net::SocketAddr;
 
-use holdfast_schema::admin::Status;
-use holdfast_schema::config::{
-    BackendSpec, ClusterSpec, GroupSpec, Value as KeyValue, parse_endpoint,
-};
+use holdfast_schema::admin::{BackendAdjustment, Status};
+use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, Setting, parse_endpoint};
 use serde_json::{Value, json};
 
 use super::discovery::SourceId;
 use super::listener::already_exists;
 use super::{Context, backend_drain, discovery, group, node, status, unknown_name};
 use crate::args::{BackendCommand, BackendId, Note};
-use crate::edit;
+use crate::edit::{Committed, Editor, Item, Options};
 use crate::failure::Failure;
 use crate::flags::{self, Flags};
 
 pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failure> {
+    let editor = |options| Editor::new(&context.client, context.output, options);
     match command {
         BackendCommand::List { group } => list(context, group.as_deref()).await,
         BackendCommand::Add { id, address, flags, health, note } => {
@@ -24,12 +23,8 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             flags.apply(&mut backend)?;
             backend.health = health.fields.clone();
             let message = format!("backend {id} added");
-            edit::edit(
-                &context.client,
-                context.output,
-                edit::Options::new(note),
-                &message,
-                |spec| {
+            editor(Options::new(note))
+                .edit(item(&id, &health), &message, |spec| {
                     let group = group::find(spec, &id.group)?;
                     if group.backends.iter().any(|b| b.name == id.name) {
                         let hint = format!(
@@ -40,42 +35,37 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
                     }
                     group.backends.push(backend.clone());
                     check_overrides(group, &id, &health)
-                },
-            )
-            .await
+                })
+                .await
         }
         BackendCommand::Set { id, unset, flags, health, note } => {
             unset.validate::<flags::Backend, flags::Health>()?;
-            let message =
-                match (flags.fields.get("weight"), flags.fields.len() + health.fields.len()) {
-                    (_, 0) if unset.is_empty() => {
-                        return Err(Failure::usage(
-                            "no setting was given",
-                            "for example, add --weight 50",
-                        ));
-                    }
-                    (Some(KeyValue::Number(weight)), 1) => {
-                        format!("backend {id} has weight {weight}")
-                    }
-                    _ => format!("backend {id} changed"),
-                };
-            edit::edit(
-                &context.client,
-                context.output,
-                edit::Options::new(note),
-                &message,
-                |spec| {
-                    let backend = find(spec, &id)?;
-                    unset.apply::<flags::Backend>(backend);
-                    flags.apply(backend)?;
-                    for key in unset.keys::<flags::Health>() {
-                        backend.health.remove(key.name);
-                    }
-                    backend.health.extend(health.fields.clone());
-                    check_overrides(group::find(spec, &id.group)?, &id, &health)
-                },
-            )
-            .await
+            let change = |spec: &mut ClusterSpec| {
+                let backend = find(spec, &id)?;
+                unset.apply::<flags::Backend>(backend);
+                flags.apply(backend)?;
+                for key in unset.keys::<flags::Health>() {
+                    backend.health.remove(key.name);
+                }
+                backend.health.extend(health.fields.clone());
+                check_overrides(group::find(spec, &id.group)?, &id, &health)
+            };
+            let (editor, given) =
+                (editor(Options::new(note)), flags.fields.len() + health.fields.len());
+            let weight =
+                flags.fields.get("weight").filter(|_| given == 1).and_then(u16::from_value);
+            let message = match weight {
+                Some(weight) => format!("backend {id} has weight {weight}"),
+                None => format!("backend {id} changed"),
+            };
+            if !unset.is_empty() || given > 0 && weight.is_none() {
+                return editor.edit(item(&id, &health), &message, change).await;
+            }
+            if given == 0 {
+                return Err(Failure::usage("no setting was given", "for example, add --weight 50"));
+            }
+            let adjustment = BackendAdjustment { weight, ..Default::default() };
+            editor.adjust(&id, adjustment, change).await?.print(context.output, &message)
         }
         BackendCommand::Drain { id, deadline, wait, timeout, note } => {
             let id = BackendId::from(id);
@@ -88,29 +78,32 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             let message = format!(
                 "backend {id} gets no new sessions{ending}; `holdfast session count --backend {id}` counts those left"
             );
-            change(context, note, &message, |spec| drain(spec, &id, deadline)).await
+            start_drain(context, &id, deadline, note).await?.print(context.output, &message)
         }
         BackendCommand::Undrain { id, note } => {
             let id = BackendId::from(id);
             let message = format!("backend {id} is no longer draining");
-            change(context, note, &message, |spec| undrain(spec, &id)).await
+            let adjustment = BackendAdjustment { draining: Some(false), ..Default::default() };
+            let editor = editor(Options::new(note));
+            let undrained = editor.adjust(&id, adjustment, |spec| undrain(spec, &id)).await?;
+            undrained.print(context.output, &message)
         }
         BackendCommand::Remove { id, force, note } => {
             let message = format!("backend {id} removed");
-            edit::edit(
-                &context.client,
-                context.output,
-                edit::Options::forcible(note, force),
-                &message,
-                |spec| {
+            editor(Options::forcible(note, force))
+                .edit(Item::Backend { id: &id, needs_group: false }, &message, |spec| {
                     find(spec, &id)?;
                     group::find(spec, &id.group)?.backends.retain(|b| b.name != id.name);
                     Ok(())
-                },
-            )
-            .await
+                })
+                .await
         }
     }
+}
+
+/// The item for a change of a backend. Overrides of the health check are checked against the group's check.
+fn item<'a>(id: &'a BackendId, health: &Flags<flags::Health>) -> Item<'a> {
+    Item::Backend { id, needs_group: !health.fields.is_empty() }
 }
 
 /// Fails if one of the given overrides of a backend's health check has no effect.
@@ -165,11 +158,18 @@ async fn require_if_discovered(context: &Context, id: &BackendId) -> Result<(), 
 }
 
 /// Drains a backend. Without a new deadline, that of a running drain remains.
-pub(super) fn drain(
-    spec: &mut ClusterSpec,
+pub(super) async fn start_drain(
+    context: &Context,
     id: &BackendId,
-    deadline_ms: Option<u32>,
-) -> Result<(), Failure> {
+    drain_deadline_ms: Option<u32>,
+    note: Note,
+) -> Result<Committed, Failure> {
+    let adjustment = BackendAdjustment { weight: None, draining: Some(true), drain_deadline_ms };
+    let editor = Editor::new(&context.client, context.output, Options::new(note));
+    editor.adjust(id, adjustment, |spec| drain(spec, id, drain_deadline_ms)).await
+}
+
+fn drain(spec: &mut ClusterSpec, id: &BackendId, deadline_ms: Option<u32>) -> Result<(), Failure> {
     if let Some((source, address)) = origin(id) {
         let source = discovery::find(spec, &source)?;
         source.drain(address, deadline_ms.or(source.drain_of(address).flatten()));
@@ -196,15 +196,6 @@ fn undrain(spec: &mut ClusterSpec, id: &BackendId) -> Result<(), Failure> {
         (backend.draining, backend.drain_deadline_ms) = (false, None);
     }
     Ok(())
-}
-
-async fn change(
-    context: &Context,
-    note: Note,
-    message: &str,
-    change: impl Fn(&mut ClusterSpec) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    edit::edit(&context.client, context.output, edit::Options::new(note), message, change).await
 }
 
 async fn list(context: &Context, group: Option<&str>) -> Result<(), Failure> {

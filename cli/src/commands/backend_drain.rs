@@ -16,7 +16,6 @@ use serde_json::json;
 use super::progress::{Progress, get_with_retry, signals};
 use super::{Context, backend, node};
 use crate::args::{BackendId, Note};
-use crate::edit;
 use crate::failure::Failure;
 
 /// The interval between polls. Each poll makes every director scan its session table.
@@ -68,10 +67,7 @@ pub async fn run(
     let (mut interrupt, mut terminate) = signals()?;
     let (mut revision, mut step) = (None, None);
     let draining = async {
-        let committed =
-            edit::commit(&context.client, context.output, edit::Options::new(note), |spec| {
-                backend::drain(spec, id, deadline_ms)
-            });
+        let committed = backend::start_drain(context, id, deadline_ms, note);
         let revision = *revision.insert(committed.await?.revision());
         watch(context, id, revision, &mut step).await
     };

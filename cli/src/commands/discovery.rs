@@ -9,10 +9,11 @@ use serde_json::{Value, json};
 use super::listener::already_exists;
 use super::{Context, group, unknown_name};
 use crate::args::{Force, Note};
+use crate::edit::{self, Editor, Item, Options};
 use crate::failure::Failure;
 use crate::flags::{self, Flags, Unset};
 use crate::table::Table;
-use crate::{edit, values};
+use crate::values;
 
 /// Commands for discovery sources.
 #[derive(Subcommand, Debug)]
@@ -71,18 +72,14 @@ impl std::fmt::Display for SourceId {
 }
 
 pub async fn run(context: &Context, command: DiscoveryCommand) -> Result<(), Failure> {
-    let Context { output, client } = context;
+    let editor = |options| Editor::new(&context.client, context.output, options);
     match command {
         DiscoveryCommand::List { group } => list(context, group.as_deref()).await,
         DiscoveryCommand::Add { id, flags, note } => {
             let mut source = DiscoverySpec { name: id.name.clone(), ..Default::default() };
             flags.apply(&mut source)?;
-            edit::edit(
-                client,
-                *output,
-                edit::Options::new(note),
-                &format!("discovery source {id} added"),
-                |spec| {
+            editor(Options::new(note))
+                .edit(Item::Group(&id.group), &format!("discovery source {id} added"), |spec| {
                     let group = group::find(spec, &id.group)?;
                     if group.discovery.iter().any(|source| source.name == id.name) {
                         let hint = format!(
@@ -93,45 +90,34 @@ pub async fn run(context: &Context, command: DiscoveryCommand) -> Result<(), Fai
                     }
                     group.discovery.push(source.clone());
                     Ok(())
-                },
-            )
-            .await
+                })
+                .await
         }
         DiscoveryCommand::Set { id, unset, flags, note } => {
             unset.validate::<flags::ChangedSource, flags::ChangedSource>()?;
             if flags.fields.is_empty() && unset.is_empty() {
                 return Err(Failure::usage("no setting was given", "for example, add --weight 50"));
             }
-            edit::edit(
-                client,
-                *output,
-                edit::Options::new(note),
-                &format!("discovery source {id} changed"),
-                |spec| {
+            editor(Options::new(note))
+                .edit(Item::Group(&id.group), &format!("discovery source {id} changed"), |spec| {
                     let source = find(spec, &id)?;
                     unset.apply::<flags::ChangedSource>(source);
                     flags.apply(source)?;
                     // After a change of the type, the settings of the previous type no longer apply.
                     source.reset_ineffective(&|_| false);
                     Ok(())
-                },
-            )
-            .await
+                })
+                .await
         }
         DiscoveryCommand::Remove { id, force, note } => {
             let message = format!("discovery source {id} removed");
-            let removal = edit::edit(
-                client,
-                *output,
-                edit::Options::forcible(note, force),
-                &message,
-                |spec| {
+            editor(Options::forcible(note, force))
+                .edit(Item::Group(&id.group), &message, |spec| {
                     find(spec, &id)?;
                     group::find(spec, &id.group)?.discovery.retain(|source| source.name != id.name);
                     Ok(())
-                },
-            );
-            removal.await
+                })
+                .await
         }
     }
 }

@@ -7,70 +7,61 @@ use super::listener::already_exists;
 use super::{Context, unknown_name};
 use crate::args::GroupCommand;
 use crate::diff::health as health_text;
-use crate::edit;
+use crate::edit::{self, Editor, Item, Options};
 use crate::failure::Failure;
 use crate::flags::{self, Flags};
 use crate::table::Table;
 
 pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure> {
-    let Context { output, client } = context;
+    let editor = |options| Editor::new(&context.client, context.output, options);
     match command {
         GroupCommand::List => list(context).await,
         GroupCommand::Add { name, flags, health, note } => {
             let mut group = GroupSpec::new(&name);
             set(&mut group, &flags, &health)?;
-            edit::edit(
-                client,
-                *output,
-                edit::Options::new(note),
-                &format!("group {name} added"),
-                |spec| {
+            editor(Options::new(note))
+                .edit(Item::Group(&name), &format!("group {name} added"), |spec| {
                     if spec.groups.iter().any(|g| g.name == name) {
                         let hint = format!("change it with `holdfast group set {name}`");
                         return Err(already_exists(&format!("group \"{name}\""), hint));
                     }
                     spec.groups.push(group.clone());
                     Ok(())
-                },
-            )
-            .await
+                })
+                .await
         }
         GroupCommand::Set { name, unset, flags, health, note } => {
             unset.validate::<flags::Group, flags::Health>()?;
-            edit::edit(
-                client,
-                *output,
-                edit::Options::new(note),
-                &format!("group {name} changed"),
-                |spec| {
+            editor(Options::new(note))
+                .edit(Item::Group(&name), &format!("group {name} changed"), |spec| {
                     let group = find(spec, &name)?;
                     unset.apply::<flags::Group>(group);
                     unset.apply::<flags::Health>(&mut group.health);
                     set(group, &flags, &health)
-                },
-            )
-            .await
+                })
+                .await
         }
         GroupCommand::Remove { name, force, note } => {
             let message = format!("group {name} removed");
-            edit::edit(client, *output, edit::Options::forcible(note, force), &message, |spec| {
-                find(spec, &name)?;
-                let users: Vec<&str> = spec
-                    .listeners
-                    .iter()
-                    .filter(|l| l.groups().contains(&name.as_str()))
-                    .map(|l| l.name.as_str())
-                    .collect();
-                if !users.is_empty() {
-                    return Err(Failure::precondition(
-                        format!("group \"{name}\" is used by listener {}", users.join(", ")),
-                        "remove the listener first, or give it and its rules another group",
-                    ));
-                }
-                spec.groups.retain(|g| g.name != name);
-                Ok(())
-            })
-            .await
+            editor(Options::forcible(note, force))
+                .edit(Item::Group(&name), &message, |spec| {
+                    find(spec, &name)?;
+                    let users: Vec<&str> = spec
+                        .listeners
+                        .iter()
+                        .filter(|l| l.groups().contains(&name.as_str()))
+                        .map(|l| l.name.as_str())
+                        .collect();
+                    if !users.is_empty() {
+                        return Err(Failure::precondition(
+                            format!("group \"{name}\" is used by listener {}", users.join(", ")),
+                            "remove the listener first, or give it and its rules another group",
+                        ));
+                    }
+                    spec.groups.retain(|g| g.name != name);
+                    Ok(())
+                })
+                .await
         }
     }
 }

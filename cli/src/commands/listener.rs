@@ -6,52 +6,49 @@ use serde_json::json;
 
 use super::{Context, unknown_name};
 use crate::args::ListenerCommand;
-use crate::edit;
+use crate::edit::{self, Editor, Item, Options};
 use crate::failure::Failure;
 use crate::flags::ChangedListener;
 use crate::table::Table;
 
 pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Failure> {
-    let Context { output, client } = context;
+    let editor = |options| Editor::new(&context.client, context.output, options);
     match command {
         ListenerCommand::List => list(context).await,
         ListenerCommand::Add { name, flags, note } => {
             let mut listener = ListenerSpec { name: name.clone(), ..Default::default() };
             flags.apply(&mut listener)?;
-            edit::edit(
-                client,
-                *output,
-                edit::Options::new(note),
-                &format!("listener {name} added"),
-                |spec| {
+            editor(Options::new(note))
+                .edit(Item::Listener(&name), &format!("listener {name} added"), |spec| {
                     if spec.listeners.iter().any(|l| l.name == name) {
                         let hint = format!("change it with `holdfast listener set {name}`");
                         return Err(already_exists(&format!("listener \"{name}\""), hint));
                     }
                     spec.listeners.push(listener.clone());
                     Ok(())
-                },
-            )
-            .await
+                })
+                .await
         }
         ListenerCommand::Set { name, flags, unset, force, note } => {
             unset.validate::<ChangedListener, ChangedListener>()?;
             let message = format!("listener {name} changed");
-            edit::edit(client, *output, edit::Options::forcible(note, force), &message, |spec| {
-                let listener = find(spec, &name)?;
-                unset.apply::<ChangedListener>(listener);
-                flags.apply(listener)
-            })
-            .await
+            editor(Options::forcible(note, force))
+                .edit(Item::Listener(&name), &message, |spec| {
+                    let listener = find(spec, &name)?;
+                    unset.apply::<ChangedListener>(listener);
+                    flags.apply(listener)
+                })
+                .await
         }
         ListenerCommand::Remove { name, force, note } => {
             let message = format!("listener {name} removed");
-            edit::edit(client, *output, edit::Options::forcible(note, force), &message, |spec| {
-                find(spec, &name)?;
-                spec.listeners.retain(|l| l.name != name);
-                Ok(())
-            })
-            .await
+            editor(Options::forcible(note, force))
+                .edit(Item::Listener(&name), &message, |spec| {
+                    find(spec, &name)?;
+                    spec.listeners.retain(|l| l.name != name);
+                    Ok(())
+                })
+                .await
         }
     }
 }

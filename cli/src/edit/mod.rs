@@ -1,5 +1,7 @@
-//! Changes the cluster's configuration by compare-and-set: reads the configuration, modifies it, and writes it back
-//! unless another client has changed it in the meantime.
+//! Changes the cluster's configuration by compare-and-set: reads the configuration or one of its items, modifies it, and
+//! writes it back unless another client has changed it in the meantime.
+
+mod item;
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -9,6 +11,7 @@ use holdfast_schema::cluster::check_message;
 use holdfast_schema::config::keys::{KEY_LEVEL, UNREPORTED_KEY_LEVEL};
 use holdfast_schema::config::{ClusterSpec, SpecError, validate, warnings};
 use hyper::Method;
+pub use item::{Editor, Item};
 
 use crate::args::{Force, Note};
 use crate::client::{Client, Response};
@@ -37,6 +40,10 @@ impl Options {
     /// The options of a command that has `--force`.
     pub fn forcible(note: Note, force: Force) -> Options {
         Options { force: force.force, ..Options::new(note) }
+    }
+
+    fn note(&self) -> ChangeNote {
+        ChangeNote { message: self.message.clone(), sudo_user: sudo_user() }
     }
 
     /// Prints a note if the cluster cannot record the message.
@@ -75,7 +82,8 @@ async fn request(
             "upgrade all directors first; nothing was changed",
         ));
     }
-    let Options { force, message, confirm_within_ms } = options;
+    let note = current.keeps_history.then(|| options.note());
+    let Options { force, confirm_within_ms, .. } = options;
     // An earlier release would ignore the field, and keep the change although it was never confirmed.
     if confirm_within_ms.is_some() && !current.keeps_history {
         return Err(Failure::precondition(
@@ -88,7 +96,7 @@ async fn request(
         spec,
         key_level: Some(KEY_LEVEL),
         force,
-        note: current.keeps_history.then(|| ChangeNote { message, sudo_user: sudo_user() }),
+        note,
         confirm_within_ms,
     })
 }
@@ -119,11 +127,16 @@ pub async fn validate_on_cluster(
     }
 }
 
-/// The outcome of [`commit`].
+/// A command's change of a configuration.
+pub trait Change: Fn(&mut ClusterSpec) -> Result<(), Failure> {}
+
+impl<F: Fn(&mut ClusterSpec) -> Result<(), Failure>> Change for F {}
+
+/// The outcome of a change.
 pub enum Committed {
     /// The configuration at this revision already had the requested content.
     Unchanged(u64),
-    /// The configuration was replaced.
+    /// The configuration was changed.
     Changed(Response<ChangeResponse>),
 }
 
@@ -135,45 +148,48 @@ impl Committed {
             Committed::Changed(response) => response.value.revision,
         }
     }
-}
 
-/// Like [`commit`], but also prints `message` as the command's result.
-pub async fn edit(
-    client: &Client,
-    output: Output,
-    options: Options,
-    message: &str,
-    change: impl Fn(&mut ClusterSpec) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    match commit(client, output, options, change).await? {
-        Committed::Unchanged(revision) => {
-            let done = ChangeResponse { revision, message: "nothing to change".into() };
-            output.result(&serde_json::to_value(&done).unwrap_or_default(), || done.message.clone())
-        }
-        Committed::Changed(Response { value, json, .. }) => {
-            output.result(&json, || format!("{message} (revision {})", value.revision))
+    /// Prints the command's result. `message` describes the change.
+    pub fn print(self, output: Output, message: &str) -> Result<(), Failure> {
+        match self {
+            Committed::Unchanged(revision) => {
+                let done = ChangeResponse { revision, message: "nothing to change".into() };
+                let json = serde_json::to_value(&done).unwrap_or_default();
+                output.result(&json, || done.message.clone())
+            }
+            Committed::Changed(Response { value, json, .. }) => {
+                output.result(&json, || format!("{message} (revision {})", value.revision))
+            }
         }
     }
 }
 
-/// Applies `change` to the configuration. After a concurrent change by another client, `change` is applied again to the
-/// new configuration.
-pub async fn commit(
+/// Applies `change` to a copy of a whole configuration, and validates the result.
+fn changed_spec(old: &ClusterSpec, change: &impl Change) -> Result<ClusterSpec, Failure> {
+    let mut spec = old.clone();
+    change(&mut spec)?;
+    let errors = new_errors(validate, old, &spec);
+    if errors.is_empty() { Ok(spec) } else { Err(Failure::spec(&errors)) }
+}
+
+/// Waits before the attempt that follows a conflict.
+async fn pause(attempt: u32) {
+    tokio::time::sleep(Duration::from_millis(20) * attempt).await;
+}
+
+/// Applies `change` to the whole configuration. After a concurrent change by another client, `change` is applied again
+/// to the new configuration.
+async fn commit_whole(
     client: &Client,
     output: Output,
-    options: Options,
-    change: impl Fn(&mut ClusterSpec) -> Result<(), Failure>,
+    options: &Options,
+    change: &impl Change,
 ) -> Result<Committed, Failure> {
     for attempt in 1.. {
         let document: ConfigDocument = client.get_parsed("/v1/config").await?;
-        let mut spec = document.spec.clone();
-        change(&mut spec)?;
+        let spec = changed_spec(&document.spec, change)?;
         if spec == document.spec {
             return Ok(Committed::Unchanged(document.revision));
-        }
-        let errors = new_errors(validate, &document.spec, &spec);
-        if !errors.is_empty() {
-            return Err(Failure::spec(&errors));
         }
         let notes = new_errors(warnings, &document.spec, &spec);
         let uncovered = coverage::notes(client, &document.spec, &spec, false).await;
@@ -187,7 +203,7 @@ pub async fn commit(
                 return Ok(Committed::Changed(response));
             }
             Err(failure) if failure.code() == "revision-conflict" && attempt < MAX_ATTEMPTS => {
-                tokio::time::sleep(Duration::from_millis(20) * attempt).await;
+                pause(attempt).await;
             }
             Err(failure) => return Err(failure),
         }

@@ -40,8 +40,13 @@ fn director(polls: &'static [Poll]) -> FakeDirector {
         polls[(*started).clamp(1, polls.len()) - 1](cluster, &mut count);
         count.total = count.by_state.iter().map(|(_, sessions)| sessions).sum();
         match line.as_str() {
-            "GET /v1/config" => ok(&json!({ "revision": REVISION - 1, "spec": example() })),
-            "PUT /v1/config" => done(REVISION, "configuration replaced"),
+            "GET /v1/groups/web/backends/web-1" => {
+                let spec = example().groups[0].backends[0].clone();
+                ok(
+                    &json!({ "revision": REVISION - 1, "version": "v", "spec": spec, "key_level": 6 }),
+                )
+            }
+            "PATCH /v1/groups/web/backends" => done(REVISION, "revision 8"),
             "GET /v1/status" => ok(&status),
             COUNT => ok(&count),
             other => panic!("unexpected request {other}"),
@@ -77,7 +82,7 @@ web/web-1: waiting for sessions to end (0 open); d2 did not answer and may have 
 web/web-1: waiting for the cluster to have a leader
 "
     );
-    assert_eq!(fake.requests()[1].body["spec"]["groups"][0]["backends"][0]["draining"], true);
+    assert_eq!(fake.requests()[1].body["backends"]["web-1"]["draining"], true);
     assert_eq!(fake.request_lines().iter().filter(|line| *line == COUNT).count(), 4);
 }
 
@@ -162,7 +167,7 @@ fn interruption_leaves_the_backend_draining() {
         assert!(kill.unwrap().success());
         let err = command_output(child.wait_with_output().unwrap()).failed(130);
         assert!(err.contains("the drain of backend web/web-1 continues"), "{err}");
-        assert_eq!(fake.requests().iter().filter(|request| request.method == "PUT").count(), 1);
+        assert_eq!(fake.requests().iter().filter(|request| request.method == "PATCH").count(), 1);
     }
 }
 

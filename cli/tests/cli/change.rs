@@ -207,10 +207,7 @@ fn missing_and_duplicate_names_are_reported() {
     }
     let err = fake.run(&["group", "remove", "web"]).failed(6);
     assert!(err.contains("group \"web\" is used by listener web"), "{err}");
-    assert!(
-        fake.request_lines().iter().all(|line| line == "GET /v1/config"),
-        "nothing was changed"
-    );
+    assert!(fake.requests().iter().all(|request| request.method == "GET"), "nothing was changed");
 }
 
 #[test]
@@ -229,10 +226,7 @@ fn change_that_makes_configuration_invalid_is_not_sent() {
     let err = fake.json(&["backend", "add", "web", "b", "10.0.0.11:443"]).failed(1);
     let err: Value = serde_json::from_str(&err).unwrap();
     assert_eq!((&err["code"], err["errors"].as_array().unwrap().len()), (&json!("invalid"), 1));
-    assert!(
-        fake.request_lines().iter().all(|line| line == "GET /v1/config"),
-        "nothing was changed"
-    );
+    assert!(fake.requests().iter().all(|request| request.method == "GET"), "nothing was changed");
 }
 
 #[test]
@@ -250,11 +244,15 @@ fn edit_is_retried_after_revision_conflict() {
         fake.run(&["backend", "set", "web", "web-1", "--weight", "1"]).ok(),
         "backend web/web-1 has weight 1 (revision 11)\n"
     );
-    assert_eq!(fake.request_lines().len(), 8);
+    assert_eq!(fake.request_lines()[1..], ["GET /v1/config", "PUT /v1/config"].repeat(4));
     let fake = with_config(example(), 99);
     let err = fake.run(&["backend", "set", "web", "web-1", "--weight", "1"]).failed(6);
     assert!(err.contains("the configuration is at revision"), "{err}");
-    assert_eq!(fake.request_lines().len(), 10, "the client gives up after five reads and writes");
+    assert_eq!(
+        fake.request_lines()[1..].len(),
+        10,
+        "the client gives up after five reads and writes"
+    );
 }
 
 const MODIFIED_CLUSTER_FILE: &str = r#"kind = "cluster"

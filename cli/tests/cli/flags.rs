@@ -1,10 +1,11 @@
 //! Tests the flags that are derived from the key table. The fake director stores the configuration that it receives.
 
+use holdfast_schema::admin::ErrorCode;
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::parse_cluster;
 use serde_json::{Value, json};
 
-use crate::fake::{FakeDirector, example, ok, status, with_config};
+use crate::fake::{FakeDirector, error, example, ok, status, with_config};
 
 fn stored(fake: &FakeDirector, pointer: &str) -> Value {
     fake.requests().last().unwrap().body["spec"].pointer(pointer).cloned().unwrap_or_default()
@@ -110,6 +111,9 @@ fn key_that_the_director_lacks_is_refused() {
     let fake = FakeDirector::start(|request| match request.line().as_str() {
         "GET /v1/config" => ok(&json!({ "revision": 7, "spec": example() })),
         "GET /v1/status" => ok(&status()),
+        "GET /v1/listeners/web" => {
+            error(ErrorCode::NotFound, "the admin API has no such route", "")
+        }
         other => panic!("unexpected request {other}"),
     });
     let error = run(&fake, "listener set web --scheduler round-robin").failed(6);

@@ -11,6 +11,7 @@ mod fake;
 mod flags;
 mod history;
 mod import;
+mod items;
 mod lan;
 mod persistence;
 mod proxy;

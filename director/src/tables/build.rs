@@ -54,7 +54,7 @@ pub struct TableInputs<'i> {
 /// What the listeners of a group need to know about the group.
 struct GroupEntry {
     schedule: Arc<Schedule>,
-    /// The eligible backends in the group's order.
+    /// The eligible backends in the group's order, if a listener has the scheduler `first`.
     fill_order: Arc<[BackendId]>,
     /// Whether a backend of the group has a connection limit.
     has_limits: bool,
@@ -93,9 +93,17 @@ impl ForwardingTables {
         inputs: TableInputs<'_>,
         previous: Option<&ForwardingTables>,
     ) -> ForwardingTables {
-        let mut backends = HashMap::with_hasher(RandomState::new());
+        let count = cluster.groups.values().map(|group| group.backends.len()).sum();
+        let mut backends = HashMap::with_capacity_and_hasher(count, RandomState::new());
+        let specs = cluster.listeners.values().map(|listener| &listener.spec);
+        let filled: HashSet<&String> =
+            specs.filter(|l| l.options.scheduler == Scheduler::First).map(|l| &l.group).collect();
         let group_entry = |group: &Group| {
-            (group.id, group_entry(cluster, group, &inputs, previous, &mut backends))
+            let mut entry = group_entry(cluster, group, &inputs, previous, &mut backends);
+            if filled.contains(&group.spec.name) {
+                entry.fill_order = fill_order(group, &backends);
+            }
+            (group.id, entry)
         };
         let groups: HashMap<GroupId, GroupEntry> =
             cluster.groups.values().map(group_entry).collect();
@@ -298,10 +306,15 @@ fn group_entry(
         .cloned()
         .unwrap_or_else(|| Arc::new(Schedule::new(&cluster.bucket_key, eligible, size)));
     let has_limits = group.backends.values().any(|backend| backend.spec.max_connections.is_some());
+    GroupEntry { schedule, fill_order: Arc::default(), has_limits, has_ramp }
+}
+
+fn fill_order(
+    group: &Group,
+    backends: &HashMap<BackendId, BackendEntry, RandomState>,
+) -> Arc<[BackendId]> {
     let in_order = group.in_order().into_iter().map(|backend| backend.id);
-    let fill_order =
-        in_order.filter(|id| backends.get(id).is_some_and(BackendEntry::eligible)).collect();
-    GroupEntry { schedule, fill_order, has_limits, has_ramp }
+    in_order.filter(|id| backends.get(id).is_some_and(BackendEntry::eligible)).collect()
 }
 
 fn listener_entry(

@@ -67,7 +67,7 @@ pub struct ListenerEntry {
     /// Whether two directors, or one director at two times, may choose different backends for the same flow.
     pub choice_varies: bool,
     pub(super) schedule: Option<Arc<Schedule>>,
-    /// The eligible backends in the group's order.
+    /// The eligible backends in the group's order, for the scheduler `first`.
     pub(crate) fill_order: Arc<[BackendId]>,
     pub(crate) quic_lb: Option<Arc<QuicLb>>,
     /// The number of turns that the rotation has made. All workers share it, and it is kept across rebuilds.

@@ -9,7 +9,7 @@ use holdfast_schema::format::Format;
 use holdfast_schema::session::ForwardingMode;
 use siphasher::sip::SipHasher13;
 
-use super::forwarding::{BackendEntry, ForwardingTables};
+use super::forwarding::ForwardingTables;
 
 /// Hashes the listener keys that format 4 or a later release has added, or returns `None` if none of them is set. A key
 /// at its default value does not affect the hash, so a release that adds a key computes the same hash as before.
@@ -101,9 +101,9 @@ pub(super) fn content_hash(tables: &ForwardingTables, format: Format) -> u64 {
         hasher.write(option_bytes(&listener.options).as_bytes());
         listener.digest.into_iter().for_each(|digest| hasher.write_u64(digest));
     }
-    let mut backends: Vec<&BackendEntry> = tables.backends.values().collect();
-    backends.sort_by_key(|backend| backend.id);
-    for backend in backends {
+    let mut backends: Vec<_> = tables.backends.iter().map(|(id, backend)| (*id, backend)).collect();
+    backends.sort_unstable_by_key(|(id, _)| *id);
+    for (_, backend) in backends {
         hasher.write_u32(backend.id.0);
         hasher.write_u32(backend.group.0);
         hasher.write(&backend.addr.0);

@@ -94,7 +94,9 @@ impl Maglev {
                 }
                 permutation.credit -= max_weight;
                 while slots[permutation.next_slot] != FREE {
-                    permutation.next_slot = (permutation.next_slot + permutation.step) % size;
+                    // Both terms are below `size`, and a division would take most of the build's time.
+                    let next = permutation.next_slot + permutation.step;
+                    permutation.next_slot = if next < size { next } else { next - size };
                 }
                 slots[permutation.next_slot] = position as u16;
                 if !permutation.owns_slot {

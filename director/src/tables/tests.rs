@@ -244,3 +244,32 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn rebuild_after_one_change_equals_full_build() {
+    let mut state = cluster(&[1, 2, 3]);
+    let mut other = state.groups["web"].clone();
+    other.id.0 += 1;
+    other.backends.values_mut().for_each(|backend| backend.id.0 += 10);
+    state.groups.insert("other".into(), other);
+    let changes: [fn(&mut holdfast_schema::cluster::Group); 3] = [
+        |group| group.backends.get_mut("b1").unwrap().spec.weight = 9,
+        |group| group.backends.get_mut("b2").unwrap().spec.draining = true,
+        |group| drop(group.backends.remove("b3")),
+    ];
+    for change in changes {
+        let before = tables(&state, 1);
+        change(state.groups.get_mut("web").unwrap());
+        let hops = Arc::new(NextHops::default());
+        let rebuilt =
+            ForwardingTables::build(&state, DirectorId(1), &|_| true, hops, Some(&before));
+        let full = tables(&state, 1);
+        assert!(rebuilt.hash == full.hash && rebuilt.hash != before.hash);
+        assert_eq!(choices(&rebuilt, 100), choices(&full, 100));
+        let is_reused = |group: &str| {
+            let id = state.groups[group].id;
+            Arc::ptr_eq(&before.schedules[&id], &rebuilt.schedules[&id])
+        };
+        assert!(is_reused("other") && !is_reused("web"));
+    }
+}

@@ -1,8 +1,8 @@
 //! Encodes and decodes layout versions. Some types are embedded in many records and messages, and gain fields over
 //! time. A *layout* is one version of the binary encoding of such a type.
 //!
-//! The first layout of such a type begins with a string, so its first encoded value is the string's length. Later
-//! layouts begin with a marker that cannot be a valid length, followed by the string. A value that uses no newer fields
+//! The first layout of such a type begins with a string or a list, so its first encoded value is a length. Later
+//! layouts begin with a marker that cannot be a valid length, followed by that field. A value that uses no newer fields
 //! is written in the first layout, which every release of Holdfast can read.
 
 use bincode::de::Decoder;
@@ -31,16 +31,27 @@ pub(crate) fn read_header<D: Decoder>(
     type_name: &str,
     from: &mut D,
 ) -> Result<(Format, String), DecodeError> {
+    let (layout, length) = read_marker(newest, type_name, from)?;
+    Ok((layout, read_string(length, from)?))
+}
+
+/// Reads the layout version and the length of the string or list with which the value begins. Fails if the layout is
+/// newer than `newest`.
+pub(crate) fn read_marker<D: Decoder>(
+    newest: Format,
+    type_name: &str,
+    from: &mut D,
+) -> Result<(Format, u64), DecodeError> {
     let first = u64::decode(from)?;
     if first & MARKER != MARKER {
-        return Ok((Format::FIRST, read_string(first, from)?));
+        return Ok((Format::FIRST, first));
     }
     let layout = Format(first as u16);
     if layout > newest {
         let text = format!("{type_name} has layout {layout}, this release reads up to {newest}");
         return Err(DecodeError::OtherString(text));
     }
-    Ok((layout, String::decode(from)?))
+    Ok((layout, u64::decode(from)?))
 }
 
 /// Reads a string whose length has already been read.

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use holdfast_schema::cluster::{
     Backend, BackendId, ClusterState, Group, GroupId, Listener, ListenerId, Refusal, RefusalCode,
 };
-use holdfast_schema::config::{ClusterSpec, GroupSpec};
+use holdfast_schema::config::{ClusterSpec, GroupSpec, ListenerSpec};
 use holdfast_schema::format::Format;
 
 use super::{CommandResult, discovery, lips, proxies, refuse, validate};
 
 /// Refuses a change that is based on another revision than the current one.
-pub(super) fn require_revision(cluster: &ClusterState, expected: u64) -> Result<(), Refusal> {
+pub fn require_revision(cluster: &ClusterState, expected: u64) -> Result<(), Refusal> {
     if expected != cluster.revision {
         return refuse(
             RefusalCode::RevisionConflict,
@@ -40,7 +40,8 @@ pub(super) fn configure(
     }
     let mut groups: BTreeMap<String, Group> =
         spec.groups.iter().map(|g| (g.name.clone(), assign_group_ids(cluster, g))).collect();
-    let listeners = assign_listener_ids(cluster, spec);
+    let listeners =
+        spec.listeners.iter().map(|l| (l.name.clone(), assign_listener_id(cluster, l))).collect();
     cluster.spec = spec.clone();
     groups.extend(proxies::group(cluster).map(|group| (group.spec.name.clone(), group)));
     cluster.groups = groups;
@@ -52,21 +53,14 @@ pub(super) fn configure(
 }
 
 /// A listener keeps its ID as long as its name, VIP and protocol are unchanged and it keeps one of its ports.
-fn assign_listener_ids(
-    cluster: &mut ClusterState,
-    spec: &ClusterSpec,
-) -> BTreeMap<String, Listener> {
-    let mut listeners = BTreeMap::new();
-    for new in &spec.listeners {
-        let existing = cluster.listeners.get(&new.name).filter(|old| old.spec.continues_as(new));
-        let id = existing.map(|old| old.id).unwrap_or_else(|| {
-            let id = ListenerId(cluster.next.listener);
-            cluster.next.listener += 1;
-            id
-        });
-        listeners.insert(new.name.clone(), Listener { id, spec: new.lowered() });
-    }
-    listeners
+pub(super) fn assign_listener_id(cluster: &mut ClusterState, new: &ListenerSpec) -> Listener {
+    let existing = cluster.listeners.get(&new.name).filter(|old| old.spec.continues_as(new));
+    let id = existing.map(|old| old.id).unwrap_or_else(|| {
+        let id = ListenerId(cluster.next.listener);
+        cluster.next.listener += 1;
+        id
+    });
+    Listener { id, spec: new.lowered() }
 }
 
 /// Assigns IDs to a backend group and its backends. A group keeps its ID as long as its name is unchanged. A backend

@@ -13,6 +13,7 @@ mod access;
 mod certificates;
 mod configure;
 mod discovery;
+pub mod edits;
 pub mod format;
 mod lan;
 mod lips;
@@ -40,6 +41,7 @@ use crate::codec::disk::{ControlRecord, ForcedOperation, ShardGeneration};
 use crate::codec::wire::{ControlEntry, Proposal};
 
 pub use certificates::{MAX_CERTIFICATE_BYTES, MAX_CERTIFICATES};
+pub use configure::require_revision;
 pub use discovery::provisional;
 pub use members::MAX_MEMBERS;
 pub use tokens::{Admission, MAX_SLOTS, admit};

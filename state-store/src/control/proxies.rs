@@ -49,7 +49,7 @@ pub(super) fn apply(record: &mut ControlRecord, command: &ProxyCommand) -> Comma
 }
 
 /// Updates the group of proxies. The group exists while there is a proxy or a listener that needs one.
-fn derive_group(cluster: &mut ClusterState) {
+pub(super) fn derive_group(cluster: &mut ClusterState) {
     match group(cluster) {
         Some(group) => cluster.groups.insert(PROXY_GROUP.to_owned(), group),
         None => cluster.groups.remove(PROXY_GROUP),

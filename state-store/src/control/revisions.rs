@@ -11,7 +11,7 @@ use holdfast_schema::cluster::{
     PendingChange, Refusal, RefusalCode, RevisionCommand, certificate_uses,
 };
 
-use super::{CommandResult, configure, record_forced, refuse};
+use super::{CommandResult, configure, edits, record_forced, refuse};
 use crate::codec::disk::ControlRecord;
 
 const PENDING_HINT: &str =
@@ -29,6 +29,12 @@ pub(super) fn apply(record: &mut ControlRecord, command: &RevisionCommand) -> Co
     match command {
         RevisionCommand::Create(new) => {
             create(cluster, new)?;
+            if let Some(reason) = &new.force {
+                record_forced(record, "configure", reason);
+            }
+        }
+        RevisionCommand::Edit(new) => {
+            edits::apply(cluster, new)?;
             if let Some(reason) = &new.force {
                 record_forced(record, "configure", reason);
             }

@@ -9,7 +9,7 @@ use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 
-use super::{certificates, discovery, lan, lips, proxies, revisions};
+use super::{certificates, discovery, edits, lan, lips, proxies, revisions};
 
 /// Checks that a configuration is consistent and suits the cluster's members. All problems are reported at once.
 pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
@@ -85,13 +85,10 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
             })
         }
         ControlCommand::Configure { expected, spec, .. } if *expected >= cluster.revision => {
-            let mut local = Vec::new();
-            for member in cluster.members.values() {
-                check_local_backends(spec, &member.name, &member.connected, &mut local);
-            }
-            let valid = to_result(local, Vec::new()).and_then(|()| check(cluster, spec));
-            let valid = valid.and_then(|()| proxies::check_addresses(cluster, spec));
-            valid.and_then(|()| discovery::check_room(cluster, spec)).err()
+            check_as_leader(cluster, spec).err()
+        }
+        ControlCommand::Revision(RevisionCommand::Edit(new)) => {
+            edits::checks::objection(cluster, new)
         }
         ControlCommand::Proxy(command) => proxies::objection(cluster, command),
         ControlCommand::Revision(RevisionCommand::Create(new)) => {
@@ -112,6 +109,18 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
         }
         _ => None,
     }
+}
+
+/// Like [`check`], with the further rules that replicas do not check in any format.
+pub(super) fn check_as_leader(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
+    let mut local = Vec::new();
+    for member in cluster.members.values() {
+        check_local_backends(spec, &member.name, &member.connected, &mut local);
+    }
+    to_result(local, Vec::new())?;
+    check(cluster, spec)?;
+    proxies::check_addresses(cluster, spec)?;
+    discovery::check_room(cluster, spec)
 }
 
 /// Checks that a director which is directly connected to the subnets in `connected` can serve this configuration.

@@ -155,6 +155,15 @@ impl History {
                 };
                 self.push(info, &cluster.spec);
             }
+            ControlCommand::Revision(RevisionCommand::Edit(new)) => {
+                let info = RevisionInfo {
+                    author: Some(new.author.clone()),
+                    message: shortened(&new.message),
+                    force: new.force.as_ref().map(shortened),
+                    ..anonymous(cluster.revision, Cause::Change)
+                };
+                self.push(info, &cluster.spec);
+            }
             ControlCommand::Revision(RevisionCommand::Confirm { author, .. }) => {
                 if let Some(newest) = Arc::make_mut(&mut self.0).last_mut() {
                     let info =

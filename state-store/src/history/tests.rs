@@ -191,3 +191,21 @@ fn missing_record_is_detected() {
         "the history has a gap after revision 1"
     );
 }
+
+#[test]
+fn edits_are_recorded_and_cause_checkpoints() {
+    use crate::control::tests::edits::{command, weight};
+
+    let mut replica = Replica::new(Format::NEWEST);
+    replica.create(change(1, spec(3)));
+    for revision in 2..=100 {
+        assert!(!replica.machine.needs_checkpoint());
+        replica.apply(command(weight("b1", revision as u16), None, Some(revision)));
+    }
+    assert!(replica.machine.needs_checkpoint());
+    let history = replica.restarted().history();
+    assert!(!replica.machine.needs_checkpoint());
+    assert_eq!(history.spec(2), Ok(Some(spec(3))));
+    assert_eq!(history.spec(50).unwrap().unwrap().groups[0].backends[1].weight, 49);
+    assert_eq!(history.infos().next().unwrap().author, Some(author()));
+}

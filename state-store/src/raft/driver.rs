@@ -66,6 +66,8 @@ pub enum Input {
     FeedReady,
     /// Confirm with a quorum that this replica is the leader. On failure, the reply channel is dropped.
     Confirm(u16, oneshot::Sender<()>),
+    /// Reply once this replica has applied the leader's commit index. On failure, the reply channel is dropped.
+    CatchUp(u16, oneshot::Sender<()>),
     /// Commit a no-op entry and reply with its index. On failure, the reply channel is dropped.
     Barrier(u16, oneshot::Sender<u64>),
     /// Wakes the driver, so that it checks for completed disk writes, membership updates and a new sink.
@@ -244,6 +246,12 @@ impl<M: Machine> Driver<M> {
             Input::Confirm(group, reply) => {
                 if let Some(g) = self.group(group).filter(|g| g.is_leader()) {
                     g.reads.request(reply);
+                }
+            }
+            Input::CatchUp(group, reply) => {
+                if let Some(g) = self.group(group).filter(|g| g.leader() != 0) {
+                    let round_id = g.reads.begin_for(g.replica_key.replica, reply, now);
+                    g.raw.read_index(round_id);
                 }
             }
             Input::Barrier(group, reply) => self.barrier(group, reply, now),

@@ -215,7 +215,9 @@ impl<M: Machine> Driver<M> {
         let factor = if outstanding > CHECKPOINT_BYTES { 2 } else { 1 };
         let limit = self.config.limits.log_bytes.saturating_mul(factor);
         let group = &mut self.groups[at];
-        if group.raw.store().bytes_since_checkpoint() <= limit || group.checkpoint_bytes.is_some() {
+        let is_due =
+            group.raw.store().bytes_since_checkpoint() > limit || group.machine.needs_checkpoint();
+        if !is_due || group.checkpoint_bytes.is_some() {
             return Ok(());
         }
         let mut batch = Batch::default();

@@ -15,6 +15,11 @@ pub trait Machine: Send + 'static {
     /// Returns the records that have changed since the last call of this method.
     fn take_dirty(&mut self) -> Dirty;
 
+    /// Whether replaying the entries since the last checkpoint would be slow, however few bytes they have.
+    fn needs_checkpoint(&self) -> bool {
+        false
+    }
+
     /// Returns all records.
     fn image(&self) -> Records;
 

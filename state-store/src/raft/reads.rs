@@ -56,8 +56,28 @@ impl Reads {
 
     /// Begins a round for all waiting requests. Returns an ID for the round that is unique within the group.
     pub fn begin(&mut self, replica: u64, is_catch_up: bool, now: Duration) -> Vec<u8> {
-        self.last = self.last.wrapping_add(1);
         let waiters = std::mem::take(&mut self.waiting);
+        self.begin_with(replica, waiters, is_catch_up, now)
+    }
+
+    /// Begins a round for one waiter. On a follower, it completes once the leader's commit index has been applied.
+    pub fn begin_for(
+        &mut self,
+        replica: u64,
+        waiter: oneshot::Sender<()>,
+        now: Duration,
+    ) -> Vec<u8> {
+        self.begin_with(replica, vec![waiter], false, now)
+    }
+
+    fn begin_with(
+        &mut self,
+        replica: u64,
+        waiters: Vec<oneshot::Sender<()>>,
+        is_catch_up: bool,
+        now: Duration,
+    ) -> Vec<u8> {
+        self.last = self.last.wrapping_add(1);
         let number = self.last;
         self.rounds.push(Round { number, since: now, index: None, waiters, is_catch_up });
         let mut round_id = replica.to_be_bytes().to_vec();

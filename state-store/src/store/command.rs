@@ -118,6 +118,15 @@ impl Store {
         }
     }
 
+    /// Waits until the local replica has applied every command that was committed before the call. Returns false if no
+    /// leader has confirmed that within `limit`.
+    pub async fn catch_up(&self, limit: Duration) -> bool {
+        let (reply, confirmed) = oneshot::channel();
+        let input = Input::CatchUp(Address::CONTROL, reply);
+        self.shared.member().is_some_and(|member| member.control.handle.send(input))
+            && matches!(tokio::time::timeout(limit, confirmed).await, Ok(Ok(())))
+    }
+
     /// Waits until the local replica has applied a command that was committed through another director, so that the
     /// caller can read its own write. Gives up after `ATTEMPT_TIMEOUT` if the replica lags.
     async fn wait_until_applied(&self, outcome: &ControlOutcome) {
@@ -148,7 +157,7 @@ impl Store {
         let guard = match &proposal.command {
             ControlCommand::Remove { .. }
             | ControlCommand::Configure { .. }
-            | ControlCommand::Revision(RevisionCommand::Create(_))
+            | ControlCommand::Revision(RevisionCommand::Create(_) | RevisionCommand::Edit(_))
             | ControlCommand::Certificates(_)
             | ControlCommand::Join { .. }
             | ControlCommand::ReplaceAuthority { .. }
@@ -164,7 +173,8 @@ impl Store {
                 );
             }
         }
-        if let Some(refusal) = self.validate_as_leader(member, proposal).await {
+        let mut proposal = proposal.clone();
+        if let Some(refusal) = self.validate_as_leader(member, &mut proposal).await {
             return Attempt::Decided(ControlOutcome::Refused(refusal));
         }
         // A removed director must not receive the new CA key. Its machine may have been stolen, and the theft may be
@@ -177,7 +187,6 @@ impl Store {
             );
         }
         let outcome = self.shared.published.wait_for(proposal.request);
-        let mut proposal = proposal.clone();
         if let ControlCommand::IssueToken { now_s, .. } = &mut proposal.command {
             *now_s = unix_time().as_secs();
         }
@@ -213,8 +222,13 @@ impl Store {
 
     /// Makes the checks that only the leader can make before it proposes: checks that need a clock or liveness data,
     /// and rules that may differ between software releases.
-    async fn validate_as_leader(&self, member: &Member, proposal: &Proposal) -> Option<Refusal> {
+    async fn validate_as_leader(
+        &self,
+        member: &Member,
+        proposal: &mut Proposal,
+    ) -> Option<Refusal> {
         let view = self.shared.published.view()?;
+        control::edits::checks::stamp(&view.cluster, &mut proposal.command);
         if let Some(refusal) =
             control::objection(&self.with_current_subnets(&view.cluster), &proposal.command)
         {

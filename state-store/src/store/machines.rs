@@ -28,6 +28,10 @@ use crate::witness::WitnessStore;
 /// Key of the control group's main record. Its other records hold the configuration's history.
 const CONTROL_KEY: &[u8] = b"cluster";
 
+/// The number of revisions after which a checkpoint is written. An edit's entry is small, but a restart that replays it
+/// copies the whole state.
+const CHECKPOINT_REVISIONS: u64 = 100;
+
 /// Maximum number of changes in a batch that a leader generates itself.
 const MAX_LEADER_BATCH: usize = 512;
 
@@ -39,6 +43,8 @@ const CARRIED_BATCHES_PER_TICK: usize = 8;
 pub struct ControlMachine {
     record: Option<ControlRecord>,
     dirty: bool,
+    /// The number of revisions that were created since the last checkpoint.
+    new_revisions: u64,
     history: History,
     /// The history as of the last checkpoint, or `None` if a snapshot has replaced it since then.
     stored_history: Option<History>,
@@ -76,6 +82,7 @@ impl ControlMachine {
         let mut machine = ControlMachine {
             record: None,
             dirty: false,
+            new_revisions: 0,
             history: History::default(),
             stored_history: None,
             published,
@@ -127,8 +134,9 @@ impl Machine for ControlMachine {
         }
         let record =
             self.record.as_mut().ok_or("cannot apply an entry before the first snapshot")?;
-        let forced = record.forced.len();
+        let (forced, revision) = (record.forced.len(), record.cluster.revision);
         let applied = self.history.apply(record, &entry);
+        self.new_revisions += record.cluster.revision - revision;
         for act in record.forced.iter().skip(forced) {
             tracing::warn!(act = act.operation, reason = act.reason, "applied a forced change");
         }
@@ -142,7 +150,12 @@ impl Machine for ControlMachine {
         Ok(())
     }
 
+    fn needs_checkpoint(&self) -> bool {
+        self.new_revisions >= CHECKPOINT_REVISIONS
+    }
+
     fn take_dirty(&mut self) -> Dirty {
+        self.new_revisions = 0;
         let changed = std::mem::take(&mut self.dirty);
         let Some(record) = self.record.as_ref().filter(|_| changed) else {
             return Dirty::default();

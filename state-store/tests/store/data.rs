@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_schema::cluster::{
-    ClusterState, ControlCommand, DirectorId, MemberState, PlannedKind,
+    ClusterState, ControlCommand, DirectorId, Edit, MemberState, PlannedKind,
 };
 use holdfast_schema::config::{
     BackendSpec, ClientAddress, ClusterSpec, GroupSpec, HealthSpec, ListenerOptions, ListenerSpec,
@@ -204,6 +204,8 @@ async fn write() {
     commit(configure(1, 2, None)).await;
     // With one local IP address per director instead of two, half of the assigned addresses are quarantined.
     commit(configure(2, 1, Some("the addresses are needed elsewhere"))).await;
+    let backend = Box::new(BackendSpec::new("b2", "10.9.0.2:80".parse().unwrap()));
+    commit(crate::edits::command(Edit::PutBackend { group: "web".into(), backend })).await;
     lab.nodes[0].store.issue_token("d9", Duration::from_secs(1 << 32)).await.unwrap();
     for state in [MemberState::Draining, MemberState::Drained] {
         commit(ControlCommand::SetState { director: DirectorId(3), state, force: None }).await;

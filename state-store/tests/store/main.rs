@@ -5,6 +5,7 @@ mod cluster;
 mod crash;
 mod damage;
 mod data;
+mod edits;
 mod history;
 mod lab;
 mod membership;

@@ -4,12 +4,14 @@
 use std::fmt::Write;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::exchange::{Echo, Exchange};
 use holdfast_tests::load::median;
-use holdfast_tests::{Director, Lab, eventually};
+use holdfast_tests::{Director, Lab, binary, eventually, previous_release};
+use serde_json::Value;
 
 const LISTENERS: u16 = 1_000;
 const BACKENDS_PER_GROUP: u16 = 10;
@@ -19,22 +21,34 @@ const DEADLINE: Duration = Duration::from_secs(120);
 /// The time over which processor use is measured.
 const SAMPLE: Duration = Duration::from_secs(5);
 
-/// A cluster file in which each listener has its own group.
-fn cluster_file(pool: &str, vip: &str, server: &str) -> Result<String> {
+/// The largest permitted share of the time that release 0.3.0 needs for one changed weight.
+const TARGET_RATIO: f64 = 0.3;
+
+/// Applies a configuration in which the backends are divided among `groups` groups, each with its own listener.
+fn apply_large(lab: &Lab, cli: &Path, groups: u16) -> Result<()> {
+    let directors = lab.directors()?;
+    let (vip, server) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
+    let pool = &lab.query(&directors[0], &["config", "show"])?["spec"]["lip_pool"];
     let mut text = format!("kind = \"cluster\"\nlip-pool = {pool}\n");
-    for n in 0..LISTENERS {
+    let per_group = LISTENERS * BACKENDS_PER_GROUP / groups;
+    for n in 0..groups {
         let port = FIRST_PORT + n;
         writeln!(
             text,
             "[[listener]]\nname = \"l{n}\"\nvip = \"{vip}\"\nport = {port}\ngroup = \"g{n}\""
         )?;
         writeln!(text, "[[group]]\nname = \"g{n}\"\nhealth = {{ type = \"none\" }}")?;
-        for b in 0..BACKENDS_PER_GROUP {
-            let port = FIRST_PORT + n * BACKENDS_PER_GROUP + b;
+        for b in 0..per_group {
+            let port = FIRST_PORT + n * per_group + b;
             writeln!(text, "[[group.backend]]\nname = \"b{b}\"\naddress = \"{server}:{port}\"")?;
         }
     }
-    Ok(text)
+    let file = lab.dir().join("large.toml");
+    std::fs::write(&file, text)?;
+    let path = file.to_str().context("the path is not UTF-8")?;
+    let apply = ["apply", "-f", path, "--force", "replace the lab's listeners"];
+    timed_change(cli, &directors, &apply)?;
+    lab.wait_until_settled(&directors[0], DEADLINE).map(drop)
 }
 
 /// The processor time that a daemon's threads have used.
@@ -59,9 +73,13 @@ fn idle_percent(directors: &[Director]) -> Result<f64> {
 }
 
 /// Runs a command that changes the configuration, and returns the milliseconds until all directors forward with it.
-fn timed_change(lab: &Lab, directors: &[Director], args: &[&str]) -> Result<f64> {
+fn timed_change(cli: &Path, directors: &[Director], args: &[&str]) -> Result<f64> {
     let start = Instant::now();
-    let revision = lab.query(&directors[0], args)?["revision"].clone();
+    // `run` polls too slowly for this measurement, and the command has a time limit of its own.
+    let socket = ["--socket", &directors[0].admin_socket, "--output", "json"];
+    let output = Command::new(cli).args(socket).args(args).output()?;
+    ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    let revision = serde_json::from_slice::<Value>(&output.stdout)?["revision"].take();
     let line = format!("forwarding with a new configuration revision={revision}\n");
     for director in directors {
         let log = Path::new(&director.admin_socket).with_file_name("holdfastd.log");
@@ -78,6 +96,15 @@ fn timed_change(lab: &Lab, directors: &[Director], args: &[&str]) -> Result<f64>
     Ok(start.elapsed().as_secs_f64() * 1e3)
 }
 
+/// Changes one weight `count` times in direct succession, and returns the milliseconds that each change took.
+fn weight_changes(cli: &Path, directors: &[Director], group: &str, count: u16) -> Result<Vec<f64>> {
+    let change = |weight: u16| {
+        let args = ["backend", "set", group, "b0", "--weight", &weight.to_string()];
+        timed_change(cli, directors, &args)
+    };
+    (101..101 + count).map(change).collect()
+}
+
 #[test]
 fn largest_configuration_is_applied_and_forwards() -> Result<()> {
     let lab = Lab::up(3, 1, 1)?;
@@ -86,16 +113,8 @@ fn largest_configuration_is_applied_and_forwards() -> Result<()> {
     let (vip, server) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
     let small_idle = idle_percent(&directors)?;
 
-    let pool = lab.query(&directors[0], &["config", "show"])?["spec"]["lip_pool"].to_string();
-    let file = lab.dir().join("large.toml");
-    std::fs::write(&file, cluster_file(&pool, &vip, &server)?)?;
-    let path = file.to_str().context("the path is not UTF-8")?;
-    timed_change(
-        &lab,
-        &directors,
-        &["apply", "-f", path, "--force", "replace the lab's listeners"],
-    )?;
-    lab.wait_until_settled(&directors[0], DEADLINE)?;
+    let cli = binary("holdfast");
+    apply_large(&lab, &cli, LISTENERS)?;
 
     let last = LISTENERS - 1;
     for b in 0..BACKENDS_PER_GROUP {
@@ -107,16 +126,9 @@ fn largest_configuration_is_applied_and_forwards() -> Result<()> {
     let large_idle = idle_percent(&directors)?;
 
     let group = format!("g{last}");
-    let mut times = Vec::new();
-    for weight in ["101", "102", "103", "104", "105"] {
-        times.push(timed_change(
-            &lab,
-            &directors,
-            &["backend", "set", &group, "b0", "--weight", weight],
-        )?);
-    }
+    let times = weight_changes(&cli, &directors, &group, 5)?;
     let stream = Exchange::tcp(&client, to)?;
-    timed_change(&lab, &directors, &["backend", "set", &group, "b0", "--weight", "0"])?;
+    timed_change(&cli, &directors, &["backend", "set", &group, "b0", "--weight", "0"])?;
     stream.finish()?;
     println!(
         "idle: {large_idle:.1} % of a core, {:.1} times the {small_idle:.1} % with the lab's configuration",
@@ -124,4 +136,30 @@ fn largest_configuration_is_applied_and_forwards() -> Result<()> {
     );
     println!("one changed weight: median {:.0} ms of {times:.0?}", median(times.clone()));
     lab.down()
+}
+
+/// Compares the programs in `HOLDFAST_BIN_DIR` with those of release 0.3.0 in `HOLDFAST_PREVIOUS_BIN`.
+#[test]
+#[ignore = "a benchmark"]
+fn changed_weight_is_faster_than_in_release_0_3_0() -> Result<()> {
+    let (older, current) = (previous_release()?, binary("holdfast"));
+    let current = current.parent().context("the binary's path has no parent")?;
+    let mut ratios = Vec::new();
+    for groups in [LISTENERS, 1] {
+        let measure = |programs: &Path| {
+            let lab = Lab::up_from(programs, (3, 1, 1), &[], &programs.join("holdfast-guard"))?;
+            let cli = programs.join("holdfast");
+            apply_large(&lab, &cli, groups)?;
+            let times = weight_changes(&cli, &lab.directors()?, "g0", 21)?;
+            lab.down().map(|()| median(times))
+        };
+        let (before, now) = (measure(Path::new(&older))?, measure(current)?);
+        let ratio = now / before;
+        println!(
+            "groups: {groups}, median {now:.0} ms, release 0.3.0 {before:.0} ms, ratio {ratio:.2}"
+        );
+        ratios.push(ratio);
+    }
+    ensure!(ratios.iter().all(|ratio| *ratio <= TARGET_RATIO), "{ratios:.2?}");
+    Ok(())
 }

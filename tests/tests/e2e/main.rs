@@ -35,6 +35,7 @@ mod import_differential;
 mod inspection;
 mod install;
 mod ipv6;
+mod item_edits;
 mod jumbo;
 mod lan;
 mod large_configuration;

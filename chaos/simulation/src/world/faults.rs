@@ -2,7 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_schema::cluster::{ControlCommand, DirectorId, Member, MemberState};
+use holdfast_schema::admin::BackendAdjustment;
+use holdfast_schema::cluster::{
+    Author, ControlCommand, DirectorId, Edit, Member, MemberState, NewEdit, RevisionCommand,
+};
+use holdfast_schema::config::GroupSpec;
 use holdfast_schema::format::Format;
 use holdfast_schema::session::SessionRecord;
 
@@ -337,7 +341,23 @@ impl World {
             return;
         }
         self.draining.push(backend);
-        self.configure();
+        if self.plan.format < Format::SEVENTH {
+            return self.configure();
+        }
+        // The command repeats the earlier drains, because their commands may have been lost.
+        let drain = BackendAdjustment { draining: Some(true), ..Default::default() };
+        let GroupSpec { name: group, backends, .. } =
+            cluster::spec(&self.plan, &self.draining).groups.remove(0);
+        let drained = backends.into_iter().filter(|backend| backend.draining);
+        let backends = drained.map(|backend| (backend.name, drain.clone())).collect();
+        let edit = Edit::AdjustBackends { group, backends };
+        self.submit_command(|revision| {
+            let (user, director, message) = Default::default();
+            let author = Author { user, sudo_user: None, director, time_s: 0 };
+            let (edit, validated) = (edit.clone(), Some(revision));
+            let new = NewEdit { edit, basis: None, validated, author, message, force: None };
+            ControlCommand::Revision(RevisionCommand::Edit(Box::new(new)))
+        });
     }
 
     /// Submits the current configuration, as an operator would.

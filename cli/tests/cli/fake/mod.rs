@@ -236,8 +236,8 @@ pub fn example() -> ClusterSpec {
     parse_cluster(EXAMPLE_CLUSTER, "example").unwrap()
 }
 
-/// Starts a fake director that stores a configuration and rejects writes with a wrong revision. The director also
-/// reports a revision conflict for the first `conflicts` writes.
+/// Starts a fake director that stores a configuration and rejects writes with a wrong revision. Like release 0.3.0, it
+/// has no routes for single items. It also reports a revision conflict for the first `conflicts` writes.
 pub fn with_config(spec: ClusterSpec, conflicts: u32) -> FakeDirector {
     let state = Mutex::new((7u64, serde_json::to_value(spec).unwrap(), conflicts));
     FakeDirector::start(move |request| {

@@ -9,14 +9,15 @@ use holdfast_schema::admin::{
 };
 use holdfast_schema::cluster::{
     AcmeCertificate, AcmeSettings, CertificateChange, CertificateContent, ControlCommand,
-    DNS_KEY_LEVEL, DnsSettings, KeyedChain, Sealed,
+    DnsSettings, KeyedChain, Sealed,
 };
 use holdfast_schema::config::check_name;
+use holdfast_schema::format::Format;
 use holdfast_state_store::control::objection;
 
 use super::cluster::body;
 use super::error::ApiError;
-use super::{key_support, quorum};
+use super::quorum;
 use crate::api::features::Api;
 use crate::cluster::Node;
 use crate::http::site_certificates::inspect::{self, Problem};
@@ -153,10 +154,12 @@ async fn prepare(
 /// Validates the settings of DNS-01, and seals their key.
 async fn prepare_dns(node: &Node, dns: DnsSettings<Blob>) -> Result<DnsSettings<Sealed>, ApiError> {
     let cluster = applied(node)?;
-    let mut members = cluster.members.values();
-    if let Some(older) = members.find(|m| key_support::level(node, &cluster, m) < DNS_KEY_LEVEL) {
-        let message = format!("DNS-01 is not supported by director {}", older.name);
-        let hint = "upgrade or start that director; nothing was changed";
+    if cluster.format < Format::SEVENTH {
+        let (needed, current) = (Format::SEVENTH, cluster.format);
+        let message =
+            format!("DNS-01 needs format {needed}, and the cluster is at format {current}");
+        let hint =
+            "`holdfast status` shows which directors delay the format switch; nothing was changed";
         return Err(ApiError::new(ErrorCode::Precondition, message, hint));
     }
     let DnsSettings { server, key, program, wait_ms } = acme::request::validate_dns(dns)?;

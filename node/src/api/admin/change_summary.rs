@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use holdfast_schema::cluster::MAX_MESSAGE_CHARS;
 use holdfast_schema::config::{ClusterSpec, GroupSpec, Settings};
 
+use super::changed_items::changed;
+
 /// The number of differences that are named. Further differences are counted.
 const MAX_NAMED: usize = 3;
 
@@ -18,7 +20,13 @@ pub fn summarise(old: &ClusterSpec, new: &ClusterSpec) -> String {
     let sides = [old, new];
     let listeners = sides.map(|s| s.listeners.iter().map(|l| (l.name.clone(), l)).collect());
     compare("listener", listeners, &mut found);
-    let groups = sides.map(|s| s.groups.iter().map(|g| (g.name.clone(), g)).collect());
+    // Only the groups that differ are searched, because the others may have thousands of backends.
+    let differing = [(new, old), (old, new)].map(|(other, side)| {
+        let groups = changed(&other.groups, &side.groups, |g| &g.name);
+        groups.map(|(_, group)| group).collect::<Vec<_>>()
+    });
+    let sides = differing.each_ref();
+    let groups = sides.map(|s| s.iter().map(|g| (g.name.clone(), *g)).collect());
     compare("group", groups, &mut found);
     compare("backend", sides.map(|s| members(s, |g| &g.backends, |b| &b.name)), &mut found);
     compare("discovery", sides.map(|s| members(s, |g| &g.discovery, |d| &d.name)), &mut found);
@@ -39,14 +47,14 @@ pub fn summarise(old: &ClusterSpec, new: &ClusterSpec) -> String {
     }
 }
 
-/// The backends or the discovery sources of all groups, by `group/name`.
-fn members<T>(
-    spec: &ClusterSpec,
+/// The backends or the discovery sources of some groups, by `group/name`.
+fn members<'s, T>(
+    groups: &[&'s GroupSpec],
     list: fn(&GroupSpec) -> &Vec<T>,
     name: fn(&T) -> &String,
-) -> BTreeMap<String, &T> {
+) -> BTreeMap<String, &'s T> {
     let items =
-        spec.groups.iter().flat_map(|group| list(group).iter().map(move |item| (group, item)));
+        groups.iter().copied().flat_map(|group| list(group).iter().map(move |item| (group, item)));
     items.map(|(group, item)| (format!("{}/{}", group.name, name(item)), item)).collect()
 }
 

@@ -5,20 +5,21 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::Bytes;
-use axum::extract::rejection::BytesRejection;
 use axum::extract::State;
+use axum::extract::rejection::BytesRejection;
 use holdfast_schema::admin::{
-    ChangeNote, ChangeResponse, ConfigChange, ConfigDocument, ErrorCode, SessionCount,
+    ChangeNote, ConfigChange, ConfigDocument, EditResponse, ErrorCode, SessionCount,
 };
 use holdfast_schema::cluster::{
-    CONFIRM_WITHIN_MS, Cause, ClusterState, ControlCommand, NewRevision, PROXY_GROUP, RequestId,
-    RevisionCommand, check_message, source_of,
+    Author, CONFIRM_WITHIN_MS, Cause, ClusterState, ControlCommand, NewRevision, PROXY_GROUP,
+    RequestId, RevisionCommand, check_message, source_of,
 };
 use holdfast_schema::config::keys::KEY_LEVEL;
-use holdfast_schema::config::{ClusterSpec, ListenerSpec, validate};
+use holdfast_schema::config::{ClusterSpec, ListenerSpec, SpecError, validate};
 use holdfast_schema::format::Format;
 use holdfast_schema::session::ForwardingMode;
 use holdfast_state_store::codec::disk::ControlRecord;
@@ -27,6 +28,7 @@ use holdfast_state_store::{StoreError, control};
 
 use super::caller::Caller;
 use super::change_summary::summarise;
+use super::changed_items;
 use super::cluster::COMMAND_TIMEOUT;
 use super::error::{ApiError, into_revision};
 use super::history;
@@ -40,6 +42,12 @@ use crate::cluster::format;
 use crate::traffic::lan::report::config_problems;
 use crate::traffic::sessions::gather;
 use crate::traffic::sessions::messages::ResourceSet;
+
+/// The message of a successful dry run.
+pub(super) const ACCEPTED: &str = "the cluster would accept this change";
+
+/// The time for which a request waits until this director has applied the changes made through other directors.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `GET /v1/config`
 pub async fn read(State(api): State<Api>) -> Result<Json<ConfigDocument>, ApiError> {
@@ -57,15 +65,10 @@ pub async fn change(
     State(api): State<Api>,
     caller: Caller,
     request: Result<Bytes, BytesRejection>,
-) -> Result<Json<ChangeResponse>, ApiError> {
-    let (cluster, command) =
-        prepare_submitted(&api, caller, SubmittedChange::read(request)?).await?;
-    let revision = into_revision(api.node.store.control(command, COMMAND_TIMEOUT).await?)?;
-    let message = match revision == cluster.revision {
-        true => format!("nothing changed, revision {revision}"),
-        false => format!("revision {revision}"),
-    };
-    Ok(Json(ChangeResponse { revision, message }))
+) -> Result<Json<EditResponse>, ApiError> {
+    let (_, prepared) = prepare_submitted(&api, &caller, request, false).await?;
+    let revision = commit(&api, prepared.command).await?;
+    Ok(Json(response(revision, format!("revision {revision}"), None)))
 }
 
 /// `POST /v1/config/check`: a dry run that validates a change without applying it.
@@ -73,14 +76,36 @@ pub async fn check(
     State(api): State<Api>,
     caller: Caller,
     request: Result<Bytes, BytesRejection>,
-) -> Result<Json<ChangeResponse>, ApiError> {
-    let (cluster, command) =
-        prepare_submitted(&api, caller, SubmittedChange::read(request)?).await?;
-    let revision = dry_run(&api.node.store.with_current_subnets(&cluster), command)?;
-    Ok(Json(ChangeResponse {
-        revision,
-        message: "the cluster would accept this change".to_owned(),
-    }))
+) -> Result<Json<EditResponse>, ApiError> {
+    let (cluster, prepared) = prepare_submitted(&api, &caller, request, true).await?;
+    let revision = dry_run(&api.node.store.with_current_subnets(&cluster), prepared.command)?;
+    Ok(Json(response(revision, ACCEPTED.to_owned(), prepared.ended_sessions)))
+}
+
+/// The response to a change that creates a revision, or to its dry run.
+pub(super) fn response(
+    revision: u64,
+    message: String,
+    ended_sessions: Option<SessionCount>,
+) -> EditResponse {
+    EditResponse { revision, message, unchanged: false, ended_sessions, notes: Vec::new() }
+}
+
+/// The cluster state with every change that was committed before the call, through any director. Without a leader, it
+/// is the state that this director has applied.
+pub(super) async fn latest(api: &Api) -> Result<Arc<ClusterState>, ApiError> {
+    api.node.store.catch_up(CATCH_UP_TIMEOUT).await;
+    Ok(api.node.cluster().ok_or(StoreError::NotMember)?)
+}
+
+/// Proposes a command, and waits until this director has applied it. Returns the new revision.
+pub(super) async fn commit(api: &Api, command: ControlCommand) -> Result<u64, ApiError> {
+    let node = &api.node;
+    let revision = into_revision(node.store.control(command, COMMAND_TIMEOUT).await?)?;
+    let is_applied = || node.cluster().is_some_and(|cluster| cluster.revision >= revision);
+    // The change is committed, so it has succeeded even if this director stays behind.
+    node.wait_until(COMMAND_TIMEOUT, is_applied).await;
+    Ok(revision)
 }
 
 /// Describes each tunnel from this director to a backend whose MTU is too small.
@@ -92,63 +117,99 @@ pub fn tunnel_mtu_problems(api: &Api, spec: &ClusterSpec) -> Vec<String> {
     tunnel_mtu::problems(&spec, |to| tables.next_hop(&to.into()).map(|hop| hop.mtu))
 }
 
-/// Completes and validates a client's change. Returns the cluster state that was used for the validation, and the
-/// command to propose.
+/// A validated change.
+pub(super) struct Prepared {
+    pub command: ControlCommand,
+    /// The sessions that the change would end, if it is a dry run that removes listeners or backends.
+    pub ended_sessions: Option<SessionCount>,
+}
+
+/// Completes and validates a client's change. Also returns the cluster state that was used for the validation.
 async fn prepare_submitted(
     api: &Api,
-    caller: Caller,
-    submitted: SubmittedChange,
-) -> Result<(Arc<ClusterState>, ControlCommand), ApiError> {
-    let cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
+    caller: &Caller,
+    request: Result<Bytes, BytesRejection>,
+    dry_run: bool,
+) -> Result<(Arc<ClusterState>, Prepared), ApiError> {
+    let submitted = SubmittedChange::read(request)?;
+    let cluster = latest(api).await?;
     let change = submitted.complete(&cluster)?;
-    // If the revisions differ, this director may lag behind, so the leader decides.
+    // A change of an earlier revision is reported as a conflict.
     if change.expected_revision == cluster.revision {
         control::revisions::require_none_pending(&cluster)?;
     }
-    let command = prepare(api, caller, &cluster, change, Cause::Change).await?;
-    Ok((cluster, command))
+    let prepared = prepare(api, caller, &cluster, change, (Cause::Change, dry_run)).await?;
+    Ok((cluster, prepared))
 }
 
-/// Validates a change, and returns the command that makes it.
+fn bad_request(message: String) -> ApiError {
+    ApiError::new(ErrorCode::BadRequest, message, "nothing was changed")
+}
+
+/// Validates a note. Returns the revision's author and the operator's message.
+pub(super) async fn describe(
+    api: &Api,
+    caller: &Caller,
+    ChangeNote { message, sudo_user }: ChangeNote,
+) -> Result<(Author, Option<String>), ApiError> {
+    message.as_deref().map_or(Ok(()), check_message).map_err(bad_request)?;
+    Ok((caller.author(&api.node, sudo_user).await?, message))
+}
+
+/// Validates a change of the whole configuration.
 pub(super) async fn prepare(
     api: &Api,
-    caller: Caller,
+    caller: &Caller,
     cluster: &ClusterState,
     change: ConfigChange,
-    cause: Cause,
-) -> Result<ControlCommand, ApiError> {
-    let bad = |message| ApiError::new(ErrorCode::BadRequest, message, "nothing was changed");
-    let ChangeNote { message, sudo_user } = change.note.clone().unwrap_or_default();
-    message.as_deref().map_or(Ok(()), check_message).map_err(bad)?;
-    if let Some(within_ms) = change.confirm_within_ms {
+    (cause, dry_run): (Cause, bool),
+) -> Result<Prepared, ApiError> {
+    let ConfigChange { expected_revision: expected, spec, force, note, confirm_within_ms, .. } =
+        change;
+    let (author, message) = describe(api, caller, note.unwrap_or_default()).await?;
+    if let Some(within_ms) = confirm_within_ms {
         if !CONFIRM_WITHIN_MS.contains(&within_ms) {
-            return Err(bad(format!("`confirm_within_ms` must be in {CONFIRM_WITHIN_MS:?}")));
+            let message = format!("`confirm_within_ms` must be in {CONFIRM_WITHIN_MS:?}");
+            return Err(bad_request(message));
         }
         history::require_format(api, cluster, "--confirm-within")?;
     }
-    let author = caller.author(&api.node, sudo_user).await?;
-    validate_change(api, cluster, &change).await?;
-    let ConfigChange { expected_revision: expected, spec, force, confirm_within_ms, .. } = change;
-    if cluster.format < Format::SIXTH {
-        return Ok(ControlCommand::Configure { expected, spec: Box::new(spec), force });
-    }
+    changed_items::permit(caller, &cluster.spec, &spec)?;
+    let ended_sessions = validate_change(api, cluster, &spec, (force.is_some(), dry_run)).await?;
+    // The checks of rights and sessions hold only for this revision, so the command must not name a later one.
+    control::require_revision(cluster, expected)?;
     let message = message.unwrap_or_else(|| summarise(&cluster.spec, &spec));
     let new = NewRevision { expected, spec, cause, author, message, force, confirm_within_ms };
-    Ok(ControlCommand::Revision(RevisionCommand::Create(Box::new(new))))
+    Ok(Prepared { command: whole_command(cluster, new), ended_sessions })
 }
 
-async fn validate_change(
+/// The command that replaces the whole configuration in the cluster's format.
+pub(super) fn whole_command(cluster: &ClusterState, new: NewRevision) -> ControlCommand {
+    if cluster.format >= Format::SIXTH {
+        return ControlCommand::Revision(RevisionCommand::Create(Box::new(new)));
+    }
+    ControlCommand::Configure { expected: new.expected, spec: Box::new(new.spec), force: new.force }
+}
+
+/// Fails if there are errors.
+pub(super) fn require_valid(errors: &[SpecError]) -> Result<(), ApiError> {
+    if errors.is_empty() {
+        return Ok(());
+    }
+    let text: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    Err(ApiError::new(ErrorCode::Invalid, text.join("\n"), ""))
+}
+
+/// Validates a new configuration. Returns the sessions that a dry run would end.
+pub(super) async fn validate_change(
     api: &Api,
     cluster: &ClusterState,
-    change: &ConfigChange,
-) -> Result<(), ApiError> {
-    let errors = validate(&change.spec);
-    if !errors.is_empty() {
-        let text: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        return Err(ApiError::new(ErrorCode::Invalid, text.join("\n"), ""));
-    }
+    spec: &ClusterSpec,
+    (forced, dry_run): (bool, bool),
+) -> Result<Option<SessionCount>, ApiError> {
+    require_valid(&validate(spec))?;
     // A tunnel whose MTU is already too small must not block unrelated changes.
-    let mut mtu_problems = tunnel_mtu_problems(api, &change.spec);
+    let mut mtu_problems = tunnel_mtu_problems(api, spec);
     let before = tunnel_mtu_problems(api, &cluster.spec);
     mtu_problems.retain(|tunnel| !before.contains(tunnel));
     if !mtu_problems.is_empty() {
@@ -158,25 +219,42 @@ async fn validate_change(
     let on_lan = |spec| {
         api.lan.iter().flat_map(|lan| config_problems(lan, cluster, spec)).collect::<Vec<_>>()
     };
-    let mut lan_problems = on_lan(&change.spec);
+    let mut lan_problems = on_lan(spec);
     let before = on_lan(&cluster.spec);
     lan_problems.retain(|problem| !before.contains(problem));
     if !lan_problems.is_empty() {
         let message = lan_problems.join("; ");
         return Err(ApiError::new(ErrorCode::Invalid, message, "nothing was changed"));
     }
-    key_support::require(&api.node, cluster, &change.spec)?;
-    key_support::require_of_proxies(&api.proxies.reports, cluster, &change.spec)?;
-    let required = change.spec.required_format();
+    require_support(api, cluster, spec).await?;
+    let removed_items = removed(cluster, spec);
+    if removed_items.is_empty() || forced && !dry_run {
+        return Ok(None);
+    }
+    let hint = proxied_hint(cluster, &removed_items);
+    let live = gather::live(&api.sessions, removed_items).await;
+    if !forced && let Err(mut refusal) = require_no_sessions(&live) {
+        refusal.0.hint += hint;
+        refusal.0.message.extend(explanations(cluster, spec));
+        return Err(refusal);
+    }
+    Ok(dry_run.then_some(live))
+}
+
+/// Fails unless all directors and proxies support the items of `spec`, and the control group has a majority.
+pub(super) async fn require_support(
+    api: &Api,
+    cluster: &ClusterState,
+    spec: &ClusterSpec,
+) -> Result<(), ApiError> {
+    key_support::require(&api.node, cluster, spec)?;
+    key_support::require_of_proxies(&api.proxies.reports, cluster, spec)?;
+    let required = spec.required_format();
     if required > cluster.format {
         let waits_for = format::status(&api.node, &api.format_hold, cluster).waits_for;
         return Err(format_too_old_error(required, cluster.format, &waits_for));
     }
-    quorum::require(&api.node).await?;
-    if change.force.is_none() {
-        ensure_removed_items_unused(api, cluster, &change.spec).await?;
-    }
-    Ok(())
+    quorum::require(&api.node).await
 }
 
 /// The error for a configuration that needs a newer format than the cluster uses.
@@ -197,7 +275,11 @@ pub(super) fn format_too_old_error(
 
 /// Predicts the cluster's response to a command, by running the Raft leader's checks and then applying the command to a
 /// copy of the state.
-pub(super) fn dry_run(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiError> {
+pub(super) fn dry_run(
+    cluster: &ClusterState,
+    mut command: ControlCommand,
+) -> Result<u64, ApiError> {
+    control::edits::checks::stamp(cluster, &mut command);
     if let Some(refusal) = control::objection(cluster, &command) {
         return Err(refusal.into());
     }
@@ -273,24 +355,6 @@ fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> ResourceSet {
         }
     }
     removed_items
-}
-
-/// Refuses to remove a listener or backend that live sessions use.
-async fn ensure_removed_items_unused(
-    api: &Api,
-    cluster: &ClusterState,
-    spec: &ClusterSpec,
-) -> Result<(), ApiError> {
-    let removed_items = removed(cluster, spec);
-    if removed_items.is_empty() {
-        return Ok(());
-    }
-    let hint = proxied_hint(cluster, &removed_items);
-    require_no_sessions(&gather::live(&api.sessions, removed_items).await).map_err(|mut refusal| {
-        refusal.0.hint += hint;
-        refusal.0.message.extend(explanations(cluster, spec));
-        refusal
-    })
 }
 
 /// The addition to the refusal's hint if proxies serve one of the removed listeners.

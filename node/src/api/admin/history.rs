@@ -6,8 +6,8 @@ use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use holdfast_schema::admin::{
-    ChangeResponse, ConfigChange, ConfigDocument, ConfirmRequest, ErrorCode, RevisionList,
-    RollbackRequest,
+    ChangeResponse, ConfigChange, ConfigDocument, ConfirmRequest, EditResponse, ErrorCode,
+    RevisionList, RollbackRequest,
 };
 use holdfast_schema::cluster::{Cause, ClusterState, ControlCommand, RevisionCommand};
 use holdfast_schema::config::ClusterSpec;
@@ -92,7 +92,7 @@ pub async fn roll_back(
     State(api): State<Api>,
     caller: Caller,
     request: Result<Json<RollbackRequest>, JsonRejection>,
-) -> Result<Json<ChangeResponse>, ApiError> {
+) -> Result<Json<EditResponse>, ApiError> {
     let RollbackRequest { revision: to, expected_revision, dry_run, force, note } = body(request)?;
     let change = ConfigChange {
         expected_revision,
@@ -102,21 +102,24 @@ pub async fn roll_back(
         note: Some(note),
         confirm_within_ms: None,
     };
-    let cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
+    let cluster = config::latest(&api).await?;
     let submit = async {
-        let command =
-            config::prepare(&api, caller, &cluster, change, Cause::Rollback { to }).await?;
-        match dry_run {
-            true => config::dry_run(&api.node.store.with_current_subnets(&cluster), command),
-            false => into_revision(api.node.store.control(command, COMMAND_TIMEOUT).await?),
-        }
+        let purpose = (Cause::Rollback { to }, dry_run);
+        let prepared = config::prepare(&api, &caller, &cluster, change, purpose).await?;
+        let revision = match dry_run {
+            true => {
+                config::dry_run(&api.node.store.with_current_subnets(&cluster), prepared.command)
+            }
+            false => config::commit(&api, prepared.command).await,
+        };
+        revision.map(|revision| (revision, prepared.ended_sessions))
     };
-    let revision = submit.await.map_err(|error| explain_refusal(error, to))?;
+    let (revision, ended_sessions) = submit.await.map_err(|error| explain_refusal(error, to))?;
     let message = match dry_run {
         true => "the cluster would accept this rollback".to_owned(),
         false => format!("rolled back to revision {to} (revision {revision})"),
     };
-    Ok(Json(ChangeResponse { revision, message }))
+    Ok(Json(config::response(revision, message, ended_sessions)))
 }
 
 /// Rewords the refusal of a configuration that was valid when it was current.

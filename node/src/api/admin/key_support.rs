@@ -12,7 +12,7 @@ use crate::cluster::Node;
 use crate::cluster::format::unsupported_key;
 
 /// The key level of a member.
-pub(super) fn level(node: &Node, cluster: &ClusterState, member: &Member) -> u16 {
+fn level(node: &Node, cluster: &ClusterState, member: &Member) -> u16 {
     match node.summaries.get(member.id) {
         _ if node.me() == Some(member.id) => KEY_LEVEL,
         Some(summary) => summary.key_level.unwrap_or(summary.reads.0),

@@ -7,10 +7,11 @@
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
-use holdfast_schema::admin::{ConfigChange, ErrorCode};
+use holdfast_schema::admin::{ConfigChange, ErrorCode, ItemChange};
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::keys::{KEY_LEVEL, Key};
-use holdfast_schema::config::{GroupSpec, Keys, ListenerSpec, RuleSpec, Settings};
+use holdfast_schema::config::{BackendSpec, GroupSpec, Keys, ListenerSpec, RuleSpec, Settings};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::cluster::body;
@@ -72,6 +73,20 @@ impl Completer {
         Ok(())
     }
 
+    fn complete_listener(
+        &mut self,
+        listener: &mut ListenerSpec,
+        cluster: &ClusterState,
+        json: &Value,
+    ) -> Result<(), ApiError> {
+        // `cluster.listeners` lacks the keys that proxies apply.
+        let Some(current) = cluster.spec.listeners.iter().find(|l| l.name == listener.name) else {
+            return Ok(());
+        };
+        self.complete(listener, current, &[json]);
+        self.complete_rules(listener, current)
+    }
+
     fn complete_group(&mut self, group: &mut GroupSpec, cluster: &ClusterState, json: &Value) {
         let Some(current) = cluster.groups.get(&group.name) else { return };
         for (index, source) in group.discovery.iter_mut().enumerate() {
@@ -87,47 +102,109 @@ impl Completer {
         );
         for (index, backend) in group.backends.iter_mut().enumerate() {
             if let Some(current) = current.backends.get(&backend.name) {
-                let had_deadline = backend.drain_deadline_ms.is_some();
-                self.complete(backend, &current.spec, &[&json["backends"][index]]);
-                // An older client undrains a backend without removing the deadline.
-                if !backend.draining && !had_deadline {
-                    backend.drain_deadline_ms = None;
-                }
+                self.complete_backend(backend, &current.spec, &json["backends"][index]);
             }
         }
+    }
+
+    fn complete_backend(&mut self, backend: &mut BackendSpec, current: &BackendSpec, json: &Value) {
+        let had_deadline = backend.drain_deadline_ms.is_some();
+        self.complete(backend, current, &[json]);
+        // An older client undrains a backend without removing the deadline.
+        if !backend.draining && !had_deadline {
+            backend.drain_deadline_ms = None;
+        }
+    }
+}
+
+/// Returns the body of a request.
+pub fn read_bytes(request: Result<Bytes, BytesRejection>) -> Result<Bytes, ApiError> {
+    request.map_err(|rejection| ApiError::new(ErrorCode::BadRequest, rejection.body_text(), ""))
+}
+
+/// Parses a body again, to find the keys that are present. That is unnecessary if the client names its key level.
+fn present_keys(bytes: &[u8], key_level: Option<u16>) -> Result<Value, ApiError> {
+    if key_level.is_some() { Ok(Value::Null) } else { body(Json::from_bytes(bytes)) }
+}
+
+/// No packet has an IPv4-mapped source, so such a prefix is stored as the IPv4 prefix that it stands for.
+fn unmap_prefixes(listener: &mut ListenerSpec) {
+    for list in [&mut listener.options.allow, &mut listener.options.deny] {
+        *list = list.iter().map(|prefix| prefix.unmapped()).collect::<Vec<_>>().into();
+    }
+}
+
+/// A listener, group or backend as the client sent it.
+pub struct SubmittedItem<T> {
+    /// The parsed request.
+    pub change: ItemChange<T>,
+    json: Value,
+}
+
+impl<T: DeserializeOwned + Clone> SubmittedItem<T> {
+    /// Reads the body of a request.
+    pub fn read(request: Result<Bytes, BytesRejection>) -> Result<SubmittedItem<T>, ApiError> {
+        let bytes = read_bytes(request)?;
+        let change: ItemChange<T> = body(Json::from_bytes(&bytes))?;
+        Ok(SubmittedItem { json: present_keys(&bytes, change.key_level)?, change })
+    }
+
+    fn begin(&self) -> (Completer, T) {
+        let completer = Completer { client_level: self.change.key_level, any_omitted: false };
+        (completer, self.change.spec.clone())
+    }
+}
+
+impl SubmittedItem<ListenerSpec> {
+    /// Returns the listener, with omitted keys filled in from `cluster`.
+    pub fn complete(&self, cluster: &ClusterState) -> Result<ListenerSpec, ApiError> {
+        let (mut completer, mut listener) = self.begin();
+        unmap_prefixes(&mut listener);
+        completer.complete_listener(&mut listener, cluster, &self.json["spec"])?;
+        Ok(listener)
+    }
+}
+
+impl SubmittedItem<GroupSpec> {
+    /// Returns the group, with omitted keys filled in from `cluster`.
+    pub fn complete(&self, cluster: &ClusterState) -> GroupSpec {
+        let (mut completer, mut group) = self.begin();
+        if self.change.key_level < Some(KEY_LEVEL) {
+            completer.complete_group(&mut group, cluster, &self.json["spec"]);
+        }
+        group
+    }
+}
+
+impl SubmittedItem<BackendSpec> {
+    /// Returns the backend, with omitted keys filled in from `cluster`.
+    pub fn complete(&self, cluster: &ClusterState, group: &str) -> BackendSpec {
+        let (mut completer, mut backend) = self.begin();
+        if let Some(current) = cluster.backend_named(group, &backend.name) {
+            completer.complete_backend(&mut backend, &current.spec, &self.json["spec"]);
+        }
+        backend
     }
 }
 
 impl SubmittedChange {
     /// Reads the body of a request.
     pub fn read(request: Result<Bytes, BytesRejection>) -> Result<SubmittedChange, ApiError> {
-        let bad = |message| ApiError::new(ErrorCode::BadRequest, message, "");
-        let bytes = request.map_err(|rejection| bad(rejection.body_text()))?;
+        let bytes = read_bytes(request)?;
         let change: ConfigChange = body(Json::from_bytes(&bytes))?;
-        let json =
-            if change.key_level.is_some() { Value::Null } else { body(Json::from_bytes(&bytes))? };
-        Ok(SubmittedChange { change, json })
+        Ok(SubmittedChange { json: present_keys(&bytes, change.key_level)?, change })
     }
 
     /// Returns the change, with omitted keys filled in from `cluster`.
     pub fn complete(self, cluster: &ClusterState) -> Result<ConfigChange, ApiError> {
         let SubmittedChange { mut change, json } = self;
-        for options in change.spec.listeners.iter_mut().map(|listener| &mut listener.options) {
-            // No packet has an IPv4-mapped source, so such a prefix is stored as the IPv4 prefix that it stands for.
-            for list in [&mut options.allow, &mut options.deny] {
-                *list = list.iter().map(|prefix| prefix.unmapped()).collect::<Vec<_>>().into();
-            }
-        }
+        change.spec.listeners.iter_mut().for_each(unmap_prefixes);
         if change.key_level >= Some(KEY_LEVEL) {
             return Ok(change);
         }
         let mut completer = Completer { client_level: change.key_level, any_omitted: false };
         for (index, listener) in change.spec.listeners.iter_mut().enumerate() {
-            // `cluster.listeners` lacks the keys that proxies apply.
-            if let Some(current) = cluster.spec.listeners.iter().find(|l| l.name == listener.name) {
-                completer.complete(listener, current, &[&json["spec"]["listeners"][index]]);
-                completer.complete_rules(listener, current)?;
-            }
+            completer.complete_listener(listener, cluster, &json["spec"]["listeners"][index])?;
         }
         for (index, group) in change.spec.groups.iter_mut().enumerate() {
             completer.complete_group(group, cluster, &json["spec"]["groups"][index]);
@@ -236,6 +313,18 @@ mod tests {
             ListenerOptions::default(),
             "a new listener gets the default options"
         );
+    }
+
+    #[test]
+    fn single_listener_keeps_omitted_options() {
+        let cluster = cluster_with_options();
+        let submit = |key_level: Option<u16>| {
+            let body = json!({ "spec": first_release_listener(&cluster), "key_level": key_level });
+            let item = SubmittedItem::<ListenerSpec>::read(Ok(body.to_string().into())).unwrap();
+            item.complete(&cluster).unwrap()
+        };
+        assert_eq!(submit(None), cluster.spec.listeners[0]);
+        assert_eq!(submit(Some(KEY_LEVEL)).options, ListenerOptions::default());
     }
 
     #[test]

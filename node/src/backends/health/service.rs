@@ -18,6 +18,7 @@ use super::aggregate::{Aggregator, HealthReport, HealthVersion};
 use super::repeats::LastReceived;
 use super::runner::Runner;
 use super::selection::select;
+use super::target::have_same_targets;
 use super::timers::Timers;
 use crate::backends::proxy_reports::Registry;
 use crate::cluster::{Node, broadcast};
@@ -235,8 +236,11 @@ impl Health {
         loop {
             let mut pause = None;
             if let Some(state) = self.node.cluster() {
-                if configured.replace(state.clone()).is_none_or(|old| !Arc::ptr_eq(&old, &state)) {
-                    self.runner.configure(&state);
+                let old = configured.replace(state.clone());
+                if old.as_ref().is_none_or(|old| !Arc::ptr_eq(old, &state)) {
+                    if old.is_none_or(|old| !have_same_targets(&old, &state)) {
+                        self.runner.configure(&state);
+                    }
                     self.aggregator.lock().invalidate();
                     self.last_reports.lock().retain(|id| state.members.contains_key(&id));
                     self.last_versions.lock().retain(|id| state.members.contains_key(&id));

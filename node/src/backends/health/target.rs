@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_schema::cluster::{ClusterState, Group};
+use holdfast_schema::cluster::{BackendId, ClusterState, Group};
 use holdfast_schema::config::{
-    BackendSpec, CheckProxyHeader, CheckType, HealthSpec, ListenerSpec, implied_check_port,
+    BackendSpec, CheckProxyHeader, CheckType, Fields, HealthSpec, ListenerSpec, implied_check_port,
 };
 use holdfast_schema::flow::Protocol;
 
@@ -63,6 +63,20 @@ impl Target {
         let host = self.health.check.host.clone();
         host.unwrap_or_else(|| SocketAddr::new(self.backend.ip(), port).to_string())
     }
+}
+
+/// Whether two states have the same backends with the same checks. The comparison is much faster than deriving the
+/// targets, and most changes, such as weights and drains, affect no check.
+pub fn have_same_targets(old: &ClusterState, new: &ClusterState) -> bool {
+    fn backends(group: &Group) -> impl Iterator<Item = (BackendId, SocketAddr, &Fields)> {
+        group.backends.values().map(|b| (b.id, b.spec.address, &b.spec.health))
+    }
+    let is_same = |(old, new): (&Group, &Group)| {
+        old.id == new.id && old.spec.health == new.spec.health && backends(old).eq(backends(new))
+    };
+    old.spec.listeners == new.spec.listeners
+        && old.groups.len() == new.groups.len()
+        && old.groups.values().zip(new.groups.values()).all(is_same)
 }
 
 /// A cluster's listeners, indexed so that deriving all targets takes linear time.
@@ -181,6 +195,22 @@ mod tests {
     use super::HeaderPolicy::{Always, Expected, Never};
     use super::*;
     use crate::cluster::fixture::cluster;
+
+    #[test]
+    fn weight_and_drain_leave_targets_unchanged() {
+        let old = crate::cluster::fixture::with_proxies();
+        let is_same = |change: fn(&mut BackendSpec)| {
+            let mut new = old.clone();
+            let mut backends = new.groups.values_mut().flat_map(|g| g.backends.values_mut());
+            change(&mut backends.next().unwrap().spec);
+            have_same_targets(&old, &new)
+        };
+        assert!(is_same(|backend| (backend.weight, backend.draining) = (1, true)));
+        assert!(!is_same(|backend| backend.address.set_port(1)));
+        assert!(!is_same(|backend| {
+            backend.health.insert("rise".into(), holdfast_schema::config::Value::Number(9));
+        }));
+    }
 
     /// The target of a backend with the keys `backend`, in a group with an HTTP check and with these listeners.
     fn target(listeners: &[&str], backend: &str) -> Option<Target> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::{ChangeNote, SessionCount};
@@ -51,7 +52,7 @@ pub struct ItemChange<T> {
 }
 
 /// The settings of a backend that a deployment changes. Absent settings keep their values.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackendAdjustment {
     /// The backend's weight.
@@ -89,4 +90,7 @@ pub struct EditResponse {
     /// it needs `force` if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_sessions: Option<SessionCount>,
+    /// Warnings about settings that the change of a single item introduces, and that are probably unintended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }

@@ -12,6 +12,8 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::config::ClusterSpec;
+use crate::format::Format;
+use crate::layout;
 
 /// The stored certificates. They change independently of the configuration's revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
@@ -112,7 +114,7 @@ pub struct AcmeSettings {
     pub directory_ca: Option<String>,
     /// The email address of the account.
     pub contact: Option<String>,
-    /// The settings of the DNS-01 challenge. Without them, HTTP-01 is used.
+    /// The settings of the DNS-01 challenge. They need format 7. Without them, HTTP-01 is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<DnsSettings<Sealed>>,
 }
@@ -122,7 +124,7 @@ pub const DNS_KEY_LEVEL: u16 = 6;
 
 /// How the TXT records of the DNS-01 challenge are published. Exactly one of `key` and `program` is set. `K` is the
 /// form of the key file, which is plain in a request and sealed in the state.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct DnsSettings<K> {
     /// The name server that is queried first, and that receives the updates if `key` is set.
     pub server: Option<SocketAddr>,
@@ -134,33 +136,22 @@ pub struct DnsSettings<K> {
     pub wait_ms: Option<u32>,
 }
 
-/// Begins a line before the PEM text of `directory_ca` that holds the [`DnsSettings`] as JSON. Releases without DNS-01
-/// can thus read the state, and they store that field unchanged and never show it.
-const DNS_MARKER: &str = "dns-01 ";
-
 impl Encode for AcmeSettings {
     fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
-        let mut text = self.directory_ca.clone();
-        if let Some(dns) = &self.dns {
-            let json =
-                serde_json::to_string(dns).map_err(|e| EncodeError::OtherString(e.to_string()))?;
-            text = Some(format!("{DNS_MARKER}{json}\n{}", text.unwrap_or_default()));
-        }
-        (&self.hosts, &self.directory, text, &self.contact).encode(to)
+        let layout = if self.dns.is_some() { Format::SEVENTH } else { Format::FIRST };
+        layout::write_marker(layout, to)?;
+        (&self.hosts, &self.directory, &self.directory_ca, &self.contact).encode(to)?;
+        self.dns.as_ref().map_or(Ok(()), |dns| dns.encode(to))
     }
 }
 
 impl<Context> Decode<Context> for AcmeSettings {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (hosts, directory, directory_ca, contact) = Decode::decode(from)?;
-        let mut settings = AcmeSettings { hosts, directory, directory_ca, contact, dns: None };
-        let marked = settings.directory_ca.as_ref().and_then(|text| text.strip_prefix(DNS_MARKER));
-        if let Some((json, pem)) = marked.and_then(|text| text.split_once('\n')) {
-            settings.dns =
-                serde_json::from_str(json).map_err(|e| DecodeError::OtherString(e.to_string()))?;
-            settings.directory_ca = (!pem.is_empty()).then(|| pem.to_owned());
-        }
-        Ok(settings)
+        let (layout, count) = layout::read_marker(Format::SEVENTH, "an ACME certificate", from)?;
+        let hosts = (0..count).map(|_| String::decode(from)).collect::<Result<_, _>>()?;
+        let (directory, directory_ca, contact) = Decode::decode(from)?;
+        let dns = (layout == Format::SEVENTH).then(|| Decode::decode(from)).transpose()?;
+        Ok(AcmeSettings { hosts, directory, directory_ca, contact, dns })
     }
 }
 
@@ -277,7 +268,22 @@ pub enum AcmeStep {
     },
 }
 
+impl CertificateChange {
+    /// The oldest format that can encode this change.
+    pub fn layout(&self) -> Format {
+        use CertificateChange::{Add, Replace};
+        match self {
+            Add { content, .. } | Replace { content, .. } if content.uses_dns() => Format::SEVENTH,
+            _ => Format::FIFTH,
+        }
+    }
+}
+
 impl CertificateContent {
+    fn uses_dns(&self) -> bool {
+        self.acme().is_some_and(|acme| acme.settings.dns.is_some())
+    }
+
     /// Whether this is a CA and not a server certificate.
     pub fn is_authority(&self) -> bool {
         matches!(self, CertificateContent::Authority(_))
@@ -315,6 +321,11 @@ impl CertificateContent {
 }
 
 impl Certificates {
+    /// Whether a certificate is obtained with the DNS-01 challenge.
+    pub fn uses_dns(&self) -> bool {
+        self.items.values().any(|item| item.content.uses_dns())
+    }
+
     /// The storage keys that the secrets are sealed with, in ascending order.
     pub fn storage_keys(&self) -> Vec<StorageKeyId> {
         let contents = || self.items.values().map(|item| &item.content);
@@ -371,31 +382,4 @@ pub fn certificate_uses(spec: &ClusterSpec) -> Vec<CertificateUse<'_>> {
         }
     }
     uses
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn convert<T: Decode<()>>(value: &impl Encode) -> T {
-        let config = bincode::config::standard();
-        let bytes = bincode::encode_to_vec(value, config).unwrap();
-        let (decoded, length) = bincode::decode_from_slice(&bytes, config).unwrap();
-        assert_eq!(length, bytes.len());
-        decoded
-    }
-
-    #[test]
-    fn dns_settings_survive_an_earlier_release() {
-        for directory_ca in [None, Some("first\nsecond\n".to_owned())] {
-            let key =
-                Some(Sealed { key: StorageKeyId(u64::MAX), nonce: [1; 12], ciphertext: vec![2] });
-            let server = "[2001:db8::1]:53".parse().ok();
-            let dns = Some(DnsSettings { server, key, program: None, wait_ms: Some(1) });
-            let (hosts, directory) = (vec!["*.a.test".into()], "url".into());
-            let settings = AcmeSettings { hosts, directory, directory_ca, contact: None, dns };
-            let earlier: (Vec<String>, String, Option<String>, Option<String>) = convert(&settings);
-            assert_eq!(convert::<AcmeSettings>(&earlier), settings);
-        }
-    }
 }

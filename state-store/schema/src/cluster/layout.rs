@@ -15,7 +15,7 @@ use crate::layout;
 impl ClusterState {
     /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
-        if !self.access.is_empty() {
+        if !self.access.is_empty() || self.certificates.uses_dns() {
             return Format::SEVENTH;
         }
         if self.pending.is_some() {
@@ -77,7 +77,8 @@ bincode::impl_borrow_decode!(ClusterState);
 
 impl<Context> Decode<Context> for ClusterState {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (layout, cluster_id) = layout::read_header(Format::SEVENTH, "the cluster's state", from)?;
+        let (layout, cluster_id) =
+            layout::read_header(Format::SEVENTH, "the cluster's state", from)?;
         let mut cluster = ClusterState {
             cluster_id,
             bucket_key: Decode::decode(from)?,

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::DirectorId;
+use super::{DirectorId, NewEdit};
 use crate::config::ClusterSpec;
 
 /// The maximum length of a revision's message, in characters.
@@ -156,6 +156,8 @@ pub enum RevisionCommand {
         /// The reason why the automatic rollback was refused.
         failure: Option<String>,
     },
+    /// Change one item of the configuration. This command was added in format 7.
+    Edit(Box<NewEdit>),
 }
 
 #[cfg(test)]

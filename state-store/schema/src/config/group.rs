@@ -105,6 +105,20 @@ impl GroupSpec {
         GroupSpec { name: name.into(), ..Default::default() }
     }
 
+    /// A copy of the group without its declared backends.
+    pub fn without_backends(&self) -> GroupSpec {
+        GroupSpec {
+            name: self.name.clone(),
+            health: self.health.clone(),
+            backends: Vec::new(),
+            discovery: self.discovery.clone(),
+            backend_ca: self.backend_ca.clone(),
+            backend_server_name: self.backend_server_name.clone(),
+            unknown: self.unknown.clone(),
+            ..*self
+        }
+    }
+
     /// Whether proxies use the request's host as the server name in TLS handshakes with the backends.
     pub fn sends_host_as_server_name(&self) -> bool {
         let wanted =

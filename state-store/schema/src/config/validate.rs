@@ -442,9 +442,11 @@ impl Validator<'_> {
                     self.add(location("address"), message, "use one backend with a larger weight");
                 }
                 self.check_backend_address(location("address"), &full_name, backend.address, &vips);
-                let subject = format!("the weight of backend \"{full_name}\"");
                 let weight = u32::from(backend.weight);
-                self.number(location("weight"), subject, weight, &limits::WEIGHT);
+                if !limits::WEIGHT.contains(&weight) {
+                    let subject = format!("the weight of backend \"{full_name}\"");
+                    self.number(location("weight"), subject, weight, &limits::WEIGHT);
+                }
             }
         }
     }

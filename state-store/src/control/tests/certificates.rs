@@ -184,3 +184,17 @@ fn number_and_size_of_certificates_are_bounded() {
     assert!(add(&mut cluster, "b", uploaded(1)).unwrap_err().message.contains("at most 500"));
     replace(&mut cluster, "last", uploaded(2)).unwrap();
 }
+
+#[test]
+fn dns_settings_need_format_7() {
+    use holdfast_schema::format::Format;
+
+    let content = crate::codec::frames::values::certificates::acme_with_dns();
+    let add = CertificateChange::Add { name: "site".into(), content };
+    let (mut cluster, add) = (Cluster::new(), ControlCommand::Certificates(Box::new(add)));
+    cluster.record.cluster.format = Format::SIXTH;
+    cluster.expect_refused(RefusalCode::Precondition, add.clone());
+    cluster.record.cluster.format = Format::SEVENTH;
+    cluster.expect_done(add);
+    assert_eq!(cluster.record.cluster.layout(), Format::SEVENTH);
+}

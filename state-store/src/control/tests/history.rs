@@ -202,7 +202,7 @@ fn revision_command(rng: &mut SplitMix64, cluster: &ClusterState) -> RevisionCom
     }
 }
 
-fn source_update(rng: &mut SplitMix64) -> SourceUpdate {
+pub(super) fn source_update(rng: &mut SplitMix64) -> SourceUpdate {
     let mut state = SourceState::default();
     for _ in 0..rng.below(5) {
         let (weight, backup, vanished) =
@@ -306,6 +306,13 @@ fn draw(name: &str, rng: &mut SplitMix64, cluster: &ClusterState) -> ControlComm
         "ReplaceAuthority" => {
             ControlCommand::ReplaceAuthority { certificate: format!("c{n}"), key: format!("k{n}") }
         }
+        "Revision" if cluster.format >= Format::SEVENTH && rng.once_in(2) => {
+            let validated = cluster.revision - u64::from(rng.once_in(10));
+            super::edits::command(super::edits::draw(rng), None, Some(validated))
+        }
+        "Access" => {
+            ControlCommand::Access(rng.pick(&Samples(cluster.format.0).access_commands()).1)
+        }
         "Revision" => ControlCommand::Revision(revision_command(rng, cluster)),
         "Proxy" => ControlCommand::Proxy(proxy_command(rng)),
         "Certificates" => {
@@ -361,7 +368,8 @@ fn commands_have_same_effect_in_every_release() {
             }
             let outcome = without_text(applied.outcome);
             sum.add(&codec::encode(&Response::Outcome(outcome)));
-            if format >= Format::FIFTH.0 && name == "Configure" {
+            let may_be_edit = format >= Format::SEVENTH.0 && name == "Revision";
+            if format >= Format::FIFTH.0 && name == "Configure" || may_be_edit {
                 // The final state alone might contain no lowered listener.
                 let derived = (&record.cluster.listeners, &record.cluster.groups);
                 sum.add(&bincode::encode_to_vec(derived, bincode::config::standard()).unwrap());

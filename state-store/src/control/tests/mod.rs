@@ -3,6 +3,7 @@
 mod certificates;
 mod config;
 mod discovery;
+pub(crate) mod edits;
 mod format;
 mod history;
 mod lan;

@@ -54,6 +54,13 @@ fn acme() -> CertificateContent {
     }))
 }
 
+pub(crate) fn acme_with_dns() -> CertificateContent {
+    let (server, key, program) = (Some(super::socket(1)), Some(sealed(200)), Some("hook".into()));
+    let dns = Some(DnsSettings { server, key, program, wait_ms: Some(201) });
+    let settings = AcmeSettings { dns, ..settings() };
+    CertificateContent::Acme(Box::new(AcmeCertificate::requested(settings)))
+}
+
 impl Samples {
     pub(super) fn certificates(&self) -> Certificates {
         if self.0 < 5 {
@@ -61,10 +68,11 @@ impl Samples {
         }
         let contents =
             [("c1", CertificateContent::Uploaded(keyed(130))), ("c2", authority()), ("c3", acme())];
+        let contents = contents.into_iter().chain((self.0 >= 7).then(|| ("c4", acme_with_dns())));
         let item = |content| Certificate { configured: 105, changed: 106, content };
         Certificates {
             version: 107,
-            items: contents.map(|(name, content)| (name.into(), item(content))).into(),
+            items: contents.map(|(name, content)| (name.into(), item(content))).collect(),
             accounts: [("account".into(), sealed(140))].into(),
             proxy_secret: Some(sealed(150)),
         }
@@ -81,7 +89,7 @@ impl Samples {
         let failed = AcmeStep::Failed { error: "error".into(), retry_at_s: 108 };
         let issued = AcmeStep::Issued { issued: keyed(160), renew_at_s: 109 };
         let content = CertificateContent::Uploaded(keyed(170));
-        vec![
+        let mut changes = vec![
             ("AddCertificate", Add { name: name(), content }),
             ("ReplaceCertificate", Replace { name: name(), content: acme() }),
             ("AcmeRegistered", progress(2, AcmeStep::Registered(sealed(180)))),
@@ -90,6 +98,9 @@ impl Samples {
             ("AcmeIssued", progress(5, issued)),
             ("RemoveCertificate", Remove { name: name() }),
             ("SetProxySecret", SetProxySecret { replaces: None, secret: sealed(190) }),
-        ]
+        ];
+        let with_dns = Add { name: "c4".into(), content: acme_with_dns() };
+        changes.extend((self.0 >= 7).then_some(("AddDnsCertificate", with_dns)));
+        changes
     }
 }

@@ -250,6 +250,7 @@ impl Samples {
             proxies: self.proxies(),
             certificates: self.certificates(),
             pending: self.pending(),
+            access: self.access(),
         }
     }
 

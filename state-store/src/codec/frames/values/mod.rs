@@ -57,6 +57,7 @@ fn socket(n: u8) -> SocketAddr {
     }
 }
 
+mod access;
 pub(crate) mod certificates;
 mod cluster;
 mod revisions;
@@ -288,6 +289,16 @@ impl Samples {
             let proposal = self.proposal(ControlCommand::Revision(command));
             entries.push((name, ControlEntry::Command(Box::new(proposal))));
         }
+        for (name, edit) in self.edits() {
+            let proposal = self.proposal(ControlCommand::Revision(self.edit_command(edit)));
+            entries.push((name, ControlEntry::Command(Box::new(proposal))));
+        }
+        for (name, (_, command)) in
+            ["AddToken", "RemoveToken"].into_iter().zip(self.access_commands())
+        {
+            let proposal = self.proposal(ControlCommand::Access(command));
+            entries.push((name, ControlEntry::Command(Box::new(proposal))));
+        }
         entries
     }
 
@@ -356,6 +367,7 @@ impl Samples {
             6 ControlCommand::Revision(_) => {
                 ControlCommand::Revision(RevisionCommand::Countdown { revision: 21, remaining_ms: 22, failure: None })
             },
+            7 ControlCommand::Access(_) => ControlCommand::Access(AccessCommand::Remove { name: "t9".into() }),
         })
     }
 

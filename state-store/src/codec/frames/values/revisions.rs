@@ -1,5 +1,6 @@
 //! Builds the sample values for the configuration's history.
 
+use holdfast_schema::admin::BackendAdjustment;
 use holdfast_schema::cluster::*;
 
 use super::{Samples, name};
@@ -48,6 +49,39 @@ impl Samples {
             },
             6 RevisionCommand::Countdown { .. } => {
                 RevisionCommand::Countdown { revision: 17, remaining_ms: 18, failure: Some("cause".into()) }
+            },
+            7 RevisionCommand::Edit(_) => self.edit_command(Edit::RemoveGroup { name: "g9".into() }),
+        })
+    }
+
+    pub(super) fn edit_command(&self, edit: Edit) -> RevisionCommand {
+        RevisionCommand::Edit(Box::new(NewEdit {
+            edit,
+            basis: Some([23; 16]),
+            validated: Some(24),
+            author: self.author(25),
+            message: "message".into(),
+            force: Some("why".into()),
+        }))
+    }
+
+    pub(super) fn edits(&self) -> Vec<(&'static str, Edit)> {
+        let (spec, group) = (self.spec(), || "g0".to_owned());
+        let backend = Box::new(spec.groups[0].backends[0].clone());
+        let change = BackendAdjustment {
+            weight: Some(26),
+            draining: Some(true),
+            drain_deadline_ms: Some(27),
+        };
+        each!(self.0, Edit {
+            7 Edit::PutListener(_) => Edit::PutListener(Box::new(spec.listeners[0].clone())),
+            7 Edit::RemoveListener { .. } => Edit::RemoveListener { name: "l0".into() },
+            7 Edit::PutGroup(_) => Edit::PutGroup(Box::new(spec.groups[0].clone())),
+            7 Edit::RemoveGroup { .. } => Edit::RemoveGroup { name: group() },
+            7 Edit::PutBackend { .. } => Edit::PutBackend { group: group(), backend },
+            7 Edit::RemoveBackend { .. } => Edit::RemoveBackend { group: group(), name: "b0".into() },
+            7 Edit::AdjustBackends { .. } => {
+                Edit::AdjustBackends { group: group(), backends: [("b0".into(), change)].into() }
             },
         })
     }

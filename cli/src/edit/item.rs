@@ -1,0 +1,262 @@
+//! Changes one listener, group or backend through the admin API's routes for single items.
+//!
+//! A command expresses its change as a function of a configuration. That function normally runs on an excerpt that holds
+//! only the item. It runs on the whole configuration to explain a refusal, and with a director that lacks these routes.
+
+use std::fmt::Write;
+
+use holdfast_schema::admin::{
+    BackendAdjustment, BackendAdjustments, ChangeResponse, EditOptions, EditResponse, ItemChange,
+    ItemDocument,
+};
+use holdfast_schema::config::keys::KEY_LEVEL;
+use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec};
+use hyper::Method;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::{Change, Committed, MAX_ATTEMPTS, Options, changed_spec, commit_whole, pause};
+use crate::args::BackendId;
+use crate::client::{Client, Response};
+use crate::coverage;
+use crate::failure::Failure;
+use crate::output::Output;
+
+/// The key level of the first release that has the routes for single items.
+const FIRST_KEY_LEVEL: u16 = 6;
+
+/// The item that a command changes.
+#[derive(Clone, Copy)]
+pub enum Item<'a> {
+    /// A listener.
+    Listener(&'a str),
+    /// A group with its backends and discovery sources.
+    Group(&'a str),
+    /// A backend. With `needs_group`, the excerpt also has the settings of its group.
+    Backend { id: &'a BackendId, needs_group: bool },
+}
+
+/// A configuration that holds only one item, if that item exists.
+struct Excerpt {
+    spec: ClusterSpec,
+    /// The item's version, which is empty if the item does not exist.
+    version: String,
+    revision: u64,
+    key_level: u16,
+}
+
+/// Percent-encodes a segment of a path. The name of a discovered backend contains an address.
+fn segment(name: &str) -> String {
+    name.bytes().fold(String::new(), |mut text, byte| {
+        match byte.is_ascii_alphanumeric() || b"-._@:".contains(&byte) {
+            true => text.push(byte.into()),
+            false => _ = write!(text, "%{byte:02X}"),
+        }
+        text
+    })
+}
+
+/// Whether a failure reports a missing item, and not a missing route.
+fn lacks_item(failure: &Failure) -> bool {
+    failure.code() == "not-found" && failure.message().starts_with("there is no ")
+}
+
+fn lacks_route(failure: &Failure) -> bool {
+    matches!(failure.code(), "not-found" | "unsupported") && !lacks_item(failure)
+}
+
+impl Excerpt {
+    /// Fetches an item, and records its version.
+    async fn fetch<T: DeserializeOwned>(
+        &mut self,
+        client: &Client,
+        item: Item<'_>,
+    ) -> Result<Option<T>, Failure> {
+        match client.get_parsed::<ItemDocument<T>>(&item.path()).await {
+            Ok(ItemDocument { revision, version, spec, key_level }) => {
+                (self.revision, self.version, self.key_level) = (revision, version, key_level);
+                Ok(Some(spec))
+            }
+            Err(failure) if lacks_item(&failure) => {
+                self.version.clear();
+                Ok(None)
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    async fn of(client: &Client, item: Item<'_>) -> Result<Excerpt, Failure> {
+        let (spec, version) = Default::default();
+        let mut excerpt = Excerpt { spec, version, revision: 0, key_level: FIRST_KEY_LEVEL };
+        match item {
+            Item::Listener(_) => {
+                excerpt.spec.listeners = Vec::from_iter(excerpt.fetch(client, item).await?);
+            }
+            Item::Group(_) => {
+                excerpt.spec.groups = Vec::from_iter(excerpt.fetch(client, item).await?);
+            }
+            Item::Backend { id, needs_group } => {
+                let group = match needs_group {
+                    true => excerpt.fetch(client, Item::Group(&id.group)).await?,
+                    false => Some(GroupSpec::new(&id.group)),
+                };
+                let backends = Vec::from_iter(excerpt.fetch(client, item).await?);
+                excerpt.spec.groups.extend(group.map(|group| GroupSpec { backends, ..group }));
+            }
+        }
+        Ok(excerpt)
+    }
+}
+
+impl Item<'_> {
+    fn path(self) -> String {
+        match self {
+            Item::Listener(name) => format!("/v1/listeners/{}", segment(name)),
+            Item::Group(name) => format!("/v1/groups/{}", segment(name)),
+            Item::Backend { id, .. } => {
+                format!("{}/backends/{}", Item::Group(&id.group).path(), segment(&id.name))
+            }
+        }
+    }
+
+    /// The item in a changed excerpt, unless the change has removed it.
+    fn within(self, spec: &ClusterSpec) -> Option<Value> {
+        match self {
+            Item::Listener(_) => spec.listeners.first().map(|listener| json!(listener)),
+            Item::Group(_) => spec.groups.first().map(|group| json!(group)),
+            Item::Backend { .. } => spec.groups.first()?.backends.first().map(|b| json!(b)),
+        }
+    }
+}
+
+/// Makes changes of single items for one command.
+pub struct Editor<'c> {
+    client: &'c Client,
+    output: Output,
+    options: Options,
+}
+
+impl<'c> Editor<'c> {
+    /// Creates an editor that prints notes to `output`.
+    pub fn new(client: &'c Client, output: Output, options: Options) -> Editor<'c> {
+        Editor { client, output, options }
+    }
+
+    /// Applies `change` to an item, and prints `message` as the command's result. After a concurrent change of that item,
+    /// `change` is applied again.
+    pub async fn edit(
+        &self,
+        item: Item<'_>,
+        message: &str,
+        change: impl Change,
+    ) -> Result<(), Failure> {
+        let mut attempt = 1;
+        let committed = loop {
+            match self.try_edit(item, &change).await {
+                Ok(committed) => break committed,
+                Err(failure) if failure.code() == "revision-conflict" && attempt < MAX_ATTEMPTS => {
+                    pause(attempt).await;
+                    attempt += 1;
+                }
+                Err(failure) => break self.recover(failure, &change).await?,
+            }
+        };
+        committed.print(self.output, message)
+    }
+
+    async fn try_edit(&self, item: Item<'_>, change: &impl Change) -> Result<Committed, Failure> {
+        let old = Excerpt::of(self.client, item).await?;
+        let mut new = old.spec.clone();
+        change(&mut new)?;
+        if new == old.spec {
+            return Ok(Committed::Unchanged(old.revision));
+        }
+        // The director would ignore a key that it does not support. The whole configuration names its key level.
+        if !new.keys_above(old.key_level).is_empty() {
+            return commit_whole(self.client, self.output, &self.options, change).await;
+        }
+        let uncovered = coverage::notes(self.client, &old.spec, &new, false).await;
+        let (path, options) = (item.path(), self.request_options(Some(old.version)));
+        let committed = match item.within(&new) {
+            Some(spec) => {
+                let request = ItemChange { spec, key_level: Some(KEY_LEVEL), options };
+                self.send(Method::PUT, &path, &request).await?
+            }
+            None => self.send(Method::DELETE, &path, &options).await?,
+        };
+        coverage::print(self.output, &uncovered);
+        Ok(committed)
+    }
+
+    /// Drains, undrains or weights a backend, which is all that a deployer may do. A drain without a deadline keeps the
+    /// deadline of a running drain. `change` must have the same effect on a configuration.
+    pub async fn adjust(
+        &self,
+        id: &BackendId,
+        mut adjustment: BackendAdjustment,
+        change: impl Change,
+    ) -> Result<Committed, Failure> {
+        let adjusted = async {
+            if adjustment.draining == Some(true) && adjustment.drain_deadline_ms.is_none() {
+                let path = Item::Backend { id, needs_group: false }.path();
+                let current: ItemDocument<BackendSpec> = self.client.get_parsed(&path).await?;
+                adjustment.drain_deadline_ms = current.spec.drain_deadline_ms;
+            }
+            let backends = [(id.name.clone(), adjustment)].into();
+            let request = BackendAdjustments { backends, options: self.request_options(None) };
+            let path = format!("{}/backends", Item::Group(&id.group).path());
+            self.send(Method::PATCH, &path, &request).await
+        };
+        match adjusted.await {
+            Ok(committed) => Ok(committed),
+            Err(failure) => self.recover(failure, &change).await,
+        }
+    }
+
+    fn request_options(&self, expected_version: Option<String>) -> EditOptions {
+        let (force, note) = (self.options.force.clone(), self.options.note());
+        EditOptions { expected_version, dry_run: false, force, note }
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        request: &impl Serialize,
+    ) -> Result<Committed, Failure> {
+        let Response { json, value } = self.client.send(method, path, request).await?;
+        let EditResponse { revision, message, unchanged, notes, .. } = value;
+        coverage::print(self.output, &notes);
+        Ok(match unchanged {
+            true => Committed::Unchanged(revision),
+            false => {
+                Committed::Changed(Response { json, value: ChangeResponse { revision, message } })
+            }
+        })
+    }
+
+    /// Makes the change through the whole configuration if the director lacks the route. Otherwise returns the failure,
+    /// with the suggestions and hints that only the whole configuration yields.
+    async fn recover(&self, failure: Failure, change: &impl Change) -> Result<Committed, Failure> {
+        if lacks_route(&failure) {
+            return commit_whole(self.client, self.output, &self.options, change).await;
+        }
+        if matches!(failure.code(), "not-found" | "invalid")
+            && let Ok(current) = super::current(self.client).await
+        {
+            changed_spec(&current.value.spec, change)?;
+        }
+        Err(failure)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn discovered_name_is_one_path_segment() {
+        assert_eq!(segment("app@[2001:db8::1]:80/?"), "app@%5B2001:db8::1%5D:80%2F%3F");
+    }
+}

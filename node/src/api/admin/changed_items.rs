@@ -1,0 +1,71 @@
+//! Checks the listeners and groups that a change creates or alters against the caller's rights.
+
+use std::collections::HashMap;
+
+use holdfast_schema::admin::ErrorCode;
+use holdfast_schema::config::ClusterSpec;
+use holdfast_schema::redact::REDACTED;
+use serde::Serialize;
+
+use super::caller::Caller;
+use super::error::ApiError;
+
+/// Fails if the caller may not make one of the changes, or if a change writes a redacted value back.
+pub fn permit(caller: &Caller, old: &ClusterSpec, new: &ClusterSpec) -> Result<(), ApiError> {
+    for (old, new) in changed(&old.listeners, &new.listeners, |listener| &listener.name) {
+        refuse_redacted("listener", &new.name, old, new)?;
+    }
+    for (old, new) in changed(&old.groups, &new.groups, |group| &group.name) {
+        refuse_redacted("group", &new.name, old, new)?;
+        caller.permit_group(old, new)?;
+    }
+    Ok(())
+}
+
+/// The items of `new` that are not in `old`, each with the old item of the same name.
+pub fn changed<'s, T: PartialEq>(
+    old: &'s [T],
+    new: &'s [T],
+    name: fn(&T) -> &String,
+) -> impl Iterator<Item = (Option<&'s T>, &'s T)> {
+    let old: HashMap<&String, &T> = old.iter().map(|item| (name(item), item)).collect();
+    let pairs = new.iter().map(move |item| (old.get(name(item)).copied(), item));
+    pairs.filter(|(old, new)| *old != Some(*new))
+}
+
+fn refuse_redacted<T: Serialize>(
+    kind: &str,
+    name: &str,
+    old: Option<&T>,
+    new: &T,
+) -> Result<(), ApiError> {
+    let count =
+        |item: &T| serde_json::to_string(item).unwrap_or_default().matches(REDACTED).count();
+    let found = count(new);
+    if found == 0 || old.is_some_and(|old| count(old) >= found) {
+        return Ok(());
+    }
+    let message = format!(
+        "{kind} \"{}\" contains `{REDACTED}`: the configuration was read with a role that hides secrets",
+        name.escape_debug()
+    );
+    let hint =
+        "read it with the role `editor` or `admin`, and repeat your change; nothing was changed";
+    Err(ApiError::new(ErrorCode::Invalid, message, hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::config::GroupSpec;
+
+    use super::*;
+
+    #[test]
+    fn only_a_new_redacted_value_is_refused() {
+        let (plain, mut redacted) = (GroupSpec::new("g"), GroupSpec::new("g"));
+        redacted.health.check.path = format!("/?{REDACTED}");
+        let refuses = |old, new| refuse_redacted("group", "g", old, new).is_err();
+        assert!(refuses(Some(&plain), &redacted) && refuses(None, &redacted));
+        assert!(!refuses(Some(&redacted), &redacted) && !refuses(Some(&redacted), &plain));
+    }
+}

@@ -1,0 +1,86 @@
+//! Defines the changes of a single listener, group or backend.
+
+use std::collections::BTreeMap;
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use super::{Author, Backend, ClusterState, Group};
+use crate::admin::BackendAdjustment;
+use crate::config::{BackendSpec, GroupSpec, ListenerSpec};
+
+/// A change of one item of the configuration. A new item is appended to its list, and a replaced item keeps its place.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+pub enum Edit {
+    /// Create or replace a listener.
+    PutListener(Box<ListenerSpec>),
+    /// Remove a listener.
+    RemoveListener {
+        /// The listener's name.
+        name: String,
+    },
+    /// Create or replace a group with its backends and discovery sources.
+    PutGroup(Box<GroupSpec>),
+    /// Remove a group.
+    RemoveGroup {
+        /// The group's name.
+        name: String,
+    },
+    /// Create or replace a declared backend.
+    PutBackend {
+        /// The group's name.
+        group: String,
+        /// The backend.
+        backend: Box<BackendSpec>,
+    },
+    /// Remove a declared backend.
+    RemoveBackend {
+        /// The group's name.
+        group: String,
+        /// The backend's name.
+        name: String,
+    },
+    /// Drain, undrain or weight some backends.
+    AdjustBackends {
+        /// The group's name.
+        group: String,
+        /// The changes, by the backend's name.
+        backends: BTreeMap<String, BackendAdjustment>,
+    },
+}
+
+/// An edit with the description of the revision that it creates.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+pub struct NewEdit {
+    /// The change.
+    pub edit: Edit,
+    /// A hash of the item as the receiving director checked it. If it is set, the leader validates the edit only while
+    /// the item still has this hash.
+    pub basis: Option<[u8; 16]>,
+    /// The revision against which the leader validated the edit. The leader overwrites the sender's value, and replicas
+    /// refuse the edit at any other revision.
+    pub validated: Option<u64>,
+    /// The author.
+    pub author: Author,
+    /// The operator's message, or else a summary of the change.
+    pub message: String,
+    /// The operator's reason for dropping live sessions, if the change is forced.
+    pub force: Option<String>,
+}
+
+impl ClusterState {
+    /// The listener with this name, as operators wrote it.
+    pub fn declared_listener(&self, name: &str) -> Option<&ListenerSpec> {
+        self.listeners.get(name).map(|listener| self.as_written(listener))
+    }
+
+    /// The group with this name, unless it is the group of the proxies.
+    pub fn declared_group(&self, name: &str) -> Option<&Group> {
+        self.groups.get(name).filter(|_| name != super::PROXY_GROUP)
+    }
+
+    /// The declared or discovered backend with this name in a declared group.
+    pub fn backend_named(&self, group: &str, name: &str) -> Option<&Backend> {
+        self.declared_group(group)?.backends.get(name)
+    }
+}

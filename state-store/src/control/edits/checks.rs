@@ -1,0 +1,137 @@
+//! Implements the checks of an edit that the receiving director and the leader make. Replicas make none of them.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+
+use holdfast_schema::cluster::{
+    ClusterState, ControlCommand, Edit, NewEdit, Refusal, RefusalCode, RevisionCommand,
+};
+use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, SpecError, validate};
+
+use super::{Adjustments, change_spec, unknown};
+use crate::codec;
+use crate::control::validate::check_as_leader;
+use crate::pki::sha256;
+
+/// The part of the configuration that determines whether an edit is valid, before and after the edit.
+pub struct Scope<'c> {
+    /// The part before the edit.
+    pub old: Cow<'c, ClusterSpec>,
+    /// The part after the edit.
+    pub new: ClusterSpec,
+}
+
+impl<'c> Scope<'c> {
+    /// The scope of an adjustment is an excerpt. Any other edit can break a rule that involves any other item, so its
+    /// scope is the whole configuration.
+    pub fn of(cluster: &'c ClusterState, edit: &Edit) -> Result<Scope<'c>, Refusal> {
+        let old = match edit {
+            Edit::AdjustBackends { group, backends } => {
+                Cow::Owned(excerpt(cluster, group, backends)?)
+            }
+            _ => Cow::Borrowed(&cluster.spec),
+        };
+        let mut new = old.as_ref().clone();
+        change_spec(&mut new, edit)?;
+        Ok(Scope { old, new })
+    }
+
+    /// The errors or warnings that the edit introduces. An excerpt has others, because it lacks items that it names.
+    pub fn introduced(&self, check: fn(&ClusterSpec) -> Vec<SpecError>) -> Vec<SpecError> {
+        let mut found = check(&self.new);
+        if !found.is_empty() {
+            let known: HashSet<String> = check(&self.old).into_iter().map(|e| e.message).collect();
+            found.retain(|error| !known.contains(&error.message));
+        }
+        found
+    }
+}
+
+/// The adjusted backends with their group and its listeners. One further backend that accepts sessions stands for the
+/// rest of the group.
+fn excerpt(
+    cluster: &ClusterState,
+    name: &str,
+    changes: &Adjustments,
+) -> Result<ClusterSpec, Refusal> {
+    let group = cluster.declared_group(name).ok_or_else(|| unknown("group", name))?;
+    let declared = || group.spec.backends.iter();
+    let is_adjusted = |backend: &&BackendSpec| changes.contains_key(&backend.name);
+    let other = declared().find(|b| !is_adjusted(b) && b.weight > 0 && !b.draining);
+    let backends = declared().filter(is_adjusted).chain(other).cloned().collect();
+    let users = cluster.spec.listeners.iter().filter(|l| l.groups().contains(&name));
+    Ok(ClusterSpec {
+        lip_pool: cluster.spec.lip_pool.clone(),
+        lips_per_director: cluster.spec.lips_per_director,
+        listeners: users.cloned().collect(),
+        groups: vec![GroupSpec { backends, ..group.spec.without_backends() }],
+    })
+}
+
+/// Hashes a value with the cluster's key, so that the hash does not help to guess a secret in the value.
+fn hash(cluster: &ClusterState, value: &impl bincode::Encode) -> [u8; 16] {
+    let sum = sha256(&codec::encode_body(&(cluster.bucket_key, value)));
+    std::array::from_fn(|at| sum[at])
+}
+
+/// The version of an item's settings in the admin API.
+pub fn version(cluster: &ClusterState, settings: &impl bincode::Encode) -> String {
+    format!("{:032x}", u128::from_be_bytes(hash(cluster, settings)))
+}
+
+/// Hashes what the receiving director's checks of rights, sessions and `expected_version` depend on: the item's settings,
+/// the IDs that sessions refer to, and the settings of a backend's group.
+pub fn basis(cluster: &ClusterState, edit: &Edit) -> [u8; 16] {
+    let listener = |name: &str| {
+        let id = cluster.listeners.get(name).map(|listener| listener.id);
+        hash(cluster, &(id, cluster.declared_listener(name)))
+    };
+    let whole_group = |name: &str| {
+        let found = cluster.groups.get(name).map(|group| {
+            (&group.spec, group.backends.values().map(|backend| backend.id).collect::<Vec<_>>())
+        });
+        hash(cluster, &found)
+    };
+    let backend = |group: &str, name: &str| {
+        let settings = cluster.groups.get(group).map(|group| group.spec.without_backends());
+        hash(cluster, &(settings, cluster.backend_named(group, name)))
+    };
+    match edit {
+        Edit::PutListener(new) => listener(&new.name),
+        Edit::RemoveListener { name } => listener(name),
+        Edit::PutGroup(new) => whole_group(&new.name),
+        Edit::RemoveGroup { name: group } | Edit::AdjustBackends { group, .. } => {
+            whole_group(group)
+        }
+        Edit::PutBackend { group, backend: new } => backend(group, &new.name),
+        Edit::RemoveBackend { group, name } => backend(group, name),
+    }
+}
+
+/// Writes the revision against which the leader validates an edit into the command.
+///
+/// An edit whose item has changed gets no revision, but is still proposed. It may be the retry of a request that has
+/// already been applied, and only the state machine can return that request's outcome.
+pub fn stamp(cluster: &ClusterState, command: &mut ControlCommand) {
+    if let ControlCommand::Revision(RevisionCommand::Edit(new)) = command {
+        let is_current = new.basis.is_none_or(|checked| checked == basis(cluster, &new.edit));
+        new.validated = is_current.then_some(cluster.revision);
+    }
+}
+
+/// Returns the reason why the leader refuses to propose an edit. It does not object to an edit that replicas refuse.
+pub(in crate::control) fn objection(cluster: &ClusterState, new: &NewEdit) -> Option<Refusal> {
+    if new.validated != Some(cluster.revision) {
+        return None;
+    }
+    let scope = Scope::of(cluster, &new.edit).ok()?;
+    if !matches!(new.edit, Edit::AdjustBackends { .. }) {
+        return check_as_leader(cluster, &scope.new).err();
+    }
+    let errors: Vec<String> = scope.introduced(validate).iter().map(SpecError::text).collect();
+    (!errors.is_empty()).then(|| Refusal {
+        code: RefusalCode::Invalid,
+        message: errors.join("; "),
+        hint: "nothing was changed".to_owned(),
+    })
+}

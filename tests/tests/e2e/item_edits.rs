@@ -1,0 +1,109 @@
+//! Changes single listeners, groups and backends through different directors of one cluster.
+
+use std::net::SocketAddr;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::exchange::{Echo, Exchange};
+use holdfast_tests::{Director, Lab, eventually, run};
+use serde_json::{Value, json};
+
+const DEADLINE: Duration = Duration::from_secs(60);
+const PORT: u16 = 9_100;
+
+/// Sends a request to the admin socket. `Value::Null` stands for no body.
+fn request(director: &Director, line: &str, body: Value) -> Result<Value> {
+    let (method, path) = line.split_once(' ').context("no path")?;
+    let mut curl = Command::new("curl");
+    curl.args(["-sS", "--unix-socket", &director.admin_socket, "-X", method]);
+    if !body.is_null() {
+        curl.args(["-H", "content-type: application/json", "-d", &body.to_string()]);
+    }
+    Ok(serde_json::from_str(&run(curl.arg(format!("http://localhost{path}")), DEADLINE)?.ok()?)?)
+}
+
+/// Runs the commands at the same time, each through the next director. Returns their exit codes.
+fn concurrently(lab: &Lab, commands: &[String]) -> Result<Vec<i32>> {
+    let directors = lab.directors()?;
+    std::thread::scope(|scope| {
+        let threads = commands.iter().zip(directors.iter().cycle()).map(|(command, director)| {
+            scope.spawn(move || lab.holdfast(director, &command.split(' ').collect::<Vec<_>>()))
+        });
+        let threads: Vec<_> = threads.collect();
+        threads.into_iter().map(|thread| Ok(thread.join().unwrap()?.code)).collect()
+    })
+}
+
+#[test]
+fn items_change_concurrently_through_all_directors() -> Result<()> {
+    let lab = Lab::up(3, 1, 1)?;
+    let directors = lab.directors()?;
+    let (vip, server) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
+    lab.query(&directors[0], &["group", "add", "g", "--health", "none"])?;
+    let each = |command: &dyn Fn(u16) -> String| {
+        concurrently(&lab, &(0..9).map(command).collect::<Vec<_>>())
+    };
+    assert_eq!(each(&|n| format!("backend add g b{n} {server}:{}", PORT + n))?, [0; 9]);
+    let weight = |n| if n == 0 { 7 } else { 0 };
+    assert_eq!(each(&|n| format!("backend set g b{n} --weight {}", weight(n)))?, [0; 9]);
+    let group = request(&directors[1], "GET /v1/groups/g", Value::Null)?;
+    let backends = group["spec"]["backends"].as_array().context("no backends")?;
+    assert_eq!(backends.iter().filter_map(|b| b["weight"].as_u64()).sum::<u64>(), 7, "{group}");
+    let codes = each(&|n| format!("listener add l{n} --vip {vip} --port {PORT} --group g"))?;
+    assert_eq!(codes.iter().filter(|code| **code == 0).count(), 1, "{codes:?}");
+
+    Echo::start(&lab.text("/backends/0/netns")?, SocketAddr::new(server.parse()?, PORT))?;
+    let (client, to) = (lab.text("/clients/0/netns")?, SocketAddr::new(vip.parse()?, PORT));
+    eventually("the listener forwards", DEADLINE, || Exchange::tcp(&client, to)?.finish())?;
+    let stream = Exchange::tcp(&client, to)?;
+    check_removals(&directors)?;
+    check_versions(&directors)?;
+    check_history(&lab, &directors)?;
+    stream.finish()?;
+    lab.down()
+}
+
+/// Only `b0` has sessions.
+fn check_removals(directors: &[Director]) -> Result<()> {
+    let remove =
+        |name, body| request(&directors[2], &format!("DELETE /v1/groups/g/backends/{name}"), body);
+    eventually("the dry run counts the session", DEADLINE, || {
+        let preview = remove("b0", json!({ "dry_run": true, "force": "preview" }))?;
+        ensure!(preview["ended_sessions"]["total"].as_u64() >= Some(1), "{preview}");
+        Ok(())
+    })?;
+    assert_eq!(remove("b0", Value::Null)?["code"], "precondition");
+    assert_eq!(remove("b8", json!({ "dry_run": true }))?["ended_sessions"]["total"], 0);
+    assert!(remove("b8", Value::Null)?["revision"].is_u64());
+    assert_eq!(remove("b8", Value::Null)?["code"], "not-found");
+    Ok(())
+}
+
+fn check_versions(directors: &[Director]) -> Result<()> {
+    let read = request(&directors[0], "GET /v1/groups/g/backends/b1", Value::Null)?;
+    let patch = json!({ "backends": { "b2": { "draining": true } } });
+    let adjust = |at: usize| request(&directors[at], "PATCH /v1/groups/g/backends", patch.clone());
+    assert_eq!((adjust(1)?.get("unchanged"), &adjust(2)?["unchanged"]), (None, &json!(true)));
+    let put = |at: usize, key: &str, value: Value| {
+        let mut change = json!({ "spec": read["spec"], "expected_version": read["version"] });
+        change["spec"][key] = value;
+        request(&directors[at], "PUT /v1/groups/g/backends/b1", change)
+    };
+    assert_eq!(put(0, "name", json!("b2"))?["code"], "bad-request");
+    let redacted = put(0, "server_id", json!("[redacted]"))?;
+    assert!(redacted.to_string().contains("hides secrets"), "{redacted}");
+    assert!(put(1, "priority", json!(1))?["revision"].is_u64());
+    assert_eq!(put(2, "priority", json!(2))?["code"], "revision-conflict");
+    Ok(())
+}
+
+fn check_history(lab: &Lab, directors: &[Director]) -> Result<()> {
+    let history = request(&directors[1], "GET /v1/config/history", Value::Null)?;
+    assert_eq!(history["revisions"][0]["message"], "changed backend g/b1 (priority)");
+    assert_eq!(history["revisions"][1]["message"], "changed backend g/b2 (drain)");
+    lab.query(&directors[1], &["config", "rollback", "--yes"])?;
+    let restored = request(&directors[0], "GET /v1/groups/g/backends/b1", Value::Null)?;
+    assert_eq!((&restored["spec"]["name"], restored["spec"].get("priority")), (&json!("b1"), None));
+    Ok(())
+}
