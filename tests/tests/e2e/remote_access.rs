@@ -45,7 +45,10 @@ impl Laptop<'_> {
         let path = [self.lab.dir(), binary("holdfast").parent().expect("a file is in a folder")]
             .map(|folder| folder.display().to_string());
         let path = format!("{}:{}", path.join(":"), std::env::var("PATH").unwrap_or_default());
-        command.env("XDG_CONFIG_HOME", self.lab.dir()).env("PATH", path).current_dir(self.lab.dir());
+        command
+            .env("XDG_CONFIG_HOME", self.lab.dir())
+            .env("PATH", path)
+            .current_dir(self.lab.dir());
         command
     }
 
@@ -70,7 +73,8 @@ impl Laptop<'_> {
             // A permitted request fails on this body, so it changes nothing.
             curl.args(["-HContent-Type: application/json", "-d["]);
         }
-        let mut body = run(curl.arg(format!("https://{}{path}", self.addresses[0])), TIMEOUT)?.ok()?;
+        let mut body =
+            run(curl.arg(format!("https://{}{path}", self.addresses[0])), TIMEOUT)?.ok()?;
         Ok((body.split_off(body.len() - 3).parse()?, body))
     }
 }
@@ -86,10 +90,14 @@ fn log(director: &Director) -> Result<String> {
 
 #[test]
 fn roles_limit_remote_clients_and_contexts_survive_directors() -> Result<()> {
-    let lab = Lab::up(3, 3, 1)?;
+    // A pause of the machine must not withdraw the routes, because the deployment may fail no request.
+    let lab = Lab::up_with(3, 3, 1, &["--guard-timeout", "2000"])?;
     let mut cluster = Cluster::of(&lab)?;
-    let laptop =
-        Laptop { lab: &lab, netns: lab.text("/clients/0/netns")?, addresses: lab.admin_addresses()? };
+    let laptop = Laptop {
+        lab: &lab,
+        netns: lab.text("/clients/0/netns")?,
+        addresses: lab.admin_addresses()?,
+    };
     let _servers = serve_site(&lab, &cluster)?;
     let tokens = [
         token(&cluster, "viewer --role viewer")?,
@@ -110,11 +118,13 @@ fn roles_limit_remote_clients_and_contexts_survive_directors() -> Result<()> {
 
 /// Starts a web server on each backend, and adds the listener `site`.
 fn serve_site(lab: &Lab, cluster: &Cluster) -> Result<Vec<Background>> {
-    cluster.holdfast(&format!("group add site --health http --path /?key={SECRET} {FAST_CHECKS}"))?;
+    cluster
+        .holdfast(&format!("group add site --health http --path /?key={SECRET} {FAST_CHECKS}"))?;
     let mut servers = Vec::new();
     for name in ["b1", "b2", "b3"] {
         let text = |key| lab.text(&format!("/backends/{}/{key}", servers.len()));
-        let (netns, address, www) = (text("netns")?, text("addr")?, lab.dir().join(format!("www-{name}")));
+        let (netns, address, www) =
+            (text("netns")?, text("addr")?, lab.dir().join(format!("www-{name}")));
         std::fs::create_dir_all(&www)?;
         std::fs::write(www.join("version"), "old")?;
         // While a release is installed, its server fails all requests.
@@ -141,7 +151,8 @@ fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) 
 
     let vip: SocketAddr = format!("{}:80", laptop.lab.text("/spare_vips/0")?).parse()?;
     let get = || -> Result<String> {
-        let (mut stream, mut response) = (TcpStream::connect_timeout(&vip, TIMEOUT)?, String::new());
+        let (mut stream, mut response) =
+            (TcpStream::connect_timeout(&vip, TIMEOUT)?, String::new());
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
         stream.read_to_string(&mut response)?;
@@ -171,7 +182,8 @@ fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) 
     let other = &status["cluster"]["backends"][0];
     let line = format!("holdfast backend drain {} {}", other["group"], other["name"]);
     laptop.expect(token, &line, 4, "limited to these groups: site")?;
-    let (log, from) = (log(&cluster.live()[0])?, laptop.lab.text("/clients/0/addr")?);
+    let own = || Ok(TcpStream::connect(laptop.addresses[0])?.local_addr()?.ip());
+    let (log, from) = (log(&cluster.live()[0])?, in_netns(netns, own)?);
     for event in ["done", "refused"] {
         let line = format!("audit: {event} token=\"ci\" from={from}:");
         ensure!(log.contains(&line), "no `{line}` in {log}");
@@ -192,16 +204,23 @@ fn secrets_stay_hidden(laptop: &Laptop, cluster: &Cluster, tokens: &[String; 4])
     for token in [viewer, deployer] {
         for route in Route::ALL.iter().filter(|route| route.method() == "GET") {
             let path = route.path().replace("{group}", "site").replace("{name}", "b1");
-            let (_, body) = laptop.request(Some(token), "GET", &path.replace("{revision}", &revision))?;
+            let (_, body) =
+                laptop.request(Some(token), "GET", &path.replace("{revision}", &revision))?;
             ensure!(!body.contains(SECRET), "{path}: {body}");
         }
     }
-    let bundle = laptop.shell(admin, "holdfast support-bundle b.tgz >&2 && tar -xzOf b.tgz")?.ok()?;
+    let bundle =
+        laptop.shell(admin, "holdfast support-bundle b.tgz >&2 && tar -xzOf b.tgz")?.ok()?;
     ensure!(bundle.contains("/?[redacted]") && !bundle.contains(SECRET), "{bundle}");
     laptop.shell(viewer, "holdfast config show >redacted.toml")?.ok()?;
     laptop.expect(editor, "holdfast apply --yes redacted.toml", 1, "[redacted]")?;
     let password = "holdfast group set quoted --health redis --password-file db";
-    laptop.expect(editor, password, 4, "`password-file` for backend quoted/b1 needs the role admin")?;
+    laptop.expect(
+        editor,
+        password,
+        4,
+        "`password-file` for backend quoted/b1 needs the role admin",
+    )?;
     laptop.expect(admin, password, 0, "revision")?;
     let recipient = format!("holdfast backend add quoted b2 {backend}:1");
     laptop.expect(editor, &recipient, 4, "needs the role admin")?;
@@ -209,7 +228,11 @@ fn secrets_stay_hidden(laptop: &Laptop, cluster: &Cluster, tokens: &[String; 4])
     laptop.expect(viewer, "holdfast session count --client 192.0.2.1", 4, "needs the role editor")
 }
 
-fn every_route_has_its_role(laptop: &Laptop, cluster: &Cluster, tokens: &[String; 4]) -> Result<()> {
+fn every_route_has_its_role(
+    laptop: &Laptop,
+    cluster: &Cluster,
+    tokens: &[String; 4],
+) -> Result<()> {
     let expired = token(cluster, "expired --role admin --expires 1s")?;
     let removed = token(cluster, "removed --role admin")?;
     laptop.expect(&removed, "holdfast token remove removed", 0, "removed")?;
@@ -229,7 +252,8 @@ fn every_route_has_its_role(laptop: &Laptop, cluster: &Cluster, tokens: &[String
             // This route needs no body and removes all tokens, so the last step of the test uses it.
             if (route, role) != (Route::RotateCa, Role::Admin) {
                 let status = status(Some(token))?;
-                let is_expected = (status == 403) == (role < lowest) && status != 401 && status < 500;
+                let is_expected =
+                    (status == 403) == (role < lowest) && status != 401 && status < 500;
                 ensure!(is_expected, "{route:?} responds with {status} to the role {role}");
             }
         }
@@ -269,7 +293,8 @@ fn contexts_skip_failed_directors(
 
     // The token's first director is the one that issued it.
     let first = cluster.live()[0].clone();
-    let nft = |rules: &str| run(laptop.lab.command_in(&first.netns, "nft").arg(rules), TIMEOUT)?.ok();
+    let nft =
+        |rules: &str| run(laptop.lab.command_in(&first.netns, "nft").arg(rules), TIMEOUT)?.ok();
     nft("table inet cut { chain in { type filter hook input priority 0; udp dport 7400 drop; }; \
          chain out { type filter hook output priority 0; udp sport 7400 drop; }; }")?;
     eventually("the isolated director refuses privileged requests", TIMEOUT, || {
@@ -288,9 +313,16 @@ fn contexts_skip_failed_directors(
     let result = laptop.expect("", &holdfast("backend set site b1 --weight 20"), 0, "revision");
     cluster.kill(&first.id)?;
     result?;
-    laptop.expect("", &holdfast("context show"), 0, "Connection refused")?;
+    eventually("the dead director is shown", TIMEOUT, || {
+        laptop.expect("", &holdfast("context show"), 0, "Connection refused")
+    })?;
 
-    laptop.expect(admin, "holdfast cluster rotate-ca", 0, "all tokens of the admin API were removed")?;
+    laptop.expect(
+        admin,
+        "holdfast cluster rotate-ca",
+        0,
+        "all tokens of the admin API were removed",
+    )?;
     eventually("the directors present the new CA", TIMEOUT, || {
         laptop.expect("", &holdfast("status"), 3, "the cluster's CA was replaced")
     })?;
