@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use holdfast_schema::admin::{ClusterStatus, ProxyCondition, ProxyStatus, SessionCount};
 use serde_json::json;
 
-use crate::fake::{FakeDirector, command_output, done, example, healthy, ok};
+use crate::fake::{FakeDirector, command_output, done, example, healthy, ok, read_item};
 use crate::terminal::run_in_terminal;
 
 const DRAIN: [&str; 5] = ["backend", "drain", "web", "web-1", "--wait"];
@@ -40,12 +40,7 @@ fn director(polls: &'static [Poll]) -> FakeDirector {
         polls[(*started).clamp(1, polls.len()) - 1](cluster, &mut count);
         count.total = count.by_state.iter().map(|(_, sessions)| sessions).sum();
         match line.as_str() {
-            "GET /v1/groups/web/backends/web-1" => {
-                let spec = example().groups[0].backends[0].clone();
-                ok(
-                    &json!({ "revision": REVISION - 1, "version": "v", "spec": spec, "key_level": 6 }),
-                )
-            }
+            "GET /v1/groups/web/backends/web-1" => read_item(&example(), request).unwrap(),
             "PATCH /v1/groups/web/backends" => done(REVISION, "revision 8"),
             "GET /v1/status" => ok(&status),
             COUNT => ok(&count),

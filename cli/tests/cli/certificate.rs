@@ -4,7 +4,7 @@ use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::parse_cluster;
 use serde_json::json;
 
-use crate::fake::{FakeDirector, done, ok};
+use crate::fake::{FakeDirector, done, ok, read_item};
 
 fn accepting() -> FakeDirector {
     FakeDirector::always(|| ok(&json!({ "name": "site", "message": "done" })))
@@ -130,7 +130,7 @@ fn changes_note_names_without_a_certificate() {
             "GET /v1/config" => ok(&json!({ "revision": 2, "spec": old, "key_level": KEY_LEVEL })),
             "GET /v1/config/history/1" => ok(&json!({ "revision": 1, "spec": new })),
             "GET /v1/certificates" => ok(&json!({ "certificates": [stored("a"), stored("b")] })),
-            _ => done(3, "done"),
+            _ => read_item(&old, request).unwrap_or_else(|| done(3, "done")),
         }
     });
     let dir = tempfile::tempdir().unwrap();

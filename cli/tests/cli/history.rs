@@ -4,7 +4,9 @@ use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
 use serde_json::json;
 
-use crate::fake::{FakeDirector, command_output, done, example, ok, run_with_input, with_config};
+use crate::fake::{
+    FakeDirector, command_output, done, example, ok, read_item, run_with_input, with_config,
+};
 
 /// A director at revision 7 whose listener had port N in revision N.
 fn with_history() -> FakeDirector {
@@ -19,7 +21,7 @@ fn with_list(list: serde_json::Value) -> FakeDirector {
             "GET /v1/config" => 7,
             line => match line.strip_prefix("GET /v1/config/history/") {
                 Some(revision) => revision.parse().unwrap(),
-                None => return done(8, "done"),
+                None => return read_item(&example(), request).unwrap_or_else(|| done(8, "done")),
             },
         };
         let mut spec = example();

@@ -1,33 +1,21 @@
 //! Tests the commands that change one item against a director that has the routes for single items.
 
 use holdfast_schema::admin::ErrorCode;
-use holdfast_schema::config::BackendSpec;
-use holdfast_schema::config::keys::KEY_LEVEL;
-use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::fake::{FakeDirector, Reply, done, error, example, ok};
+use crate::fake::{FakeDirector, Reply, done, error, example, ok, read_item};
 
 const BACKEND: &str = "/v1/groups/web/backends/web-1";
-
-fn item(spec: &impl Serialize) -> Reply {
-    ok(&json!({ "revision": 7, "version": "v7", "spec": spec, "key_level": KEY_LEVEL }))
-}
 
 /// A director with the example configuration, in which `web-1` drains with a deadline. `write` answers all changes.
 fn director(write: impl Fn() -> Reply + Send + 'static) -> FakeDirector {
     FakeDirector::start(move |request| {
-        let spec = example();
-        match (request.method.as_str(), request.path.as_str()) {
-            ("GET", "/v1/config") => ok(&json!({ "revision": 7, "spec": spec })),
-            ("GET", "/v1/listeners/web") => item(&spec.listeners[0]),
-            ("GET", "/v1/groups/web") => item(&spec.groups[0]),
-            ("GET", BACKEND) => {
-                let backend = spec.groups[0].backends[0].clone();
-                item(&BackendSpec { draining: true, drain_deadline_ms: Some(9_000), ..backend })
-            }
-            ("GET", _) => error(ErrorCode::NotFound, "there is no such item", ""),
-            _ => write(),
+        let mut spec = example();
+        let backend = &mut spec.groups[0].backends[0];
+        (backend.draining, backend.drain_deadline_ms) = (true, Some(9_000));
+        match request.line().as_str() {
+            "GET /v1/config" => ok(&json!({ "revision": 7, "spec": spec })),
+            _ => read_item(&spec, request).unwrap_or_else(&write),
         }
     })
 }

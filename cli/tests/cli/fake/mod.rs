@@ -236,6 +236,25 @@ pub fn example() -> ClusterSpec {
     parse_cluster(EXAMPLE_CLUSTER, "example").unwrap()
 }
 
+/// The response if the request reads a single listener, group or backend of `spec`, at revision 7.
+pub fn read_item(spec: &ClusterSpec, request: &Request) -> Option<Reply> {
+    let group = |name: &str| spec.groups.iter().find(|group| group.name == name);
+    let found = match request.line().strip_prefix("GET /v1/")?.split('/').collect::<Vec<_>>()[..] {
+        ["listeners", name] => json!(spec.listeners.iter().find(|l| l.name == name)),
+        ["groups", name] => json!(group(name)),
+        ["groups", of, "backends", name] => {
+            json!(group(of).and_then(|group| group.backends.iter().find(|b| b.name == name)))
+        }
+        _ => return None,
+    };
+    Some(match found {
+        Value::Null => error(ErrorCode::NotFound, "there is no such item", ""),
+        spec => {
+            ok(&json!({ "revision": 7, "version": "v7", "spec": spec, "key_level": KEY_LEVEL }))
+        }
+    })
+}
+
 /// Starts a fake director that stores a configuration and rejects writes with a wrong revision. Like release 0.3.0, it
 /// has no routes for single items. It also reports a revision conflict for the first `conflicts` writes.
 pub fn with_config(spec: ClusterSpec, conflicts: u32) -> FakeDirector {
