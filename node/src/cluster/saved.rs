@@ -14,6 +14,9 @@ use crate::cluster::Node;
 /// compete with building the forwarding tables.
 const WRITE_DELAY: Duration = Duration::from_millis(300);
 
+/// The further delay for each backend. It keeps the writes of a large state to a small share of the processor.
+const DELAY_PER_BACKEND: Duration = Duration::from_micros(200);
+
 fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("last-cluster.json")
 }
@@ -41,6 +44,8 @@ pub async fn run(node: Arc<Node>) {
     let mut changed = node.store.cluster();
     loop {
         let current = changed.borrow_and_update().clone();
+        let groups = current.iter().flat_map(|cluster| cluster.groups.values());
+        let backends: usize = groups.map(|group| group.backends.len()).sum();
         if let Some(cluster) = current {
             let dir = node.spec.data_dir.clone();
             let written = tokio::task::spawn_blocking(move || write(&dir, &cluster)).await;
@@ -51,7 +56,7 @@ pub async fn run(node: Arc<Node>) {
         if changed.changed().await.is_err() {
             return;
         }
-        tokio::time::sleep(WRITE_DELAY).await;
+        tokio::time::sleep(WRITE_DELAY + DELAY_PER_BACKEND * backends as u32).await;
     }
 }
 

@@ -237,19 +237,23 @@ impl Health {
             let mut pause = None;
             if let Some(state) = self.node.cluster() {
                 let old = configured.replace(state.clone());
-                if old.as_ref().is_none_or(|old| !Arc::ptr_eq(old, &state)) {
-                    if old.is_none_or(|old| !have_same_targets(&old, &state)) {
+                let is_new = old.as_ref().is_none_or(|old| !Arc::ptr_eq(old, &state));
+                if is_new {
+                    let unaffected = old.filter(|old| have_same_targets(old, &state));
+                    if unaffected.is_none() {
                         self.runner.configure(&state);
                     }
-                    self.aggregator.lock().invalidate();
+                    if unaffected.is_none_or(|old| old.members != state.members) {
+                        self.aggregator.lock().invalidate();
+                    }
                     self.last_reports.lock().retain(|id| state.members.contains_key(&id));
                     self.last_versions.lock().retain(|id| state.members.contains_key(&id));
                     self.node.notify();
                 }
                 if let Some(term) = self.node.control_term() {
                     let stopping = proxies.stopping(&state, mono_ms());
-                    let is_busy =
-                        !stopping.is_empty() | self.lead(term, &state, &mut timers, stopping);
+                    let is_busy = !stopping.is_empty()
+                        | self.lead(term, (&state, is_new), &mut timers, stopping);
                     // An idle leader still has to notice that a report has expired.
                     pause = Some(until_next_tick(if is_busy { BUSY_INTERVAL } else { TICK }));
                 }
@@ -302,7 +306,7 @@ impl Health {
     fn lead(
         &self,
         term: u64,
-        state: &ClusterState,
+        (state, is_new_state): (&ClusterState, bool),
         timers: &mut Timers,
         stopping: BTreeSet<BackendId>,
     ) -> bool {
@@ -316,7 +320,9 @@ impl Health {
         let detached = self.lan.as_ref().is_some_and(|lan| lan.was_detached());
         let aggregates = new_leader || (!detached && self.aggregator.lock().due(mono_ms()));
         let (before, srv_ranks) = (&current.transitions, self.next_srv_ranks(state, &current));
+        // A changed weight or drain needs no aggregation, but can start a slow start or a failback delay.
         if !aggregates
+            && (!is_new_state || detached)
             && !timers.is_running()
             && stopping == before.stopping
             && srv_ranks == before.srv_ranks
