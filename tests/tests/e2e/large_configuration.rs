@@ -146,14 +146,15 @@ fn changed_weight_is_faster_than_in_release_0_3_0() -> Result<()> {
     let current = current.parent().context("the binary's path has no parent")?;
     let mut ratios = Vec::new();
     for groups in [LISTENERS, 1] {
-        let measure = |programs: &Path| {
-            let lab = Lab::up_from(programs, (3, 1, 1), &[], &programs.join("holdfast-guard"))?;
+        let measure = |programs: &Path, options: &[&str]| {
+            let lab = Lab::up_with_guard(3, 1, 1, options, &programs.join("holdfast-guard"))?;
             let cli = programs.join("holdfast");
             apply_large(&lab, &cli, groups)?;
             let times = weight_changes(&cli, &lab.directors()?, "g0", 21)?;
             lab.down().map(|()| median(times))
         };
-        let (before, now) = (measure(Path::new(&older))?, measure(current)?);
+        let before = measure(Path::new(&older), &["--older-bin-dir", &older])?;
+        let now = measure(current, &[])?;
         let ratio = now / before;
         println!(
             "groups: {groups}, median {now:.0} ms, release 0.3.0 {before:.0} ms, ratio {ratio:.2}"
