@@ -350,8 +350,8 @@ pub const FORGEABLE_REASON: &str = "a listener cannot compute this value, so it 
 pub const HEADER_REASON: &str =
     "a listener cannot compute this value, or cannot change this header";
 pub const REWRITE_REASON: &str = "proxies replace only the prefix of a path";
-pub const RATE_REASON: &str = "became a rate of the rules or of their listener; each counts separately, has one rate, \
-    and refuses with 429 instead of delaying";
+pub const RATE_REASON: &str = "became a rate of the rules or of their listener; each counts separately, has one rate \
+    of at least one request a minute, and refuses with 429 instead of delaying";
 pub const RETRY_REASON: &str =
     "proxies retry whenever that is safe, and only idempotent requests after a status";
 pub const TRUST_REASON: &str = "the client is the last address in the header that is not a trusted proxy, and \

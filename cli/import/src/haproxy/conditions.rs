@@ -329,6 +329,8 @@ fn patterns<'p>(
     let (mut any_case, mut patterns, mut index) = (false, Vec::new(), start + 1);
     while index < end {
         match statement.word(index) {
+            // The flag does not apply to the patterns before it.
+            "-i" if !any_case && !patterns.is_empty() => return Ok(None),
             "-i" => any_case = true,
             "-n" | "--" => {}
             "-m" => {

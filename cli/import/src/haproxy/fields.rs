@@ -46,6 +46,10 @@ pub fn test(fetch: &str, name: &str, patterns: &Patterns<'_>) -> Option<Test> {
         "found" => Some(Field::named(kind, name, None)),
         _ => Some(Field::named(kind, name, Some(&patterns.regex(start, end)?))),
     };
+    let can_match_comma = |regex: &String| {
+        let regex = regex.replace(r"\.", "");
+        [".", r"\S", r"\W", r"\D", r"\x"].iter().any(|class| regex.contains(class))
+    };
     match fetch {
         "method" if matches!(patterns.method, "" | "str") && !patterns.any_case => {
             Some(Field::Methods(patterns.texts.clone()).test())
@@ -54,6 +58,7 @@ pub fn test(fetch: &str, name: &str, patterns: &Patterns<'_>) -> Option<Test> {
         _ if name.to_ascii_lowercase().starts_with("x-forwarded-") => None,
         "fhdr" => named(Field::Header, "^", "$"),
         // `hdr` compares each item of a list that is separated by commas.
+        "hdr" if patterns.method == "reg" && patterns.texts.iter().any(can_match_comma) => None,
         "hdr" if !has(&[',', '^', '$']) => named(Field::Header, r"(^|,)\s*", r"\s*(,|$)"),
         "cook" => named(Field::Cookie, "^", "$"),
         // haproxy does not decode a query, and also splits it at semicolons.

@@ -57,7 +57,14 @@ fn field(levels: &Levels<'_>, variable: &str, operator: &str, value: &str) -> Op
         return None;
     }
     let (kind, name) = variable.split_once('_')?;
+    let keeps_underscores =
+        levels.last("underscores_in_headers").is_some_and(|s| s.word(1) == "on");
     let matches = |pattern: &str| match kind {
+        "$http" if keeps_underscores && name.contains('_') => {
+            let named = |name: &str| Field::named(Field::Header, name, Some(pattern));
+            // nginx also accepts names that mix both characters.
+            Test::Any(vec![named(&name.replace('_', "-")), named(name)]).or_similar()
+        }
         "$http" => Field::named(Field::Header, &name.replace('_', "-"), Some(pattern)),
         // nginx ignores the case of these names, and does not decode a query.
         "$cookie" => Field::named(Field::Cookie, name, Some(pattern)).or_similar(),

@@ -317,6 +317,15 @@ impl<'s> Reader<'_, 's> {
             };
             match &location.rewrite {
                 Some(rewrite) => {
+                    if !keeps_target
+                        && location.kind != Kind::Exact
+                        && path.ends_with('/')
+                        && !location.path.ends_with('/')
+                    {
+                        let reason =
+                            "servers receive one slash after this path, whereas nginx sends two";
+                        context.note(&pass.origin(), Class::Approximated, reason);
+                    }
                     rewrite.add_cells(&mut self.cells);
                     self.cells
                         .add(&Test::prefix(&format!("{}/", location.path.trim_end_matches('/'))));

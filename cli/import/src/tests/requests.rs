@@ -28,6 +28,27 @@ fn haproxy_conditions_become_rules() {
 }
 
 #[test]
+fn haproxy_conditions_without_an_exact_translation_admit_nothing() {
+    frontend("http-request deny unless { path_beg /x/ -i }").routes(80, &[("h/X/a", "review")]);
+    frontend("http-request deny unless { hdr_reg(k) a.*b }").routes(80, &[("h/ k=a,b", "review")]);
+}
+
+#[test]
+fn nginx_header_with_underscores_is_tested_if_nginx_keeps_it() {
+    server("underscores_in_headers on; if ($http_api_key = x) { return 403; }")
+        .routes(80, &[("h/ api_key=x", "403"), ("h/ api-key=x", "403")]);
+}
+
+#[test]
+fn nginx_rewrite_to_two_slashes_gets_a_note() {
+    server("location /x { proxy_pass http://a/; }").notes(
+        2,
+        super::Class::Approximated,
+        "one slash",
+    );
+}
+
+#[test]
 fn nginx_conditions_become_rules() {
     for (condition, refused, admitted) in [
         ("$request_method !~ ^(GET|HEAD)$ ", "h/ PUT", "h/ HEAD"),
