@@ -47,7 +47,7 @@ pub fn select(socket: Option<PathBuf>, context: Option<String>) -> Result<Client
 /// Parses a token that a user has given.
 pub fn parse_token(text: &str) -> Result<AccessToken, Failure> {
     let hint = "copy the whole token that `holdfast token add` prints";
-    match text.trim() {
+    match text.trim().trim_matches(['"', '\'']) {
         "" => Err(Failure::usage("the token is empty", hint)),
         text => text.parse::<AccessToken>().map_err(|e| Failure::usage(e.to_string(), hint)),
     }

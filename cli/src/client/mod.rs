@@ -111,11 +111,21 @@ impl Client {
         }
     }
 
-    /// Returns each remote director's address, with the reason if it cannot be reached.
+    /// Returns each remote director's address, with the reason if it cannot be used.
     pub async fn probe(&self) -> Vec<(String, Option<String>)> {
         let Target::Remote(directors) = &self.target else { return Vec::new() };
-        let attempts = (0..directors.addresses.len()).map(|index| directors.connect_to(index));
-        let errors = join_all(attempts).await.into_iter().map(Result::err);
+        let check = async |index| {
+            let mut request = Request::new(Full::default());
+            *request.uri_mut() = hyper::Uri::from_static("/v1/identity");
+            *request.headers_mut() = self.headers.clone();
+            let stream = directors.connect_to(index).await?;
+            let response = exchange(stream, &directors.addresses[index], request).await;
+            match response.map_err(|f| f.message().to_owned())?.headers().contains_key(STALE_HEADER) {
+                true => Err("no contact with a leader; it gives every token the role viewer".to_owned()),
+                false => Ok(()),
+            }
+        };
+        let errors = join_all((0..directors.addresses.len()).map(check)).await.into_iter().map(Result::err);
         directors.addresses.iter().cloned().zip(errors).collect()
     }
 

@@ -79,12 +79,13 @@ impl Directors {
         let verifier = holdfast_common::tls::server_verifier(move |leaf, chain, now| {
             verify(authority, leaf, chain, now)
         });
-        let config = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+        let mut config = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|e| Failure::error(format!("cannot configure TLS: {e}"), ""))?
             .dangerous()
             .with_custom_certificate_verifier(verifier)
             .with_no_client_auth();
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let (addresses, connector) = (token.addresses.clone(), Arc::new(config).into());
         Ok(Directors { name, addresses, authority, connector, preferred: AtomicUsize::new(0) })
     }
@@ -98,7 +99,12 @@ impl Directors {
             let probes = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
             SockRef::from(&stream).set_tcp_keepalive(&probes.with_retries(3))?;
             let name = ServerName::from(stream.peer_addr()?.ip());
-            connector.connect(name, stream).await
+            let stream = connector.connect(name, stream).await?;
+            // A director's endpoint for proxies has a valid certificate too, but selects no protocol.
+            match stream.get_ref().1.alpn_protocol() {
+                Some(_) => Ok(stream),
+                None => Err(io::Error::other("it is a director's `peer-address`, and not its `admin-address`")),
+            }
         };
         async {
             match timeout(CONNECT_TIMEOUT, connect).await {

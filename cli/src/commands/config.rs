@@ -3,6 +3,8 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use holdfast_schema::admin::Identity;
+use holdfast_schema::redact::REDACTED;
 use holdfast_schema::config::{
     ConfigError, ConfigErrors, FileKind, TextError, check_cluster, decode, kind_of, limits,
     parse_node,
@@ -18,11 +20,26 @@ use crate::failure::Failure;
 pub const MAX_FILE_BYTES: u64 = limits::FILE_BYTES as u64;
 
 pub async fn run(context: &Context, command: ConfigCommand) -> Result<(), Failure> {
+    let prints_settings = matches!(command, ConfigCommand::Show { .. } | ConfigCommand::Diff(_));
+    let mut expects_secrets = false;
+    if prints_settings && context.client.socket().is_none() {
+        let role = context.client.get_parsed::<Identity>("/v1/identity").await?.role;
+        expects_secrets = role.reads_secrets();
+        if !expects_secrets && !context.output.is_json() {
+            context.output.note(&format!("note: the role {role} receives {REDACTED} in place of secrets"));
+        }
+    }
     match command {
         ConfigCommand::Check { files } => check(context, &files),
         ConfigCommand::Show { revision: Some(revision) } => history::show(context, revision).await,
         ConfigCommand::Show { revision: None } => {
             let response = edit::current(&context.client).await?;
+            if expects_secrets && response.json.to_string().contains(REDACTED) {
+                return Err(Failure::unhealthy(
+                    "the configuration lacks its secrets, because no director has contact with a leader",
+                    "run `holdfast config show` on a director",
+                ));
+            }
             let document = &response.value;
             context.output.result(&response.json, || document.spec.to_toml_at(document.revision))
         }

@@ -100,6 +100,7 @@ async fn add(name: &str, addresses: Vec<String>) -> Result<String, Failure> {
     let client = Client::remote(format!("token {}", token.name), &token)?;
     let identity: Identity = client.get_parsed("/v1/identity").await?;
     let is_first = contexts.names().is_empty() && !Path::new(DEFAULT_ADMIN_SOCKET).exists();
+    let verb = if contexts.names().iter().any(|old| old == name) { "replaced" } else { "saved" };
     contexts.write(name, &token)?;
     if is_first {
         contexts.select(Some(name))?;
@@ -108,7 +109,7 @@ async fn add(name: &str, addresses: Vec<String>) -> Result<String, Failure> {
         true => "commands use it by default".to_owned(),
         false => format!("use it with `--context {name}`, or select it with `holdfast context use {name}`"),
     };
-    Ok(format!("saved context {name}, with the role {}; {usage}", identity.role))
+    Ok(format!("{verb} context {name}, with the role {}; {usage}", identity.role))
 }
 
 fn list(context: &Context) -> Result<(), Failure> {

@@ -48,7 +48,8 @@ const PUBLIC_TEXT_KEYS: [&str; 26] = [
 ];
 
 /// The phrases after which the result of a health check quotes the check's settings, or a reply that may echo them.
-const QUOTING_PHRASES: [&str; 6] = [
+const QUOTING_PHRASES: [&str; 7] = [
+    " reply: ",
     "does not contain ",
     "contains ",
     "a match for ",
@@ -57,8 +58,9 @@ const QUOTING_PHRASES: [&str; 6] = [
     "unexpected reply ",
 ];
 
-/// The phrases that are followed by a number, a colon and the output of a check program.
-const PROGRAM_PHRASES: [&str; 2] = ["the program exited with ", "the program was ended by signal "];
+/// The phrases that are followed by a number, a colon and the output of a check program or the body of etcd's response.
+const OUTPUT_PHRASES: [&str; 3] =
+    ["the program exited with ", "the program was ended by signal ", "http status "];
 
 /// The words that name a secret if `=`, `:` or a quotation mark follows them.
 const SECRET_WORDS: [&str; 9] = [
@@ -84,7 +86,7 @@ fn secret_start(line: &str) -> Option<usize> {
         .into_iter()
         .flat_map(ends)
         .filter(|end| line[*end..].starts_with(['"', '\'', '\\']));
-    let outputs = PROGRAM_PHRASES.into_iter().flat_map(ends).filter_map(|end| {
+    let outputs = OUTPUT_PHRASES.into_iter().flat_map(ends).filter_map(|end| {
         let rest =
             line[end..].trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix(": ")?;
         Some(line.len() - rest.len())
@@ -96,8 +98,9 @@ fn secret_start(line: &str) -> Option<usize> {
     let credentials = ends("://").filter(|end| {
         line[*end..].split(['/', ' ']).next().is_some_and(|authority| authority.contains('@'))
     });
-    let tokens = TOKEN_PREFIXES.into_iter().flat_map(ends);
-    quoted.chain(outputs).chain(values).chain(credentials).chain(tokens).min()
+    let replies = ends("the reply to ").filter_map(|end| Some(end + line[end..].find(" is ")? + 4));
+    let tokens = TOKEN_PREFIXES.into_iter().chain(["another digest, "]).flat_map(ends);
+    quoted.chain(replies).chain(outputs).chain(values).chain(credentials).chain(tokens).min()
 }
 
 /// Redacts a log or a report.
@@ -195,6 +198,9 @@ mod tests {
             ),
             ("the reply contains a match for 'pw'", "the reply contains a match for "),
             (r#"step 2: the reply does not contain "pw""#, "step 2: the reply does not contain "),
+            (r#"the reply to PING is "ERR pw""#, "the reply to PING is "),
+            ("HTTP status 500: pw", "HTTP status 500: "),
+            ("the body has another digest, 00ff", "the body has another digest, "),
             ("é the program exited with 12: -p x", "é the program exited with 12: "),
         ] {
             assert_eq!(text(&format!("{line}\nnext")), format!("{kept}[redacted]\nnext"));
@@ -241,6 +247,7 @@ mod tests {
         json(&mut response);
         assert!(!response.to_string().contains("hunter2"), "{response:#}");
         let read: ClusterSpec = serde_json::from_value(response["spec"].take()).unwrap();
+        assert!(read.to_toml().contains("header = [\"[redacted]\"]"), "a condition was lost");
         assert_eq!(read.listeners[0].get("cookie"), spec.listeners[0].get("cookie"));
     }
 }

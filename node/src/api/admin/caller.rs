@@ -10,12 +10,10 @@ use axum::http::request::Parts;
 use axum::serve::IncomingStream;
 use holdfast_schema::admin::{ErrorCode, Identity, Role};
 use holdfast_schema::cluster::{Author, check_message};
-use holdfast_schema::config::GroupSpec;
 use nix::unistd::{Uid, User};
 use tokio::net::UnixListener;
 
 use super::error::ApiError;
-use super::exposure;
 use crate::cluster::Node;
 use crate::os::clock::unix_ms;
 
@@ -124,13 +122,5 @@ impl Caller {
             format!("token {token} may not change the backends of group {}", group.escape_debug()),
             format!("the token is limited to these groups: {}", groups.join(", ")),
         ))
-    }
-
-    /// Fails if a group's new settings could reveal a secret of the directors' machines, unless the caller is an admin.
-    pub fn permit_group(&self, old: Option<&GroupSpec>, new: &GroupSpec) -> Result<(), ApiError> {
-        if self.identity.role == Role::Admin {
-            return Ok(());
-        }
-        exposure::added(old, new).map_or(Ok(()), |change| self.require(Role::Admin, &change))
     }
 }

@@ -61,7 +61,7 @@ pub async fn admit(
 struct Executed;
 
 fn unauthenticated(message: impl Into<String>) -> ApiError {
-    let hint = "`holdfast token add` creates a token; send it as `Authorization: Bearer TOKEN`";
+    let hint = "an admin can create a token with `holdfast token add`";
     ApiError::new(ErrorCode::Unauthenticated, message, hint)
 }
 
@@ -83,7 +83,7 @@ fn authenticate(
     let token = match (token, origin) {
         (Some(token), _) => token,
         (None, Origin::Socket { .. }) => return Ok(Identity::local()),
-        (None, Origin::Tls { .. }) => return Err(unauthenticated("the request has no token")),
+        (None, Origin::Tls { .. }) => return Err(unauthenticated("the request has no header `Authorization: Bearer TOKEN`")),
     };
     let cluster = api.node.cluster().filter(|_| api.node.store.eviction_reason().is_none());
     let cluster = cluster.ok_or_else(|| unauthenticated("this director belongs to no cluster"))?;

@@ -46,6 +46,7 @@ pub async fn list(State(api): State<Api>) -> Result<Json<TokenList>, ApiError> {
 /// `POST /v1/tokens`
 pub async fn add(
     State(api): State<Api>,
+    caller: Caller,
     request: Result<Json<TokenRequest>, JsonRejection>,
 ) -> Result<Json<TokenAdded>, ApiError> {
     let (request, cluster) = (body(request)?, api.node.cluster().ok_or(StoreError::NotMember)?);
@@ -66,6 +67,8 @@ pub async fn add(
     let token = AccessToken { name: name.clone(), secret: rand::random(), authority, addresses };
     let expires_at_s = expires_in_s.map(|seconds| unix_ms().div_ceil(1_000) + seconds);
     let grant = Grant { secret_hash: token.secret_hash(), role, groups, expires_at_s };
+    let (by, groups) = (caller.identity.token.as_deref(), &grant.groups);
+    tracing::info!(target: "audit", token = by, from = %caller.origin, name, %role, ?groups, expires_in_s, "adding a token");
     submit(&api, AccessCommand::Add { name: name.clone(), grant }).await?;
     Ok(Json(TokenAdded { name, token: token.encode(), addresses: token.addresses, missing }))
 }

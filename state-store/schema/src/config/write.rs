@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use super::keys::{Key, Kind, Presence, Section};
 use super::{ClusterSpec, Fields, RuleSpec, Settings, Value, format_millis};
+use crate::redact::REDACTED;
 
 /// A list with more items than this is written with one item on each line.
 const INLINE_ITEMS: usize = 6;
@@ -73,7 +74,9 @@ fn entries<T: Settings>(settings: &T) -> Vec<(&'static Key, Value)> {
             || matches!(key.presence, Presence::Required)
             || !settings.same(&defaults, key.name);
         let is_inline = !key.is_nested() || key.name == "split";
-        wanted && is_inline && settings.objection(key).is_none()
+        // A redacted value may be invalid, but a rule without its condition would have another meaning.
+        let is_redacted = || settings.get(key.name).is_some_and(|v| key.kind.toml(&v).contains(REDACTED));
+        wanted && is_inline && (settings.objection(key).is_none() || is_redacted())
     };
     T::section()
         .keys()
