@@ -6,16 +6,18 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-/// Transport protocol of a flow, as the IP protocol number.
+/// The transport protocol of a flow.
+// The discriminant is the IP protocol number.
 #[derive(
     Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Encode, Decode, Serialize, Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
 #[repr(u8)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum Protocol {
-    /// TCP (6).
+    /// TCP.
     Tcp = 6,
-    /// UDP (17).
+    /// UDP.
     Udp = 17,
 }
 

@@ -34,6 +34,8 @@ pub mod format;
 pub mod join_token;
 mod labels;
 mod layout;
+#[cfg(test)]
+mod openapi;
 pub mod pattern;
 pub mod persistence;
 pub mod prefix;

@@ -78,6 +78,7 @@ impl Binding {
 /// Selects bindings for an operator. It is the query string of `/v1/persistence`; absent fields match everything.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BindingFilter {
     /// The name of a persistence table, or of a listener that uses the table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -88,7 +89,7 @@ pub struct BindingFilter {
     /// A backend, as `GROUP/NAME`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
-    /// The maximum number of entries to list.
+    /// The maximum number of entries to list. The default is 1,000, and a value above 10,000 is reduced to that limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<u32>,
 }
@@ -113,6 +114,7 @@ impl BindingFilter {
 
 /// The response to `GET /v1/persistence`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BindingList {
     /// The matching entries, up to the limit.
     pub entries: Vec<BindingEntry>,
@@ -120,8 +122,9 @@ pub struct BindingList {
     pub total: u64,
 }
 
-/// A binding as an operator sees it.
+/// A persistence entry, which keeps clients on their backend.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BindingEntry {
     /// The name of the persistence table.
     pub table: String,
@@ -137,6 +140,7 @@ pub struct BindingEntry {
 
 /// The response to `DELETE /v1/persistence`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BindingsCleared {
     /// The number of entries that were removed.
     pub cleared: u64,

@@ -29,11 +29,12 @@ pub const HALF_OPEN_LINGER_MS: u32 = 30_000;
 /// Distinguishes successive uses of one flow key (a 5-tuple). Clients reuse their addresses and ports, so a key alone
 /// does not identify a session.
 ///
-/// The newer incarnation has the greater `stamp` or, for equal stamps, the greater `(creator, counter)`. The fields are
-/// declared in this order so that the derived `Ord` implements the rule.
+/// The newer incarnation has the greater `stamp` or, for equal stamps, the greater `(creator, counter)`.
+// The fields are declared in this order so that the derived `Ord` implements the rule.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode, Serialize, Deserialize,
 )]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Incarnation {
     /// The Unix time in milliseconds at which the session was created, on its creator's clock. If the session replaces
     /// a record with an equal or greater stamp, this field is that record's stamp plus one. The stamp only orders the
@@ -58,6 +59,7 @@ impl Incarnation {
 
 /// The events seen in a session. Flags from two directors are merged by OR.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Encode, Decode, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
 pub struct SessionFlags(pub u16);
 
 impl SessionFlags {
@@ -160,9 +162,11 @@ impl SessionFlags {
     }
 }
 
-/// The last packet seen in one direction. When two records are merged, all three fields come from the more recent
-/// observation according to `age_ms`. Taking the maximum of each field would be wrong, because sequence numbers wrap.
+/// The last packet seen in one direction.
+// When two records are merged, all three fields come from the more recent observation according to `age_ms`. Taking the
+// maximum of each field would be wrong, because sequence numbers wrap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DirectionState {
     /// Milliseconds since the last packet of this direction.
     pub age_ms: u32,
@@ -175,6 +179,7 @@ pub struct DirectionState {
 /// How packets reach the backend.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum ForwardingMode {
     /// The source becomes a LIP and a local port, and the destination becomes the backend's address and port.
     FullNat,
@@ -196,12 +201,15 @@ impl ForwardingMode {
 
 /// Everything that another director needs to take over a session.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SessionRecord {
     /// The flow key of the client's packets to the VIP.
     #[serde(with = "flow_text")]
+    #[cfg_attr(test, schemars(with = "FlowKey"))]
     pub key: FlowKey,
     /// The flow key of the backend's replies, which are addressed to a LIP with full NAT.
     #[serde(with = "flow_text")]
+    #[cfg_attr(test, schemars(with = "FlowKey"))]
     pub reply: FlowKey,
     /// Distinguishes this session from other sessions that have used the same `key`.
     pub incarnation: Incarnation,
@@ -215,7 +223,7 @@ pub struct SessionRecord {
     pub mode: ForwardingMode,
     /// The director that forwards the client's side.
     pub owner: DirectorId,
-    /// The events seen so far.
+    /// The events seen so far, as bits.
     pub flags: SessionFlags,
     /// Milliseconds since the session was created.
     pub created_age_ms: u32,

@@ -12,6 +12,7 @@ use super::Route;
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Encode, Decode, Serialize, Deserialize,
 )]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum Role {
     /// Reads status, traffic and the configuration without its secrets.
     Viewer,
@@ -51,6 +52,7 @@ impl std::fmt::Display for Role {
 
 /// A client's rights.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Identity {
     /// The name of the client's token. It is null for a client that uses the socket without a token.
     pub token: Option<String>,
@@ -82,6 +84,7 @@ impl Identity {
 /// Request to create a token.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct TokenRequest {
     /// The token's name, which appears in the log and in the history.
     pub name: String,
@@ -90,8 +93,9 @@ pub struct TokenRequest {
     /// The groups in which the token may change backends. Required for a deployer, and refused for other roles.
     #[serde(default)]
     pub groups: BTreeSet<String>,
-    /// The token's lifetime in seconds. Without it, the token never expires.
+    /// The token's lifetime in seconds, of at most ten years. Without it, the token never expires.
     #[serde(default)]
+    #[cfg_attr(test, schemars(range(min = 1)))]
     pub expires_in_s: Option<u64>,
     /// The directors' addresses as `HOST:PORT`, if clients cannot use each director's `admin-address`.
     #[serde(default)]
@@ -100,6 +104,7 @@ pub struct TokenRequest {
 
 /// A new token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct TokenAdded {
     /// The token's name.
     pub name: String,
@@ -113,6 +118,7 @@ pub struct TokenAdded {
 
 /// The cluster's tokens.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct TokenList {
     /// The rights of each token, ordered by name.
     pub tokens: Vec<Identity>,

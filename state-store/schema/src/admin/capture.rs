@@ -18,17 +18,21 @@ pub const SNAP_LENGTHS: RangeInclusive<u32> = 64..=16_384;
 
 /// The packets to capture.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CaptureSpec {
     /// The filter, such as `host 192.0.2.7 and port 443`.
     pub filter: String,
     /// The number of bytes to keep of each frame.
+    #[cfg_attr(test, schemars(range(min = *SNAP_LENGTHS.start(), max = *SNAP_LENGTHS.end())))]
     pub snap_length: u32,
     /// The time after which the capture ends.
+    #[cfg_attr(test, schemars(range(min = 1, max = MAX_CAPTURE_MS)))]
     pub duration_ms: u32,
 }
 
 /// Request to start a capture.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CaptureRequest {
     /// The packets to capture.
     pub spec: CaptureSpec,
@@ -39,6 +43,7 @@ pub struct CaptureRequest {
 
 /// A capture that runs on at least one director.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CaptureStarted {
     /// The capture's ID.
     pub id: u32,
@@ -51,6 +56,7 @@ pub struct CaptureStarted {
 /// What happens to a capture before its packets are read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum CaptureStep {
     /// The capture continues.
     Continue,
@@ -62,6 +68,7 @@ pub enum CaptureStep {
 
 /// Request for the next packets of one director.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CaptureRead {
     /// The capture's ID.
     pub id: u32,
@@ -74,6 +81,7 @@ pub struct CaptureRead {
 /// The point at which a packet was captured.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum CaptureStage {
     /// The packet as it was received.
     In,
@@ -85,6 +93,7 @@ pub enum CaptureStage {
 
 /// A captured frame.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CapturedPacket {
     /// The Unix time on the director's clock, in nanoseconds.
     pub time_ns: u64,
@@ -100,6 +109,7 @@ pub struct CapturedPacket {
 
 /// The next packets of one director.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CaptureBatch {
     /// The packets, oldest first.
     pub packets: Vec<CapturedPacket>,

@@ -11,6 +11,7 @@ pub const MAX_CERTIFICATE_FILE_BYTES: usize = 256 << 10;
 
 /// Request to store a certificate under a new name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CertificateAddRequest {
     /// The name by which the configuration refers to the certificate.
     pub name: String,
@@ -21,11 +22,13 @@ pub struct CertificateAddRequest {
 
 /// Request to replace a certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CertificateReplaceRequest {
     /// The new certificate.
     #[serde(flatten)]
     pub source: CertificateSource,
     /// The operator's reason for proceeding although names in use lose their certificate. The reason is logged.
+    /// Without it, such a request fails with `precondition`. See docs/certificates.md#names-in-use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<String>,
 }
@@ -33,6 +36,7 @@ pub struct CertificateReplaceRequest {
 /// The origin of a certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum CertificateSource {
     /// A server certificate and its key.
     Uploaded {
@@ -70,6 +74,7 @@ pub enum CertificateSource {
 
 /// The response to a change of a certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CertificateChanged {
     /// The certificate's name.
     pub name: String,
@@ -79,6 +84,7 @@ pub struct CertificateChanged {
 
 /// All stored certificates.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CertificateList {
     /// The certificates, ordered by name.
     pub certificates: Vec<StoredCertificate>,
@@ -86,21 +92,23 @@ pub struct CertificateList {
 
 /// A stored certificate or CA.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct StoredCertificate {
     /// The certificate's name.
     pub name: String,
     /// `uploaded`, `ca` or `acme`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// `valid`, `expiring` or `expired`. With ACME also `pending` (not issued yet), `renewing` or `failing`.
+    /// `valid`, `expiring` or `expired`. With ACME also `pending` (not issued yet), `renewing` or `failing`. See
+    /// docs/certificates.md#expiry.
     pub state: String,
     /// The subject alternative names, the subjects of a CA's certificates, or the names that ACME is to certify.
     pub names: Vec<String>,
-    /// The issuer of the first certificate.
+    /// The issuer of the first certificate; `None` while the state is `pending`.
     pub issuer: Option<String>,
-    /// The algorithm and size of the first certificate's key.
+    /// The algorithm and size of the first certificate's key; `None` while the state is `pending`.
     pub key_type: Option<String>,
-    /// The SHA-256 hash of the first certificate, in hexadecimal.
+    /// The SHA-256 hash of the first certificate, in hexadecimal; `None` while the state is `pending`.
     pub fingerprint: Option<String>,
     /// The earliest expiry in the chain, in the form of RFC 3339.
     pub expires: Option<String>,
@@ -108,7 +116,7 @@ pub struct StoredCertificate {
     pub expires_in_s: Option<i64>,
     /// The listeners and groups that name the certificate.
     pub used_by: Vec<String>,
-    /// The state of the renewal, if the certificate is obtained with ACME.
+    /// The state of the renewal; `None` unless the certificate is obtained with ACME.
     pub acme: Option<AcmeStatus>,
     /// The faults that an operator should act on.
     pub problems: Vec<String>,
@@ -116,6 +124,7 @@ pub struct StoredCertificate {
 
 /// The state of a certificate's renewal.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct AcmeStatus {
     /// The URL of the CA's directory.
     pub directory: String,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The reports of all directors.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "{T}Reports"))]
 pub struct DirectorReports<T> {
     /// The reports, by the director's name.
     pub directors: BTreeMap<String, T>,
@@ -16,6 +17,7 @@ pub struct DirectorReports<T> {
 
 /// The traffic that one director has forwarded since it started.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Traffic {
     /// The director's boot count. The counters restart when it changes.
     pub incarnation: u64,
@@ -27,12 +29,13 @@ pub struct Traffic {
     pub total: TrafficCounters,
     /// The counters by listener. Listeners without traffic are omitted.
     pub listeners: BTreeMap<String, TrafficCounters>,
-    /// The counters by backend (`group/name`). Backends without traffic are omitted.
+    /// The counters by backend (`GROUP/NAME`). Backends without traffic are omitted.
     pub backends: BTreeMap<String, TrafficCounters>,
 }
 
 /// The counters of a director, a listener or a backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct TrafficCounters {
     /// The number of open sessions that the director owns now.
     pub sessions: u64,

@@ -6,6 +6,7 @@ use crate::config::DiscoveryType;
 
 /// All discovery sources.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SourceList {
     /// The sources, ordered by group.
     pub sources: Vec<SourceStatus>,
@@ -13,6 +14,7 @@ pub struct SourceList {
 
 /// One discovery source and the result of its last query.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SourceStatus {
     /// The source's group.
     pub group: String,

@@ -9,6 +9,7 @@ use super::{ChangeNote, SessionCount};
 
 /// A listener, group or backend.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "{T}Document"))]
 pub struct ItemDocument<T> {
     /// The configuration's revision.
     pub revision: u64,
@@ -20,8 +21,9 @@ pub struct ItemDocument<T> {
     pub key_level: u16,
 }
 
-/// The options of a change to a single item.
+/// The options of a change to a single listener, group or backend.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct EditOptions {
     /// If set, the change is refused unless the item still has this `version`. The empty string requires that the item
     /// does not exist.
@@ -40,8 +42,9 @@ pub struct EditOptions {
 
 /// Request to create or replace a listener, group or backend.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "{T}Change"))]
 pub struct ItemChange<T> {
-    /// The item's new settings.
+    /// The item's new settings. Their `name` must equal the name in the path.
     pub spec: T,
     /// The client's key level. If it is given, an absent key of at most that level is reset to its default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -54,30 +57,36 @@ pub struct ItemChange<T> {
 /// The settings of a backend that a deployment changes. Absent settings keep their values.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BackendAdjustment {
     /// The backend's weight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(range(max = *crate::config::limits::WEIGHT.end())))]
     pub weight: Option<u16>,
     /// Whether the backend is drained. If this field is present, it also resets an absent `drain_deadline_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<bool>,
     /// The time after which a draining backend's sessions are ended. It requires that `draining` is true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(range(max = *crate::config::limits::DRAIN_DEADLINE_MS.end())))]
     pub drain_deadline_ms: Option<u32>,
 }
 
-/// Request to drain, undrain or weight some backends of a group, in one revision.
+/// Request to drain, undrain or weight some backends of a group, in one revision. `expected_version` refers to the group,
+/// and `force` has no effect.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BackendAdjustments {
     /// The changes, by the backend's name.
     pub backends: BTreeMap<String, BackendAdjustment>,
-    /// The options. `expected_version` refers to the group.
+    /// The options.
     #[serde(flatten)]
     pub options: EditOptions,
 }
 
 /// The result of a change of the configuration, or of its dry run.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct EditResponse {
     /// The configuration's revision after the change.
     pub revision: u64,

@@ -14,6 +14,7 @@ use crate::session::ForwardingMode;
 /// The query string of `GET /v1/explain`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ExplainQuery {
     /// The client.
     pub client: Endpoint,
@@ -40,6 +41,7 @@ impl ExplainQuery {
 
 /// The connections that are explained.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ExplainedFlow {
     /// The client. Without a port, it stands for all connections from the address.
     pub client: Endpoint,
@@ -51,6 +53,7 @@ pub struct ExplainedFlow {
 
 /// Where a client's connections go, and why.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Explanation {
     /// The connections that are explained.
     pub flow: ExplainedFlow,
@@ -70,6 +73,7 @@ pub struct Explanation {
 
 /// A director that did not take part in a request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct MissingDirector {
     /// The director's name.
     pub name: String,
@@ -79,6 +83,7 @@ pub struct MissingDirector {
 
 /// A listener, as it applies to one client.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ExplainedListener {
     /// The listener's name.
     pub name: String,
@@ -102,6 +107,7 @@ pub struct ExplainedListener {
 
 /// The decision of a listener's `allow` and `deny` lists about a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct AccessDecision {
     /// Whether the client is admitted.
     pub admitted: bool,
@@ -111,12 +117,13 @@ pub struct AccessDecision {
 
 /// The use of one of a listener's limits.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LimitUse {
     /// The configuration key.
     pub key: String,
     /// The configured value.
     pub limit: u32,
-    /// The number of open sessions that count towards the limit. Absent for a limit on new sessions.
+    /// The number of open sessions that count towards the limit. `None` for a limit on new sessions.
     pub used: Option<u32>,
     /// Whether the limit refuses a new session now.
     pub reached: bool,
@@ -124,6 +131,7 @@ pub struct LimitUse {
 
 /// A client's persistence entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ClientPersistence {
     /// The clients that share the entry.
     pub clients: Prefix,
@@ -137,6 +145,7 @@ pub struct ClientPersistence {
 
 /// A backend among which directors choose.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Candidate {
     /// The backend, as `GROUP/NAME`.
     pub name: String,
@@ -155,6 +164,7 @@ pub struct Candidate {
 /// The reason why the scheduler skips a backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum Exclusion {
     /// The backend has not passed its health check.
     Unhealthy,
@@ -179,6 +189,7 @@ pub enum Exclusion {
 /// The method by which a backend is chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum ChoiceMethod {
     /// The hash of the client's address and port.
     FlowHash,
@@ -205,6 +216,7 @@ pub enum ChoiceMethod {
 
 /// The reason why a session has its backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Choice {
     /// The method.
     pub method: ChoiceMethod,
@@ -216,6 +228,7 @@ pub struct Choice {
 
 /// A connection that is open or has ended recently.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ExplainedConnection {
     /// The client's address and port.
     pub client: SocketAddr,
@@ -234,6 +247,7 @@ pub struct ExplainedConnection {
 /// One director's view of a client's connections.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DirectorView {
     /// The director's name.
     pub name: String,
@@ -258,6 +272,7 @@ pub struct DirectorView {
 /// A director's decision about a new connection, in its current state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "outcome")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum Prediction {
     /// The connection goes to a backend.
     Backend {
@@ -283,6 +298,7 @@ pub enum Prediction {
 
 /// A session in one director's table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ViewedSession {
     /// The client's address and port.
     pub client: SocketAddr,
@@ -306,6 +322,7 @@ pub struct ViewedSession {
 
 /// A director's next hop towards an address.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ViewedHop {
     /// `client`, or a backend as `GROUP/NAME`.
     pub to: String,
@@ -321,6 +338,7 @@ pub struct ViewedHop {
 
 /// Packets of a client that were dropped for one reason.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RecentDrop {
     /// The drop reason's label.
     pub reason: String,

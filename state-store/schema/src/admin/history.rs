@@ -6,8 +6,9 @@ use crate::cluster::RevisionInfo;
 
 /// The client's contribution to a revision's description.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ChangeNote {
-    /// The operator's message. Without it, the director summarises the change.
+    /// The operator's message: one line of at most 200 characters. Without it, the director summarises the change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
     /// The user who ran the client with `sudo`.
@@ -17,6 +18,7 @@ pub struct ChangeNote {
 
 /// The revisions that the cluster keeps.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RevisionList {
     /// The revisions, newest first.
     pub revisions: Vec<RevisionInfo>,
@@ -27,6 +29,7 @@ pub struct RevisionList {
 
 /// Request to restore the configuration of an earlier revision, as a new revision.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RollbackRequest {
     /// The revision to restore.
     pub revision: u64,
@@ -45,6 +48,7 @@ pub struct RollbackRequest {
 
 /// Request to keep the change that awaits confirmation.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ConfirmRequest {
     /// If set, only this revision is confirmed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -56,6 +60,7 @@ pub struct ConfirmRequest {
 
 /// A change that is rolled back unless an operator confirms it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct PendingStatus {
     /// The revision that awaits confirmation.
     pub revision: u64,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The holders of the addresses, according to the heartbeats that the responding director receives.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LanStatus {
     /// The VIPs, followed by the LIPs that are in use.
     pub addresses: Vec<LanAddress>,
@@ -14,6 +15,7 @@ pub struct LanStatus {
 
 /// One VIP or LIP on the LAN.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LanAddress {
     /// The address.
     pub address: IpAddr,
@@ -33,6 +35,7 @@ crate::labels! {
     /// The use of an address.
     #[derive(Serialize, Deserialize)]
     #[serde(rename_all = "kebab-case")]
+    #[cfg_attr(test, derive(schemars::JsonSchema))]
     pub enum AddressKind {
         Vip "vip" "Clients connect to the address.";
         Lip "lip" "Directors send to backends from the address.";
@@ -43,6 +46,7 @@ crate::labels! {
     /// The state of an address.
     #[derive(Serialize, Deserialize)]
     #[serde(rename_all = "kebab-case")]
+    #[cfg_attr(test, derive(schemars::JsonSchema))]
     pub enum AddressState {
         Held "held" "A director answers for the address.";
         Probing "probing" "The directors are checking that no other host uses the address.";

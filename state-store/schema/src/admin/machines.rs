@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The machines of the directors that responded. The responding director comes first.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct MachineList {
     /// The machines.
     pub machines: Vec<MachineEntry>,
@@ -16,6 +17,7 @@ pub struct MachineList {
 
 /// A machine, and how its clock compares with the responding director's clock.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct MachineEntry {
     /// The machine's description of itself.
     #[serde(flatten)]
@@ -28,6 +30,7 @@ pub struct MachineEntry {
 
 /// A director's description of its machine.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Machine {
     /// The director's name.
     pub director: String,
@@ -46,6 +49,7 @@ pub struct Machine {
 
 /// An interface that carries VIP and LIP traffic.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DataInterface {
     /// The interface's name.
     pub name: String,

@@ -1,4 +1,5 @@
 //! Defines the request and response types of the admin API, which is JSON over HTTP/1.1. [`Route`] lists the routes.
+//! The types' doc comments are also their descriptions in docs/openapi.json, so they must not mention Rust items.
 //!
 //! Keys that were added after release 0.1.0 may be absent from a [`ConfigChange`]. If a listener, group or backend of
 //! the same name exists, it keeps its current values for the absent keys, unless the change names its `key_level`. A
@@ -47,6 +48,7 @@ use crate::config::ClusterSpec;
 
 /// An error of the API.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ErrorBody {
     /// The error class.
     pub code: ErrorCode,
@@ -60,6 +62,7 @@ pub struct ErrorBody {
 /// The classes of error. Each class has an HTTP status and an exit code for the command `holdfast`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum ErrorCode {
     /// The request is malformed (HTTP 400, exit code 2).
     BadRequest,
@@ -69,15 +72,16 @@ pub enum ErrorCode {
     NotAllowed,
     /// The named object does not exist (HTTP 404, exit code 1).
     NotFound,
-    /// The configuration was changed concurrently (HTTP 409, exit code 6).
+    /// The configuration or the item was changed concurrently (HTTP 409, exit code 6).
     RevisionConflict,
     /// A precondition failed (HTTP 412, exit code 6). The hint states whether the operation can be forced.
     Precondition,
-    /// The configuration is inconsistent (HTTP 422, exit code 1).
+    /// The configuration, a certificate or a backup file is invalid (HTTP 422, exit code 1).
     Invalid,
     /// The feature is not supported yet (HTTP 501, exit code 1).
     Unsupported,
-    /// No cluster exists yet, the cluster has no leader, or the request timed out (HTTP 503, exit code 5).
+    /// There is no cluster or no majority, too many requests are in progress, or the request timed out (HTTP 503, exit
+    /// code 5).
     Unavailable,
     /// The director had an internal error (HTTP 500, exit code 1).
     Internal,
@@ -133,6 +137,7 @@ impl ErrorCode {
 
 /// Response to a successful change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ChangeResponse {
     /// Configuration revision after the change.
     pub revision: u64,
@@ -142,27 +147,32 @@ pub struct ChangeResponse {
 
 /// Request to create a cluster on this director.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct InitRequest {
-    /// Number of session groups. It cannot be changed later.
+    /// The number of session groups. It cannot be changed later. The command `holdfast` uses 16.
+    #[cfg_attr(test, schemars(range(min = 1, max = 64)))]
     pub shards: u16,
 }
 
 /// Request to keep the cluster at its current data format, or to allow the upgrade to a newer format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct HoldRequest {
-    /// Whether the director that receives the request blocks the upgrade.
+    /// Whether the director that receives the request blocks the upgrade. See docs/upgrade.md#downgrade.
     pub hold: bool,
 }
 
 /// Request for a certificate with which a backend can fetch the cluster's addresses and listeners from directors.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CertificateRequest {
-    /// Human-readable name of the backend.
+    /// The backend's name.
     pub name: String,
 }
 
 /// A certificate that only allows a backend to fetch the cluster's addresses and listeners. All three fields are PEM.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BackendCertificate {
     /// The certificate.
     pub certificate: String,
@@ -174,15 +184,18 @@ pub struct BackendCertificate {
 
 /// Request to issue a token with which a new director can join, or a proxy can enrol.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NodeAddRequest {
     /// The name of the proxy or director. A director's name must match the key `id` in its node file.
     pub name: String,
     /// The lifetime of the token, in seconds.
+    #[cfg_attr(test, schemars(range(min = 1, max = 2_678_400)))]
     pub expires_in_s: u64,
 }
 
 /// Response that contains the token for a new director or proxy.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NodeAdded {
     /// Name of the new director or proxy.
     pub name: String,
@@ -196,6 +209,7 @@ pub struct NodeAdded {
 
 /// Request body that can force an operation despite a failed precondition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ForceRequest {
     /// The operator's reason for forcing the operation. The reason is recorded. If this field is absent, the operation
     /// is not forced.
@@ -205,29 +219,30 @@ pub struct ForceRequest {
 
 /// The configuration and its revision.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ConfigDocument {
     /// The configuration's revision.
     pub revision: u64,
     /// The configuration.
     pub spec: ClusterSpec,
-    /// The [key level](crate::config::keys::KEY_LEVEL) of the responding director. Earlier releases do not report it.
+    /// The key level of the responding director. Earlier releases do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_level: Option<u16>,
     /// Whether the cluster keeps a history. If this field is absent, the director may be of an earlier release, which
-    /// ignores `note` and `confirm_within_ms` in a [`ConfigChange`].
+    /// ignores `note` and `confirm_within_ms` in a change.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_history: bool,
 }
 
 /// Request to replace the configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ConfigChange {
     /// The revision on which the change is based. The change is refused if the current revision is different.
     pub expected_revision: u64,
     /// The whole new configuration.
     pub spec: ClusterSpec,
-    /// The client's [key level](crate::config::keys::KEY_LEVEL). If it is given, an absent key of at most that level is
-    /// reset to its default.
+    /// The client's key level. If it is given, an absent key of at most that level is reset to its default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_level: Option<u16>,
     /// The operator's reason for forcing the change even if it removes listeners or backends with live sessions. The
@@ -237,7 +252,7 @@ pub struct ConfigChange {
     /// The description of the new revision in the history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<ChangeNote>,
-    /// If set, the cluster rolls the change back unless it is confirmed within this time.
+    /// If set, the cluster rolls the change back unless it is confirmed within this time, from 5 s to 24 h.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirm_within_ms: Option<u32>,
 }

@@ -27,8 +27,9 @@ crate::labels! {
 
 /// A fault that affects clients now, or that will affect them when a director fails.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Outage {
-    /// The label of an [`OutageKind`]. Later releases of Holdfast may add kinds.
+    /// The kind of outage, such as `bgp_down`. Later releases may add kinds. See docs/troubleshooting.md#outages.
     pub kind: String,
     /// The affected directors.
     pub directors: Vec<String>,
@@ -46,6 +47,7 @@ impl fmt::Display for Outage {
 
 /// The reason for which a director has recently dropped the most packets.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LeadingDrop {
     /// The drop reason, as it appears in the labels of the metric `holdfast_dropped_packets_total`.
     pub reason: String,

@@ -10,17 +10,19 @@ pub const DEFAULT_DRAIN_DEADLINE_MS: u32 = 60_000;
 
 /// Request to drain a proxy, or a director together with the proxies on its machine.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DrainRequest {
     /// The operator's reason for proceeding although a precondition fails. The reason is recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<String>,
-    /// The time after which a proxy closes its remaining connections, in milliseconds.
+    /// The time after which a proxy closes its remaining connections, in milliseconds. The default is 60,000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deadline_ms: Option<u32>,
 }
 
 /// The proxies of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ProxyList {
     /// The enrolled proxies, followed by those that have only a token.
     pub proxies: Vec<ProxyStatus>,
@@ -29,12 +31,13 @@ pub struct ProxyList {
 /// A proxy as the responding director sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ProxyStatus {
     /// The proxy's name.
     pub name: String,
     /// The address to which directors send connections; `None` until the proxy has enrolled.
     pub address: Option<SocketAddr>,
-    /// The director on the same machine.
+    /// The director on the same machine, if there is one.
     pub director: Option<String>,
     /// The proxy's state.
     pub state: ProxyCondition,
@@ -46,13 +49,14 @@ pub struct ProxyStatus {
     pub connections: Option<u64>,
     /// The number of requests and tunnels in flight to each backend (`GROUP/NAME`) that has any.
     pub requests: BTreeMap<String, u64>,
-    /// The proxy's problems.
+    /// The proxy's problems, including the parts of the configuration that it could not apply.
     pub problems: Vec<String>,
 }
 
 /// The states of a proxy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum ProxyCondition {
     /// A token was issued, and has not been used.
     #[default]

@@ -18,6 +18,7 @@ pub const SESSION_STATES: [&str; 6] =
 /// A session filter. A session matches if it matches every field that is set.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SessionQuery {
     /// The client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -25,14 +26,15 @@ pub struct SessionQuery {
     /// The VIP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vip: Option<Endpoint>,
-    /// The backend: `GROUP/NAME`.
+    /// The backend, as `GROUP/NAME`. The backend of a session with a proxy is `@proxies/NAME`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
-    /// One of [`SESSION_STATES`].
+    /// The session's state. `answered` means that the backend has replied, but the handshake is not complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(extend("enum" = SESSION_STATES)))]
     pub state: Option<String>,
-    /// The maximum number of sessions to list. The default is [`DEFAULT_SESSION_LIMIT`], and larger values than
-    /// [`MAX_SESSION_LIMIT`] are reduced to that limit. A request for a count ignores this field.
+    /// The maximum number of sessions to list. The default is 1,000, and a value above 10,000 is reduced to that limit.
+    /// A count ignores this parameter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<usize>,
 }

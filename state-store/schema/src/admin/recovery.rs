@@ -6,8 +6,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Request to re-create the control group without the lost directors.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RecoverRequest {
     /// Names of the lost directors.
+    #[cfg_attr(test, schemars(length(min = 1)))]
     pub lost: Vec<String>,
     /// The operator's reason for the recovery, which is recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -16,6 +18,7 @@ pub struct RecoverRequest {
 
 /// A report that lists the directors that respond, and states whether the control group needs recovery.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RecoveryPlan {
     /// The directors that are known to be running. Each of them either responded, or sends heartbeats to a director
     /// that responded.
@@ -33,6 +36,7 @@ pub struct RecoveryPlan {
 /// A string that is hidden from debug output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
 pub struct Secret(pub String);
 
 impl std::fmt::Debug for Secret {
@@ -66,13 +70,15 @@ impl<'de> Deserialize<'de> for Blob {
 
 /// Request to create an encrypted backup of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BackupRequest {
-    /// The passphrase that protects the backup.
+    /// The passphrase that protects the backup. It has at least 8 bytes.
     pub passphrase: Secret,
 }
 
 /// The response to a backup request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BackupResponse {
     /// The cluster's id.
     pub cluster_id: String,
@@ -86,8 +92,9 @@ pub struct BackupResponse {
 
 /// Request to restore a cluster from a backup on this director.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RestoreRequest {
-    /// The backup.
+    /// The contents of the backup file.
     pub file: Blob,
     /// The passphrase of the backup.
     pub passphrase: Secret,
@@ -95,6 +102,7 @@ pub struct RestoreRequest {
 
 /// Response after a cluster was restored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RestoreResponse {
     /// The cluster's id.
     pub cluster_id: String,

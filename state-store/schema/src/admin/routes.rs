@@ -1,43 +1,69 @@
 //! Lists the admin API's routes, each with the lowest role that may use it. The daemon builds its router from this table,
-//! so it cannot serve a route without a role.
+//! so it cannot serve a route without a role. docs/openapi.json is generated from it.
 
 use super::Role;
+#[cfg(test)]
+use {
+    super::*,
+    crate::config::{BackendSpec, GroupSpec, ListenerSpec},
+    crate::openapi::{Operation, Schemas},
+    crate::persistence::{BindingFilter, BindingList, BindingsCleared},
+    crate::proxy::{RequestExplanation, RequestQuery},
+};
 
-/// Declares the routes. A row has this form, and its doc comment is its text in the reference:
+/// Declares the routes, by topic. A row has this form, and its doc comment is its text in the reference:
 ///
 /// ```text
 /// /// Drains a director.
 /// DrainNode: POST "/v1/nodes/{name}/drain", Admin, query(Q) body(B) -> 202 Response;
 /// ```
+///
+/// A body of the type `Option<B>` may be missing. A response of the type `String` is plain text.
 macro_rules! routes {
-    ($(
+    ($($topic:literal: $(
         $(#[doc = $doc:literal])+
         $name:ident: $method:ident $path:literal, $role:ident,
             $(query($query:ty))? $(body($body:ty))? -> $status:literal $response:ty;
-    )*) => {
+    )*)*) => {
         /// A method and a path of the admin API.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Route {
-            $($(#[doc = $doc])+ $name,)*
+            $($($(#[doc = $doc])+ $name,)*)*
         }
 
         impl Route {
             /// All routes.
-            pub const ALL: &[Route] = &[$(Route::$name),*];
+            pub const ALL: &[Route] = &[$($(Route::$name,)*)*];
 
             /// The HTTP method.
             pub fn method(self) -> &'static str {
-                match self { $(Route::$name => stringify!($method),)* }
+                match self { $($(Route::$name => stringify!($method),)*)* }
             }
 
             /// The path, with its parameters in braces.
             pub fn path(self) -> &'static str {
-                match self { $(Route::$name => $path,)* }
+                match self { $($(Route::$name => $path,)*)* }
             }
 
             /// The lowest role that may use the route.
             pub fn role(self) -> Role {
-                match self { $(Route::$name => Role::$role,)* }
+                match self { $($(Route::$name => Role::$role,)*)* }
+            }
+
+            /// The route's row, with its types as schemas.
+            #[cfg(test)]
+            pub(crate) fn operation(self, schemas: &mut Schemas) -> Operation {
+                match self {
+                    $($(Route::$name => Operation {
+                        route: self,
+                        topic: $topic,
+                        text: concat!($($doc),+),
+                        query: None$(.or(Some(schemas.query::<$query>())))?,
+                        body: None$(.or(Some(schemas.request::<$body>())))?,
+                        status: $status,
+                        response: schemas.response::<$response>(),
+                    },)*)*
+                }
             }
         }
     };
@@ -46,6 +72,7 @@ macro_rules! routes {
 // The method does not determine the role: a backup or a join token yields the CA's key, a proxy's token yields the keys of
 // certificates, and a capture yields payload.
 routes! {
+    "Monitoring":
     /// Returns this description of the API, in the OpenAPI format.
     OpenApi: GET "/v1/openapi.json", Viewer, -> 200 serde_json::Value;
     /// Returns the client's own role.
@@ -56,20 +83,21 @@ routes! {
     AllStatuses: GET "/v1/status/all", Viewer, -> 200 DirectorReports<Status>;
     /// Returns the traffic counters of every director.
     Traffic: GET "/v1/traffic", Viewer, -> 200 DirectorReports<Traffic>;
-    /// Returns this director's metrics, in Prometheus' text format.
+    /// Returns this director's metrics, in Prometheus' text format. See docs/metrics.md.
     Metrics: GET "/v1/metrics", Viewer, -> 200 String;
     /// Describes the directors' machines, and compares their clocks.
     Machines: GET "/v1/machines", Viewer, -> 200 MachineList;
     /// Lists the sources of discovered backends.
     Discovery: GET "/v1/discovery", Viewer, -> 200 SourceList;
 
+    "Configuration":
     /// Returns the whole configuration.
     Config: GET "/v1/config", Viewer, -> 200 ConfigDocument;
     /// Replaces the whole configuration.
     PutConfig: PUT "/v1/config", Editor, body(ConfigChange) -> 200 EditResponse;
-    /// Validates a new configuration without applying it.
+    /// Validates a new configuration without applying it. It returns the error that `PUT /v1/config` would return.
     CheckConfig: POST "/v1/config/check", Editor, body(ConfigChange) -> 200 EditResponse;
-    /// Lists the revisions of the configuration.
+    /// Lists the revisions of the configuration. See docs/history.md.
     History: GET "/v1/config/history", Viewer, -> 200 RevisionList;
     /// Returns an earlier revision of the configuration.
     Revision: GET "/v1/config/history/{revision}", Viewer, -> 200 ConfigDocument;
@@ -78,34 +106,37 @@ routes! {
     /// Keeps the change that awaits confirmation.
     Confirm: POST "/v1/config/confirm", Editor, body(ConfirmRequest) -> 200 ChangeResponse;
 
+    "Listeners, groups and backends":
     /// Returns a listener.
     Listener: GET "/v1/listeners/{name}", Viewer, -> 200 ItemDocument<ListenerSpec>;
     /// Creates or replaces a listener.
     PutListener: PUT "/v1/listeners/{name}", Editor, body(ItemChange<ListenerSpec>) -> 200 EditResponse;
     /// Removes a listener.
-    RemoveListener: DELETE "/v1/listeners/{name}", Editor, body(EditOptions) -> 200 EditResponse;
+    RemoveListener: DELETE "/v1/listeners/{name}", Editor, body(Option<EditOptions>) -> 200 EditResponse;
     /// Returns a group with its backends and discovery sources.
     Group: GET "/v1/groups/{group}", Viewer, -> 200 ItemDocument<GroupSpec>;
     /// Creates or replaces a group with its backends and discovery sources.
     PutGroup: PUT "/v1/groups/{group}", Editor, body(ItemChange<GroupSpec>) -> 200 EditResponse;
     /// Removes a group.
-    RemoveGroup: DELETE "/v1/groups/{group}", Editor, body(EditOptions) -> 200 EditResponse;
+    RemoveGroup: DELETE "/v1/groups/{group}", Editor, body(Option<EditOptions>) -> 200 EditResponse;
     /// Drains, undrains or weights some backends of a group. A deployer's token must name the group.
     AdjustBackends: PATCH "/v1/groups/{group}/backends", Deployer, body(BackendAdjustments) -> 200 EditResponse;
-    /// Returns a backend.
+    /// Returns a backend, which may be a discovered one.
     Backend: GET "/v1/groups/{group}/backends/{name}", Viewer, -> 200 ItemDocument<BackendSpec>;
     /// Creates or replaces a backend.
     PutBackend: PUT "/v1/groups/{group}/backends/{name}", Editor, body(ItemChange<BackendSpec>) -> 200 EditResponse;
     /// Removes a backend.
-    RemoveBackend: DELETE "/v1/groups/{group}/backends/{name}", Editor, body(EditOptions) -> 200 EditResponse;
+    RemoveBackend: DELETE "/v1/groups/{group}/backends/{name}", Editor, body(Option<EditOptions>) -> 200 EditResponse;
 
-    /// Counts the sessions of all directors. The parameter `client` needs the role `editor`.
+    "Sessions and packets":
+    /// Counts the sessions of all live directors that match every given parameter. The parameter `client` needs the
+    /// role `editor`.
     CountSessions: GET "/v1/sessions/count", Viewer, query(SessionQuery) -> 200 SessionCount;
-    /// Lists the sessions of all directors.
+    /// Lists the sessions of all live directors that match every given parameter.
     Sessions: GET "/v1/sessions", Editor, query(SessionQuery) -> 200 SessionList;
-    /// Explains where a client's connections went or would go.
+    /// Explains where a client's connections went or would go. See docs/explain.md.
     Explain: GET "/v1/explain", Editor, query(ExplainQuery) -> 200 Explanation;
-    /// Explains how a proxy would handle an HTTP request.
+    /// Explains how a proxy would handle an HTTP request. See docs/explain.md#http-requests.
     ExplainRequest: POST "/v1/explain/request", Editor, body(RequestQuery) -> 200 RequestExplanation;
     /// Lists the persistence entries.
     Persistence: GET "/v1/persistence", Editor, query(BindingFilter) -> 200 BindingList;
@@ -116,6 +147,7 @@ routes! {
     /// Reads one director's captured packets. Read each director at least every 10 s, until `ended` is true.
     ReadCapture: POST "/v1/captures/read", Admin, body(CaptureRead) -> 200 CaptureBatch;
 
+    "Certificates":
     /// Lists the certificates, without their keys.
     Certificates: GET "/v1/certificates", Viewer, -> 200 CertificateList;
     /// Adds a certificate.
@@ -125,6 +157,7 @@ routes! {
     /// Removes a certificate.
     RemoveCertificate: DELETE "/v1/certificates/{name}", Admin, -> 200 CertificateChanged;
 
+    "Directors":
     /// Issues the token with which a new director joins.
     AddNode: POST "/v1/nodes", Admin, body(NodeAddRequest) -> 200 NodeAdded;
     /// Starts to drain a director. The drain continues in the background.
@@ -136,6 +169,7 @@ routes! {
     /// Removes a director.
     RemoveNode: DELETE "/v1/nodes/{name}", Admin, body(ForceRequest) -> 200 ChangeResponse;
 
+    "Proxies":
     /// Lists the proxies.
     Proxies: GET "/v1/proxies", Viewer, -> 200 ProxyList;
     /// Issues the token with which a new proxy enrols.
@@ -149,6 +183,7 @@ routes! {
     /// Removes a proxy.
     RemoveProxy: DELETE "/v1/proxies/{name}", Admin, body(ForceRequest) -> 200 ChangeResponse;
 
+    "Tokens":
     /// Lists the tokens, without their secrets.
     Tokens: GET "/v1/tokens", Admin, -> 200 TokenList;
     /// Creates a token.
@@ -156,6 +191,7 @@ routes! {
     /// Removes a token.
     RemoveToken: DELETE "/v1/tokens/{name}", Admin, -> 200 ChangeResponse;
 
+    "Cluster":
     /// Creates a cluster on this director.
     Init: POST "/v1/cluster/init", Admin, body(InitRequest) -> 200 ChangeResponse;
     /// Makes this director hold the cluster at its current format, or release it.

@@ -6,6 +6,7 @@ use crate::session::SessionRecord;
 
 /// A list of the sessions on all running directors.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SessionList {
     /// The sessions, without duplicates.
     pub sessions: Vec<SessionEntry>,
@@ -17,14 +18,15 @@ pub struct SessionList {
 
 /// A session and the director that forwards it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SessionEntry {
-    /// The session record.
+    /// The session's full state.
     pub record: SessionRecord,
-    /// The name of the session's state.
+    /// The session's state, with the same values as the parameter `state`.
     pub state: String,
     /// The name of the session's listener.
     pub listener: String,
-    /// The name of the session's backend (`group/name`).
+    /// The name of the session's backend, as `GROUP/NAME`. A proxy is `@proxies/NAME`.
     pub backend: String,
     /// The director that forwards the client's side, which is the director that last received a packet from the client.
     pub director: String,
@@ -34,14 +36,17 @@ pub struct SessionEntry {
     pub holders: Vec<String>,
 }
 
-/// Session counts.
+/// Session counts. A count whose only parameter is `backend` includes the requests and tunnels that proxies have in
+/// flight to that backend. They have the state `proxied`, and each proxy appears as `proxy NAME` in `by_director` or
+/// `missing`. A list of sessions does not include them.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SessionCount {
     /// The number of distinct sessions.
     pub total: u64,
-    /// The number of sessions that each director owns, by the director's name.
+    /// The number of sessions that each director owns, as pairs of name and number.
     pub by_director: Vec<(String, u64)>,
-    /// The number of sessions in each state.
+    /// The number of sessions in each state, as pairs of state and number.
     pub by_state: Vec<(String, u64)>,
     /// Directors that did not answer.
     pub missing: Vec<String>,

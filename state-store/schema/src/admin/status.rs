@@ -12,6 +12,7 @@ use crate::format::Format;
 
 /// A director's view of the cluster and of itself.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Status {
     /// The responding director.
     pub director: String,
@@ -39,21 +40,22 @@ pub struct Status {
     /// The holders of the VIPs and LIPs. `None` unless this director is in LAN mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lan: Option<LanStatus>,
-    /// Warnings for the operator. The entries of [`ClusterStatus::outages`] are repeated here, for older API clients
-    /// that do not know that field.
+    /// Warnings for the operator. The entries of `cluster.outages` are repeated here, for older API clients that do not
+    /// know that field.
     pub warnings: Vec<String>,
 }
 
 /// Statistics of a director's fast lane, in which the XDP program forwards packets inside the kernel instead of passing
 /// them to a worker thread.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct FastLaneStatus {
     /// Packets forwarded by the fast lane since the director started.
     pub packets: u64,
     /// The total to compare `packets` with: all forwarded packets of established sessions, whether the fast lane or a
     /// worker forwarded them. Packets that open or close a session always need a worker.
     pub of_packets: u64,
-    /// The reason why the fast lane is disabled. `None` if it is enabled.
+    /// The reason why the fast lane is not in use, if it is not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub closed: Option<String>,
 }
@@ -61,6 +63,7 @@ pub struct FastLaneStatus {
 /// A director's forwarding tables. Tables with the same revision and health version have the same hash on every
 /// director.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct TablesStatus {
     /// The configuration revision that the tables were built from.
     pub revision: u64,
@@ -72,6 +75,7 @@ pub struct TablesStatus {
 
 /// The cluster as one director sees it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ClusterStatus {
     /// The cluster's id.
     pub id: String,
@@ -89,7 +93,7 @@ pub struct ClusterStatus {
     pub pending: Option<PendingStatus>,
     /// A counter that increases when the members or their states change.
     pub membership_epoch: u64,
-    /// Leader of the control group, by name.
+    /// The name of the control group's leader; `None` if there is no leader.
     pub leader: Option<String>,
     /// The members.
     pub nodes: Vec<NodeStatus>,
@@ -118,6 +122,7 @@ pub struct ClusterStatus {
 
 /// The cluster's format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct FormatStatus {
     /// The format in use.
     pub in_use: Format,
@@ -129,6 +134,7 @@ pub struct FormatStatus {
 
 /// Remaining lifetime of a certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CertificateStatus {
     /// The director that the certificate names; `None` for the CA certificate.
     pub director: Option<String>,
@@ -141,6 +147,7 @@ crate::labels! {
     /// The state of a director's routes for the VIPs.
     #[derive(Serialize, Deserialize)]
     #[serde(rename_all = "kebab-case")]
+    #[cfg_attr(test, derive(schemars::JsonSchema))]
     pub enum Announcement {
         Announced "announced" "The routes are announced with normal preference.";
         Withdrawn "withdrawn" "The routes are not announced.";
@@ -153,6 +160,7 @@ crate::labels! {
 
 /// One member as the cluster sees it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NodeStatus {
     /// Director ID.
     pub id: u32,
@@ -175,7 +183,7 @@ pub struct NodeStatus {
     pub incarnation: u64,
     /// The director's LIPs.
     pub lips: Vec<String>,
-    /// The number of sessions that the director owns.
+    /// The number of sessions that the director owns; `None` if unknown.
     pub sessions: Option<u64>,
     /// The number of Raft groups in which the director votes.
     pub votes: u32,
@@ -183,6 +191,7 @@ pub struct NodeStatus {
 
 /// One Raft group as this director sees it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RaftGroupStatus {
     /// `control` or `shard-N`.
     pub name: String,
@@ -204,6 +213,7 @@ pub struct RaftGroupStatus {
 
 /// A planned change in progress.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct PlannedStatus {
     /// ID of the change.
     pub id: u64,
@@ -215,6 +225,7 @@ pub struct PlannedStatus {
 
 /// A backend's health.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BackendStatus {
     /// The backend's group.
     pub group: String,
@@ -239,13 +250,14 @@ pub struct BackendStatus {
     pub healthy: Option<bool>,
     /// The reason why the backend is unhealthy or unusable, according to the responding director.
     pub reason: Option<String>,
-    /// The proxies that cannot use the backend, although it is healthy.
+    /// The proxies that cannot use the backend, although it is healthy. See docs/proxies.md#unusable-backends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unusable_by: Vec<String>,
 }
 
 /// Whether a listener can accept new connections.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ListenerStatus {
     /// The listener's name.
     pub name: String,
@@ -254,7 +266,7 @@ pub struct ListenerStatus {
     /// All ports of a listener that is configured with `ports`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ports: Option<NumberSet>,
-    /// TCP or UDP.
+    /// The transport protocol. It is `tcp` if proxies serve the listener.
     pub protocol: Protocol,
     /// The listener's `protocol`, if proxies serve the listener.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -286,15 +298,16 @@ impl ListenerStatus {
 
 /// Progress of a drain.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DrainStatus {
     /// The name of the director that is being drained.
     pub name: String,
-    /// The director's state.
+    /// The director's state. It remains `draining` until the proxies on its machine are drained too.
     pub state: MemberState,
     /// The current step: `waiting`, `flushing`, `moving-votes`, `vips-worse`, `lips-worse`, `quiet`, `proxy`,
-    /// `drained`.
+    /// `drained`. See docs/maintenance.md#drain-and-undrain.
     pub step: String,
-    /// The number of sessions that exist only on this director.
+    /// The number of sessions that the director has not replicated yet.
     pub unreplicated: u64,
     /// The number of sessions that the director still owns.
     pub owned: u64,

@@ -122,11 +122,12 @@ pub struct AcmeSettings {
 /// The key level of the first release that supports [`DnsSettings`].
 pub const DNS_KEY_LEVEL: u16 = 6;
 
-/// How the TXT records of the DNS-01 challenge are published. Exactly one of `key` and `program` is set. `K` is the
-/// form of the key file, which is plain in a request and sealed in the state.
+/// How the TXT records of the DNS-01 challenge are published. Exactly one of `key` and `program` is set.
+// `K` is the form of the key file, which is plain in a request and sealed in the state.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DnsSettings<K> {
-    /// The name server that is queried first, and that receives the updates if `key` is set.
+    /// The name server, as `ADDRESS:PORT`, that is queried first and that receives the updates if `key` is set.
     pub server: Option<SocketAddr>,
     /// The file with the TSIG key that signs the updates.
     pub key: Option<K>,

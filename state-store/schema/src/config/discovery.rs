@@ -245,6 +245,7 @@ nested_table!(DiscoverySpec);
 /// The kinds of discovery source.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum DiscoveryType {
     /// The A and AAAA records of a host name.
     Dns,

@@ -378,11 +378,13 @@ impl ListenerSpec {
     }
 }
 
-/// The protocols of a listener. The first two variants have the same encoding as those of [`Protocol`].
+/// The protocols of a listener.
+// The first two variants have the same encoding as those of `Protocol`.
 #[derive(
     Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Encode, Decode, Serialize, Deserialize,
 )]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum ListenerProtocol {
     /// Directors forward TCP connections to the backends.
     Tcp,
@@ -497,6 +499,7 @@ pub enum ClientAddress {
 /// The methods of selecting the backend for a new session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum Scheduler {
     /// Consistent hashing of the client's address, port and protocol.
     #[default]
@@ -509,7 +512,7 @@ pub enum Scheduler {
     LeastConnections,
     /// The first backend in the group's order that is below its connection limit.
     First,
-    /// The backend that a QUIC connection ID names, or else as [`Scheduler::Maglev`].
+    /// The backend that a QUIC connection ID names, or else as `maglev`.
     QuicLb,
 }
 

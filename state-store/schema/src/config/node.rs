@@ -100,6 +100,7 @@ pub struct AnnounceSpec {
 /// The protocol with which a director attracts traffic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum AnnounceMode {
     /// BIRD announces the VIPs and LIPs to routers.
     #[default]
