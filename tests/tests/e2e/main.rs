@@ -44,6 +44,7 @@ mod long_upload;
 mod matrix;
 mod narrow;
 mod no_trace;
+mod openapi;
 mod outages;
 mod passive_ftp;
 mod persistence;
