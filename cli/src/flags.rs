@@ -64,7 +64,8 @@ flag_sets! {
     Backend: BackendSpec { const EXCLUDED: &[&str] = &["name", "address", "drain", "health"]; }
 }
 
-fn keys<S: FlagSet>() -> impl Iterator<Item = &'static Key> {
+/// The keys that have a flag.
+pub fn keys<S: FlagSet>() -> impl Iterator<Item = &'static Key> {
     let has_flag = |key: &&Key| !key.is_nested() || is_repeated(key);
     S::Settings::section().keys().filter(has_flag).filter(|key| !S::EXCLUDED.contains(&key.name))
 }
@@ -272,15 +273,7 @@ impl Unset {
 
     /// Resets the selected keys that belong to `S`.
     pub fn apply<S: FlagSet>(&self, settings: &mut S::Settings) {
-        use holdfast_schema::config::Keys;
-        // Some defaults depend on other keys, which `complete` takes into account if they count as given.
-        let selected: Vec<&str> = self.keys::<S>().map(|key| key.name).collect();
-        for key in &selected {
-            let mut defaults = settings.clone();
-            defaults.set(key, None);
-            defaults.complete(&|other| other != *key);
-            settings.set(key, defaults.get(key).as_ref());
-        }
+        self.keys::<S>().for_each(|key| reset(settings, key.name));
     }
 
     /// Fails if a selected setting belongs to neither `A` nor `B`.
@@ -300,6 +293,15 @@ impl Unset {
             }
         }
     }
+}
+
+/// Resets a key to its default.
+pub fn reset<T: Settings>(settings: &mut T, key: &str) {
+    // Some defaults depend on other keys, which `complete` takes into account if they count as given.
+    let mut defaults = settings.clone();
+    defaults.set(key, None);
+    defaults.complete(&|other| other != key);
+    settings.set(key, defaults.get(key).as_ref());
 }
 
 /// The keys that can be reset. A health check's type can be reset although a file requires it.

@@ -131,21 +131,13 @@ async fn watch(
 
 /// Formats the current step and the remaining work as one line.
 fn line(status: &DrainStatus) -> String {
-    let activity = match status.step.as_str() {
-        "flushing" => "replicating every session",
-        "moving-votes" => "moving its votes",
-        "vips-worse" => "moving clients to other directors",
-        "lips-worse" => "moving replies to other directors",
-        "quiet" => "waiting for the last packets",
-        "drained" => "drained",
-        other => other,
-    };
+    let activity = problems::drain_activity(&status.step);
     let DrainStatus { name, unreplicated, owned, votes, .. } = status;
     let mut line = match status.state {
         // Omit the counts for a drained director. Its remaining sessions are idle and known to all directors. Its
         // remaining Raft votes are covered by the final line, which states whether it may be switched off.
         MemberState::Drained => return format!("{name}: drained"),
-        _ if status.step == "proxy" => format!("{name}: waiting for the proxy on its machine"),
+        _ if status.step == "proxy" => format!("{name}: {activity}"),
         _ => format!(
             "{name}: {activity} ({unreplicated} unreplicated sessions, {owned} owned, {votes} votes)"
         ),

@@ -124,12 +124,12 @@ pub fn text(list: &RevisionList) -> String {
     }
 }
 
-fn time_text(time_s: u64) -> Option<String> {
+pub fn time_text(time_s: u64) -> Option<String> {
     let time = OffsetDateTime::from_unix_timestamp(time_s.try_into().ok()?).ok()?;
     time.format(format_description!("[year]-[month]-[day] [hour]:[minute]:[second]")).ok()
 }
 
-fn user_text(author: &Author) -> String {
+pub fn user_text(author: &Author) -> String {
     match &author.sudo_user {
         Some(sudo_user) if *sudo_user != author.user => format!("{sudo_user} as {}", author.user),
         _ => author.user.clone(),
@@ -137,7 +137,7 @@ fn user_text(author: &Author) -> String {
 }
 
 /// The facts that the cluster recorded. They have a column of their own, so that a message cannot imitate them.
-fn notes_text(info: &RevisionInfo) -> String {
+pub fn notes_text(info: &RevisionInfo) -> String {
     let mut notes = Vec::new();
     if let Cause::Rollback { to } | Cause::AutomaticRollback { to } = info.cause {
         notes.push(format!("rollback to {to}"));
@@ -153,7 +153,7 @@ fn notes_text(info: &RevisionInfo) -> String {
     notes.join(", ")
 }
 
-fn message_text(info: &RevisionInfo) -> String {
+pub fn message_text(info: &RevisionInfo) -> String {
     match (&info.cause, &info.force) {
         (Cause::Initial, _) => "the history begins with this configuration".to_owned(),
         (_, Some(reason)) => format!("{} (--force: {reason})", info.message),

@@ -105,6 +105,19 @@ pub fn backend_warnings(cluster: &ClusterStatus) -> Vec<String> {
     warnings
 }
 
+/// Describes a step of a director's drain.
+pub fn drain_activity(step: &str) -> &str {
+    match step {
+        "flushing" => "replicating every session",
+        "moving-votes" => "moving its votes",
+        "vips-worse" => "moving clients to other directors",
+        "lips-worse" => "moving replies to other directors",
+        "quiet" => "waiting for the last packets",
+        "proxy" => "waiting for the proxy on its machine",
+        other => other,
+    }
+}
+
 /// Returns a sentence that states whether a drained director may be switched off.
 pub fn switch_off_advice(cluster: &ClusterStatus, name: &str) -> String {
     let others = |n: &&NodeStatus| n.up && n.name != name;

@@ -1,8 +1,8 @@
 //! Implements `holdfast explain`, which shows where a client's connections go and why.
 
-mod details;
-mod request;
-mod verdict;
+pub mod details;
+pub mod request;
+pub mod verdict;
 
 use std::net::IpAddr;
 
@@ -115,7 +115,7 @@ fn wrap(paragraph: &str) -> String {
 }
 
 /// A backend's name for people. A proxy is a backend of an internal group.
-fn shown(backend: &str) -> String {
+pub fn shown(backend: &str) -> String {
     match backend.split_once('/') {
         Some((PROXY_GROUP, name)) => format!("proxy {name}"),
         _ => backend.to_owned(),

@@ -39,7 +39,8 @@ pub async fn run(
     context.output.result(&response.json, || text(&response.value, &query))
 }
 
-fn text(explanation: &RequestExplanation, query: &RequestQuery) -> String {
+/// Formats the explanation as a table.
+pub fn text(explanation: &RequestExplanation, query: &RequestQuery) -> String {
     let mut out = String::new();
     let mut row = |mut key: &str, values: Vec<String>| {
         for value in values {

@@ -1,22 +1,17 @@
 //! Turns the status and the directors' counters into rows with rates. This module does no I/O.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 
 use holdfast_schema::admin::{
     BackendStatus, ClusterStatus, DirectorReports, ListenerStatus, NodeStatus, Status, Traffic,
-    TrafficCounters,
 };
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::config::endpoint_text;
 
+pub use super::rates::{NUMBERS, Numbers};
+use super::rates::Rates;
 use crate::commands::{history, problems, proxy};
 use crate::diff::variant_name;
-
-/// The headings of a row's numbers.
-pub const NUMBERS: [&str; 6] = ["SESSIONS", "NEW/S", "FAIL/S", "IN BIT/S", "OUT BIT/S", "PKT/S"];
-
-/// The numbers of a row. A number is `None` if it is unknown.
-pub type Numbers = [Option<f64>; NUMBERS.len()];
 
 /// How urgently a row needs attention. The most urgent comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -50,71 +45,8 @@ pub struct Model {
     previous: BTreeMap<String, Traffic>,
 }
 
-/// The counters of a director at this update and, if it has not restarted since, at the previous update.
-struct Sample<'t> {
-    now: &'t Traffic,
-    before: Option<&'t Traffic>,
-}
-
-impl Sample<'_> {
-    fn rate(&self, now: u64, before: u64) -> Option<f64> {
-        let elapsed_ms = self.now.clock_ms - self.before?.clock_ms;
-        Some(now.saturating_sub(before) as f64 * 1_000.0 / elapsed_ms as f64)
-    }
-
-    fn numbers(&self, select: impl Fn(&Traffic) -> Option<&TrafficCounters>) -> Numbers {
-        let now = select(self.now).copied().unwrap_or_default();
-        let before = self.before.and_then(&select).copied().unwrap_or_default();
-        let bits = |rate: f64| rate * 8.0;
-        [
-            Some(now.sessions as f64),
-            self.rate(now.opened, before.opened),
-            self.rate(now.failed, before.failed),
-            self.rate(now.bytes_in, before.bytes_in).map(bits),
-            self.rate(now.bytes_out, before.bytes_out).map(bits),
-            self.rate(now.packets, before.packets),
-        ]
-    }
-}
-
-fn add(sum: &mut Numbers, numbers: Numbers) {
-    for (sum, number) in sum.iter_mut().zip(numbers) {
-        *sum = number.map(|number| sum.unwrap_or(0.0) + number).or(*sum);
-    }
-}
-
-/// The numbers of each listener or backend, summed over all directors.
-struct Sums<'t> {
-    by_name: HashMap<&'t str, Numbers>,
-    /// The numbers of an item without traffic.
-    idle: Numbers,
-}
-
-impl<'t> Sums<'t> {
-    fn of(
-        samples: &BTreeMap<&str, Sample<'t>>,
-        items: fn(&Traffic) -> &BTreeMap<String, TrafficCounters>,
-    ) -> Sums<'t> {
-        let mut idle = Numbers::default();
-        samples.values().for_each(|sample| add(&mut idle, sample.numbers(|_| None)));
-        let mut by_name = HashMap::new();
-        for sample in samples.values() {
-            for name in items(sample.now).keys() {
-                let numbers = sample.numbers(|traffic| items(traffic).get(name));
-                add(by_name.entry(name.as_str()).or_insert(idle), numbers);
-            }
-        }
-        Sums { by_name, idle }
-    }
-
-    fn get(&self, name: &str) -> Numbers {
-        self.by_name.get(name).copied().unwrap_or(self.idle)
-    }
-}
-
 impl Model {
-    /// Builds the rows. Each director's rates are measured on its own clock, so a restart or a missing response affects
-    /// only that director's share.
+    /// Builds the rows.
     pub fn snapshot(
         &mut self,
         status: &Status,
@@ -136,13 +68,7 @@ impl Model {
         };
         let mut snapshot = Snapshot { title: title(status), ..Snapshot::default() };
         if let Some(cluster) = &status.cluster {
-            let samples = current.iter().map(|(name, now)| {
-                let continues = |before: &&Traffic| {
-                    before.incarnation == now.incarnation && before.clock_ms < now.clock_ms
-                };
-                (name.as_str(), Sample { now, before: self.previous.get(name).filter(continues) })
-            });
-            snapshot.panes = rows(cluster, &samples.collect());
+            snapshot.panes = rows(cluster, &Rates::between(&self.previous, &current));
         }
         snapshot.panes[3] = problems;
         self.previous = current;
@@ -161,10 +87,9 @@ fn title(status: &Status) -> String {
     format!("{}, revision {}, leader {leader}, {state}", status.director, cluster.revision)
 }
 
-fn rows(cluster: &ClusterStatus, samples: &BTreeMap<&str, Sample<'_>>) -> [Vec<Row>; 4] {
-    let directors = cluster.nodes.iter().map(|n| director(n, samples.get(n.name.as_str())));
-    let (by_listener, by_backend) =
-        (Sums::of(samples, |t| &t.listeners), Sums::of(samples, |t| &t.backends));
+fn rows(cluster: &ClusterStatus, rates: &Rates) -> [Vec<Row>; 4] {
+    let directors = cluster.nodes.iter().map(|n| director(n, rates));
+    let (by_listener, by_backend) = (&rates.listeners, &rates.backends);
     let listeners = cluster.listeners.as_deref().unwrap_or_default();
     // Directors do not count the traffic between proxies and backends.
     let direct: HashSet<&str> =
@@ -179,7 +104,7 @@ fn rows(cluster: &ClusterStatus, samples: &BTreeMap<&str, Sample<'_>>) -> [Vec<R
     [directors.collect(), listeners.collect(), backends.collect(), Vec::new()]
 }
 
-fn director(node: &NodeStatus, sample: Option<&Sample<'_>>) -> Row {
+fn director(node: &NodeStatus, rates: &Rates) -> Row {
     let (severity, state) = match (node.up, node.state, node.ready) {
         (false, ..) => (Severity::Problem, "DOWN".to_owned()),
         (_, MemberState::Active, Some(true)) => (Severity::Good, "active".to_owned()),
@@ -187,11 +112,11 @@ fn director(node: &NodeStatus, sample: Option<&Sample<'_>>) -> Row {
         (_, MemberState::Active, None) => (Severity::Warning, "unknown".to_owned()),
         (_, state, _) => (Severity::Warning, variant_name(&state)),
     };
-    let drops = sample.and_then(|s| s.rate(s.now.dropped, s.before?.dropped));
-    let drops = drops.map(|rate| format!("{} drops/s", number_text(Some(rate))));
+    let drops = rates.drops.get(&node.name);
+    let drops = drops.map(|rate| format!("{} drops/s", number_text(Some(*rate))));
     let detail: Vec<String> =
         node.announcement.map(|state| state.label().to_owned()).into_iter().chain(drops).collect();
-    let numbers = sample.map_or_else(Numbers::default, |s| s.numbers(|t| Some(&t.total)));
+    let numbers = rates.directors.get(&node.name).copied().unwrap_or_default();
     Row { name: node.name.clone(), state, severity, numbers, detail: detail.join(", ") }
 }
 
@@ -236,7 +161,7 @@ fn problem(severity: Severity, detail: String) -> Row {
 }
 
 /// The problems and warnings that `holdfast status` shows.
-fn problem_rows(status: &Status) -> Vec<Row> {
+pub fn problem_rows(status: &Status) -> Vec<Row> {
     let outages = status.cluster.iter().flat_map(|cluster| cluster.outages.iter().flatten());
     let mut found: Vec<String> = outages.map(ToString::to_string).collect();
     let mut warnings = status.warnings.clone();

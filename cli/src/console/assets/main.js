@@ -1,0 +1,293 @@
+// Fetches the pages that the server renders, keeps them up to date, and submits their forms.
+
+import * as forms from "./forms.js";
+import { merge } from "./merge.js";
+
+/** The pause between two refreshes of a live page. */
+const REFRESH_MS = 400;
+const SEARCH_DELAY_MS = 150;
+const TOAST_MS = 8000;
+
+/** The time limits for a page and for a change. They exceed the server's own limits. */
+const GET_TIMEOUT_MS = 35_000;
+const POST_TIMEOUT_MS = 100_000;
+
+/** @param {string} id */
+function byId(id) {
+  const element = document.getElementById(id);
+  if (!element) throw new Error(`the document has no element ${id}`);
+  return element;
+}
+
+const dialog = /** @type {HTMLDialogElement} */ (byId("dialog"));
+
+/** Increases with each navigation, so that a late response for an earlier address is discarded. */
+let generation = 0;
+/** The number of the user's requests that are in progress. */
+let pending = 0;
+let isPosting = false;
+let shownAt = 0;
+let searchTimer = 0;
+
+const address = () => location.pathname + location.search;
+
+/**
+ * Sends a request with the login's key. Returns null if the console cannot be reached.
+ * @param {string} url
+ * @param {URLSearchParams} [body]
+ */
+async function request(url, body) {
+  const headers = { "x-console-key": localStorage.getItem("key") ?? "" };
+  const signal = AbortSignal.timeout(body ? POST_TIMEOUT_MS : GET_TIMEOUT_MS);
+  try {
+    const response = await fetch(url, { method: body ? "POST" : "GET", headers, body, signal });
+    const text = await response.text();
+    byId("offline").hidden = true;
+    return { status: response.status, text };
+  } catch {
+    byId("offline").hidden = false;
+    return null;
+  }
+}
+
+/**
+ * Like `request`, but shows that the user has to wait.
+ * @param {string} url
+ * @param {URLSearchParams} [body]
+ */
+async function visibleRequest(url, body) {
+  pending += 1;
+  document.body.setAttribute("aria-busy", "true");
+  const response = await request(url, body);
+  pending -= 1;
+  document.body.setAttribute("aria-busy", String(pending > 0));
+  return response;
+}
+
+/**
+ * Parses HTML from the server. A response without an element becomes a notice.
+ * @param {string} text
+ */
+function parse(text) {
+  const template = document.createElement("template");
+  template.innerHTML = text;
+  const notice = Object.assign(document.createElement("div"), { className: "notice bad", textContent: text });
+  return template.content.firstElementChild ?? notice;
+}
+
+/**
+ * Shows a page, or only its status.
+ * @param {Element} fresh
+ * @param {boolean} inPlace whether to keep the state of the current page
+ */
+function show(fresh, inPlace) {
+  const old = document.getElementById(fresh.id);
+  if (!old) return;
+  if (fresh.id === "app") document.title = `${fresh.getAttribute("data-title")} · Holdfast`;
+  if (inPlace && !fresh.querySelector("#login")) {
+    merge(old, fresh);
+  } else {
+    forms.forget();
+    dialog.close();
+    old.replaceWith(fresh);
+    scrollTo(0, 0);
+    fresh.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
+    const first = fresh.querySelector("[autofocus]") ?? fresh.querySelector("h1");
+    if (first instanceof HTMLElement) first.focus({ preventScroll: true });
+  }
+  forms.decorate();
+  shownAt = performance.now();
+}
+
+/** Loads the page of the current address. */
+async function load(inPlace = false) {
+  const started = ++generation;
+  const response = await visibleRequest(address());
+  if (response && started === generation) show(parse(response.text), inPlace);
+}
+
+/** @param {string} url */
+function go(url, inPlace = false) {
+  if (url !== address()) history.pushState(null, "", url);
+  return load(inPlace);
+}
+
+/**
+ * Repeatedly fetches the address that `choose` returns. Requests never overlap, and a hidden tab sends none.
+ * @param {() => string | null} choose
+ */
+async function poll(choose) {
+  for (;;) {
+    await new Promise((resume) => setTimeout(resume, REFRESH_MS));
+    const url = document.hidden || document.getElementById("login") ? null : choose();
+    const started = generation;
+    const response = url && (await request(url));
+    if (response && started === generation) show(parse(response.text), true);
+  }
+}
+
+let refreshedAt = 0;
+
+function duePage() {
+  const app = byId("app");
+  // A document without a page has not reached the console yet.
+  const interval = app.dataset.title ? app.dataset.refresh : "0";
+  if (pending > 0 || interval === undefined || performance.now() - refreshedAt < Number(interval)) return null;
+  refreshedAt = performance.now();
+  return address();
+}
+
+/** The status is fetched separately while the page is static, or while it waits for a director. */
+function dueStatus() {
+  const patience = byId("app").dataset.refresh === "0" ? 2 * REFRESH_MS : 0;
+  return performance.now() - shownAt >= patience ? "/status" : null;
+}
+
+/** @param {URLSearchParams} fields */
+async function logIn(fields) {
+  const response = await visibleRequest("/login", fields);
+  if (response?.status === 200) localStorage.setItem("key", response.text);
+  // A used link still works in the browser that has used it.
+  const isLoggedIn = response?.status === 200 || (await request("/status"))?.status === 200;
+  if (isLoggedIn) await load();
+  else if (response) show(parse(response.text), false);
+}
+
+/** @param {Element} content */
+function openDialog(content) {
+  dialog.replaceChildren(content);
+  if (!dialog.open) dialog.showModal();
+  const first = dialog.querySelector("[required]") ?? dialog.querySelector("[autofocus]");
+  if (first instanceof HTMLElement) first.focus({ preventScroll: true });
+}
+
+/** @param {Element} error */
+function errorDialog(error) {
+  const content = parse(
+    '<div><h2 id="dialog-title">Nothing was changed</h2><div class="body"></div>' +
+      '<footer><button type="button" data-close autofocus>Close</button></footer></div>',
+  );
+  content.querySelector(".body")?.append(error);
+  openDialog(content);
+}
+
+/** @param {Element} toast */
+async function finish(toast) {
+  dialog.close();
+  const next = toast.getAttribute("data-next");
+  if (dialog.dataset.form === "weights") document.forms.namedItem("weights")?.reset();
+  await (next ? go(next) : load(true));
+  byId("toasts").replaceChildren(toast);
+  setTimeout(() => toast.remove(), TOAST_MS);
+}
+
+/**
+ * Requests a review or applies it, and shows the result.
+ * @param {string} url
+ * @param {HTMLFormElement} [form]
+ */
+async function post(url, form) {
+  if (isPosting) return;
+  isPosting = true;
+  if (form) forms.clearErrors(form);
+  const response = await visibleRequest(url, form ? forms.fieldsOf(form) : new URLSearchParams());
+  isPosting = false;
+  const result = parse(response?.text ?? "The console does not respond. Check the result before you try again.");
+  if (url !== "/apply") dialog.dataset.form = form?.id ?? "";
+  if (response?.status === 401) show(result, false);
+  else if (result.matches(".toast")) await finish(result);
+  else if (response?.status === 200) openDialog(result);
+  else if (form?.id === "editor" || form?.id === "review") forms.showError(form, result);
+  else errorDialog(result);
+}
+
+/** @param {HTMLFormElement} form */
+function queryUrl(form) {
+  const query = forms.fieldsOf(form).toString();
+  return form.getAttribute("action") + (query && `?${query}`);
+}
+
+/** @param {Element} button */
+async function copy(button) {
+  const source = byId(button.getAttribute("data-copy") ?? "");
+  getSelection()?.selectAllChildren(source);
+  await navigator.clipboard.writeText(source.textContent ?? "");
+  button.textContent = "Copied";
+}
+
+async function logOut() {
+  const response = await visibleRequest("/logout", new URLSearchParams());
+  localStorage.removeItem("key");
+  if (response) show(parse(response.text), false);
+}
+
+document.addEventListener("click", (event) => {
+  const target = event.target instanceof Element ? event.target.closest("a[href^='/'], button") : null;
+  if (!target) return;
+  const [link, review] = [target.getAttribute("href"), target.getAttribute("data-review")];
+  if (link && !(event.ctrlKey || event.metaKey || event.shiftKey)) {
+    event.preventDefault();
+    const inPlace = target.hasAttribute("data-in-place");
+    const isCancel = target.closest("#editor > footer");
+    if (inPlace || isCancel || !forms.hasChanges() || confirm("Discard your changes?")) void go(link, inPlace);
+  } else if (review) void post(review);
+  else if (target.hasAttribute("data-close")) dialog.close();
+  else if (target.hasAttribute("data-copy")) void copy(target);
+  else if (target.id === "logout") void logOut();
+});
+
+document.addEventListener("submit", (event) => {
+  const form = event.target;
+  if (!(form instanceof HTMLFormElement)) return;
+  event.preventDefault();
+  const action = form.getAttribute("action") ?? "";
+  if (action === "/login") void logIn(forms.fieldsOf(form));
+  else if (form.getAttribute("method") === "post") void post(action, form);
+  else void go(queryUrl(form), true);
+});
+
+document.addEventListener("input", ({ target }) => {
+  if (!forms.isControl(target)) return;
+  const { form } = target;
+  if (target instanceof HTMLInputElement && target.type === "file") {
+    void forms.readFile(target);
+  } else if (form?.hasAttribute("data-instant")) {
+    clearTimeout(searchTimer);
+    searchTimer = setTimeout(() => {
+      if (!form.isConnected) return;
+      history.replaceState(null, "", queryUrl(form));
+      void load(true);
+    }, SEARCH_DELAY_MS);
+  } else {
+    forms.record(target);
+  }
+});
+
+document.addEventListener("reset", () => {
+  forms.forget();
+  forms.decorate();
+});
+
+document.addEventListener("keydown", (event) => {
+  const search = document.querySelector("input[type=search]");
+  if (event.key === "/" && !forms.isControl(event.target) && search instanceof HTMLElement) {
+    event.preventDefault();
+    search.focus();
+  }
+});
+
+/** Logs in if the address contains a one-time code, and loads the page. */
+function start() {
+  const fragment = new URLSearchParams(location.hash.slice(1));
+  if (!fragment.has("code")) return load();
+  history.replaceState(null, "", address());
+  return logIn(fragment);
+}
+
+addEventListener("popstate", () => {
+  if (location.hash !== "#content") void start();
+});
+
+await start();
+void poll(duePage);
+void poll(dueStatus);

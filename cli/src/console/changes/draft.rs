@@ -1,0 +1,133 @@
+//! Turns a modified copy of the configuration into a plan, and has the director validate it.
+
+use holdfast_schema::admin::{ConfigDocument, EditResponse, ItemDocument};
+use holdfast_schema::config::keys::{KEY_LEVEL, UNREPORTED_KEY_LEVEL};
+use holdfast_schema::config::{ClusterSpec, warnings};
+use hyper::Method;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use super::{Ended, Force, Plan};
+use crate::console::problem::Problem;
+use crate::console::visit::Visit;
+use crate::{coverage, diff};
+
+/// A change of one item that is being prepared.
+pub struct Draft {
+    current: ConfigDocument,
+    /// The configuration after the change.
+    pub spec: ClusterSpec,
+    /// The item's version; empty if it does not exist.
+    version: String,
+}
+
+impl Draft {
+    /// Reads the version of the item at `path`, and then the configuration. If the item changes in between, the director
+    /// refuses the request.
+    pub async fn begin(visit: &Visit, path: Option<&str>) -> Result<Draft, Problem> {
+        let mut version = String::new();
+        if let Some(path) = path {
+            match visit.get::<ItemDocument<IgnoredAny>>(path).await {
+                Ok(item) => version = item.version,
+                Err(problem) if matches!(problem.code, "not-found" | "unsupported") => {}
+                Err(problem) => return Err(problem),
+            }
+        }
+        let current: ConfigDocument = visit.get("/v1/config").await?;
+        Ok(Draft { spec: current.spec.clone(), current, version })
+    }
+
+    /// Plans to create or replace the item at `path`.
+    pub async fn put(self, visit: &Visit, title: String, path: String, item: Value) -> Result<Plan, Problem> {
+        self.finish(visit, Plan::new(title, Method::PUT, path, json!({ "spec": item, "key_level": KEY_LEVEL }))).await
+    }
+
+    /// Plans to remove the item at `path`.
+    pub async fn remove(self, visit: &Visit, title: String, path: String) -> Result<Plan, Problem> {
+        self.finish(visit, Plan::new(title, Method::DELETE, path, json!({}))).await
+    }
+
+    /// Completes a plan whose request goes to a route for a single item.
+    pub async fn finish(self, visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
+        if let Some(key) = self.spec.keys_above(self.current.key_level.unwrap_or(UNREPORTED_KEY_LEVEL)).first() {
+            return Err(Problem::new("unsupported", format!("the director does not support {key}"), "upgrade all directors first"));
+        }
+        self.describe(visit, &mut plan).await?;
+        plan.body["expected_version"] = self.version.into();
+        if !has_item_routes(visit).await? {
+            let body = json!({ "expected_revision": self.current.revision, "spec": self.spec, "key_level": KEY_LEVEL });
+            (plan.method, plan.path, plan.body) = (Method::PUT, "/v1/config".to_owned(), body);
+            return check_without_count(visit, plan, "/v1/config/check").await;
+        }
+        check(visit, plan).await
+    }
+
+    async fn describe(&self, visit: &Visit, plan: &mut Plan) -> Result<(), Problem> {
+        let (old, new) = (&self.current.spec, &self.spec);
+        plan.changes = diff::changes(old, new);
+        if plan.changes.is_empty() {
+            return Err(Problem::new("invalid", "there is nothing to change", "the configuration already has these settings"));
+        }
+        let known: std::collections::HashSet<String> = warnings(old).into_iter().map(|warning| warning.message).collect();
+        let added = warnings(new).into_iter().filter(|warning| !known.contains(&warning.message));
+        plan.warnings.extend(added.map(|warning| format!("{} ({})", warning.message, warning.hint)));
+        plan.warnings.extend(coverage::notes(&visit.login.client, old, new, false).await);
+        (plan.force, plan.has_message) = (Force::IfRefused, true);
+        Ok(())
+    }
+}
+
+/// Whether the director is newer than release 0.3.0. It is queried each time, because it may have been upgraded.
+async fn has_item_routes(visit: &Visit) -> Result<bool, Problem> {
+    Ok(crate::console::logins::identify(&visit.login.client).await?.is_some())
+}
+
+/// Sends the plan's request as a dry run. With `force`, the director counts the sessions instead of refusing to end them.
+async fn check(visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
+    let mut body = plan.body.clone();
+    body["dry_run"] = true.into();
+    // An adjustment removes nothing, and a deployer may not force anything.
+    if plan.method != Method::PATCH {
+        body["force"] = "preview in the console".into();
+    }
+    let response = visit.login.client.send::<EditResponse>(plan.method.clone(), &plan.path, &body).await?.value;
+    if let Some(count) = response.ended_sessions {
+        if !count.missing.is_empty() {
+            plan.warnings.push(format!("the number of sessions omits {}, which did not respond", count.missing.join(", ")));
+        }
+        plan.force = if count.total > 0 { Force::Required } else { plan.force };
+        plan.ended = Ended::Sessions(count.total);
+    }
+    Ok(plan)
+}
+
+/// Like [`check`], for a director that reports the sessions only in the text of its refusal.
+async fn check_without_count(visit: &Visit, mut plan: Plan, path: &str) -> Result<Plan, Problem> {
+    let mut body = plan.body.clone();
+    if path == plan.path {
+        body["dry_run"] = true.into();
+    }
+    match visit.login.client.send::<Value>(Method::POST, path, &body).await {
+        Err(failure) if failure.code() == "precondition" && failure.hint().contains("--force") => {
+            (plan.ended, plan.force) = (Ended::Described(failure.message().to_owned()), Force::Required);
+        }
+        // The first releases cannot check a change.
+        Err(failure) if failure.code() != "not-found" => return Err(failure.into()),
+        _ => {}
+    }
+    Ok(plan)
+}
+
+pub async fn rollback(visit: &Visit) -> Result<Plan, Problem> {
+    let revision: u64 = visit.parameters.parse("revision")?.unwrap_or_default();
+    let mut draft = Draft::begin(visit, None).await?;
+    draft.spec = visit.get::<ConfigDocument>(&format!("/v1/config/history/{revision}")).await?.spec;
+    let (path, body) = ("/v1/config/rollback", json!({ "revision": revision, "expected_revision": draft.current.revision }));
+    let plan = Plan::new(format!("Roll back to revision {revision}"), Method::POST, path.to_owned(), body);
+    let mut plan = plan.command(&["config", "rollback", &revision.to_string()], &[]).then("/history".to_owned());
+    draft.describe(visit, &mut plan).await?;
+    match has_item_routes(visit).await? {
+        true => check(visit, plan).await,
+        false => check_without_count(visit, plan, path).await,
+    }
+}

@@ -1,0 +1,162 @@
+//! Plans the changes of listeners, rules, groups and discovery sources.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use holdfast_schema::config::{DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, RuleSpec, Settings};
+use serde_json::json;
+
+use super::draft::Draft;
+use super::{Plan, index_of};
+use crate::console::forms::{Edits, HEALTH_PREFIX, OWN_PREFIX, Table};
+use crate::console::problem::Problem;
+use crate::console::visit::{Parameters, Visit, child};
+
+/// A submitted form that creates or changes a named item.
+pub struct Submission {
+    pub kind: &'static str,
+    pub name: String,
+    pub is_new: bool,
+    pub edits: Edits,
+}
+
+impl Submission {
+    pub fn read<T: Table>(visit: &Visit, kind: &'static str) -> Result<Submission, Problem> {
+        let is_new = visit.text("name").is_empty();
+        let edits = Edits::read::<T>(&visit.parameters, OWN_PREFIX, is_new)?;
+        let field = if is_new { format!("{OWN_PREFIX}name") } else { "name".to_owned() };
+        match visit.text(&field) {
+            "" => Err(Problem::in_field(field, "`name` is required")),
+            name => Ok(Submission { kind, name: name.to_owned(), is_new, edits }),
+        }
+    }
+
+    /// Adds or changes the item in its list, and returns it.
+    pub fn apply<'i, T: Table>(&self, items: &'i mut Vec<T>) -> Result<&'i mut T, Problem> {
+        let index = match (index_of(items, self.kind, &self.name), self.is_new) {
+            (Ok(_), true) => {
+                return Err(Problem::in_field(format!("{OWN_PREFIX}name"), format!("{} \"{}\" already exists", self.kind, self.name)));
+            }
+            (Err(_), true) => {
+                items.push(T::default());
+                items.len() - 1
+            }
+            (index, false) => index?,
+        };
+        self.edits.apply(&mut items[index])?;
+        Ok(&mut items[index])
+    }
+
+    pub fn title(&self) -> String {
+        format!("{} {} {}", if self.is_new { "Add" } else { "Change" }, self.kind, self.name)
+    }
+
+    pub fn verb(&self) -> &'static str {
+        if self.is_new { "add" } else { "set" }
+    }
+}
+
+pub async fn listener(visit: &Visit) -> Result<Plan, Problem> {
+    let form = Submission::read::<ListenerSpec>(visit, "listener")?;
+    let path = child("/v1/listeners", &form.name);
+    let mut draft = Draft::begin(visit, Some(&path)).await?;
+    let item = json!(form.apply(&mut draft.spec.listeners)?);
+    let plan = draft.put(visit, form.title(), path, item).await?;
+    Ok(plan.command(&["listener", form.verb(), &form.name], &form.edits.flags).then(child("/listeners", &form.name)))
+}
+
+pub async fn remove_listener(visit: &Visit) -> Result<Plan, Problem> {
+    let (name, path) = (visit.text("name"), child("/v1/listeners", visit.text("name")));
+    let mut draft = Draft::begin(visit, Some(&path)).await?;
+    draft.spec.listeners.remove(index_of(&draft.spec.listeners, "listener", name)?);
+    let plan = draft.remove(visit, format!("Remove listener {name}"), path).await?;
+    Ok(plan.command(&["listener", "remove", name], &[]).then("/listeners".to_owned()))
+}
+
+/// Identifies a rule's content. A rule need not have a name, and its position changes when others are added.
+pub fn rule_version(rule: &RuleSpec) -> String {
+    let mut hasher = DefaultHasher::new();
+    rule.to_inline().hash(&mut hasher);
+    format!("{:x}", hasher.finish())
+}
+
+/// The index of the rule that the parameters select, or `None` for a new rule.
+pub fn rule_index(parameters: &Parameters, rules: &[RuleSpec]) -> Result<Option<usize>, Problem> {
+    let Some(position) = parameters.parse::<usize>("rule")? else { return Ok(None) };
+    let is_same = |index: &usize| rules.get(*index).is_some_and(|rule| rule_version(rule) == parameters.text("version"));
+    position.checked_sub(1).filter(is_same).map(Some).ok_or_else(|| {
+        Problem::new("not-found", format!("rule {position} has been changed or moved"), "open it again on the listener's page")
+    })
+}
+
+/// Adds, changes or moves a rule, or removes it unless `keeps` is set.
+pub async fn rule(visit: &Visit, keeps: bool) -> Result<Plan, Problem> {
+    let (name, path) = (visit.text("listener"), child("/v1/listeners", visit.text("listener")));
+    let mut draft = Draft::begin(visit, Some(&path)).await?;
+    let listener = index_of(&draft.spec.listeners, "listener", name)?;
+    let listener = &mut draft.spec.listeners[listener];
+    let rules = &mut listener.options.http.rules;
+    let index = rule_index(&visit.parameters, rules)?;
+    let mut rule = index.map(|index| rules.remove(index)).unwrap_or_default();
+    if keeps {
+        Edits::read::<RuleSpec>(&visit.parameters, OWN_PREFIX, index.is_none())?.apply(&mut rule)?;
+        let wanted = visit.parameters.parse::<usize>("position")?.map(|position| position.saturating_sub(1));
+        rules.insert(wanted.or(index).unwrap_or(usize::MAX).min(rules.len()), rule);
+    }
+    let flags: Vec<String> = match rules.is_empty() {
+        true => vec!["--unset".to_owned(), "rule".to_owned()],
+        false => rules.iter().flat_map(|rule| ["--rule".to_owned(), rule.to_inline()]).collect(),
+    };
+    let item = json!(listener);
+    let plan = draft.put(visit, format!("Change the rules of listener {name}"), path, item).await?;
+    Ok(plan.command(&["listener", "set", name], &flags).then(child("/listeners", name)))
+}
+
+pub async fn group(visit: &Visit) -> Result<Plan, Problem> {
+    let form = Submission::read::<GroupSpec>(visit, "group")?;
+    let health = Edits::read::<HealthSpec>(&visit.parameters, HEALTH_PREFIX, form.is_new)?;
+    let path = child("/v1/groups", &form.name);
+    let mut draft = Draft::begin(visit, Some(&path)).await?;
+    let group = form.apply(&mut draft.spec.groups)?;
+    health.apply(&mut group.health)?;
+    group.health.reset_ineffective(&|_| false);
+    let (item, flags) = (json!(group), [&form.edits.flags[..], &health.flags[..]].concat());
+    let plan = draft.put(visit, form.title(), path, item).await?;
+    Ok(plan.command(&["group", form.verb(), &form.name], &flags).then(child("/groups", &form.name)))
+}
+
+pub async fn remove_group(visit: &Visit) -> Result<Plan, Problem> {
+    let (name, path) = (visit.text("name"), child("/v1/groups", visit.text("name")));
+    let mut draft = Draft::begin(visit, Some(&path)).await?;
+    draft.spec.groups.remove(index_of(&draft.spec.groups, "group", name)?);
+    let plan = draft.remove(visit, format!("Remove group {name}"), path).await?;
+    Ok(plan.command(&["group", "remove", name], &[]).then("/groups".to_owned()))
+}
+
+/// Begins a change of the group that the visit names, or of one of its backends. Also returns the index of the group, and
+/// the path of the changed item.
+pub async fn within_group(visit: &Visit, backend: Option<&str>) -> Result<(Draft, usize, String), Problem> {
+    let group = child("/v1/groups", visit.text("group"));
+    let path = backend.map_or_else(|| group.clone(), |name| child(&format!("{group}/backends"), name));
+    let draft = Draft::begin(visit, Some(&path)).await?;
+    let index = index_of(&draft.spec.groups, "group", visit.text("group"))?;
+    Ok((draft, index, path))
+}
+
+pub async fn source(visit: &Visit) -> Result<Plan, Problem> {
+    let (form, group) = (Submission::read::<DiscoverySpec>(visit, "source")?, visit.text("group"));
+    let (mut draft, index, path) = within_group(visit, None).await?;
+    form.apply(&mut draft.spec.groups[index].discovery)?.reset_ineffective(&|_| false);
+    let item = json!(draft.spec.groups[index]);
+    let plan = draft.put(visit, form.title(), path, item).await?;
+    Ok(plan.command(&["discovery", form.verb(), group, &form.name], &form.edits.flags).then(child("/groups", group)))
+}
+
+pub async fn remove_source(visit: &Visit) -> Result<Plan, Problem> {
+    let (group, name) = (visit.text("group"), visit.text("name"));
+    let (mut draft, index, path) = within_group(visit, None).await?;
+    let sources = &mut draft.spec.groups[index].discovery;
+    sources.remove(index_of(sources, "source", name)?);
+    let item = json!(draft.spec.groups[index]);
+    let plan = draft.put(visit, format!("Remove source {name}"), path, item).await?;
+    Ok(plan.command(&["discovery", "remove", group, name], &[]))
+}

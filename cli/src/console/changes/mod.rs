@@ -1,0 +1,161 @@
+//! Makes a change in two steps. `/review/KIND` builds a [`Plan`] and shows it, and `/apply` sends the plan's request.
+//!
+//! The login keeps the plan between the steps, so the director receives exactly the change that the user has seen.
+
+mod backends;
+mod draft;
+mod items;
+mod operations;
+mod review;
+
+use std::rc::Rc;
+
+use holdfast_schema::config::Keys;
+use hyper::Method;
+use maud::{Markup, html};
+use serde_json::{Value, json};
+
+pub use items::{rule_index, rule_version};
+pub use review::differences;
+
+use super::html::sentence;
+use super::problem::Problem;
+use super::visit::Visit;
+use crate::diff::Change;
+use crate::values;
+
+/// The sessions that a change would end.
+pub enum Ended {
+    Sessions(u64),
+    /// The number cannot be known in advance. The text describes the effect.
+    Described(String),
+}
+
+/// Whether a request takes the reason that overrides a precondition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Force {
+    Never,
+    IfRefused,
+    Required,
+}
+
+/// A request to the admin API, and its description.
+pub struct Plan {
+    title: String,
+    changes: Vec<Change>,
+    warnings: Vec<String>,
+    ended: Ended,
+    /// The arguments of each equivalent `holdfast` command.
+    commands: Vec<Vec<String>>,
+    method: Method,
+    path: String,
+    body: Value,
+    force: Force,
+    /// Whether the request creates a revision, which can have a message.
+    has_message: bool,
+    /// The page that follows the change. Without it, the browser stays on its page.
+    next: Option<String>,
+}
+
+impl Plan {
+    fn new(title: String, method: Method, path: String, body: Value) -> Plan {
+        Plan {
+            title,
+            changes: Vec::new(),
+            warnings: Vec::new(),
+            ended: Ended::Sessions(0),
+            commands: Vec::new(),
+            method,
+            path,
+            body,
+            force: Force::Never,
+            has_message: false,
+            next: None,
+        }
+    }
+
+    fn command(mut self, words: &[&str], flags: &[String]) -> Plan {
+        self.commands.push(words.iter().map(|word| (*word).to_owned()).chain(flags.iter().cloned()).collect());
+        self
+    }
+
+    fn then(self, next: String) -> Plan {
+        Plan { next: Some(next), ..self }
+    }
+}
+
+fn index_of<T: Keys>(items: &[T], kind: &str, name: &str) -> Result<usize, Problem> {
+    let has_name = |item: &T| item.get("name").is_some_and(|value| value.as_text() == Some(name));
+    items.iter().position(has_name).ok_or_else(|| Problem::missing(kind, name))
+}
+
+/// Finds a listener, group, backend or discovery source.
+pub fn find<'i, T: Keys>(items: &'i [T], kind: &str, name: &str) -> Result<&'i T, Problem> {
+    Ok(&items[index_of(items, kind, name)?])
+}
+
+pub async fn post(visit: &Visit) -> Result<Markup, Problem> {
+    if visit.path == "/apply" {
+        return apply(visit).await;
+    }
+    let plan = match visit.path.strip_prefix("/review/").unwrap_or_default() {
+        "listener" => items::listener(visit).await?,
+        "remove-listener" => items::remove_listener(visit).await?,
+        kind @ ("rule" | "remove-rule") => items::rule(visit, kind == "rule").await?,
+        "group" => items::group(visit).await?,
+        "remove-group" => items::remove_group(visit).await?,
+        "source" => items::source(visit).await?,
+        "remove-source" => items::remove_source(visit).await?,
+        "backend" => backends::edit(visit).await?,
+        "remove-backend" => backends::remove(visit).await?,
+        "weights" => backends::weights(visit).await?,
+        kind @ ("drain-backend" | "undrain-backend") => backends::drain(visit, kind == "drain-backend").await?,
+        kind @ ("drain-director" | "undrain-director") => operations::drain_director(visit, kind == "drain-director").await?,
+        kind @ ("drain-proxy" | "undrain-proxy") => operations::drain_proxy(visit, kind == "drain-proxy")?,
+        "certificate" => operations::upload_certificate(visit).await?,
+        "remove-certificate" => operations::remove_certificate(visit).await?,
+        "rollback" => draft::rollback(visit).await?,
+        "confirm" => operations::confirm(visit)?,
+        _ => return Err(Problem::new("not-found", "the console has no such operation", "reload the page")),
+    };
+    Ok(review::dialog(visit, Rc::new(plan), None))
+}
+
+async fn apply(visit: &Visit) -> Result<Markup, Problem> {
+    let message = visit.parameters.read("message", values::message)?;
+    let force = visit.parameters.read("force", values::reason)?;
+    let plan = visit.login.take(visit.text("plan")).ok_or_else(|| {
+        Problem::new("not-found", "this review has expired, or was already applied", "close it, and check the result")
+    })?;
+    let mut body = plan.body.clone();
+    if plan.has_message {
+        body["note"] = json!({ "message": message });
+    }
+    if let Some(reason) = force.filter(|_| plan.force != Force::Never) {
+        body["force"] = reason.into();
+    }
+    let response = match visit.login.client.send::<Value>(plan.method.clone(), &plan.path, &body).await {
+        Ok(response) => response.value,
+        Err(failure) => {
+            let mut problem = Problem::from(failure);
+            if problem.ends_login() {
+                return Err(problem);
+            }
+            if problem.code == "revision-conflict" {
+                problem.hint = "another change was made after this review; close it, and review your change again".to_owned();
+            }
+            return Ok(review::dialog(visit, plan, Some(&problem)));
+        }
+    };
+    let revision = response["revision"].as_u64().filter(|_| plan.has_message);
+    visit.login.monitor.catch_up(revision.unwrap_or(0)).await;
+    Ok(html! {
+        .toast data-next=[&plan.next] {
+            @match (revision, response["message"].as_str()) {
+                (Some(revision), _) => { "Applied as " a href={ "/history/" (revision) } { "revision " (revision) } "." }
+                (None, Some(message)) => { (sentence(message)) }
+                (None, None) => "The drain has started.",
+            }
+        }
+    })
+}

@@ -1,0 +1,100 @@
+//! Renders the review of a plan: its difference, the sessions that it would end, and its command.
+
+use std::rc::Rc;
+
+use holdfast_schema::cluster::MAX_MESSAGE_CHARS;
+use maud::{Markup, html};
+
+use super::{Ended, Force, Plan};
+use crate::console::html::{Tone, count, notice};
+use crate::console::problem::Problem;
+use crate::console::visit::Visit;
+use crate::diff::{Change, ChangeKind};
+
+/// Further changes are only counted.
+const MAX_CHANGES: usize = 200;
+
+pub fn differences(changes: &[Change]) -> Markup {
+    html! {
+        ul.diff {
+            @for change in changes.iter().take(MAX_CHANGES) {
+                @let (tone, verb) = match change.change {
+                    ChangeKind::Added => (Tone::Good, "add"),
+                    ChangeKind::Changed => (Tone::Warn, "change"),
+                    ChangeKind::Removed => (Tone::Bad, "remove"),
+                };
+                li.(tone.class()) {
+                    span.verb { (verb) }
+                    div {
+                        (change.what) " " strong { (change.name) }
+                        @for detail in &change.details { p { code.plain { (detail) } } }
+                    }
+                }
+            }
+            @if changes.len() > MAX_CHANGES { li.idle { "and " (count(changes.len() - MAX_CHANGES, "further change")) } }
+        }
+    }
+}
+
+/// Quotes an argument for a shell.
+fn quoted(word: &str) -> String {
+    if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_.,:/@=".contains(c)) {
+        return word.to_owned();
+    }
+    if !word.contains(char::is_control) {
+        return format!("'{}'", word.replace('\'', r"'\''"));
+    }
+    let escaped = |c: char| match c {
+        '\'' | '\\' => format!("\\{c}"),
+        c if c.is_control() => c.to_string().bytes().map(|byte| format!("\\x{byte:02x}")).collect(),
+        c => c.to_string(),
+    };
+    format!("$'{}'", word.chars().map(escaped).collect::<String>())
+}
+
+/// The contents of the dialog. `refusal` is the result of an earlier attempt to apply the plan.
+pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Markup {
+    let can_be_forced = |problem: &Problem| problem.code == "precondition" && problem.hint.contains("--force");
+    let needs_force = plan.force == Force::Required || plan.force == Force::IfRefused && refusal.is_some_and(can_be_forced);
+    let line = |words: &Vec<String>| {
+        let words: Vec<String> = words.iter().map(|word| quoted(word)).collect();
+        format!("holdfast {}{}", words.join(" "), if needs_force { " --force REASON" } else { "" })
+    };
+    html! {
+        form #review method="post" action="/apply" {
+            input type="hidden" name="plan" value=(visit.login.keep(plan.clone()));
+            h2 #dialog-title { (plan.title) }
+            .body {
+                @if let Some(refusal) = refusal { (refusal) }
+                h3 { "Difference" }
+                (differences(&plan.changes))
+                @for warning in &plan.warnings { (notice(Tone::Warn, warning)) }
+                h3 { "Connections" }
+                #ended {
+                    @match &plan.ended {
+                        Ended::Sessions(0) => { (notice(Tone::Good, "no session ends.")) }
+                        Ended::Sessions(number) => { (notice(Tone::Bad, &format!("this ends {}.", count(*number as usize, "live session")))) }
+                        Ended::Described(text) => { (notice(Tone::Warn, text)) }
+                    }
+                }
+                h3 { "Equivalent command" }
+                .command {
+                    pre #command { (plan.commands.iter().map(line).collect::<Vec<_>>().join("\n")) }
+                    button type="button" data-copy="command" { "Copy" }
+                }
+                @if plan.has_message {
+                    label for="message" { "Message for the history " span.muted { "(optional)" } }
+                    input #message name="message" value=(visit.text("message")) maxlength=(MAX_MESSAGE_CHARS) autocomplete="off" autofocus;
+                }
+                @if needs_force {
+                    label for="force" { "Reason for forcing the change" }
+                    input #force name="force" value=(visit.text("force")) maxlength=(MAX_MESSAGE_CHARS) autocomplete="off" required;
+                }
+            }
+            footer {
+                button type="button" data-close autofocus[!plan.has_message] { "Cancel" }
+                button.primary.danger[needs_force] { (if needs_force { "Force" } else { "Apply" }) }
+            }
+        }
+    }
+}

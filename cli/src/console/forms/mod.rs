@@ -1,0 +1,129 @@
+//! Derives forms from the key table, so that a new key gets its field without any change here.
+//!
+//! The browser submits only the fields that the user has changed, and an emptied field resets its key. A form therefore
+//! has the effect of the flags of one command, and does not undo another user's change of other keys.
+
+pub mod fields;
+mod text;
+
+use holdfast_schema::config::keys::{Key, Kind, Presence};
+use holdfast_schema::config::{
+    BackendSpec, DiscoverySpec, Fields, GroupSpec, HealthSpec, ListenerSpec, RuleSpec, Settings,
+};
+
+use super::problem::Problem;
+use super::visit::Parameters;
+use crate::flags::{self, FlagSet};
+
+/// The start of the field names for an item's own keys, and for the keys of its health check.
+pub const OWN_PREFIX: &str = "key.";
+pub const HEALTH_PREFIX: &str = "health.";
+
+/// A table that has a form.
+pub trait Table: Settings {
+    /// The keys that only a new item can set.
+    const FIXED: &[&str];
+
+    /// Whether the form has a field for a key. Nested tables have forms of their own.
+    fn has_field(key: &Key) -> bool {
+        !key.is_nested()
+    }
+}
+
+impl Table for ListenerSpec {
+    const FIXED: &[&str] = flags::ChangedListener::EXCLUDED;
+}
+
+impl Table for GroupSpec {
+    const FIXED: &[&str] = flags::Group::EXCLUDED;
+}
+
+impl Table for HealthSpec {
+    const FIXED: &[&str] = flags::Health::EXCLUDED;
+}
+
+impl Table for DiscoverySpec {
+    const FIXED: &[&str] = flags::ChangedSource::EXCLUDED;
+}
+
+impl Table for BackendSpec {
+    const FIXED: &[&str] = flags::Backend::EXCLUDED;
+
+    fn has_field(key: &Key) -> bool {
+        // A drain has its own button.
+        key.name != "drain" && !key.is_nested() && !matches!(key.kind, Kind::Overrides(_))
+    }
+}
+
+impl Table for RuleSpec {
+    const FIXED: &[&str] = &[];
+
+    fn has_field(_: &Key) -> bool {
+        true
+    }
+}
+
+/// The keys of one table that a submitted form sets or resets.
+pub struct Edits {
+    prefix: &'static str,
+    is_new: bool,
+    pub set: Fields,
+    pub reset: Vec<&'static str>,
+    /// The equivalent flags, without those for the keys that are positional arguments.
+    pub flags: Vec<String>,
+}
+
+impl Edits {
+    pub fn read<T: Table>(form: &Parameters, prefix: &'static str, is_new: bool) -> Result<Edits, Problem> {
+        let mut edits = Edits { prefix, is_new, set: Fields::new(), reset: Vec::new(), flags: Vec::new() };
+        for key in T::section().keys().filter(|key| T::has_field(key)) {
+            let (field, is_fixed) = (format!("{prefix}{}", key.name), T::FIXED.contains(&key.name));
+            let Some(input) = form.0.get(&field).map(|input| input.trim()) else { continue };
+            if is_fixed && !is_new {
+                return Err(edits.problem(key, "cannot be changed", ""));
+            }
+            if !input.is_empty() {
+                let (value, argument) = text::parse(key, input).map_err(|cause| Problem::in_field(field, cause))?;
+                edits.set.insert(key.name.to_owned(), value);
+                if !(is_fixed && matches!(key.presence, Presence::Required)) {
+                    edits.flags.extend([format!("--{}", key.flag), argument]);
+                }
+            } else if !is_new {
+                edits.reset.push(key.name);
+                edits.flags.extend(["--unset".to_owned(), key.flag.to_owned()]);
+            }
+        }
+        Ok(edits)
+    }
+
+    /// Changes the settings. Fails if a given key has no effect, or if a required key is missing.
+    pub fn apply<T: Table>(&self, settings: &mut T) -> Result<(), Problem> {
+        self.reset.iter().for_each(|key| flags::reset(settings, key));
+        settings.update(&self.set);
+        self.check(settings)?;
+        let is_missing = |key: &&Key| {
+            let is_empty = self.reset.contains(&key.name) || self.is_new && !self.set.contains_key(key.name);
+            is_empty && is_required(key) && settings.objection(key).is_none()
+        };
+        T::section().keys().find(is_missing).map_or(Ok(()), |key| Err(self.problem(key, "is required", "")))
+    }
+
+    /// Fails if a given key has no effect in `settings`.
+    pub fn check<T: Table>(&self, settings: &T) -> Result<(), Problem> {
+        let mut given = T::section().keys().filter(|key| self.set.contains_key(key.name));
+        match given.find_map(|key| Some((key, settings.objection(key)?))) {
+            Some((key, error)) => Err(self.problem(key, &error.message, &error.hint)),
+            None => Ok(()),
+        }
+    }
+
+    fn problem(&self, key: &Key, cause: &str, hint: &str) -> Problem {
+        let problem = Problem::in_field(format!("{}{}", self.prefix, key.name), format!("`{}` {cause}", key.name));
+        Problem { hint: hint.to_owned(), ..problem }
+    }
+}
+
+/// Whether a form needs a value for a key. A keyword has a default even if a file requires it.
+fn is_required(key: &Key) -> bool {
+    matches!(key.presence, Presence::Required) && !matches!(key.kind, Kind::OneOf(_))
+}

@@ -1,0 +1,112 @@
+//! Searches, sorts and pages long lists, so that a browser never receives more than one page of rows.
+
+use maud::{Markup, html};
+
+use super::{Tone, count, empty, heading_cells};
+use crate::commands::top::model::number_text;
+use crate::commands::top::rates::Numbers;
+use crate::console::view::{BITS_IN, BITS_OUT, FAILED, OPENED, SESSIONS};
+use crate::console::visit::Visit;
+
+const PAGE_ROWS: usize = 50;
+
+/// The index in [`Numbers`], the value of the parameter `sort`, and the heading of each column of numbers.
+const COLUMNS: [(usize, &str, &str); 5] = [
+    (SESSIONS, "sessions", "Sessions"),
+    (OPENED, "new", "New/s"),
+    (FAILED, "failed", "Failed/s"),
+    (BITS_IN, "in", "In bit/s"),
+    (BITS_OUT, "out", "Out bit/s"),
+];
+
+pub struct Row<T> {
+    pub item: T,
+    pub tone: Tone,
+    pub numbers: Numbers,
+}
+
+/// One page of a list.
+pub struct Listing<'v, T> {
+    visit: &'v Visit,
+    noun: &'static str,
+    pub rows: Vec<Row<T>>,
+    page: usize,
+    matching: usize,
+    pub total: usize,
+}
+
+impl<'v, T> Listing<'v, T> {
+    /// Selects the rows that the visit's parameters ask for. A row matches if its `text` contains every search word.
+    pub fn new(visit: &'v Visit, noun: &'static str, mut rows: Vec<Row<T>>, text: impl Fn(&T) -> String) -> Self {
+        let (total, search) = (rows.len(), visit.text("q").to_lowercase());
+        if !visit.text("faulty").is_empty() {
+            rows.retain(|row| row.tone <= Tone::Warn);
+        }
+        if !search.is_empty() {
+            rows.retain(|row| {
+                let text = text(&row.item).to_lowercase();
+                search.split_whitespace().all(|word| text.contains(word))
+            });
+        }
+        if let Some((index, ..)) = COLUMNS.iter().find(|(_, name, _)| *name == visit.text("sort")) {
+            let number = |row: &Row<T>| row.numbers[*index].unwrap_or(-1.0);
+            rows.sort_by(|a, b| number(b).total_cmp(&number(a)));
+        }
+        let matching = rows.len();
+        let page = visit.text("page").parse().unwrap_or(1).clamp(1, matching.div_ceil(PAGE_ROWS).max(1));
+        let rows = rows.into_iter().skip((page - 1) * PAGE_ROWS).take(PAGE_ROWS).collect();
+        Listing { visit, noun, rows, page, matching, total }
+    }
+
+    pub fn search(&self) -> Markup {
+        let visit = self.visit;
+        html! {
+            form #search .search role="search" action=(visit.path) data-instant {
+                input type="search" name="q" value=(visit.text("q")) autocomplete="off" spellcheck="false"
+                    placeholder={ "Search " (self.noun) "s" } aria-label={ "Search " (self.noun) "s" } aria-keyshortcuts="/";
+                label.check { input type="checkbox" name="faulty" checked[!visit.text("faulty").is_empty()]; "Needs attention" }
+                input type="hidden" name="sort" value=(visit.text("sort"));
+            }
+        }
+    }
+
+    /// The table and the links to other pages. The columns of [`number_cells`] lie between `before` and `after`.
+    pub fn table(&self, before: &[&str], after: &[&str], rows: Markup) -> Markup {
+        let (visit, pages) = (self.visit, self.matching.div_ceil(PAGE_ROWS));
+        if self.rows.is_empty() {
+            return empty(&format!("No {} matches", self.noun), "Change the search, or clear the filter.");
+        }
+        let step = |label: &str, page: usize| match (1..=pages).contains(&page) {
+            true => html! { a.button data-in-place href=(visit.url_with(&[("page", &page.to_string())])) { (label) } },
+            false => html! { button type="button" disabled { (label) } },
+        };
+        html! {
+            .scroll { table {
+                thead { tr {
+                    (heading_cells(before))
+                    @for (index, name, label) in COLUMNS {
+                        @let is_sorted = visit.text("sort") == name;
+                        th.number.wide[index != SESSIONS] scope="col" aria-sort=[is_sorted.then_some("descending")] {
+                            a data-in-place href=(visit.url_with(&[("sort", if is_sorted { "" } else { name }), ("page", "")])) { (label) }
+                        }
+                    }
+                    (heading_cells(after))
+                } }
+                tbody { (rows) }
+            } }
+            footer.pager {
+                span.muted { (count(self.matching, self.noun)) @if pages > 1 { ", page " (self.page) " of " (pages) } }
+                @if pages > 1 { .actions { (step("Previous", self.page - 1)) (step("Next", self.page + 1)) } }
+            }
+        }
+    }
+}
+
+pub fn number_cells(numbers: &Numbers) -> Markup {
+    html! {
+        @for (index, ..) in COLUMNS {
+            @let is_zero = numbers[index].is_none_or(|number| number == 0.0);
+            td.number.wide[index != SESSIONS].muted[is_zero].failing[index == FAILED && !is_zero] { (number_text(numbers[index])) }
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Holds the browsers' logins, and the one-time code of the link.
+//!
+//! A login has two secrets, and a request needs both. Scripts cannot read the *cookie*, but the browser sends it to every
+//! port of the host. The *key* is in the browser's local storage, which only pages from the console's own port can read.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, VecDeque};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use holdfast_schema::admin::Identity;
+use sha2::{Digest, Sha256};
+
+use super::changes::Plan;
+use super::monitor::Monitor;
+use crate::client::Client;
+use crate::failure::Failure;
+
+const MAX_LOGINS: usize = 128;
+
+/// A further login with the same token ends the one that has been idle longest.
+const MAX_LOGINS_PER_TOKEN: usize = 8;
+
+/// The time without a request after which a login ends.
+const IDLE_LIMIT: Duration = Duration::from_secs(12 * 3_600);
+
+/// The number of reviewed changes that a login can still apply.
+const MAX_PLANS: usize = 4;
+
+/// Secrets are compared by their hashes, so that the duration of a comparison reveals nothing.
+type Hash = [u8; 32];
+
+fn hash(secret: &str) -> Hash {
+    Sha256::digest(secret).into()
+}
+
+fn new_secret() -> String {
+    BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 24]>())
+}
+
+/// Queries a client's rights. Returns `None` for a director of release 0.3.0 or earlier, which has no roles.
+pub async fn identify(client: &Client) -> Result<Option<Identity>, Failure> {
+    match client.get_parsed("/v1/identity").await {
+        Err(failure) if matches!(failure.code(), "not-found" | "unsupported") => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// One browser's rights and data. Logins share no responses of the admin API.
+pub struct Login {
+    pub client: Client,
+    pub identity: Identity,
+    pub started: Instant,
+    pub monitor: Rc<Monitor>,
+    used: Cell<Instant>,
+    plans: RefCell<VecDeque<(String, Rc<Plan>)>>,
+}
+
+impl Login {
+    /// Keeps a reviewed change, and returns its ID.
+    pub fn keep(&self, plan: Rc<Plan>) -> String {
+        let (id, mut plans) = (new_secret(), self.plans.borrow_mut());
+        plans.truncate(MAX_PLANS - 1);
+        plans.push_front((id.clone(), plan));
+        id
+    }
+
+    /// Removes and returns a reviewed change, so that a repeated request cannot apply it twice.
+    pub fn take(&self, id: &str) -> Option<Rc<Plan>> {
+        let mut plans = self.plans.borrow_mut();
+        let index = plans.iter().position(|(other, _)| other == id)?;
+        plans.remove(index).map(|(_, plan)| plan)
+    }
+}
+
+#[derive(Default)]
+pub struct Logins {
+    code: Cell<Option<Hash>>,
+    by_secrets: RefCell<HashMap<[Hash; 2], Rc<Login>>>,
+}
+
+impl Logins {
+    /// Replaces the one-time code.
+    pub fn new_code(&self) -> String {
+        let code = new_secret();
+        self.code.set(Some(hash(&code)));
+        code
+    }
+
+    /// Whether this is the one-time code. If so, the code becomes invalid.
+    pub fn redeem(&self, code: &str) -> bool {
+        self.code.get() == Some(hash(code)) && self.code.take().is_some()
+    }
+
+    /// Creates a login, and returns its cookie and its key.
+    pub fn add(&self, client: Client, identity: Identity) -> [String; 2] {
+        let mut all = self.by_secrets.borrow_mut();
+        all.retain(|_, login| login.used.get().elapsed() < IDLE_LIMIT);
+        let has_token = |login: &Login| login.identity.token == identity.token;
+        let token_is_full = all.values().filter(|login| has_token(login)).count() >= MAX_LOGINS_PER_TOKEN;
+        if token_is_full || all.len() >= MAX_LOGINS {
+            let candidates = all.iter().filter(|(_, login)| !token_is_full || has_token(login));
+            let oldest = candidates.min_by_key(|(_, login)| login.used.get()).map(|(id, _)| *id);
+            all.retain(|id, _| Some(*id) != oldest);
+        }
+        let (cookie, key, now) = (new_secret(), new_secret(), Instant::now());
+        let monitor = Monitor::new(client.clone());
+        let login = Login { client, identity, started: now, monitor, used: Cell::new(now), plans: RefCell::default() };
+        all.insert([hash(&cookie), hash(&key)], Rc::new(login));
+        [cookie, key]
+    }
+
+    pub fn find(&self, cookie: &str, key: &str) -> Option<Rc<Login>> {
+        let login = self.by_secrets.borrow().get(&[hash(cookie), hash(key)])?.clone();
+        (login.used.get().elapsed() < IDLE_LIMIT).then(|| {
+            login.used.set(Instant::now());
+            login
+        })
+    }
+
+    pub fn remove(&self, login: &Rc<Login>) {
+        self.by_secrets.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, login));
+        login.monitor.stop();
+    }
+}

@@ -1,0 +1,172 @@
+//! Polls the cluster for one login, for as long as its browser requests pages.
+//!
+//! The status and the counters are polled separately. The response with the counters waits for every director, so it is
+//! slow exactly when the status must report a dead director.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use holdfast_schema::admin::{ConfigDocument, DirectorReports, Status, Traffic};
+use holdfast_schema::cluster::MemberState;
+use serde::de::DeserializeOwned;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use super::problem::Problem;
+use super::view::{View, WINDOW};
+use super::visit::child;
+use crate::client::Client;
+
+const STATUS_INTERVAL: Duration = Duration::from_millis(400);
+const TRAFFIC_INTERVAL: Duration = Duration::from_millis(800);
+
+/// How much longer than the previous request a request may take before it counts as late.
+const PATIENCE: Duration = Duration::from_millis(800);
+
+/// The time after which a request is abandoned.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub async fn get_within<T: DeserializeOwned>(client: &Client, path: &str, limit: Duration) -> Result<T, Problem> {
+    Ok(timeout(limit, client.get_parsed(path)).await.map_err(|_| no_response())??)
+}
+
+fn no_response() -> Problem {
+    Problem::new("unreachable", "the director does not respond", "")
+}
+
+pub struct Monitor {
+    client: Client,
+    view: watch::Sender<Rc<View>>,
+    /// The time until which polling continues. It is `None` while no task polls.
+    wanted_until: Cell<Option<Instant>>,
+    /// Ends the pause before the next status request.
+    hurry: Notify,
+    /// The configuration, and the revision that the status had when it was fetched.
+    config: RefCell<Option<(u64, Rc<ConfigDocument>)>>,
+}
+
+impl Monitor {
+    pub fn new(client: Client) -> Rc<Monitor> {
+        let view = watch::Sender::new(Rc::default());
+        Rc::new(Monitor { client, view, wanted_until: Cell::new(None), hurry: Notify::new(), config: RefCell::default() })
+    }
+
+    /// Returns the latest view, and keeps the polling going.
+    pub async fn view(self: &Rc<Self>) -> Rc<View> {
+        if self.wanted_until.replace(Some(Instant::now() + WINDOW)).is_none() {
+            tokio::task::spawn_local(self.clone().run());
+        }
+        self.wait_for(REQUEST_TIMEOUT, |view| view.status.is_some() || view.failure.is_some()).await;
+        self.view.borrow().clone()
+    }
+
+    /// Waits briefly until the view shows a change that was just made.
+    pub async fn catch_up(&self, revision: u64) {
+        let now = Instant::now();
+        self.hurry.notify_one();
+        let is_current = |view: &View| {
+            view.updated > Some(now) && view.cluster().is_some_and(|cluster| cluster.revision >= revision)
+        };
+        self.wait_for(2 * PATIENCE, is_current).await;
+    }
+
+    /// Ends the polling.
+    pub fn stop(&self) {
+        self.wanted_until.set(self.wanted_until.get().map(|_| Instant::now()));
+    }
+
+    /// The configuration. It is fetched once for each revision.
+    pub async fn config(&self, revision: u64, limit: Duration) -> Result<Rc<ConfigDocument>, Problem> {
+        let is_stale = self.view.borrow().failure.is_some();
+        if let Some((fetched_at, config)) = self.config.borrow().as_ref()
+            && (is_stale || *fetched_at == revision || config.revision == revision)
+        {
+            return Ok(config.clone());
+        }
+        let config = Rc::new(get_within::<ConfigDocument>(&self.client, "/v1/config", limit).await?);
+        self.config.replace(Some((revision, config.clone())));
+        Ok(config)
+    }
+
+    async fn wait_for(&self, limit: Duration, condition: impl Fn(&View) -> bool) {
+        let mut views = self.view.subscribe();
+        let _ = timeout(limit, views.wait_for(|view| condition(view))).await;
+    }
+
+    fn update(&self, change: impl FnOnce(&mut View)) {
+        self.view.send_modify(|view| change(Rc::make_mut(view)));
+    }
+
+    async fn run(self: Rc<Self>) {
+        tokio::select! {
+            () = self.poll_status() => {}
+            () = self.poll_traffic() => {}
+        }
+        // The next request must not receive old data, because the login's token may have been removed by then.
+        self.update(|view| *view = View::default());
+        self.config.take();
+        self.wanted_until.set(None);
+    }
+
+    async fn poll_status(&self) {
+        let mut usual = PATIENCE / 2;
+        while self.wanted_until.get() > Some(Instant::now()) {
+            let started = Instant::now();
+            let mut request = std::pin::pin!(get_within::<Status>(&self.client, "/v1/status", REQUEST_TIMEOUT));
+            let response = match timeout(PATIENCE + usual, request.as_mut()).await {
+                Ok(response) => response,
+                Err(_) => {
+                    self.update(|view| view.failure = view.failure.take().or(Some(no_response())));
+                    request.await
+                }
+            };
+            match response {
+                Ok(status) => {
+                    usual = started.elapsed().min(PATIENCE);
+                    self.update(|view| view.record_status(status, Instant::now()));
+                    self.poll_drains().await;
+                }
+                Err(problem) => self.update(|view| view.failure = Some(problem)),
+            }
+            // A large cluster's status takes long to build, so the director gets at least as much time for other work.
+            let _ = timeout(STATUS_INTERVAL.max(usual), self.hurry.notified()).await;
+        }
+    }
+
+    async fn poll_drains(&self) {
+        let view = self.view.borrow().clone();
+        let nodes = view.cluster().into_iter().flat_map(|cluster| &cluster.nodes);
+        let mut drains = BTreeMap::new();
+        for node in nodes.filter(|node| node.up && node.state == MemberState::Draining) {
+            let path = child("/v1/nodes", &node.name) + "/drain";
+            let drain = get_within(&self.client, &path, STATUS_INTERVAL).await.ok();
+            let drain = drain.or_else(|| view.drains.get(&node.name).cloned());
+            drains.extend(drain.map(|drain| (node.name.clone(), drain)));
+        }
+        drop(view);
+        self.update(|view| view.drains = drains);
+    }
+
+    async fn poll_traffic(&self) {
+        let mut limit = PATIENCE;
+        loop {
+            let started = Instant::now();
+            let request = self.client.get_parsed::<DirectorReports<Traffic>>("/v1/traffic");
+            let Ok(response) = timeout(limit, request).await else {
+                // A new request skips a director that has been marked as down in the meantime.
+                if limit > 2 * PATIENCE {
+                    self.update(|view| view.record_traffic(Err(no_response().message), Instant::now()));
+                }
+                limit = (2 * limit).min(REQUEST_TIMEOUT);
+                continue;
+            };
+            let took = started.elapsed();
+            limit = PATIENCE + took;
+            let response = response.map_err(|failure| failure.message().to_owned());
+            self.update(|view| view.record_traffic(response, Instant::now()));
+            sleep(TRAFFIC_INTERVAL.max(took.min(2 * PATIENCE))).await;
+        }
+    }
+}

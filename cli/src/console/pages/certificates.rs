@@ -1,0 +1,113 @@
+//! Renders the stored certificates, and the form that uploads one.
+
+use holdfast_schema::admin::{CertificateList, Route, StoredCertificate};
+use maud::{Markup, html};
+
+use crate::console::html::layout::{Page, Refresh};
+use crate::console::html::{Tone, badge, empty, link_button, prose, review_button, span, table};
+use crate::console::problem::Problem;
+use crate::console::visit::{Visit, url};
+
+/// Further names of a certificate are only counted.
+const SHOWN_NAMES: usize = 3;
+
+pub async fn list(visit: &Visit) -> Result<Page, Problem> {
+    let mut certificates = visit.get::<CertificateList>("/v1/certificates").await?.certificates;
+    certificates.sort_by_key(|certificate| certificate.expires_in_s);
+    let rows = html! { @for certificate in &certificates { (row(visit, certificate)) } };
+    let body = html! {
+        section #list .card {
+            @if certificates.is_empty() {
+                (empty("No certificates yet", "Upload one for an https listener, or obtain one with `holdfast certificate add --acme`."))
+            } @else {
+                (table(&["Certificate", "State", "Expires", "Names~", "Issuer~", "Used by~", ""], rows))
+            }
+        }
+    };
+    let page = Page::new("/certificates", "Certificates", Refresh::Slow, body);
+    let page = page.summary(html! { "Server certificates and trusted CAs, ordered by their expiry." });
+    Ok(page.actions(link_button("Upload certificate", "/edit/certificate", &visit.denial(Route::AddCertificate))))
+}
+
+fn some(names: &[String]) -> Markup {
+    html! {
+        (names[..names.len().min(SHOWN_NAMES)].join(", "))
+        @if names.len() > SHOWN_NAMES { " and " (names.len() - SHOWN_NAMES) " more" }
+        @if names.is_empty() { span.muted { "none" } }
+    }
+}
+
+fn row(visit: &Visit, certificate: &StoredCertificate) -> Markup {
+    let tone = match certificate.state.as_str() {
+        "valid" | "renewing" => Tone::Good,
+        "expired" | "failing" => Tone::Bad,
+        _ => Tone::Warn,
+    };
+    let fields = [("name", certificate.name.as_str()), ("type", &certificate.kind)];
+    html! {
+        tr id={ "certificate-" (certificate.name) } {
+            th scope="row" { (certificate.name) span.tag { (certificate.kind) } }
+            td { (badge((tone, &certificate.state))) @for problem in &certificate.problems { p.reason { (prose(problem)) } } }
+            td {
+                @match certificate.expires_in_s {
+                    Some(seconds) if seconds >= 0 => { "in " (span(seconds.unsigned_abs())) }
+                    Some(seconds) => { (span(seconds.unsigned_abs())) " ago" }
+                    None => "-",
+                }
+                p.reason { (certificate.expires.as_deref().and_then(|time| time.get(..10)).unwrap_or_default()) }
+            }
+            td.wide.wrap { (some(&certificate.names)) }
+            td.wide.wrap { (certificate.issuer.as_deref().unwrap_or("-")) p.reason { (certificate.key_type.as_deref().unwrap_or_default()) } }
+            td.wide.wrap { (some(&certificate.used_by)) }
+            td { .actions {
+                (link_button("Replace", &url("/edit/certificate", &fields), &visit.denial(Route::ReplaceCertificate)))
+                (review_button("Remove", &url("/review/remove-certificate", &fields[..1]), &visit.denial(Route::RemoveCertificate)))
+            } }
+        }
+    }
+}
+
+pub fn upload(visit: &Visit) -> Result<Page, Problem> {
+    visit.require(Route::AddCertificate)?;
+    let name = visit.text("name");
+    let file = |field: &str, label: &str, help: &str| {
+        html! {
+            label for=(field) { (label) }
+            .control {
+                input type="file" data-into=(field) aria-label={ "File for: " (label) };
+                textarea id=(field) name=(field) rows="5" spellcheck="false" autocomplete="off" placeholder="Choose a file, or paste its PEM text" {}
+                p.help { (help) }
+            }
+        }
+    };
+    let body = html! {
+        form #editor method="post" action=(url("/review/certificate", &[("replaces", name)])) {
+            section.card {
+                @if name.is_empty() {
+                    .field {
+                        label for="name" { "Name" }
+                        .control {
+                            input #name name="name" required autocomplete="off" spellcheck="false";
+                            p.help { "Listeners and groups refer to the certificate by this name." }
+                        }
+                    }
+                }
+                .field {
+                    label for="type" { "Type" }
+                    .control { select id="type" name="type" {
+                        option value="uploaded" { "Server certificate" }
+                        option value="ca" selected[visit.text("type") == "ca"] { "Trusted CA" }
+                    } }
+                }
+                .field { (file("chain", "Certificates", "A server's certificate, followed by its intermediate certificates; or CA certificates.")) }
+                .field data-only=r#"[["type",["uploaded"]]]"# {
+                    (file("key", "Private key", "Without a passphrase. It is not needed if it is in the certificates' file."))
+                }
+            }
+            footer { a.button href="/certificates" { "Cancel" } button.primary { "Review" } }
+        }
+    };
+    let title = if name.is_empty() { "Upload certificate".to_owned() } else { format!("Replace certificate {name}") };
+    let summary = html! { "The cluster stores the private key, and never displays it." };
+    Ok(Page::new("/certificates", title, Refresh::Never, body).summary(summary))
+}

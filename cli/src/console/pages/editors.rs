@@ -1,0 +1,89 @@
+//! Renders the forms that create or change a listener, rule, group, backend or discovery source.
+
+use holdfast_schema::admin::Route;
+use holdfast_schema::config::{BackendSpec, DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, RuleSpec};
+use maud::{Markup, html};
+
+use crate::console::changes::{find, rule_index};
+use crate::console::forms::fields::Fieldset;
+use crate::console::forms::{HEALTH_PREFIX, Table};
+use crate::console::html::layout::{Page, Refresh};
+use crate::console::problem::Problem;
+use crate::console::visit::{Visit, child};
+
+pub async fn page(visit: &Visit, kind: &str) -> Result<Page, Problem> {
+    visit.require(Route::PutListener)?;
+    let config = visit.config().await?;
+    let (spec, name) = (&config.spec, visit.text("name"));
+    let is_new = name.is_empty() && visit.text("rule").is_empty();
+    let group = || find(&spec.groups, "group", visit.text("group"));
+    let (section, back, fields) = match kind {
+        "listener" => {
+            let listener = existing(&spec.listeners, kind, name)?;
+            let back = if is_new { "/listeners".to_owned() } else { child("/listeners", name) };
+            ("/listeners", back, own::<ListenerSpec>(listener))
+        }
+        "rule" => {
+            let listener = find(&spec.listeners, "listener", visit.text("listener"))?;
+            let rules = &listener.options.http.rules;
+            let index = rule_index(&visit.parameters, rules)?;
+            let fields = html! {
+                (position(index.unwrap_or(rules.len()) + 1, rules.len() + usize::from(is_new)))
+                (own::<RuleSpec>(index.map(|index| &rules[index])))
+            };
+            ("/listeners", child("/listeners", &listener.name), fields)
+        }
+        "group" => {
+            let group = existing(&spec.groups, kind, name)?;
+            let health = Fieldset::of::<HealthSpec>(HEALTH_PREFIX, group.map(|group| &group.health));
+            let back = if is_new { "/groups".to_owned() } else { child("/groups", name) };
+            ("/groups", back, html! { (own::<GroupSpec>(group)) (health.render("Health check")) })
+        }
+        "backend" => {
+            let group = group()?;
+            let backend = existing(&group.backends, kind, name)?;
+            let overrides = Fieldset::overrides(&group.health, backend.map(|backend| &backend.health));
+            let fields = html! { (own::<BackendSpec>(backend)) (overrides.render("Overrides of the group's health check")) };
+            ("/groups", child("/groups", &group.name), fields)
+        }
+        "source" => {
+            let source = existing(&group()?.discovery, kind, name)?;
+            ("/groups", child("/groups", &group()?.name), own::<DiscoverySpec>(source))
+        }
+        _ => return Err(super::unknown_page()),
+    };
+    let action = visit.url_with(&[]).replacen("/edit/", "/review/", 1);
+    let body = html! {
+        form #editor method="post" action=(action) data-changes {
+            (fields)
+            datalist #groups { @for group in &spec.groups { option value=(group.name) {} } }
+            footer { a.button href=(back) { "Cancel" } button.primary { "Review" } }
+        }
+    };
+    let owner = [visit.text("listener"), visit.text("group")].concat();
+    let title = if is_new { format!("New {kind}") } else { format!("Edit {kind} {name}{}", visit.text("rule")) };
+    let title = if owner.is_empty() { title } else { format!("{title} of {owner}") };
+    let summary = html! { "An empty field has its default. Nothing changes before you have reviewed the difference." };
+    Ok(Page::new(section, title, Refresh::Never, body).summary(summary))
+}
+
+/// The item that the form changes, or `None` if the form creates one.
+fn existing<'i, T: Table>(items: &'i [T], kind: &str, name: &str) -> Result<Option<&'i T>, Problem> {
+    (!name.is_empty()).then(|| find(items, kind, name)).transpose()
+}
+
+fn own<T: Table>(item: Option<&T>) -> Markup {
+    Fieldset::of(crate::console::forms::OWN_PREFIX, item).render("Settings")
+}
+
+fn position(position: usize, last: usize) -> Markup {
+    html! {
+        section.card { .field {
+            label for="position" { "position" }
+            .control {
+                input #position name="position" type="number" min="1" max=(last) value=(position) required;
+                p.help { "The first rule that matches a request applies." }
+            }
+        } }
+    }
+}

@@ -1,0 +1,133 @@
+//! Renders the list of listeners, and the page of one listener.
+
+use std::collections::HashMap;
+
+use holdfast_schema::admin::{ListenerStatus, Route};
+use holdfast_schema::config::ListenerSpec;
+use maud::{Markup, html};
+
+use super::backends;
+use crate::console::changes::rule_version;
+use crate::console::html::layout::{Page, Refresh};
+use crate::console::html::listing::{Listing, Row, number_cells};
+use crate::console::html::{Tone, badge, card, count, empty, graph, link_button, notice, review_button, settings, table};
+use crate::console::problem::Problem;
+use crate::console::view::Point;
+use crate::console::visit::{Visit, child, url};
+
+/// Further groups of a listener are only counted in its row.
+const MAX_GROUPS: usize = 3;
+
+fn state(status: Option<&ListenerStatus>) -> (Tone, &'static str) {
+    match status {
+        None => (Tone::Idle, "unknown"),
+        Some(status) if status.problem.is_some() => (Tone::Bad, "down"),
+        Some(status) if status.served_by_backups => (Tone::Warn, "on backups"),
+        Some(_) => (Tone::Good, "serving"),
+    }
+}
+
+/// Links to the first few of some items.
+pub fn links(path: &str, names: &[&str]) -> Markup {
+    html! {
+        @for (index, name) in names.iter().take(MAX_GROUPS).enumerate() { @if index > 0 { ", " } a href=(child(path, name)) { (name) } }
+        @if names.len() > MAX_GROUPS { " and " (names.len() - MAX_GROUPS) " more" }
+        @if names.is_empty() { span.muted { "none" } }
+    }
+}
+
+pub async fn list(visit: &Visit) -> Result<Page, Problem> {
+    let config = visit.config().await?;
+    let statuses: HashMap<&str, &ListenerStatus> =
+        visit.cluster()?.listeners.iter().flatten().map(|status| (status.name.as_str(), status)).collect();
+    let rows = config.spec.listeners.iter().map(|listener| {
+        let status = statuses.get(listener.name.as_str()).copied();
+        Row { item: (listener, status), tone: state(status).0, numbers: visit.view.rates.listeners.get(&listener.name) }
+    });
+    let mut rows: Vec<_> = rows.collect();
+    rows.sort_by(|a, b| a.item.0.name.cmp(&b.item.0.name));
+    let listing = Listing::new(visit, "listener", rows, |(l, _)| {
+        format!("{} {} {} {}", l.name, l.protocol, l.front(), l.groups().join(" "))
+    });
+    let rows = html! {
+        @for Row { item: (listener, status), numbers, .. } in &listing.rows {
+            tr id={ "listener-" (listener.name) } {
+                th scope="row" { a href=(child("/listeners", &listener.name)) { (listener.name) } }
+                td { (badge(state(*status))) @if let Some(problem) = status.and_then(|s| s.problem.as_ref()) { p.reason { (problem) } } }
+                td { span.tag { (listener.protocol.word()) } (listener.front()) }
+                td.wide { (links("/groups", &listener.groups())) }
+                (number_cells(numbers))
+            }
+        }
+    };
+    let body = html! {
+        section #list .card {
+            @if listing.total == 0 {
+                (empty("No listeners yet", "A listener accepts connections on a VIP, and sends them to a group of backends."))
+            } @else {
+                header { (listing.search()) }
+                (listing.table(&["Listener", "State", "Address", "Groups~"], &[], rows))
+            }
+        }
+    };
+    let page = Page::new("/listeners", "Listeners", Refresh::Live, body);
+    let page = page.summary(html! { "The VIPs and ports that clients connect to." });
+    Ok(page.actions(link_button("New listener", "/edit/listener", &visit.denial(Route::PutListener))))
+}
+
+pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
+    let config = visit.config().await?;
+    let listener = config.spec.listeners.iter().find(|l| l.name == name).ok_or_else(|| Problem::missing("listener", name))?;
+    let status = visit.cluster()?.listeners.iter().flatten().find(|status| status.name == name);
+    visit.view.displayed_listener.replace(name.to_owned());
+    let numbers = |point: &Point| point.listeners.get(name).copied().unwrap_or(point.other_listeners);
+    let groups = listener.groups();
+    let body = html! {
+        #problem { @if let Some(problem) = status.and_then(|s| s.problem.as_ref()) { (notice(Tone::Bad, problem)) } }
+        (graph::traffic(&visit.view, None, &numbers))
+        @if !groups.is_empty() { (backends::section(visit, &config.spec, backends::Scope::Groups(&groups))?) }
+        @if listener.protocol.is_proxied() { (rules(visit, listener)) }
+        (card("Settings", html! {}, settings(listener, &["protocol", "mode", "scheduler", "idle-timeout", "replicate-after"])))
+    };
+    let actions = html! {
+        (link_button("Sessions", &url("/sessions", &[("vip", &vip_filter(listener))]), &visit.denial(Route::Sessions)))
+        (link_button("Edit", &url("/edit/listener", &[("name", name)]), &visit.denial(Route::PutListener)))
+        (review_button("Remove", &url("/review/remove-listener", &[("name", name)]), &visit.denial(Route::RemoveListener)))
+    };
+    let summary = html! {
+        (badge(state(status))) span.tag { (listener.protocol.word()) } (listener.front())
+        @if !groups.is_empty() { " to " (links("/groups", &groups)) }
+    };
+    Ok(Page::new("/listeners", name, Refresh::Live, body).summary(summary).actions(actions))
+}
+
+/// The listener's address, in the form that selects its sessions.
+fn vip_filter(listener: &ListenerSpec) -> String {
+    if listener.options.ports.is_some() { listener.vip.to_string() } else { listener.front() }
+}
+
+fn rules(visit: &Visit, listener: &ListenerSpec) -> Markup {
+    let (rules, denial) = (&listener.options.http.rules, visit.denial(Route::PutListener));
+    let rows = html! {
+        @for (index, rule) in rules.iter().enumerate() {
+            @let (position, version) = ((index + 1).to_string(), rule_version(rule));
+            @let fields = [("listener", listener.name.as_str()), ("rule", &position), ("version", &version)];
+            tr {
+                td.number.fit { (position) }
+                td { code.plain { (rule.to_inline()) } }
+                td { .actions {
+                    (link_button("Edit", &url("/edit/rule", &fields), &denial))
+                    (review_button("Remove", &url("/review/remove-rule", &fields), &denial))
+                } }
+            }
+        }
+    };
+    let actions = html! {
+        @if !rules.is_empty() { span.muted { (count(rules.len(), "rule")) } }
+        (link_button("Add rule", &url("/edit/rule", &[("listener", &listener.name)]), &denial))
+    };
+    card("Rules", actions, match rules.is_empty() {
+        true => empty("No rules", "Rules send some requests to other groups, redirect them, or restrict them."),
+        false => table(&[">No.", "Rule", ""], rows),
+    })
+}

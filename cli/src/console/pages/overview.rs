@@ -1,0 +1,126 @@
+//! Renders the overview: totals, directors, graphs, problems and recent events.
+
+use holdfast_schema::admin::ClusterStatus;
+use maud::{Markup, html};
+
+use super::{directors, traffic_path};
+use crate::commands::top::model::{Severity, number_text, problem_rows};
+use crate::console::html::layout::{Page, Refresh};
+use crate::console::html::{Tone, badge, card, count, empty, graph, prose, sentence, span};
+use crate::console::problem::Problem;
+use crate::console::view::{BITS_IN, BITS_OUT, OPENED, Point, SESSIONS, View, total};
+use crate::console::visit::Visit;
+
+/// Further problems are only counted.
+const MAX_PROBLEMS: usize = 12;
+
+pub async fn page(visit: &Visit) -> Result<Page, Problem> {
+    let (view, cluster) = (&*visit.view, visit.cluster()?);
+    // The state of the directors matters most when the configuration cannot be fetched.
+    let config = visit.config().await.ok();
+    let spec = config.as_ref().map(|config| &config.spec);
+    let body = html! {
+        (totals(view, cluster))
+        (directors::cards(visit, cluster))
+        (graph::traffic(view, Some(graph::sessions_by_director(view)), &Point::total))
+        @if let Some(spec) = spec { (traffic_path::render(visit, cluster, spec)) }
+        #reports {
+            (card("Problems", html! {}, problems(view, cluster)))
+            (card("Recent events", html! {}, events(view)))
+        }
+    };
+    let summary = html! {
+        (count(cluster.nodes.len(), "director")) ", " (count(cluster.listeners.as_ref().map_or(0, Vec::len), "listener"))
+        " and " (count(cluster.backends.len(), "backend"))
+    };
+    Ok(Page::new("/", "Overview", Refresh::Live, body).summary(summary))
+}
+
+fn totals(view: &View, cluster: &ClusterStatus) -> Markup {
+    let numbers = total(&view.rates.directors);
+    let listeners = cluster.listeners.as_deref().unwrap_or_default();
+    let throughput = numbers[BITS_IN].zip(numbers[BITS_OUT]).map(|(a, b)| a + b);
+    let shares = [
+        ("Listeners serving", "/listeners", listeners.iter().filter(|l| l.problem.is_none()).count(), listeners.len()),
+        (
+            "Backends healthy",
+            "/backends",
+            cluster.backends.iter().filter(|b| b.healthy == Some(true)).count(),
+            cluster.backends.len(),
+        ),
+    ];
+    html! {
+        #totals .card {
+            @for (label, number, unit) in [("Sessions", numbers[SESSIONS], ""), ("New connections", numbers[OPENED], "per second"), ("Throughput", throughput, "bit/s")] {
+                div { span { (label) } b { (number_text(number)) " " small { (unit) } } }
+            }
+            @for (label, path, good, all) in shares {
+                a href={ (path) @if good < all { "?faulty=on" } } {
+                    span { (label) }
+                    b.failing[good < all] { (good) " " small { "of " (all) } }
+                }
+            }
+        }
+    }
+}
+
+/// A remedy for the problems whose text contains none.
+fn remedy(cluster: &ClusterStatus, text: &str) -> Option<String> {
+    let is_down = |name: &str| text.strip_prefix(name) == Some(" is down");
+    if let Some(name) = cluster.nodes.iter().map(|node| &node.name).find(|name| is_down(name)) {
+        return Some(format!(
+            "run `systemctl status holdfastd` on its machine; if the machine is lost, run `holdfast node remove {name}`"
+        ));
+    }
+    let remedy = match text {
+        _ if text.contains("no majority") => "start the directors that are down; if they are lost, run `holdfast cluster recover`",
+        _ if text.contains("takes no new connections") => "repair, undrain or add a backend of its group",
+        _ if text.contains(" is not ready") => "run `holdfast doctor` on its machine",
+        _ => return None,
+    };
+    Some(remedy.to_owned())
+}
+
+fn problems(view: &View, cluster: &ClusterStatus) -> Markup {
+    let mut rows: Vec<(Tone, String)> = Vec::new();
+    for row in view.status.as_deref().map(problem_rows).unwrap_or_default() {
+        rows.push((if row.severity == Severity::Problem { Tone::Bad } else { Tone::Warn }, row.detail));
+    }
+    let is_down = |name: &str| cluster.nodes.iter().any(|node| node.name == name && !node.up);
+    rows.extend(view.uncounted.iter().filter(|(name, _)| !is_down(name)).map(|(name, reason)| match name.as_str() {
+        "" => (Tone::Warn, format!("there are no traffic figures: {reason}")),
+        name => (Tone::Warn, format!("the traffic figures omit {name}: {reason}")),
+    }));
+    html! {
+        @if rows.is_empty() { (empty("No problems", "All directors, listeners and backends are in order.")) }
+        ul.entries {
+            @for (tone, text) in rows.iter().take(MAX_PROBLEMS) {
+                // Only an outage has its remedy in its text. Other texts may quote a backend's response.
+                @let outage = cluster.outages.iter().flatten().find(|outage| outage.to_string() == *text);
+                li {
+                    (badge((*tone, if *tone == Tone::Bad { "problem" } else { "warning" })))
+                    div {
+                        p { (prose(&sentence(outage.map_or(text, |outage| &outage.message)))) }
+                        @if let Some(remedy) = outage.map(|outage| outage.remedy.clone()).or_else(|| remedy(cluster, text)) {
+                            p.muted { "Remedy: " (prose(&remedy)) }
+                        }
+                    }
+                }
+            }
+            @if rows.len() > MAX_PROBLEMS {
+                li.muted { p { (prose(&format!("`holdfast status` lists {} more.", rows.len() - MAX_PROBLEMS))) } }
+            }
+        }
+    }
+}
+
+fn events(view: &View) -> Markup {
+    html! {
+        @if view.events.is_empty() { (empty("No events yet", "Changes of state appear here while the console is open.")) }
+        ul.entries {
+            @for event in &view.events {
+                li { span.dot.(event.tone.class()) {} p { (event.text) } span.age { (span(event.at.elapsed().as_secs())) " ago" } }
+            }
+        }
+    }
+}

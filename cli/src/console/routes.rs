@@ -1,0 +1,191 @@
+//! Validates and authenticates a browser's request, and dispatches it.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_schema::admin::Identity;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Method, Request, StatusCode};
+use maud::{Markup, Render};
+
+use super::html::layout;
+use super::logins::identify;
+use super::problem::Problem;
+use super::visit::{Parameters, Visit};
+use super::{Console, changes, pages};
+
+type Response = hyper::Response<Full<Bytes>>;
+
+/// The header with the login's key. A request without it receives only the document and its assets.
+const KEY_HEADER: &str = "x-console-key";
+
+const MAX_LOGIN_BYTES: usize = 16 << 10;
+const MAX_FORM_BYTES: usize = 4 << 20;
+const BODY_TIMEOUT: Duration = Duration::from_secs(20);
+
+const HEADERS: [(&str, &str); 6] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         form-action 'none'; base-uri 'none'; frame-ancestors 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("referrer-policy", "same-origin"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+macro_rules! assets {
+    ($($file:literal $kind:literal,)*) => {
+        [$((concat!("/assets/", $file), $kind, include_str!(concat!("assets/", $file)))),*]
+    };
+}
+
+/// The path, media type and content of each static file.
+const ASSETS: [(&str, &str, &str); 8] = assets![
+    "base.css" "text/css",
+    "components.css" "text/css",
+    "graphs.css" "text/css",
+    "icon.svg" "image/svg+xml",
+    "forms.js" "text/javascript",
+    "main.js" "text/javascript",
+    "merge.js" "text/javascript",
+    "theme.js" "text/javascript",
+];
+
+pub async fn respond(console: &Console, peer: IpAddr, request: Request<Incoming>) -> Response {
+    let mut response = dispatch(console, peer, request).await;
+    for (name, value) in HEADERS {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+async fn dispatch(console: &Console, peer: IpAddr, request: Request<Incoming>) -> Response {
+    let (head, body) = request.into_parts();
+    let (path, host) = (head.uri.path(), text_of(&head, "host").unwrap_or_default());
+    if !console.site.serves(host) {
+        let text = "The console is not served under this name. Use the address that `holdfast console` printed.\n";
+        return content(StatusCode::MISDIRECTED_REQUEST, "text/plain", text);
+    }
+    let is_post = head.method == Method::POST;
+    if !is_post && head.method != Method::GET && head.method != Method::HEAD {
+        return content(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "Use GET or POST.\n");
+    }
+    if text_of(&head, "origin").map_or(is_post, |origin| origin != console.site.origin(host)) {
+        return content(StatusCode::FORBIDDEN, "text/plain", "The request does not come from the console's pages.\n");
+    }
+    if is_post && path == "/login" {
+        return match log_in(console, peer, body).await {
+            Ok([cookie, key]) => {
+                with_cookie(content(StatusCode::OK, "text/plain", key), &console.site.cookie(&cookie))
+            }
+            Err(problem) => login_page(console, Some(&problem)),
+        };
+    }
+    let key = text_of(&head, KEY_HEADER);
+    if key.is_none() && !is_post {
+        return match ASSETS.iter().find(|(name, ..)| *name == path) {
+            Some((_, kind, text)) => content(StatusCode::OK, kind, *text),
+            None => markup(StatusCode::OK, layout::document()),
+        };
+    }
+    let prefix = console.site.cookie_name() + "=";
+    let cookies = text_of(&head, "cookie").unwrap_or_default().split(';');
+    let mut cookies = cookies.filter_map(|cookie| cookie.trim().strip_prefix(&prefix));
+    let Some(login) = cookies.find_map(|cookie| console.logins.find(cookie, key?)) else {
+        return login_page(console, None);
+    };
+    if is_post && path == "/logout" {
+        console.logins.remove(&login);
+        return with_cookie(login_page(console, None), &console.site.cookie(""));
+    }
+    let mut parameters = Parameters::default();
+    parameters.extend(head.uri.query().unwrap_or_default().as_bytes());
+    if is_post {
+        match read(body, MAX_FORM_BYTES).await {
+            Ok(form) => parameters.extend(&form),
+            Err(problem) => return markup(StatusCode::PAYLOAD_TOO_LARGE, problem.render()),
+        }
+    }
+    let visit = Visit::new(login, path, parameters).await;
+    let result = match (&visit.view.failure, is_post) {
+        (Some(problem), _) if problem.ends_login() => Err(problem.clone()),
+        (_, true) => changes::post(&visit).await,
+        (_, false) => pages::get(&visit).await,
+    };
+    match result {
+        Ok(page) => markup(StatusCode::OK, page),
+        Err(problem) if problem.ends_login() => {
+            console.logins.remove(&visit.login);
+            login_page(console, Some(&problem))
+        }
+        Err(problem) if is_post => markup(StatusCode::UNPROCESSABLE_ENTITY, problem.render()),
+        Err(problem) => markup(StatusCode::OK, pages::failed(&visit, &problem)),
+    }
+}
+
+/// Creates a login from a member's token or from the link's code, and returns its cookie and its key.
+async fn log_in(console: &Console, peer: IpAddr, body: Incoming) -> Result<[String; 2], Problem> {
+    let mut form = Parameters::default();
+    form.extend(&read(body, MAX_LOGIN_BYTES).await?);
+    if console.site.is_team() {
+        let client = console.client.with_token(form.text("token"), Some(peer))?;
+        // A director without roles ignores the token, and would grant the rights of its socket.
+        let identity = identify(&client).await?.filter(|identity| identity.token.is_some());
+        let identity = identity.ok_or_else(|| {
+            Problem::new("unsupported", "the director does not support tokens", "upgrade all directors")
+        })?;
+        return Ok(console.logins.add(client, identity));
+    }
+    if !console.logins.redeem(form.text("code")) {
+        return Err(Problem::new("invalid", "this link has already been used, or is incomplete", ""));
+    }
+    console.note("A browser has used the link. For another browser, open this one:");
+    // The console remains useful if its standard output has been closed.
+    let _ = console.print_link();
+    let identity = identify(&console.client).await?.unwrap_or_else(Identity::local);
+    Ok(console.logins.add(console.client.clone(), identity))
+}
+
+async fn read(body: Incoming, limit: usize) -> Result<Bytes, Problem> {
+    match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, limit).collect()).await {
+        Ok(Ok(body)) => Ok(body.to_bytes()),
+        _ => Err(Problem::new(
+            "invalid",
+            format!("the form is incomplete, or larger than {} KiB", limit >> 10),
+            "check its contents, and try again",
+        )),
+    }
+}
+
+fn text_of<'h>(head: &'h Parts, name: &str) -> Option<&'h str> {
+    head.headers.get(name).map(|value| value.to_str().unwrap_or_default())
+}
+
+fn login_page(console: &Console, problem: Option<&Problem>) -> Response {
+    markup(StatusCode::UNAUTHORIZED, layout::login(console.site.is_team(), problem))
+}
+
+fn markup(status: StatusCode, markup: Markup) -> Response {
+    content(status, "text/html", markup.into_string())
+}
+
+fn content(status: StatusCode, kind: &str, body: impl Into<Bytes>) -> Response {
+    let mut response = Response::new(Full::new(body.into()));
+    *response.status_mut() = status;
+    let kind = HeaderValue::from_str(&format!("{kind}; charset=utf-8")).ok();
+    response.headers_mut().extend(kind.map(|kind| (header::CONTENT_TYPE, kind)));
+    response
+}
+
+fn with_cookie(mut response: Response, cookie: &str) -> Response {
+    let cookie = HeaderValue::from_str(cookie).ok();
+    response.headers_mut().extend(cookie.map(|cookie| (header::SET_COOKIE, cookie)));
+    response
+}

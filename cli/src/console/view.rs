@@ -1,0 +1,210 @@
+//! Accumulates the responses that a login's monitor receives: the state of the cluster, recent rates, and events. This
+//! module does no I/O.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use holdfast_schema::admin::{ClusterStatus, DirectorReports, DrainStatus, NodeStatus, Status, Traffic};
+use holdfast_schema::cluster::MemberState;
+
+use super::html::{Tone, count};
+use super::problem::Problem;
+use crate::commands::top::rates::{Numbers, Rates, add};
+
+/// The time that a graph covers.
+pub const WINDOW: Duration = Duration::from_secs(120);
+
+// The indexes of the values in `Numbers`.
+pub const SESSIONS: usize = 0;
+pub const OPENED: usize = 1;
+pub const FAILED: usize = 2;
+pub const BITS_IN: usize = 3;
+pub const BITS_OUT: usize = 4;
+
+const MAX_EVENTS: usize = 8;
+
+/// If more listeners than this have traffic, only the displayed listener's rates are kept for a graph.
+const MAX_GRAPHED_LISTENERS: usize = 64;
+
+/// How long the other directors' additional sessions are attributed to a director that has stopped serving.
+const HANDOVER_TIME: Duration = Duration::from_secs(10);
+
+/// The rates at one time.
+pub struct Point {
+    pub at: Instant,
+    pub directors: BTreeMap<String, Numbers>,
+    pub listeners: HashMap<String, Numbers>,
+    /// The numbers of the listeners that are not in `listeners`.
+    pub other_listeners: Numbers,
+}
+
+impl Point {
+    pub fn total(&self) -> Numbers {
+        total(&self.directors)
+    }
+}
+
+pub fn total(directors: &BTreeMap<String, Numbers>) -> Numbers {
+    let mut sum = Numbers::default();
+    directors.values().for_each(|numbers| add(&mut sum, *numbers));
+    sum
+}
+
+#[derive(Clone)]
+pub struct Event {
+    pub at: Instant,
+    pub tone: Tone,
+    pub text: String,
+}
+
+/// The movement of sessions since a director has failed or begun to drain.
+#[derive(Clone)]
+pub struct Handover {
+    /// The end of the time in which `gains` is updated.
+    until: Instant,
+    /// The last rates from the time when the director served.
+    before: Rc<Point>,
+    /// The number of sessions that the director had.
+    pub had: u64,
+    /// The increase of each other director's sessions.
+    pub gains: Vec<(String, u64)>,
+}
+
+#[derive(Clone, Default)]
+pub struct View {
+    pub status: Option<Rc<Status>>,
+    /// The time at which `status` was received.
+    pub updated: Option<Instant>,
+    /// The reason why `status` is out of date.
+    pub failure: Option<Problem>,
+    pub counters: Rc<BTreeMap<String, Traffic>>,
+    pub rates: Rc<Rates>,
+    /// The reason why the counters of a director, or of all directors under the empty name, are missing.
+    pub uncounted: BTreeMap<String, String>,
+    pub history: VecDeque<Rc<Point>>,
+    /// The listener whose page was requested last.
+    pub displayed_listener: Rc<std::cell::RefCell<String>>,
+    pub drains: BTreeMap<String, DrainStatus>,
+    pub handovers: BTreeMap<String, Handover>,
+    /// The newest event comes first.
+    pub events: VecDeque<Event>,
+    /// The time and the reason of each backend's last failed check, by `GROUP/NAME`.
+    pub last_failures: Rc<HashMap<String, (Instant, String)>>,
+}
+
+/// A director's state in one or two words.
+pub fn director_state(node: &NodeStatus) -> (Tone, &'static str) {
+    match (node.up, node.state, node.ready) {
+        (false, ..) => (Tone::Bad, "down"),
+        (_, MemberState::Active, Some(true)) => (Tone::Good, "active"),
+        (_, MemberState::Active, Some(false)) => (Tone::Bad, "not ready"),
+        (_, MemberState::Active, None) => (Tone::Warn, "starting"),
+        (_, MemberState::Joining, _) => (Tone::Warn, "joining"),
+        (_, MemberState::Draining, _) => (Tone::Warn, "draining"),
+        (_, MemberState::Drained, _) => (Tone::Idle, "drained"),
+    }
+}
+
+fn serves(node: &NodeStatus) -> bool {
+    node.up && node.state == MemberState::Active
+}
+
+fn sessions(point: &Point, director: &str) -> Option<u64> {
+    Some(point.directors.get(director)?[SESSIONS]? as u64)
+}
+
+impl View {
+    pub fn cluster(&self) -> Option<&ClusterStatus> {
+        self.status.as_ref()?.cluster.as_ref()
+    }
+
+    pub fn record_status(&mut self, status: Status, now: Instant) {
+        let (status, previous) = (Rc::new(status), self.status.take());
+        (self.status, self.updated, self.failure) = (Some(status.clone()), Some(now), None);
+        let Some(cluster) = &status.cluster else { return };
+        self.record_failures(cluster, now);
+        if let Some(before) = previous.as_ref().and_then(|previous| previous.cluster.as_ref()) {
+            self.compare(before, cluster, now);
+        }
+    }
+
+    fn record_failures(&mut self, cluster: &ClusterStatus, now: Instant) {
+        let failures = Rc::make_mut(&mut self.last_failures);
+        for backend in &cluster.backends {
+            if let (Some(false), Some(reason)) = (backend.healthy, &backend.reason) {
+                failures.insert(format!("{}/{}", backend.group, backend.name), (now, reason.clone()));
+            }
+        }
+        // Discard the entries of removed backends once there must be many of them.
+        if failures.len() > 2 * cluster.backends.len() {
+            failures.retain(|_, (at, _)| *at == now);
+        }
+    }
+
+    fn compare(&mut self, before: &ClusterStatus, cluster: &ClusterStatus, now: Instant) {
+        let mut events = Vec::new();
+        if before.revision != cluster.revision {
+            events.push((Tone::Idle, format!("The configuration is at revision {}", cluster.revision)));
+        } else if before.backends.len() == cluster.backends.len() {
+            for (tone, healthy, word) in [(Tone::Bad, false, "unhealthy"), (Tone::Good, true, "healthy")] {
+                let pairs = before.backends.iter().zip(&cluster.backends);
+                let mut changed = pairs.filter(|(old, new)| {
+                    (old.healthy, new.healthy) == (Some(!healthy), Some(healthy)) && old.name == new.name
+                });
+                events.extend(changed.next().map(|(_, first)| match changed.count() {
+                    0 => (tone, format!("Backend {}/{} became {word}", first.group, first.name)),
+                    more => (tone, format!("{} became {word}", count(more + 1, "backend"))),
+                }));
+            }
+        }
+        for node in &cluster.nodes {
+            let (old, (tone, state)) = (before.nodes.iter().find(|old| old.id == node.id), director_state(node));
+            if old.is_none_or(|old| director_state(old).1 != state) {
+                events.push((tone, format!("Director {} is {state}", node.name)));
+            }
+            let last = self.history.iter().rev().find_map(|point| Some((point, sessions(point, &node.name)?)));
+            if let Some((point, had)) = last.filter(|_| old.is_some_and(serves) && !serves(node)) {
+                let handover = Handover { until: now + HANDOVER_TIME, before: point.clone(), had, gains: Vec::new() };
+                self.handovers.insert(node.name.clone(), handover);
+            }
+            if let Some(handover) = self.handovers.get_mut(&node.name)
+                && node.up
+                && node.state == MemberState::Draining
+            {
+                handover.until = now + HANDOVER_TIME / 2;
+            }
+        }
+        self.handovers.retain(|name, _| cluster.nodes.iter().any(|node| node.name == *name && !serves(node)));
+        for (tone, text) in events {
+            self.events.push_front(Event { at: now, tone, text });
+        }
+        self.events.truncate(MAX_EVENTS);
+    }
+
+    pub fn record_traffic(&mut self, reports: Result<DirectorReports<Traffic>, String>, now: Instant) {
+        let DirectorReports { directors, missing } = reports.unwrap_or_else(|reason| DirectorReports {
+            directors: BTreeMap::new(),
+            missing: [(String::new(), reason)].into(),
+        });
+        let rates = Rates::between(&self.counters, &directors);
+        let (listeners, other_listeners) = match rates.listeners.by_name.len() <= MAX_GRAPHED_LISTENERS {
+            true => (rates.listeners.by_name.clone(), rates.listeners.idle),
+            false => {
+                let name = self.displayed_listener.borrow();
+                ([(name.clone(), rates.listeners.get(&name))].into(), Numbers::default())
+            }
+        };
+        let point = Point { at: now, directors: rates.directors.clone(), listeners, other_listeners };
+        for (name, handover) in self.handovers.iter_mut().filter(|(_, handover)| now < handover.until) {
+            let gain = |other: &String| {
+                let gain = sessions(&point, other)?.checked_sub(sessions(&handover.before, other)?)?;
+                (gain > 0 && other != name).then(|| (other.clone(), gain))
+            };
+            handover.gains = point.directors.keys().filter_map(gain).collect();
+        }
+        self.history.retain(|point| now - point.at <= WINDOW);
+        self.history.push_back(Rc::new(point));
+        (self.counters, self.rates, self.uncounted) = (Rc::new(directors), Rc::new(rates), missing);
+    }
+}

@@ -1,0 +1,128 @@
+//! Defines an authenticated request, which gives a page its parameters, its data and its rights.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::rc::Rc;
+use std::str::FromStr;
+use std::time::Duration;
+
+use holdfast_schema::admin::{ClusterStatus, ConfigDocument, Role, Route};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
+
+use super::logins::Login;
+use super::monitor::get_within;
+use super::problem::Problem;
+use super::view::View;
+
+/// The time for which a page waits for the director.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The reason why a control is disabled, if it is.
+pub type Denial = Option<String>;
+
+/// The fields of a query string and of a form.
+#[derive(Clone, Default)]
+pub struct Parameters(pub BTreeMap<String, String>);
+
+impl Parameters {
+    /// Adds URL-encoded fields.
+    pub fn extend(&mut self, encoded: &[u8]) {
+        self.0.extend(serde_urlencoded::from_bytes::<Vec<(String, String)>>(encoded).unwrap_or_default());
+    }
+
+    /// A field without surrounding white space. An absent field is empty.
+    pub fn text(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", |text| text.trim())
+    }
+
+    /// Parses a field with `parse`, unless the field is empty.
+    pub fn read<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Problem> {
+        let text = Some(self.text(name)).filter(|text| !text.is_empty());
+        text.map(parse).transpose().map_err(|cause| Problem::in_field(name, cause))
+    }
+
+    /// Parses a field, unless it is empty.
+    pub fn parse<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>, Problem> {
+        self.read(name, |text| text.parse().map_err(|error| format!("{name}: {error}")))
+    }
+}
+
+/// Appends a name to a path, as one segment.
+pub fn child(path: &str, name: &str) -> String {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+    format!("{path}/{}", utf8_percent_encode(name, RESERVED))
+}
+
+/// Appends the fields that are not empty to a path.
+pub fn url(path: &str, fields: &[(&str, &str)]) -> String {
+    let fields: Vec<_> = fields.iter().filter(|(_, value)| !value.is_empty()).collect();
+    match serde_urlencoded::to_string(fields) {
+        Ok(query) if !query.is_empty() => format!("{path}?{query}"),
+        _ => path.to_owned(),
+    }
+}
+
+pub struct Visit {
+    pub login: Rc<Login>,
+    pub path: String,
+    pub parameters: Parameters,
+    pub view: Rc<View>,
+}
+
+impl Visit {
+    pub async fn new(login: Rc<Login>, path: &str, parameters: Parameters) -> Visit {
+        Visit { view: login.monitor.view().await, login, path: path.to_owned(), parameters }
+    }
+
+    pub fn text(&self, name: &str) -> &str {
+        self.parameters.text(name)
+    }
+
+    /// The URL of this page with some other parameters.
+    pub fn url_with(&self, changed: &[(&str, &str)]) -> String {
+        let all = self.parameters.0.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let fields: BTreeMap<&str, &str> = all.chain(changed.iter().copied()).collect();
+        url(&self.path, &Vec::from_iter(fields))
+    }
+
+    /// The last known state of the cluster.
+    pub fn cluster(&self) -> Result<&ClusterStatus, Problem> {
+        let Some(status) = &self.view.status else {
+            let message = "the console has not received the cluster's state yet";
+            return Err(Problem::new("unreachable", message, "this page appears as soon as a director responds"));
+        };
+        status.cluster.as_ref().ok_or_else(|| {
+            let message = format!("director {} belongs to no cluster yet", status.director);
+            Problem::new("unavailable", message, "run `holdfast setup` on its machine")
+        })
+    }
+
+    /// The configuration that belongs to the last known state.
+    pub async fn config(&self) -> Result<Rc<ConfigDocument>, Problem> {
+        self.login.monitor.config(self.cluster()?.revision, PAGE_TIMEOUT).await
+    }
+
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Problem> {
+        get_within(&self.login.client, path, PAGE_TIMEOUT).await
+    }
+
+    /// Whether the login's role forbids a route. The director enforces the roles; the console only displays them.
+    pub fn denial(&self, route: Route) -> Denial {
+        let identity = &self.login.identity;
+        (!identity.may(route)).then(|| format!("This needs the role {}; your role is {}", route.role(), identity.role))
+    }
+
+    /// Whether the login may not drain and weight the backends of a group.
+    pub fn deploy_denial(&self, group: &str) -> Denial {
+        match &self.login.identity {
+            identity if identity.may_deploy(group) => None,
+            identity if identity.role == Role::Deployer => Some(format!("Your token does not name group {group}")),
+            _ => self.denial(Route::AdjustBackends),
+        }
+    }
+
+    pub fn require(&self, route: Route) -> Result<(), Problem> {
+        self.denial(route).map_or(Ok(()), |reason| Err(Problem::new("not-allowed", reason, "")))
+    }
+}
