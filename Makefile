@@ -43,6 +43,7 @@ BACKENDS ?= 3
 CLIENTS ?= 1
 LAB ?= lab.json
 PROXIES ?= 1
+CONSOLE ?= 1
 PROMETHEUS ?=
 # make lab-up, make demo, make chaos: LAN=1 selects a plain LAN without BGP
 LAN ?=
@@ -66,7 +67,7 @@ help: ## Show this list
 	@echo "    chaos   SEEDS=$(SEEDS) (number of seeds, starting at 1) or SEED=N (only seed N) MATRIX=$(MATRIX)"
 	@echo "            FAULTS=$(or $(FAULTS),(all, or a comma-separated list)) ARGS=$(or $(ARGS),(as above))"
 	@echo "    soak    SEEDS=$(SOAK_SEEDS) FROM=$(FROM)"
-	@echo "    lab-up  DIRECTORS=$(DIRECTORS) BACKENDS=$(BACKENDS) CLIENTS=$(CLIENTS) PROXIES=$(PROXIES) LAB=$(LAB) (lab-down: LAB)"
+	@echo "    lab-up  DIRECTORS=$(DIRECTORS) BACKENDS=$(BACKENDS) CLIENTS=$(CLIENTS) PROXIES=$(PROXIES) CONSOLE=$(CONSOLE) LAB=$(LAB) (lab-down: LAB)"
 	@echo "    demo, chaos, lab-up  PROMETHEUS=$(or $(PROMETHEUS),(1: with dashboards)) LAN=$(or $(LAN),(1: a plain LAN without BGP))"
 	@echo "    test-kernels  RUNS=\"$(RUNS)\" LIMIT=$(LIMIT) (seconds per run)"
 	@echo "            KERNELS=\"$(KERNELS)\""
@@ -118,9 +119,9 @@ chaos: lab-packages build ## Run a matrix of faults in labs of up to six directo
 	$(SUDO) $(BIN)/holdfast-chaos chaos --bin-dir $(BIN) $(CHAOS_SEEDS) $(lan) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
 
 .PHONY: lab-up
-lab-up: $(if $(HOLDFAST_BIN_DIR),,lab-packages build) ## Start the lab and leave it running (DIRECTORS, BACKENDS, CLIENTS, PROXIES=0, LAB=lab.json, PROMETHEUS=1)
+lab-up: $(if $(HOLDFAST_BIN_DIR),,lab-packages build) ## Start the lab with traffic and the web console (DIRECTORS, BACKENDS, CLIENTS, PROXIES=0, CONSOLE=0, LAB=lab.json, PROMETHEUS=1)
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
-	$(SUDO) $(LAB_BIN)/holdfast-chaos lab up --bin-dir $(LAB_BIN) --directors $(DIRECTORS) --backends $(BACKENDS) --clients $(CLIENTS) --lab $(abspath $(LAB)) $(if $(filter-out 0 no,$(PROXIES)),--proxies) $(lan) $(if $(watched),--prometheus)
+	$(SUDO) $(LAB_BIN)/holdfast-chaos lab up --bin-dir $(LAB_BIN) --directors $(DIRECTORS) --backends $(BACKENDS) --clients $(CLIENTS) --lab $(abspath $(LAB)) $(if $(filter-out 0 no,$(PROXIES)),--proxies) $(if $(filter-out 0 no,$(CONSOLE)),--console) $(lan) $(if $(watched),--prometheus)
 
 .PHONY: lab-down
 lab-down: ## Remove the lab that LAB=lab.json describes
@@ -128,7 +129,7 @@ lab-down: ## Remove the lab that LAB=lab.json describes
 
 .PHONY: check
 check: packages ## Run the format check, the lints and the tests that need no lab
-	@SUDO="$(SUDO)" STAGES="fmt rocksdb clippy unit" tests/run.sh
+	@SUDO="$(SUDO)" STAGES="fmt javascript rocksdb clippy unit" tests/run.sh
 
 .PHONY: test
 test: packages ## Run all CI checks
@@ -162,3 +163,7 @@ bench: cargo ## Run the benchmarks: other balancers, HTTP, packets, sessions, ta
 .PHONY: generate
 generate: ## Regenerate the reference pages in docs/ and the Grafana dashboards
 	@SUDO= STAGES="rocksdb generate" tests/run.sh
+
+.PHONY: screenshot
+screenshot: $(if $(HOLDFAST_BIN_DIR),,packages build) ## Take the README's screenshot of the web console in a lab
+	$(SUDO) node tests/console/screenshot.mjs $(LAB_BIN) docs/console.png

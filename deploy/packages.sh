@@ -59,7 +59,8 @@ test|valgrind|valgrind|counts instructions in the benchmarks
 test|testssl.sh|testssl|scans an HTTPS listener in an optional test
 test|lintian|lintian|checks the Debian packages in the tests
 test|openssl|openssl|generates RSA keys in the tests
-test|chromium|chromium|opens the HTML report and an HTTPS site in the tests
+test|chromium|chromium|opens the web console, the HTML report and an HTTPS site in the tests
+test|npm|npm|installs the linter and the type checker for the JavaScript of the web console
 test|keepalived|keepalived|is the baseline of the failover on a LAN
 bench|conntrackd|conntrackd|copies the connections of that baseline to its backup
 bench|wrk|wrk|opens connections and sends requests in the benchmarks

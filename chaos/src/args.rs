@@ -74,6 +74,12 @@ pub enum Action {
         #[arg(long, default_value_t = 0)]
         base: u64,
     },
+    /// Generate light traffic until this process is killed
+    #[command(hide = true)]
+    Traffic {
+        /// The VIP of the lab's TCP services
+        vip: IpAddr,
+    },
     /// Run the servers of a backend
     #[command(hide = true)]
     Backend {
@@ -143,6 +149,16 @@ pub enum LabAction {
         #[arg(last = true)]
         command: Vec<OsString>,
     },
+    /// Print a new link to the web console of a lab with --console
+    Console {
+        /// The lab's description file
+        #[arg(long, default_value = "lab.json")]
+        lab: PathBuf,
+    },
+    /// Kill a director's daemon with SIGKILL
+    Kill(LabDirector),
+    /// Start a director's daemon again
+    Start(LabDirector),
     /// Update the description file of a running lab; process IDs change when a daemon restarts
     Refresh {
         /// The lab's description file
@@ -246,9 +262,22 @@ pub struct LabUp {
     /// Start Prometheus with the shipped rules and consoles, and print the consoles' URL
     #[arg(long, conflicts_with = "no_cluster")]
     pub prometheus: bool,
+    /// Start the web console and some traffic, and print the console's link
+    #[arg(long, conflicts_with_all = ["no_cluster", "older_bin_dir"])]
+    pub console: bool,
     /// The process that owns the lab; after it has exited, `lab down --stale` removes the lab
     #[arg(long, value_name = "PID")]
     pub owner: Option<u32>,
+}
+
+/// A director of a running lab.
+#[derive(Args, Debug)]
+pub struct LabDirector {
+    /// The director (d1, d2, ...)
+    pub director: String,
+    /// The lab's description file
+    #[arg(long, default_value = "lab.json")]
+    pub lab: PathBuf,
 }
 
 /// `lab down`.

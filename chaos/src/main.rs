@@ -48,7 +48,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
-use args::{Action, Arguments, LabAction, LabDown, LabOptions, LabUp};
+use args::{Action, Arguments, LabAction, LabDirector, LabDown, LabOptions, LabUp};
 use clap::Parser;
 use interrupt::{Outcome, run_interruptible};
 use lab::{LabSpec, describe, down, leftovers};
@@ -98,6 +98,11 @@ async fn dispatch(action: Action) -> Result<ExitCode> {
         Action::Lab(LabAction::Shell { machine, lab, command }) => {
             match lab::shell::exec(&load_plan(&lab)?, &machine, &command)? {}
         }
+        Action::Lab(LabAction::Console { lab }) => {
+            println!("{}", lab::console::link(&load_plan(&lab)?)?)
+        }
+        Action::Lab(LabAction::Kill(args)) => kill_director(&args).await?,
+        Action::Lab(LabAction::Start(args)) => start_director(&args).await?,
         Action::Lab(LabAction::Refresh { lab }) => refresh(&lab).await?,
         Action::Lab(LabAction::Holders { addresses, lab }) => holders(&lab, addresses).await?,
         Action::Lab(LabAction::List) => list(),
@@ -112,6 +117,7 @@ async fn dispatch(action: Action) -> Result<ExitCode> {
         }
         Action::Workload(workload) => return scenario::workload_only(workload).await,
         Action::Client { base } => workload::client::main(base).await?,
+        Action::Traffic { vip } => workload::background::run(vip).await,
         Action::Backend { name, addresses, web } => {
             use lab::backends::{
                 DRIP_PORT, ECHO_PORT, GRPC_PORT, HTTP_PORT, PROXIED_PORT, UDP_PORT,
@@ -137,7 +143,7 @@ async fn dispatch(action: Action) -> Result<ExitCode> {
         Action::Solicit { addresses } => {
             println!("{}", serde_json::to_string(&router::holders::solicit(&addresses)?)?);
         }
-        Action::ForwardPort { inside } => lab::prometheus::forward_port(inside).await?,
+        Action::ForwardPort { inside } => lab::forward::forward_port(inside).await?,
         Action::Fetch { address, path } => print!("{}", admin::fetch(address, &path)?),
     }
     Ok(ExitCode::SUCCESS)
@@ -229,6 +235,10 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
             let consoles = lab::prometheus::start(&running_plan).await?;
             println!("The consoles are at {consoles}");
         }
+        if up.console {
+            progress("traffic and the web console");
+            lab::console::start(&running_plan).await?;
+        }
         match owner {
             // Mark the lab as persistent, so that it is not considered stale after this process exits.
             None => running_plan.persistent = true,
@@ -277,6 +287,14 @@ fn print_next_commands(plan: &lab::Plan, file: &Path, has_cluster: bool) {
     }
     println!("holdfast-chaos lab shell c1{option}    # opens a shell on the first client");
     println!("holdfast-chaos lab down{option}        # removes the lab");
+    if let (Ok(link), Some(last)) = (lab::console::link(plan), plan.directors().last()) {
+        let name = last.name();
+        println!("\nOpen the web console with this link, which works once:\n\n{link}\n");
+        println!("Drain a director there, or kill one and watch the others take over:\n");
+        println!("holdfast-chaos lab kill {name}{option}");
+        println!("holdfast-chaos lab start {name}{option}");
+        println!("holdfast-chaos lab console{option}     # prints a new link");
+    }
 }
 
 fn process_start_time(pid: u32) -> Result<u64> {
@@ -352,6 +370,40 @@ fn load_plan(file: &Path) -> Result<lab::Plan> {
     }
     let run = describe::read(file)?.run;
     lab::Plan::load(&run).with_context(|| format!("lab {run} no longer exists"))
+}
+
+/// Returns the lab's plan, the director, and the PID of its daemon if that is running.
+async fn find_director(args: &LabDirector) -> Result<(lab::Plan, lab::plan::Machine, Option<u32>)> {
+    let plan = load_plan(&args.lab)?;
+    let machine = plan.directors().find(|machine| machine.name() == args.director);
+    let machine = machine.with_context(|| {
+        let names: Vec<String> = plan.directors().map(|machine| machine.name()).collect();
+        format!(
+            "the lab has no director \"{}\"; its directors are {}",
+            args.director,
+            names.join(", ")
+        )
+    })?;
+    let daemon = describe::pids(&plan, machine).await?.daemon;
+    Ok((plan, machine, daemon))
+}
+
+async fn kill_director(args: &LabDirector) -> Result<()> {
+    let (name, (_, _, daemon)) = (&args.director, find_director(args).await?);
+    let pid = daemon.with_context(|| {
+        format!("the daemon of {name} is not running; `lab start {name}` starts it")
+    })?;
+    lab::spawn::signal(pid, nix::sys::signal::Signal::SIGKILL)?;
+    println!("The daemon of {name} was killed.");
+    refresh(&args.lab).await
+}
+
+async fn start_director(args: &LabDirector) -> Result<()> {
+    let (name, (plan, machine, daemon)) = (&args.director, find_director(args).await?);
+    ensure!(daemon.is_none(), "the daemon of {name} is already running");
+    lab::cluster::launch(&plan, machine, None).await?;
+    println!("The daemon of {name} is running.");
+    refresh(&args.lab).await
 }
 
 async fn refresh(file: &Path) -> Result<()> {

@@ -1,8 +1,9 @@
-//! Controls a headless Chromium on a lab's first client, through the DevTools protocol on a socket pair.
+//! Controls a headless Chromium in a lab, through the DevTools protocol on a socket pair.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -39,14 +40,19 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser with an empty profile. It accepts only the key of the lab's certificate.
+    /// Starts a browser on the lab's first client. It accepts only the key of the lab's certificate.
     pub fn start(lab: &Lab) -> Result<Browser> {
         let key = KeyPair::from_pem(&std::fs::read_to_string(lab.text("/certificate/key")?)?)?;
         let pin = BASE64_STANDARD.encode(Sha256::digest(key.subject_public_key_info()));
-        let home = tempfile::Builder::new().prefix("browser-").tempdir_in(lab.dir())?.keep();
         let mut chromium = lab.command_in(&lab.text("/clients/0/netns")?, "chromium");
-        chromium.args(FLAGS).arg(format!("--ignore-certificate-errors-spki-list={pin}"));
-        chromium.arg(format!("--user-data-dir={}", home.join("profile").display()));
+        chromium.arg(format!("--ignore-certificate-errors-spki-list={pin}"));
+        Browser::start_with(lab, chromium)
+    }
+
+    /// Starts a browser with an empty profile, by adding arguments to a command that runs Chromium.
+    pub fn start_with(lab: &Lab, mut chromium: Command) -> Result<Browser> {
+        let home = tempfile::Builder::new().prefix("browser-").tempdir_in(lab.dir())?.keep();
+        chromium.args(FLAGS).arg(format!("--user-data-dir={}", home.join("profile").display()));
         chromium.env("HOME", &home).env("TMPDIR", &home);
         // Chromium's sandbox does not work for root.
         chromium.args(nix::unistd::geteuid().is_root().then_some("--no-sandbox"));
@@ -86,7 +92,8 @@ impl Browser {
         Ok(result["result"]["value"].take())
     }
 
-    fn call(&mut self, method: &str, params: Value) -> Result<Value> {
+    /// Sends a command of the DevTools protocol, and returns its result.
+    pub fn call(&mut self, method: &str, params: Value) -> Result<Value> {
         self.last_id += 1;
         let mut command = json!({ "id": self.last_id, "method": method, "params": params });
         if let Some(session) = &self.session {

@@ -15,6 +15,7 @@
 pub mod agent;
 pub mod browser;
 pub mod cluster;
+pub mod console;
 pub mod download;
 pub mod exchange;
 pub mod lab;

@@ -1,19 +1,16 @@
 //! Runs Prometheus for a lab, with the rules and consoles from deploy/prometheus. Prometheus runs in the router's
 //! namespace, and a port on the host is forwarded to it.
 
-use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
-use std::process::Stdio;
+use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use tokio::net::{TcpListener, TcpStream};
 
 use super::plan::{METRICS_PORT, Plan};
-use super::proxies;
-use super::spawn::{LAUNCH_PREFIX, Priority, spawn};
+use super::spawn::{Priority, spawn};
+use super::{forward, proxies};
 use crate::admin::fetch;
-use crate::command::{command, find};
+use crate::command::find;
 use crate::scenario::wait::until;
 
 /// Prometheus's subdirectory in the run's directory.
@@ -96,7 +93,9 @@ pub async fn start(plan: &Plan) -> Result<String> {
     let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
     let log = path("prometheus.log");
     spawn(&plan.router(), &argv, Priority::Normal, &log, &[]).await?;
-    let address = start_forwarder(plan).await?;
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let address = listener.local_addr()?;
+    forward::start(plan, listener, LISTEN_ADDRESS, &path("way.log"))?;
     until("Prometheus answers", Duration::from_secs(30), async || {
         let ready = tokio::task::spawn_blocking(move || fetch(address, "/-/ready"));
         ready.await?.map(|_| ())
@@ -111,45 +110,6 @@ pub async fn start(plan: &Plan) -> Result<String> {
 /// The URL of the console pages, if the lab runs Prometheus.
 pub fn consoles(plan: &Plan) -> Option<String> {
     std::fs::read_to_string(plan.file(SUBDIRECTORY, CONSOLES_URL_FILE)).ok()
-}
-
-/// Listens on a free port of the host and hands the socket to a forwarding process in the router's namespace.
-async fn start_forwarder(plan: &Plan) -> Result<SocketAddr> {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
-    let address = listener.local_addr()?;
-    let exe = std::env::current_exe()
-        .context("cannot determine the path of this program")?
-        .display()
-        .to_string();
-    let router = plan.router();
-    let mut argv = LAUNCH_PREFIX.to_vec();
-    argv.extend(["ip", "netns", "exec", &router, &exe, "way-to", LISTEN_ADDRESS]);
-    let log = std::fs::File::create(plan.file(SUBDIRECTORY, "way.log"))?;
-    command(&argv)
-        .stdin(Stdio::from(OwnedFd::from(listener)))
-        .stdout(log.try_clone()?)
-        .stderr(log)
-        .spawn()
-        .context("starting the port forwarder for Prometheus")?;
-    Ok(address)
-}
-
-/// Accepts connections on the listening socket passed as standard input, and forwards each to `inside`.
-pub async fn forward_port(inside: SocketAddr) -> Result<()> {
-    use std::os::fd::AsFd;
-    let listener = std::io::stdin().as_fd().try_clone_to_owned()?;
-    let listener = std::net::TcpListener::from(listener);
-    listener.set_nonblocking(true)?;
-    let listener = TcpListener::from_std(listener)?;
-    loop {
-        let (mut outer, _) = listener.accept().await?;
-        tokio::spawn(async move {
-            // If one side fails, the other side sees its connection close.
-            if let Ok(mut inner) = TcpStream::connect(inside).await {
-                tokio::io::copy_bidirectional(&mut outer, &mut inner).await.ok();
-            }
-        });
-    }
 }
 
 #[cfg(test)]

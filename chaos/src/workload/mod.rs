@@ -1,6 +1,7 @@
 //! Generates the scenario's traffic. This module contains the clients, the backend services, and the record of each
 //! connection.
 
+pub mod background;
 pub mod bulk;
 pub mod burst;
 pub mod client;

@@ -99,7 +99,8 @@ impl Logins {
         let mut all = self.by_secrets.borrow_mut();
         all.retain(|_, login| login.used.get().elapsed() < IDLE_LIMIT);
         let has_token = |login: &Login| login.identity.token == identity.token;
-        let token_is_full = all.values().filter(|login| has_token(login)).count() >= MAX_LOGINS_PER_TOKEN;
+        let token_is_full =
+            all.values().filter(|login| has_token(login)).count() >= MAX_LOGINS_PER_TOKEN;
         if token_is_full || all.len() >= MAX_LOGINS {
             let candidates = all.iter().filter(|(_, login)| !token_is_full || has_token(login));
             let oldest = candidates.min_by_key(|(_, login)| login.used.get()).map(|(id, _)| *id);
@@ -107,7 +108,14 @@ impl Logins {
         }
         let (cookie, key, now) = (new_secret(), new_secret(), Instant::now());
         let monitor = Monitor::new(client.clone());
-        let login = Login { client, identity, started: now, monitor, used: Cell::new(now), plans: RefCell::default() };
+        let login = Login {
+            client,
+            identity,
+            started: now,
+            monitor,
+            used: Cell::new(now),
+            plans: RefCell::default(),
+        };
         all.insert([hash(&cookie), hash(&key)], Rc::new(login));
         [cookie, key]
     }

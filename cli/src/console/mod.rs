@@ -68,7 +68,11 @@ impl Console {
             // Browsers do not send the fragment, so a preview of the link does not use the code up.
             url += &format!("#code={}", self.logins.new_code());
         }
-        self.output.text(&if self.output.is_json() { json!({ "url": url }).to_string() } else { url })
+        self.output.text(&if self.output.is_json() {
+            json!({ "url": url }).to_string()
+        } else {
+            url
+        })
     }
 
     /// Prints a note, unless the output is JSON.
@@ -81,7 +85,8 @@ impl Console {
 
 pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
     let address = args.listen.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
-    let tls = args.certificate.map(|file| site::Tls::load(&file, args.key.as_deref())).transpose()?;
+    let tls =
+        args.certificate.map(|file| site::Tls::load(&file, args.key.as_deref())).transpose()?;
     if tls.is_none() {
         if !address.ip().is_loopback() {
             return Err(Failure::usage(
@@ -93,7 +98,10 @@ pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
         logins::identify(&context.client).await?;
     }
     let failed = |error: std::io::Error| {
-        Failure::error(format!("cannot listen on {address}: {error}"), "choose another address with --listen")
+        Failure::error(
+            format!("cannot listen on {address}: {error}"),
+            "choose another address with --listen",
+        )
     };
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     let console = Rc::new(Console {
@@ -102,13 +110,18 @@ pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
         site: Site { address: listener.local_addr().map_err(failed)?, tls },
         logins: Logins::default(),
     });
-    let handle = |kind| signal(kind).map_err(|e| Failure::error(format!("cannot handle signals: {e}"), ""));
-    let (mut interrupt, mut terminate) = (handle(SignalKind::interrupt())?, handle(SignalKind::terminate())?);
+    let handle =
+        |kind| signal(kind).map_err(|e| Failure::error(format!("cannot handle signals: {e}"), ""));
+    let (mut interrupt, mut terminate) =
+        (handle(SignalKind::interrupt())?, handle(SignalKind::terminate())?);
     let usage = match console.site.is_team() {
         true => "Members log in with their tokens, under a name that the certificate contains:",
         false => "Open this link, which works once:",
     };
-    console.note(&format!("Serving the console for {} until Ctrl-C.\n{usage}", context.client.target()));
+    console.note(&format!(
+        "Serving the console for {} until Ctrl-C.\n{usage}",
+        context.client.target()
+    ));
     console.print_link()?;
     let tasks = LocalSet::new();
     tokio::select! {

@@ -28,7 +28,11 @@ const PATIENCE: Duration = Duration::from_millis(800);
 /// The time after which a request is abandoned.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub async fn get_within<T: DeserializeOwned>(client: &Client, path: &str, limit: Duration) -> Result<T, Problem> {
+pub async fn get_within<T: DeserializeOwned>(
+    client: &Client,
+    path: &str,
+    limit: Duration,
+) -> Result<T, Problem> {
     Ok(timeout(limit, client.get_parsed(path)).await.map_err(|_| no_response())??)
 }
 
@@ -50,7 +54,13 @@ pub struct Monitor {
 impl Monitor {
     pub fn new(client: Client) -> Rc<Monitor> {
         let view = watch::Sender::new(Rc::default());
-        Rc::new(Monitor { client, view, wanted_until: Cell::new(None), hurry: Notify::new(), config: RefCell::default() })
+        Rc::new(Monitor {
+            client,
+            view,
+            wanted_until: Cell::new(None),
+            hurry: Notify::new(),
+            config: RefCell::default(),
+        })
     }
 
     /// Returns the latest view, and keeps the polling going.
@@ -58,7 +68,8 @@ impl Monitor {
         if self.wanted_until.replace(Some(Instant::now() + WINDOW)).is_none() {
             tokio::task::spawn_local(self.clone().run());
         }
-        self.wait_for(REQUEST_TIMEOUT, |view| view.status.is_some() || view.failure.is_some()).await;
+        self.wait_for(REQUEST_TIMEOUT, |view| view.status.is_some() || view.failure.is_some())
+            .await;
         self.view.borrow().clone()
     }
 
@@ -67,7 +78,8 @@ impl Monitor {
         let now = Instant::now();
         self.hurry.notify_one();
         let is_current = |view: &View| {
-            view.updated > Some(now) && view.cluster().is_some_and(|cluster| cluster.revision >= revision)
+            view.updated > Some(now)
+                && view.cluster().is_some_and(|cluster| cluster.revision >= revision)
         };
         self.wait_for(2 * PATIENCE, is_current).await;
     }
@@ -78,14 +90,19 @@ impl Monitor {
     }
 
     /// The configuration. It is fetched once for each revision.
-    pub async fn config(&self, revision: u64, limit: Duration) -> Result<Rc<ConfigDocument>, Problem> {
+    pub async fn config(
+        &self,
+        revision: u64,
+        limit: Duration,
+    ) -> Result<Rc<ConfigDocument>, Problem> {
         let is_stale = self.view.borrow().failure.is_some();
         if let Some((fetched_at, config)) = self.config.borrow().as_ref()
             && (is_stale || *fetched_at == revision || config.revision == revision)
         {
             return Ok(config.clone());
         }
-        let config = Rc::new(get_within::<ConfigDocument>(&self.client, "/v1/config", limit).await?);
+        let config =
+            Rc::new(get_within::<ConfigDocument>(&self.client, "/v1/config", limit).await?);
         self.config.replace(Some((revision, config.clone())));
         Ok(config)
     }
@@ -114,7 +131,8 @@ impl Monitor {
         let mut usual = PATIENCE / 2;
         while self.wanted_until.get() > Some(Instant::now()) {
             let started = Instant::now();
-            let mut request = std::pin::pin!(get_within::<Status>(&self.client, "/v1/status", REQUEST_TIMEOUT));
+            let mut request =
+                std::pin::pin!(get_within::<Status>(&self.client, "/v1/status", REQUEST_TIMEOUT));
             let response = match timeout(PATIENCE + usual, request.as_mut()).await {
                 Ok(response) => response,
                 Err(_) => {
@@ -157,7 +175,9 @@ impl Monitor {
             let Ok(response) = timeout(limit, request).await else {
                 // A new request skips a director that has been marked as down in the meantime.
                 if limit > 2 * PATIENCE {
-                    self.update(|view| view.record_traffic(Err(no_response().message), Instant::now()));
+                    self.update(|view| {
+                        view.record_traffic(Err(no_response().message), Instant::now())
+                    });
                 }
                 limit = (2 * limit).min(REQUEST_TIMEOUT);
                 continue;

@@ -78,13 +78,18 @@ async fn dispatch(console: &Console, peer: IpAddr, request: Request<Incoming>) -
         return content(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "Use GET or POST.\n");
     }
     if text_of(&head, "origin").map_or(is_post, |origin| origin != console.site.origin(host)) {
-        return content(StatusCode::FORBIDDEN, "text/plain", "The request does not come from the console's pages.\n");
+        return content(
+            StatusCode::FORBIDDEN,
+            "text/plain",
+            "The request does not come from the console's pages.\n",
+        );
     }
     if is_post && path == "/login" {
         return match log_in(console, peer, body).await {
-            Ok([cookie, key]) => {
-                with_cookie(content(StatusCode::OK, "text/plain", key), &console.site.cookie(&cookie))
-            }
+            Ok([cookie, key]) => with_cookie(
+                content(StatusCode::OK, "text/plain", key),
+                &console.site.cookie(&cookie),
+            ),
             Err(problem) => login_page(console, Some(&problem)),
         };
     }
@@ -139,12 +144,20 @@ async fn log_in(console: &Console, peer: IpAddr, body: Incoming) -> Result<[Stri
         // A director without roles ignores the token, and would grant the rights of its socket.
         let identity = identify(&client).await?.filter(|identity| identity.token.is_some());
         let identity = identity.ok_or_else(|| {
-            Problem::new("unsupported", "the director does not support tokens", "upgrade all directors")
+            Problem::new(
+                "unsupported",
+                "the director does not support tokens",
+                "upgrade all directors",
+            )
         })?;
         return Ok(console.logins.add(client, identity));
     }
     if !console.logins.redeem(form.text("code")) {
-        return Err(Problem::new("invalid", "this link has already been used, or is incomplete", ""));
+        return Err(Problem::new(
+            "invalid",
+            "this link has already been used, or is incomplete",
+            "",
+        ));
     }
     console.note("A browser has used the link. For another browser, open this one:");
     // The console remains useful if its standard output has been closed.

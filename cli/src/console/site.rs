@@ -31,16 +31,20 @@ impl Tls {
         let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_file_iter(chain_file)
             .and_then(Iterator::collect)
             .map_err(|error| unusable(chain_file, error.to_string()))?;
-        let Some(certificate) = chain.first().filter(|first| !names(first).is_empty()).cloned() else {
+        let Some(certificate) = chain.first().filter(|first| !names(first).is_empty()).cloned()
+        else {
             let cause = "it has no certificate with a subject alternative name";
             return Err(unusable(chain_file, cause.to_owned()));
         };
         let key = PrivateKeyDer::from_pem_file(key_file)
             .map_err(|error| unusable(key_file, format!("no private key was read: {error}")))?;
-        let config = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-            .map_err(|error| unusable(key_file, format!("the key does not fit the certificate: {error}")))?;
+        let config =
+            ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+                .with_safe_default_protocol_versions()
+                .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+                .map_err(|error| {
+                    unusable(key_file, format!("the key does not fit the certificate: {error}"))
+                })?;
         Ok(Tls { acceptor: Arc::new(config).into(), certificate })
     }
 }
@@ -110,6 +114,9 @@ impl Site {
     pub fn cookie(&self, value: &str) -> String {
         let secure = if self.is_team() { "; Secure" } else { "" };
         let removal = if value.is_empty() { "; Max-Age=0" } else { "" };
-        format!("{}={value}; Path=/; HttpOnly; SameSite=Strict{secure}{removal}", self.cookie_name())
+        format!(
+            "{}={value}; Path=/; HttpOnly; SameSite=Strict{secure}{removal}",
+            self.cookie_name()
+        )
     }
 }

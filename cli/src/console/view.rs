@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::{ClusterStatus, DirectorReports, DrainStatus, NodeStatus, Status, Traffic};
+use holdfast_schema::admin::{
+    ClusterStatus, DirectorReports, DrainStatus, NodeStatus, Status, Traffic,
+};
 use holdfast_schema::cluster::MemberState;
 
 use super::html::{Tone, count};
@@ -133,7 +135,8 @@ impl View {
         let failures = Rc::make_mut(&mut self.last_failures);
         for backend in &cluster.backends {
             if let (Some(false), Some(reason)) = (backend.healthy, &backend.reason) {
-                failures.insert(format!("{}/{}", backend.group, backend.name), (now, reason.clone()));
+                failures
+                    .insert(format!("{}/{}", backend.group, backend.name), (now, reason.clone()));
             }
         }
         // Discard the entries of removed backends once there must be many of them.
@@ -145,12 +148,18 @@ impl View {
     fn compare(&mut self, before: &ClusterStatus, cluster: &ClusterStatus, now: Instant) {
         let mut events = Vec::new();
         if before.revision != cluster.revision {
-            events.push((Tone::Idle, format!("The configuration is at revision {}", cluster.revision)));
+            events.push((
+                Tone::Idle,
+                format!("The configuration is at revision {}", cluster.revision),
+            ));
         } else if before.backends.len() == cluster.backends.len() {
-            for (tone, healthy, word) in [(Tone::Bad, false, "unhealthy"), (Tone::Good, true, "healthy")] {
+            for (tone, healthy, word) in
+                [(Tone::Bad, false, "unhealthy"), (Tone::Good, true, "healthy")]
+            {
                 let pairs = before.backends.iter().zip(&cluster.backends);
                 let mut changed = pairs.filter(|(old, new)| {
-                    (old.healthy, new.healthy) == (Some(!healthy), Some(healthy)) && old.name == new.name
+                    (old.healthy, new.healthy) == (Some(!healthy), Some(healthy))
+                        && old.name == new.name
                 });
                 events.extend(changed.next().map(|(_, first)| match changed.count() {
                     0 => (tone, format!("Backend {}/{} became {word}", first.group, first.name)),
@@ -159,13 +168,23 @@ impl View {
             }
         }
         for node in &cluster.nodes {
-            let (old, (tone, state)) = (before.nodes.iter().find(|old| old.id == node.id), director_state(node));
+            let (old, (tone, state)) =
+                (before.nodes.iter().find(|old| old.id == node.id), director_state(node));
             if old.is_none_or(|old| director_state(old).1 != state) {
                 events.push((tone, format!("Director {} is {state}", node.name)));
             }
-            let last = self.history.iter().rev().find_map(|point| Some((point, sessions(point, &node.name)?)));
+            let last = self
+                .history
+                .iter()
+                .rev()
+                .find_map(|point| Some((point, sessions(point, &node.name)?)));
             if let Some((point, had)) = last.filter(|_| old.is_some_and(serves) && !serves(node)) {
-                let handover = Handover { until: now + HANDOVER_TIME, before: point.clone(), had, gains: Vec::new() };
+                let handover = Handover {
+                    until: now + HANDOVER_TIME,
+                    before: point.clone(),
+                    had,
+                    gains: Vec::new(),
+                };
                 self.handovers.insert(node.name.clone(), handover);
             }
             if let Some(handover) = self.handovers.get_mut(&node.name)
@@ -175,30 +194,41 @@ impl View {
                 handover.until = now + HANDOVER_TIME / 2;
             }
         }
-        self.handovers.retain(|name, _| cluster.nodes.iter().any(|node| node.name == *name && !serves(node)));
+        self.handovers
+            .retain(|name, _| cluster.nodes.iter().any(|node| node.name == *name && !serves(node)));
         for (tone, text) in events {
             self.events.push_front(Event { at: now, tone, text });
         }
         self.events.truncate(MAX_EVENTS);
     }
 
-    pub fn record_traffic(&mut self, reports: Result<DirectorReports<Traffic>, String>, now: Instant) {
-        let DirectorReports { directors, missing } = reports.unwrap_or_else(|reason| DirectorReports {
-            directors: BTreeMap::new(),
-            missing: [(String::new(), reason)].into(),
-        });
+    pub fn record_traffic(
+        &mut self,
+        reports: Result<DirectorReports<Traffic>, String>,
+        now: Instant,
+    ) {
+        let DirectorReports { directors, missing } =
+            reports.unwrap_or_else(|reason| DirectorReports {
+                directors: BTreeMap::new(),
+                missing: [(String::new(), reason)].into(),
+            });
         let rates = Rates::between(&self.counters, &directors);
-        let (listeners, other_listeners) = match rates.listeners.by_name.len() <= MAX_GRAPHED_LISTENERS {
-            true => (rates.listeners.by_name.clone(), rates.listeners.idle),
-            false => {
-                let name = self.displayed_listener.borrow();
-                ([(name.clone(), rates.listeners.get(&name))].into(), Numbers::default())
-            }
-        };
-        let point = Point { at: now, directors: rates.directors.clone(), listeners, other_listeners };
-        for (name, handover) in self.handovers.iter_mut().filter(|(_, handover)| now < handover.until) {
+        let (listeners, other_listeners) =
+            match rates.listeners.by_name.len() <= MAX_GRAPHED_LISTENERS {
+                true => (rates.listeners.by_name.clone(), rates.listeners.idle),
+                false => {
+                    let name = self.displayed_listener.borrow();
+                    ([(name.clone(), rates.listeners.get(&name))].into(), Numbers::default())
+                }
+            };
+        let point =
+            Point { at: now, directors: rates.directors.clone(), listeners, other_listeners };
+        for (name, handover) in
+            self.handovers.iter_mut().filter(|(_, handover)| now < handover.until)
+        {
             let gain = |other: &String| {
-                let gain = sessions(&point, other)?.checked_sub(sessions(&handover.before, other)?)?;
+                let gain =
+                    sessions(&point, other)?.checked_sub(sessions(&handover.before, other)?)?;
                 (gain > 0 && other != name).then(|| (other.clone(), gain))
             };
             handover.gains = point.directors.keys().filter_map(gain).collect();

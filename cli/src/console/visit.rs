@@ -28,7 +28,9 @@ pub struct Parameters(pub BTreeMap<String, String>);
 impl Parameters {
     /// Adds URL-encoded fields.
     pub fn extend(&mut self, encoded: &[u8]) {
-        self.0.extend(serde_urlencoded::from_bytes::<Vec<(String, String)>>(encoded).unwrap_or_default());
+        self.0.extend(
+            serde_urlencoded::from_bytes::<Vec<(String, String)>>(encoded).unwrap_or_default(),
+        );
     }
 
     /// A field without surrounding white space. An absent field is empty.
@@ -37,7 +39,11 @@ impl Parameters {
     }
 
     /// Parses a field with `parse`, unless the field is empty.
-    pub fn read<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Problem> {
+    pub fn read<T>(
+        &self,
+        name: &str,
+        parse: impl Fn(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, Problem> {
         let text = Some(self.text(name)).filter(|text| !text.is_empty());
         text.map(parse).transpose().map_err(|cause| Problem::in_field(name, cause))
     }
@@ -90,7 +96,11 @@ impl Visit {
     pub fn cluster(&self) -> Result<&ClusterStatus, Problem> {
         let Some(status) = &self.view.status else {
             let message = "the console has not received the cluster's state yet";
-            return Err(Problem::new("unreachable", message, "this page appears as soon as a director responds"));
+            return Err(Problem::new(
+                "unreachable",
+                message,
+                "this page appears as soon as a director responds",
+            ));
         };
         status.cluster.as_ref().ok_or_else(|| {
             let message = format!("director {} belongs to no cluster yet", status.director);
@@ -110,14 +120,18 @@ impl Visit {
     /// Whether the login's role forbids a route. The director enforces the roles; the console only displays them.
     pub fn denial(&self, route: Route) -> Denial {
         let identity = &self.login.identity;
-        (!identity.may(route)).then(|| format!("This needs the role {}; your role is {}", route.role(), identity.role))
+        (!identity.may(route)).then(|| {
+            format!("This needs the role {}; your role is {}", route.role(), identity.role)
+        })
     }
 
     /// Whether the login may not drain and weight the backends of a group.
     pub fn deploy_denial(&self, group: &str) -> Denial {
         match &self.login.identity {
             identity if identity.may_deploy(group) => None,
-            identity if identity.role == Role::Deployer => Some(format!("Your token does not name group {group}")),
+            identity if identity.role == Role::Deployer => {
+                Some(format!("Your token does not name group {group}"))
+            }
             _ => self.denial(Route::AdjustBackends),
         }
     }

@@ -4,6 +4,7 @@
 mod backend_drain;
 mod certificate;
 mod change;
+mod console;
 mod context;
 mod drain;
 mod failures;

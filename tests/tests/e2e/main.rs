@@ -19,6 +19,7 @@ mod backend_facts;
 mod backups;
 mod bad_input;
 mod certificates;
+mod console;
 mod dashboards;
 mod discovery;
 mod flood;

@@ -8,8 +8,8 @@ use holdfast_schema::admin::{
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::config::endpoint_text;
 
-pub use super::rates::{NUMBERS, Numbers};
 use super::rates::Rates;
+pub use super::rates::{NUMBERS, Numbers};
 use crate::commands::{history, problems, proxy};
 use crate::diff::variant_name;
 

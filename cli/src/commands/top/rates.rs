@@ -85,7 +85,10 @@ pub struct Sums {
 }
 
 impl Sums {
-    fn of(samples: &[Sample<'_>], items: fn(&Traffic) -> &BTreeMap<String, TrafficCounters>) -> Sums {
+    fn of(
+        samples: &[Sample<'_>],
+        items: fn(&Traffic) -> &BTreeMap<String, TrafficCounters>,
+    ) -> Sums {
         let mut idle = Numbers::default();
         samples.iter().for_each(|sample| add(&mut idle, sample.numbers(|_| None)));
         let mut by_name = HashMap::new();

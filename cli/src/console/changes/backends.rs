@@ -26,8 +26,11 @@ pub async fn edit(visit: &Visit) -> Result<Plan, Problem> {
     health.check(&group.health_of(&backend))?;
     let mut arguments = Vec::from_iter(form.is_new.then(|| endpoint_text(backend.address)));
     arguments.extend(form.edits.flags.iter().chain(&health.flags).cloned());
-    let (plan, group) = (draft.put(visit, form.title(), path, json!(backend)).await?, visit.text("group"));
-    Ok(plan.command(&["backend", form.verb(), group, &form.name], &arguments).then(child("/groups", group)))
+    let (plan, group) =
+        (draft.put(visit, form.title(), path, json!(backend)).await?, visit.text("group"));
+    Ok(plan
+        .command(&["backend", form.verb(), group, &form.name], &arguments)
+        .then(child("/groups", group)))
 }
 
 pub async fn remove(visit: &Visit) -> Result<Plan, Problem> {
@@ -39,8 +42,17 @@ pub async fn remove(visit: &Visit) -> Result<Plan, Problem> {
     Ok(plan.command(&["backend", "remove", group, name], &[]))
 }
 
-fn adjustment(title: String, group_path: &str, backends: &BTreeMap<&str, BackendAdjustment>) -> Plan {
-    Plan::new(title, Method::PATCH, format!("{group_path}/backends"), json!({ "backends": backends }))
+fn adjustment(
+    title: String,
+    group_path: &str,
+    backends: &BTreeMap<&str, BackendAdjustment>,
+) -> Plan {
+    Plan::new(
+        title,
+        Method::PATCH,
+        format!("{group_path}/backends"),
+        json!({ "backends": backends }),
+    )
 }
 
 pub async fn weights(visit: &Visit) -> Result<Plan, Problem> {
@@ -48,15 +60,25 @@ pub async fn weights(visit: &Visit) -> Result<Plan, Problem> {
     let (mut draft, index, path) = within_group(visit, None).await?;
     let (backends, mut changed) = (&mut draft.spec.groups[index].backends, BTreeMap::new());
     for (field, text) in &visit.parameters.0 {
-        let (Some(name), Some(key)) = (field.strip_prefix("weight."), BACKEND.key("weight")) else { continue };
-        let weight = key.number(text.trim()).map_err(|cause| Problem::in_field(field, format!("the weight of {name}: {cause}")))?;
+        let (Some(name), Some(key)) = (field.strip_prefix("weight."), BACKEND.key("weight")) else {
+            continue;
+        };
+        let weight = key
+            .number(text.trim())
+            .map_err(|cause| Problem::in_field(field, format!("the weight of {name}: {cause}")))?;
         let index = index_of(backends, "backend", name)?;
         backends[index].weight = weight as u16;
-        changed.insert(name, BackendAdjustment { weight: Some(weight as u16), ..Default::default() });
+        changed
+            .insert(name, BackendAdjustment { weight: Some(weight as u16), ..Default::default() });
     }
-    let mut plan = draft.finish(visit, adjustment(format!("Change weights in group {group}"), &path, &changed)).await?;
+    let mut plan = draft
+        .finish(visit, adjustment(format!("Change weights in group {group}"), &path, &changed))
+        .await?;
     for (name, change) in &changed {
-        plan = plan.command(&["backend", "set", group, name, "--weight", &change.weight.unwrap_or(0).to_string()], &[]);
+        plan = plan.command(
+            &["backend", "set", group, name, "--weight", &change.weight.unwrap_or(0).to_string()],
+            &[],
+        );
     }
     Ok(Plan { force: Force::Never, ..plan })
 }
@@ -72,15 +94,23 @@ pub async fn drain(visit: &Visit, draining: bool) -> Result<Plan, Problem> {
         let source = &mut group.discovery[index];
         if source.draining {
             let message = format!("the whole source {} is draining", source.name);
-            return Err(Problem::new("precondition", message, "edit the source, and clear its key `drain`"));
+            return Err(Problem::new(
+                "precondition",
+                message,
+                "edit the source, and clear its key `drain`",
+            ));
         }
         if draining { source.drain(address, None) } else { source.undrain(address) }
     } else {
         let index = index_of(&group.backends, "backend", name)?;
-        (group.backends[index].draining, group.backends[index].drain_deadline_ms) = (draining, None);
+        (group.backends[index].draining, group.backends[index].drain_deadline_ms) =
+            (draining, None);
     }
     let (title, verb) = if draining { ("Drain", "drain") } else { ("Undrain", "undrain") };
-    let change = [(name, BackendAdjustment { draining: Some(draining), ..Default::default() })].into();
-    let plan = draft.finish(visit, adjustment(format!("{title} backend {group_name}/{name}"), &path, &change)).await?;
+    let change =
+        [(name, BackendAdjustment { draining: Some(draining), ..Default::default() })].into();
+    let plan = draft
+        .finish(visit, adjustment(format!("{title} backend {group_name}/{name}"), &path, &change))
+        .await?;
     Ok(Plan { force: Force::Never, ..plan }.command(&["backend", verb, group_name, name], &[]))
 }

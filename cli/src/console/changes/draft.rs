@@ -38,8 +38,18 @@ impl Draft {
     }
 
     /// Plans to create or replace the item at `path`.
-    pub async fn put(self, visit: &Visit, title: String, path: String, item: Value) -> Result<Plan, Problem> {
-        self.finish(visit, Plan::new(title, Method::PUT, path, json!({ "spec": item, "key_level": KEY_LEVEL }))).await
+    pub async fn put(
+        self,
+        visit: &Visit,
+        title: String,
+        path: String,
+        item: Value,
+    ) -> Result<Plan, Problem> {
+        self.finish(
+            visit,
+            Plan::new(title, Method::PUT, path, json!({ "spec": item, "key_level": KEY_LEVEL })),
+        )
+        .await
     }
 
     /// Plans to remove the item at `path`.
@@ -49,8 +59,14 @@ impl Draft {
 
     /// Completes a plan whose request goes to a route for a single item.
     pub async fn finish(self, visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
-        if let Some(key) = self.spec.keys_above(self.current.key_level.unwrap_or(UNREPORTED_KEY_LEVEL)).first() {
-            return Err(Problem::new("unsupported", format!("the director does not support {key}"), "upgrade all directors first"));
+        if let Some(key) =
+            self.spec.keys_above(self.current.key_level.unwrap_or(UNREPORTED_KEY_LEVEL)).first()
+        {
+            return Err(Problem::new(
+                "unsupported",
+                format!("the director does not support {key}"),
+                "upgrade all directors first",
+            ));
         }
         self.describe(visit, &mut plan).await?;
         plan.body["expected_version"] = self.version.into();
@@ -66,11 +82,17 @@ impl Draft {
         let (old, new) = (&self.current.spec, &self.spec);
         plan.changes = diff::changes(old, new);
         if plan.changes.is_empty() {
-            return Err(Problem::new("invalid", "there is nothing to change", "the configuration already has these settings"));
+            return Err(Problem::new(
+                "invalid",
+                "there is nothing to change",
+                "the configuration already has these settings",
+            ));
         }
-        let known: std::collections::HashSet<String> = warnings(old).into_iter().map(|warning| warning.message).collect();
+        let known: std::collections::HashSet<String> =
+            warnings(old).into_iter().map(|warning| warning.message).collect();
         let added = warnings(new).into_iter().filter(|warning| !known.contains(&warning.message));
-        plan.warnings.extend(added.map(|warning| format!("{} ({})", warning.message, warning.hint)));
+        plan.warnings
+            .extend(added.map(|warning| format!("{} ({})", warning.message, warning.hint)));
         plan.warnings.extend(coverage::notes(&visit.login.client, old, new, false).await);
         (plan.force, plan.has_message) = (Force::IfRefused, true);
         Ok(())
@@ -90,10 +112,18 @@ async fn check(visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
     if plan.method != Method::PATCH {
         body["force"] = "preview in the console".into();
     }
-    let response = visit.login.client.send::<EditResponse>(plan.method.clone(), &plan.path, &body).await?.value;
+    let response = visit
+        .login
+        .client
+        .send::<EditResponse>(plan.method.clone(), &plan.path, &body)
+        .await?
+        .value;
     if let Some(count) = response.ended_sessions {
         if !count.missing.is_empty() {
-            plan.warnings.push(format!("the number of sessions omits {}, which did not respond", count.missing.join(", ")));
+            plan.warnings.push(format!(
+                "the number of sessions omits {}, which did not respond",
+                count.missing.join(", ")
+            ));
         }
         plan.force = if count.total > 0 { Force::Required } else { plan.force };
         plan.ended = Ended::Sessions(count.total);
@@ -109,7 +139,8 @@ async fn check_without_count(visit: &Visit, mut plan: Plan, path: &str) -> Resul
     }
     match visit.login.client.send::<Value>(Method::POST, path, &body).await {
         Err(failure) if failure.code() == "precondition" && failure.hint().contains("--force") => {
-            (plan.ended, plan.force) = (Ended::Described(failure.message().to_owned()), Force::Required);
+            (plan.ended, plan.force) =
+                (Ended::Described(failure.message().to_owned()), Force::Required);
         }
         // The first releases cannot check a change.
         Err(failure) if failure.code() != "not-found" => return Err(failure.into()),
@@ -122,9 +153,15 @@ pub async fn rollback(visit: &Visit) -> Result<Plan, Problem> {
     let revision: u64 = visit.parameters.parse("revision")?.unwrap_or_default();
     let mut draft = Draft::begin(visit, None).await?;
     draft.spec = visit.get::<ConfigDocument>(&format!("/v1/config/history/{revision}")).await?.spec;
-    let (path, body) = ("/v1/config/rollback", json!({ "revision": revision, "expected_revision": draft.current.revision }));
-    let plan = Plan::new(format!("Roll back to revision {revision}"), Method::POST, path.to_owned(), body);
-    let mut plan = plan.command(&["config", "rollback", &revision.to_string()], &[]).then("/history".to_owned());
+    let (path, body) = (
+        "/v1/config/rollback",
+        json!({ "revision": revision, "expected_revision": draft.current.revision }),
+    );
+    let plan =
+        Plan::new(format!("Roll back to revision {revision}"), Method::POST, path.to_owned(), body);
+    let mut plan = plan
+        .command(&["config", "rollback", &revision.to_string()], &[])
+        .then("/history".to_owned());
     draft.describe(visit, &mut plan).await?;
     match has_item_routes(visit).await? {
         true => check(visit, plan).await,

@@ -2,7 +2,9 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use holdfast_schema::config::{DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, RuleSpec, Settings};
+use holdfast_schema::config::{
+    DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, RuleSpec, Settings,
+};
 use serde_json::json;
 
 use super::draft::Draft;
@@ -34,7 +36,10 @@ impl Submission {
     pub fn apply<'i, T: Table>(&self, items: &'i mut Vec<T>) -> Result<&'i mut T, Problem> {
         let index = match (index_of(items, self.kind, &self.name), self.is_new) {
             (Ok(_), true) => {
-                return Err(Problem::in_field(format!("{OWN_PREFIX}name"), format!("{} \"{}\" already exists", self.kind, self.name)));
+                return Err(Problem::in_field(
+                    format!("{OWN_PREFIX}name"),
+                    format!("{} \"{}\" already exists", self.kind, self.name),
+                ));
             }
             (Err(_), true) => {
                 items.push(T::default());
@@ -61,7 +66,9 @@ pub async fn listener(visit: &Visit) -> Result<Plan, Problem> {
     let mut draft = Draft::begin(visit, Some(&path)).await?;
     let item = json!(form.apply(&mut draft.spec.listeners)?);
     let plan = draft.put(visit, form.title(), path, item).await?;
-    Ok(plan.command(&["listener", form.verb(), &form.name], &form.edits.flags).then(child("/listeners", &form.name)))
+    Ok(plan
+        .command(&["listener", form.verb(), &form.name], &form.edits.flags)
+        .then(child("/listeners", &form.name)))
 }
 
 pub async fn remove_listener(visit: &Visit) -> Result<Plan, Problem> {
@@ -82,9 +89,15 @@ pub fn rule_version(rule: &RuleSpec) -> String {
 /// The index of the rule that the parameters select, or `None` for a new rule.
 pub fn rule_index(parameters: &Parameters, rules: &[RuleSpec]) -> Result<Option<usize>, Problem> {
     let Some(position) = parameters.parse::<usize>("rule")? else { return Ok(None) };
-    let is_same = |index: &usize| rules.get(*index).is_some_and(|rule| rule_version(rule) == parameters.text("version"));
+    let is_same = |index: &usize| {
+        rules.get(*index).is_some_and(|rule| rule_version(rule) == parameters.text("version"))
+    };
     position.checked_sub(1).filter(is_same).map(Some).ok_or_else(|| {
-        Problem::new("not-found", format!("rule {position} has been changed or moved"), "open it again on the listener's page")
+        Problem::new(
+            "not-found",
+            format!("rule {position} has been changed or moved"),
+            "open it again on the listener's page",
+        )
     })
 }
 
@@ -98,8 +111,10 @@ pub async fn rule(visit: &Visit, keeps: bool) -> Result<Plan, Problem> {
     let index = rule_index(&visit.parameters, rules)?;
     let mut rule = index.map(|index| rules.remove(index)).unwrap_or_default();
     if keeps {
-        Edits::read::<RuleSpec>(&visit.parameters, OWN_PREFIX, index.is_none())?.apply(&mut rule)?;
-        let wanted = visit.parameters.parse::<usize>("position")?.map(|position| position.saturating_sub(1));
+        Edits::read::<RuleSpec>(&visit.parameters, OWN_PREFIX, index.is_none())?
+            .apply(&mut rule)?;
+        let wanted =
+            visit.parameters.parse::<usize>("position")?.map(|position| position.saturating_sub(1));
         rules.insert(wanted.or(index).unwrap_or(usize::MAX).min(rules.len()), rule);
     }
     let flags: Vec<String> = match rules.is_empty() {
@@ -134,9 +149,13 @@ pub async fn remove_group(visit: &Visit) -> Result<Plan, Problem> {
 
 /// Begins a change of the group that the visit names, or of one of its backends. Also returns the index of the group, and
 /// the path of the changed item.
-pub async fn within_group(visit: &Visit, backend: Option<&str>) -> Result<(Draft, usize, String), Problem> {
+pub async fn within_group(
+    visit: &Visit,
+    backend: Option<&str>,
+) -> Result<(Draft, usize, String), Problem> {
     let group = child("/v1/groups", visit.text("group"));
-    let path = backend.map_or_else(|| group.clone(), |name| child(&format!("{group}/backends"), name));
+    let path =
+        backend.map_or_else(|| group.clone(), |name| child(&format!("{group}/backends"), name));
     let draft = Draft::begin(visit, Some(&path)).await?;
     let index = index_of(&draft.spec.groups, "group", visit.text("group"))?;
     Ok((draft, index, path))
@@ -148,7 +167,9 @@ pub async fn source(visit: &Visit) -> Result<Plan, Problem> {
     form.apply(&mut draft.spec.groups[index].discovery)?.reset_ineffective(&|_| false);
     let item = json!(draft.spec.groups[index]);
     let plan = draft.put(visit, form.title(), path, item).await?;
-    Ok(plan.command(&["discovery", form.verb(), group, &form.name], &form.edits.flags).then(child("/groups", group)))
+    Ok(plan
+        .command(&["discovery", form.verb(), group, &form.name], &form.edits.flags)
+        .then(child("/groups", group)))
 }
 
 pub async fn remove_source(visit: &Visit) -> Result<Plan, Problem> {

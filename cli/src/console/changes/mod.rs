@@ -75,7 +75,9 @@ impl Plan {
     }
 
     fn command(mut self, words: &[&str], flags: &[String]) -> Plan {
-        self.commands.push(words.iter().map(|word| (*word).to_owned()).chain(flags.iter().cloned()).collect());
+        self.commands.push(
+            words.iter().map(|word| (*word).to_owned()).chain(flags.iter().cloned()).collect(),
+        );
         self
     }
 
@@ -109,14 +111,26 @@ pub async fn post(visit: &Visit) -> Result<Markup, Problem> {
         "backend" => backends::edit(visit).await?,
         "remove-backend" => backends::remove(visit).await?,
         "weights" => backends::weights(visit).await?,
-        kind @ ("drain-backend" | "undrain-backend") => backends::drain(visit, kind == "drain-backend").await?,
-        kind @ ("drain-director" | "undrain-director") => operations::drain_director(visit, kind == "drain-director").await?,
-        kind @ ("drain-proxy" | "undrain-proxy") => operations::drain_proxy(visit, kind == "drain-proxy")?,
+        kind @ ("drain-backend" | "undrain-backend") => {
+            backends::drain(visit, kind == "drain-backend").await?
+        }
+        kind @ ("drain-director" | "undrain-director") => {
+            operations::drain_director(visit, kind == "drain-director").await?
+        }
+        kind @ ("drain-proxy" | "undrain-proxy") => {
+            operations::drain_proxy(visit, kind == "drain-proxy")?
+        }
         "certificate" => operations::upload_certificate(visit).await?,
         "remove-certificate" => operations::remove_certificate(visit).await?,
         "rollback" => draft::rollback(visit).await?,
         "confirm" => operations::confirm(visit)?,
-        _ => return Err(Problem::new("not-found", "the console has no such operation", "reload the page")),
+        _ => {
+            return Err(Problem::new(
+                "not-found",
+                "the console has no such operation",
+                "reload the page",
+            ));
+        }
     };
     Ok(review::dialog(visit, Rc::new(plan), None))
 }
@@ -125,7 +139,11 @@ async fn apply(visit: &Visit) -> Result<Markup, Problem> {
     let message = visit.parameters.read("message", values::message)?;
     let force = visit.parameters.read("force", values::reason)?;
     let plan = visit.login.take(visit.text("plan")).ok_or_else(|| {
-        Problem::new("not-found", "this review has expired, or was already applied", "close it, and check the result")
+        Problem::new(
+            "not-found",
+            "this review has expired, or was already applied",
+            "close it, and check the result",
+        )
     })?;
     let mut body = plan.body.clone();
     if plan.has_message {
@@ -134,7 +152,12 @@ async fn apply(visit: &Visit) -> Result<Markup, Problem> {
     if let Some(reason) = force.filter(|_| plan.force != Force::Never) {
         body["force"] = reason.into();
     }
-    let response = match visit.login.client.send::<Value>(plan.method.clone(), &plan.path, &body).await {
+    let response = match visit
+        .login
+        .client
+        .send::<Value>(plan.method.clone(), &plan.path, &body)
+        .await
+    {
         Ok(response) => response.value,
         Err(failure) => {
             let mut problem = Problem::from(failure);

@@ -38,7 +38,8 @@ pub fn differences(changes: &[Change]) -> Markup {
 
 /// Quotes an argument for a shell.
 fn quoted(word: &str) -> String {
-    if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_.,:/@=".contains(c)) {
+    if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_.,:/@=".contains(c))
+    {
         return word.to_owned();
     }
     if !word.contains(char::is_control) {
@@ -54,8 +55,10 @@ fn quoted(word: &str) -> String {
 
 /// The contents of the dialog. `refusal` is the result of an earlier attempt to apply the plan.
 pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Markup {
-    let can_be_forced = |problem: &Problem| problem.code == "precondition" && problem.hint.contains("--force");
-    let needs_force = plan.force == Force::Required || plan.force == Force::IfRefused && refusal.is_some_and(can_be_forced);
+    let can_be_forced =
+        |problem: &Problem| problem.code == "precondition" && problem.hint.contains("--force");
+    let needs_force = plan.force == Force::Required
+        || plan.force == Force::IfRefused && refusal.is_some_and(can_be_forced);
     let line = |words: &Vec<String>| {
         let words: Vec<String> = words.iter().map(|word| quoted(word)).collect();
         format!("holdfast {}{}", words.join(" "), if needs_force { " --force REASON" } else { "" })

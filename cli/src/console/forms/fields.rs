@@ -9,8 +9,19 @@ use super::{HEALTH_PREFIX, Table, is_required, text};
 use crate::console::html::prose;
 
 /// The optional keys whose fields are visible at first. The others are folded away unless they have a value.
-const COMMON_KEYS: [&str; 11] =
-    ["name", "protocol", "group", "scheduler", "certificates", "weight", "type", "host", "path", "path-prefix", "interval"];
+const COMMON_KEYS: [&str; 11] = [
+    "name",
+    "protocol",
+    "group",
+    "scheduler",
+    "certificates",
+    "weight",
+    "type",
+    "host",
+    "path",
+    "path-prefix",
+    "interval",
+];
 
 struct Field {
     key: &'static Key,
@@ -45,17 +56,25 @@ impl Fieldset {
                 is_fixed || !item.same(&defaults, key.name) && !is_derived
             });
             let value = text_of(key, shown.and_then(|item| item.get(key.name)).as_ref());
-            let default = if is_required(key) { String::new() } else { text_of(key, defaults.get(key.name).as_ref()) };
+            let default = if is_required(key) {
+                String::new()
+            } else {
+                text_of(key, defaults.get(key.name).as_ref())
+            };
             let placeholder = match key.presence {
                 Presence::Absent("an error") => "required".to_owned(),
                 Presence::Absent(text) => text.replace(['`', '"'], ""),
                 _ if is_required(key) => "required".to_owned(),
                 _ => default.clone(),
             };
-            let is_common = !value.is_empty() || placeholder == "required" || COMMON_KEYS.contains(&key.name);
+            let is_common =
+                !value.is_empty() || placeholder == "required" || COMMON_KEYS.contains(&key.name);
             Field { key, value, default, placeholder, is_fixed, is_common }
         };
-        Fieldset { prefix, fields: T::section().keys().filter(|key| T::has_field(key)).map(field).collect() }
+        Fieldset {
+            prefix,
+            fields: T::section().keys().filter(|key| T::has_field(key)).map(field).collect(),
+        }
     }
 
     /// The fields for a backend's overrides of its group's health check.
@@ -63,13 +82,24 @@ impl Fieldset {
         let field = |key: &'static Key| {
             let value = text_of(key, overrides.and_then(|fields| fields.get(key.name)));
             let default = text_of(key, group.get(key.name).as_ref());
-            Field { key, is_common: !value.is_empty(), value, placeholder: default.clone(), default, is_fixed: false }
+            Field {
+                key,
+                is_common: !value.is_empty(),
+                value,
+                placeholder: default.clone(),
+                default,
+                is_fixed: false,
+            }
         };
-        Fieldset { prefix: HEALTH_PREFIX, fields: HealthSpec::section().keys().map(field).collect() }
+        Fieldset {
+            prefix: HEALTH_PREFIX,
+            fields: HealthSpec::section().keys().map(field).collect(),
+        }
     }
 
     pub fn render(&self, title: &str) -> Markup {
-        let (common, others): (Vec<&Field>, Vec<&Field>) = self.fields.iter().partition(|field| field.is_common);
+        let (common, others): (Vec<&Field>, Vec<&Field>) =
+            self.fields.iter().partition(|field| field.is_common);
         html! {
             section.card {
                 header { h2 { (title) } }
@@ -92,7 +122,8 @@ impl Fieldset {
                 Only::Without(_) => json!([name, false]),
             }
         };
-        (!key.only.is_empty()).then(|| serde_json::Value::from_iter(key.only.iter().map(pair)).to_string())
+        (!key.only.is_empty())
+            .then(|| serde_json::Value::from_iter(key.only.iter().map(pair)).to_string())
     }
 
     fn field(&self, field: &Field) -> Markup {

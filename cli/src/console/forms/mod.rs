@@ -74,8 +74,13 @@ pub struct Edits {
 }
 
 impl Edits {
-    pub fn read<T: Table>(form: &Parameters, prefix: &'static str, is_new: bool) -> Result<Edits, Problem> {
-        let mut edits = Edits { prefix, is_new, set: Fields::new(), reset: Vec::new(), flags: Vec::new() };
+    pub fn read<T: Table>(
+        form: &Parameters,
+        prefix: &'static str,
+        is_new: bool,
+    ) -> Result<Edits, Problem> {
+        let mut edits =
+            Edits { prefix, is_new, set: Fields::new(), reset: Vec::new(), flags: Vec::new() };
         for key in T::section().keys().filter(|key| T::has_field(key)) {
             let (field, is_fixed) = (format!("{prefix}{}", key.name), T::FIXED.contains(&key.name));
             let Some(input) = form.0.get(&field).map(|input| input.trim()) else { continue };
@@ -83,7 +88,8 @@ impl Edits {
                 return Err(edits.problem(key, "cannot be changed", ""));
             }
             if !input.is_empty() {
-                let (value, argument) = text::parse(key, input).map_err(|cause| Problem::in_field(field, cause))?;
+                let (value, argument) =
+                    text::parse(key, input).map_err(|cause| Problem::in_field(field, cause))?;
                 edits.set.insert(key.name.to_owned(), value);
                 if !(is_fixed && matches!(key.presence, Presence::Required)) {
                     edits.flags.extend([format!("--{}", key.flag), argument]);
@@ -102,10 +108,14 @@ impl Edits {
         settings.update(&self.set);
         self.check(settings)?;
         let is_missing = |key: &&Key| {
-            let is_empty = self.reset.contains(&key.name) || self.is_new && !self.set.contains_key(key.name);
+            let is_empty =
+                self.reset.contains(&key.name) || self.is_new && !self.set.contains_key(key.name);
             is_empty && is_required(key) && settings.objection(key).is_none()
         };
-        T::section().keys().find(is_missing).map_or(Ok(()), |key| Err(self.problem(key, "is required", "")))
+        T::section()
+            .keys()
+            .find(is_missing)
+            .map_or(Ok(()), |key| Err(self.problem(key, "is required", "")))
     }
 
     /// Fails if a given key has no effect in `settings`.
@@ -118,7 +128,10 @@ impl Edits {
     }
 
     fn problem(&self, key: &Key, cause: &str, hint: &str) -> Problem {
-        let problem = Problem::in_field(format!("{}{}", self.prefix, key.name), format!("`{}` {cause}", key.name));
+        let problem = Problem::in_field(
+            format!("{}{}", self.prefix, key.name),
+            format!("`{}` {cause}", key.name),
+        );
         Problem { hint: hint.to_owned(), ..problem }
     }
 }

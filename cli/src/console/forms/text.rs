@@ -33,7 +33,9 @@ fn unquote(text: &str) -> Result<String, String> {
     }
     let value = toml::de::DeValue::parse(text).ok();
     let unquoted = value.and_then(|value| value.get_ref().as_str().map(str::to_owned));
-    unquoted.ok_or_else(|| "a text that begins with a quote must be one TOML string, such as \"PING\\r\\n\"".to_owned())
+    unquoted.ok_or_else(|| {
+        "a text that begins with a quote must be one TOML string, such as \"PING\\r\\n\"".to_owned()
+    })
 }
 
 /// Returns the value, and the argument with which the key's flag would set it.
@@ -43,18 +45,24 @@ pub fn parse(key: &Key, input: &str) -> Result<(Value, String), String> {
         Kind::Text => unquote(input)?,
         Kind::Texts => {
             let items: Vec<String> = lines().map(unquote).collect::<Result<_, _>>()?;
-            let is_plain = |item: &String| !item.contains([',', '[']) && !item.is_empty() && item.trim() == item;
+            let is_plain = |item: &String| {
+                !item.contains([',', '[']) && !item.is_empty() && item.trim() == item
+            };
             match items.iter().all(is_plain) {
                 true => items.join(","),
                 false => key.kind.toml(&Value::List(items.into_iter().map(Value::Text).collect())),
             }
         }
-        Kind::Prefixes | Kind::Tables(_) => lines().map(|line| line.trim_end_matches(',')).collect::<Vec<_>>().join(","),
+        Kind::Prefixes | Kind::Tables(_) => {
+            lines().map(|line| line.trim_end_matches(',')).collect::<Vec<_>>().join(",")
+        }
         _ => input.to_owned(),
     };
     let value = match key.is_nested() {
         // Only a rule's form has fields for nested tables, and those keys have no flags.
-        true => parse_rule(&format!("{} = [{argument}]", key.name))?.get(key.name).ok_or("the list is empty")?,
+        true => parse_rule(&format!("{} = [{argument}]", key.name))?
+            .get(key.name)
+            .ok_or("the list is empty")?,
         false => key.parse_flag(&argument)?,
     };
     // An empty allow list would admit every client.

@@ -41,7 +41,11 @@ pub fn sessions_by_director(view: &View) -> Markup {
 }
 
 /// A graph of sessions, followed by the graphs of the connections and the throughput that `select` returns.
-pub fn traffic(view: &View, sessions: Option<Markup>, select: &dyn Fn(&Point) -> Numbers) -> Markup {
+pub fn traffic(
+    view: &View,
+    sessions: Option<Markup>,
+    select: &dyn Fn(&Point) -> Numbers,
+) -> Markup {
     let numbers: Vec<Numbers> = view.history.iter().map(|point| select(point)).collect();
     let series = |label: &str, class: &str, index: usize| Series {
         label: label.to_owned(),
@@ -69,7 +73,9 @@ fn draw(view: &View, title: &str, series: &[Series], is_stacked: bool) -> Markup
     // A young history fills the width, instead of leaving most of the graph empty.
     let known = view.history.front().map_or(0, |point| (end - point.at).as_secs() + 1);
     let seconds = known.next_multiple_of(30).clamp(30, WINDOW.as_secs());
-    let x = |index: usize| WIDTH * (1.0 - (end - view.history[index].at).as_secs_f64() / seconds as f64);
+    let x = |index: usize| {
+        WIDTH * (1.0 - (end - view.history[index].at).as_secs_f64() / seconds as f64)
+    };
     let mut floor = vec![0.0; view.history.len()];
     // For each series and point, the lower and the upper edge of the area.
     let mut bands: Vec<Vec<Option<(usize, f64, f64)>>> = Vec::new();
@@ -82,7 +88,8 @@ fn draw(view: &View, title: &str, series: &[Series], is_stacked: bool) -> Markup
         bands.push(edges.collect());
     }
     let top = scale(bands.iter().flatten().flatten().map(|(_, _, high)| *high).fold(0.0, f64::max));
-    let at = |index: usize, value: f64| format!("{:.1},{:.1} ", x(index), HEIGHT * (1.0 - value / top));
+    let at =
+        |index: usize, value: f64| format!("{:.1},{:.1} ", x(index), HEIGHT * (1.0 - value / top));
     html! {
         figure.card.graph {
             figcaption {

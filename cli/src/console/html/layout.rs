@@ -43,7 +43,12 @@ pub struct Page {
 }
 
 impl Page {
-    pub fn new(section: &'static str, title: impl Into<String>, refresh: Refresh, body: Markup) -> Page {
+    pub fn new(
+        section: &'static str,
+        title: impl Into<String>,
+        refresh: Refresh,
+        body: Markup,
+    ) -> Page {
         Page { section, title: title.into(), summary: html! {}, actions: html! {}, body, refresh }
     }
 
@@ -117,7 +122,9 @@ pub fn frame(visit: &Visit, page: Page) -> Markup {
         Refresh::Slow => Some(3_000),
         Refresh::Never => None,
     };
-    let parent = SECTIONS.iter().find(|(path, ..)| *path == page.section && *path != visit.path && *path != "/");
+    let parent = SECTIONS
+        .iter()
+        .find(|(path, ..)| *path == page.section && *path != visit.path && *path != "/");
     html! {
         #app .frame.stale[visit.view.failure.is_some()] data-title=(page.title) data-refresh=[refresh_ms] {
             a.skip href="#content" { "Skip to the content" }
@@ -172,7 +179,10 @@ pub fn status(visit: &Visit) -> Markup {
     let down: Vec<&str> = nodes.filter(|node| !node.up).map(|node| node.name.as_str()).collect();
     let state = match (problems, rows.len()) {
         _ if view.failure.is_some() => (Tone::Bad, "No connection".to_owned()),
-        _ if !down.is_empty() => (Tone::Bad, format!("{} {} down", down.join(", "), if down.len() == 1 { "is" } else { "are" })),
+        _ if !down.is_empty() => (
+            Tone::Bad,
+            format!("{} {} down", down.join(", "), if down.len() == 1 { "is" } else { "are" }),
+        ),
         (0, 0) => (Tone::Good, "Healthy".to_owned()),
         (0, warnings) => (Tone::Warn, count(warnings, "warning")),
         (problems, _) => (Tone::Bad, count(problems, "problem")),

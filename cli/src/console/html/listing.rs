@@ -37,7 +37,12 @@ pub struct Listing<'v, T> {
 
 impl<'v, T> Listing<'v, T> {
     /// Selects the rows that the visit's parameters ask for. A row matches if its `text` contains every search word.
-    pub fn new(visit: &'v Visit, noun: &'static str, mut rows: Vec<Row<T>>, text: impl Fn(&T) -> String) -> Self {
+    pub fn new(
+        visit: &'v Visit,
+        noun: &'static str,
+        mut rows: Vec<Row<T>>,
+        text: impl Fn(&T) -> String,
+    ) -> Self {
         let (total, search) = (rows.len(), visit.text("q").to_lowercase());
         if !visit.text("faulty").is_empty() {
             rows.retain(|row| row.tone <= Tone::Warn);
@@ -53,7 +58,8 @@ impl<'v, T> Listing<'v, T> {
             rows.sort_by(|a, b| number(b).total_cmp(&number(a)));
         }
         let matching = rows.len();
-        let page = visit.text("page").parse().unwrap_or(1).clamp(1, matching.div_ceil(PAGE_ROWS).max(1));
+        let page =
+            visit.text("page").parse().unwrap_or(1).clamp(1, matching.div_ceil(PAGE_ROWS).max(1));
         let rows = rows.into_iter().skip((page - 1) * PAGE_ROWS).take(PAGE_ROWS).collect();
         Listing { visit, noun, rows, page, matching, total }
     }
@@ -74,10 +80,15 @@ impl<'v, T> Listing<'v, T> {
     pub fn table(&self, before: &[&str], after: &[&str], rows: Markup) -> Markup {
         let (visit, pages) = (self.visit, self.matching.div_ceil(PAGE_ROWS));
         if self.rows.is_empty() {
-            return empty(&format!("No {} matches", self.noun), "Change the search, or clear the filter.");
+            return empty(
+                &format!("No {} matches", self.noun),
+                "Change the search, or clear the filter.",
+            );
         }
         let step = |label: &str, page: usize| match (1..=pages).contains(&page) {
-            true => html! { a.button data-in-place href=(visit.url_with(&[("page", &page.to_string())])) { (label) } },
+            true => {
+                html! { a.button data-in-place href=(visit.url_with(&[("page", &page.to_string())])) { (label) } }
+            }
             false => html! { button type="button" disabled { (label) } },
         };
         html! {

@@ -51,7 +51,11 @@ pub struct Traffic<'t> {
 impl<'t> Traffic<'t> {
     pub fn new(view: &'t View, cluster: &'t ClusterStatus, spec: &'t ClusterSpec) -> Traffic<'t> {
         let groups = |proxied: bool| -> HashSet<&'t str> {
-            spec.listeners.iter().filter(|l| l.protocol.is_proxied() == proxied).flat_map(|l| l.groups()).collect()
+            spec.listeners
+                .iter()
+                .filter(|l| l.protocol.is_proxied() == proxied)
+                .flat_map(|l| l.groups())
+                .collect()
         };
         let mut requests = HashMap::new();
         for (name, number) in cluster.proxies.iter().flat_map(|proxy| &proxy.requests) {
@@ -61,7 +65,8 @@ impl<'t> Traffic<'t> {
     }
 
     pub fn of(&self, backend: &BackendStatus) -> Numbers {
-        let (name, group, rates) = (full_name(backend), backend.group.as_str(), &self.view.rates.backends);
+        let (name, group, rates) =
+            (full_name(backend), backend.group.as_str(), &self.view.rates.backends);
         let idle = if self.direct_groups.contains(group) { rates.idle } else { Numbers::default() };
         let mut numbers = rates.by_name.get(&name).copied().unwrap_or(idle);
         if self.proxied_groups.contains(group) {
@@ -86,7 +91,8 @@ pub fn section(visit: &Visit, spec: &ClusterSpec, scope: Scope<'_>) -> Result<Ma
         Scope::Groups(names) => names.contains(&backend.group.as_str()),
         Scope::Group(group) => group.name == backend.group,
     });
-    let rows = selected.map(|item| Row { item, tone: backend_state(item).0, numbers: traffic.of(item) });
+    let rows =
+        selected.map(|item| Row { item, tone: backend_state(item).0, numbers: traffic.of(item) });
     let listing = Listing::new(visit, "backend", rows.collect(), |backend| {
         format!("{} {} {}", full_name(backend), backend.address, backend_state(backend).1)
     });
@@ -112,9 +118,14 @@ pub fn section(visit: &Visit, spec: &ClusterSpec, scope: Scope<'_>) -> Result<Ma
 
 fn backend_row(visit: &Visit, row: &Row<&BackendStatus>, is_in_group: bool) -> Markup {
     let (backend, name) = (row.item, full_name(row.item));
-    let (denial, is_declared) = (visit.deploy_denial(&backend.group), source_of(&backend.name).is_none());
+    let (denial, is_declared) =
+        (visit.deploy_denial(&backend.group), source_of(&backend.name).is_none());
     let fields = [("group", backend.group.as_str()), ("name", &backend.name)];
-    let (label, action) = if backend.draining { ("Undrain", "/review/undrain-backend") } else { ("Drain", "/review/drain-backend") };
+    let (label, action) = if backend.draining {
+        ("Undrain", "/review/undrain-backend")
+    } else {
+        ("Drain", "/review/drain-backend")
+    };
     html! {
         tr id={ "backend-" (name) } {
             th scope="row" {

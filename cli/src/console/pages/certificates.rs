@@ -25,8 +25,13 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
         }
     };
     let page = Page::new("/certificates", "Certificates", Refresh::Slow, body);
-    let page = page.summary(html! { "Server certificates and trusted CAs, ordered by their expiry." });
-    Ok(page.actions(link_button("Upload certificate", "/edit/certificate", &visit.denial(Route::AddCertificate))))
+    let page =
+        page.summary(html! { "Server certificates and trusted CAs, ordered by their expiry." });
+    Ok(page.actions(link_button(
+        "Upload certificate",
+        "/edit/certificate",
+        &visit.denial(Route::AddCertificate),
+    )))
 }
 
 fn some(names: &[String]) -> Markup {
@@ -107,7 +112,11 @@ pub fn upload(visit: &Visit) -> Result<Page, Problem> {
             footer { a.button href="/certificates" { "Cancel" } button.primary { "Review" } }
         }
     };
-    let title = if name.is_empty() { "Upload certificate".to_owned() } else { format!("Replace certificate {name}") };
+    let title = if name.is_empty() {
+        "Upload certificate".to_owned()
+    } else {
+        format!("Replace certificate {name}")
+    };
     let summary = html! { "The cluster stores the private key, and never displays it." };
     Ok(Page::new("/certificates", title, Refresh::Never, body).summary(summary))
 }

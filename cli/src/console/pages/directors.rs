@@ -1,6 +1,8 @@
 //! Renders the directors and the proxies, with the progress of their drains.
 
-use holdfast_schema::admin::{ClusterStatus, DrainStatus, NodeStatus, ProxyCondition, ProxyStatus, Route};
+use holdfast_schema::admin::{
+    ClusterStatus, DrainStatus, NodeStatus, ProxyCondition, ProxyStatus, Route,
+};
 use holdfast_schema::cluster::MemberState;
 use maud::{Markup, html};
 
@@ -13,7 +15,16 @@ use crate::console::problem::Problem;
 use crate::console::view::{BITS_IN, BITS_OUT, Handover, OPENED, SESSIONS, director_state};
 use crate::console::visit::{Visit, url};
 
-const DRAIN_STEPS: [&str; 8] = ["waiting", "flushing", "moving-votes", "vips-worse", "lips-worse", "quiet", "proxy", "drained"];
+const DRAIN_STEPS: [&str; 8] = [
+    "waiting",
+    "flushing",
+    "moving-votes",
+    "vips-worse",
+    "lips-worse",
+    "quiet",
+    "proxy",
+    "drained",
+];
 
 const MAX_ADDRESSES: usize = 100;
 
@@ -34,7 +45,10 @@ pub fn page(visit: &Visit) -> Result<Page, Problem> {
         }
     };
     let proxies = match cluster.proxies.is_empty() {
-        true => empty("No proxies", "Proxies serve http, https and tls listeners. `holdfast proxy add` enrols one."),
+        true => empty(
+            "No proxies",
+            "Proxies serve http, https and tls listeners. `holdfast proxy add` enrols one.",
+        ),
         false => table(
             &["Proxy", "State", "Address~", "Machine of~", "Version~", ">Connections", ""],
             html! { @for proxy in &cluster.proxies { (proxy_row(visit, proxy)) } },
@@ -60,7 +74,8 @@ pub fn page(visit: &Visit) -> Result<Page, Problem> {
             })))
         }
     };
-    let summary = html! { "A drain moves a director's connections to the others without interrupting them." };
+    let summary =
+        html! { "A drain moves a director's connections to the others without interrupting them." };
     Ok(Page::new("/directors", "Directors", Refresh::Live, body).summary(summary))
 }
 
@@ -72,13 +87,19 @@ pub fn cards(visit: &Visit, cluster: &ClusterStatus) -> Markup {
 
 fn director(visit: &Visit, cluster: &ClusterStatus, node: &NodeStatus, index: usize) -> Markup {
     let view = &visit.view;
-    let is_silent = view.failure.is_some() && view.status.as_ref().is_some_and(|status| status.director == node.name);
+    let is_silent = view.failure.is_some()
+        && view.status.as_ref().is_some_and(|status| status.director == node.name);
     let state = if is_silent { (Tone::Bad, "no response") } else { director_state(node) };
-    let numbers = view.rates.directors.get(&node.name).filter(|_| node.up).copied().unwrap_or_default();
+    let numbers =
+        view.rates.directors.get(&node.name).filter(|_| node.up).copied().unwrap_or_default();
     let throughput = numbers[BITS_IN].zip(numbers[BITS_OUT]).map(|(a, b)| a + b);
     let (label, action, route) = match node.state {
-        MemberState::Draining | MemberState::Drained => ("Undrain", "/review/undrain-director", Route::UndrainNode),
-        MemberState::Active | MemberState::Joining => ("Drain", "/review/drain-director", Route::DrainNode),
+        MemberState::Draining | MemberState::Drained => {
+            ("Undrain", "/review/undrain-director", Route::UndrainNode)
+        }
+        MemberState::Active | MemberState::Joining => {
+            ("Drain", "/review/drain-director", Route::DrainNode)
+        }
     };
     html! {
         section.card.director.alarm[state.0 == Tone::Bad] id={ "director-" (node.name) } {
@@ -113,9 +134,14 @@ fn progress(drain: &DrainStatus) -> Markup {
 }
 
 fn handover_text(handover: &Handover) -> String {
-    let gains: Vec<String> = handover.gains.iter().map(|(name, gain)| format!("{name} +{gain}")).collect();
+    let gains: Vec<String> =
+        handover.gains.iter().map(|(name, gain)| format!("{name} +{gain}")).collect();
     let had = format!("It had {}.", count(handover.had as usize, "session"));
-    if gains.is_empty() || handover.had == 0 { had } else { format!("{had} Takeover: {}.", gains.join(", ")) }
+    if gains.is_empty() || handover.had == 0 {
+        had
+    } else {
+        format!("{had} Takeover: {}.", gains.join(", "))
+    }
 }
 
 pub fn proxy_tone(proxy: &ProxyStatus) -> Tone {
@@ -129,7 +155,9 @@ pub fn proxy_tone(proxy: &ProxyStatus) -> Tone {
 
 fn proxy_row(visit: &Visit, proxy: &ProxyStatus) -> Markup {
     let (label, action, route) = match proxy.state {
-        ProxyCondition::Draining | ProxyCondition::Drained => ("Undrain", "/review/undrain-proxy", Route::UndrainProxy),
+        ProxyCondition::Draining | ProxyCondition::Drained => {
+            ("Undrain", "/review/undrain-proxy", Route::UndrainProxy)
+        }
         _ => ("Drain", "/review/drain-proxy", Route::DrainProxy),
     };
     html! {

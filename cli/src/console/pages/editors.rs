@@ -1,7 +1,9 @@
 //! Renders the forms that create or change a listener, rule, group, backend or discovery source.
 
 use holdfast_schema::admin::Route;
-use holdfast_schema::config::{BackendSpec, DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, RuleSpec};
+use holdfast_schema::config::{
+    BackendSpec, DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, RuleSpec,
+};
 use maud::{Markup, html};
 
 use crate::console::changes::{find, rule_index};
@@ -35,14 +37,16 @@ pub async fn page(visit: &Visit, kind: &str) -> Result<Page, Problem> {
         }
         "group" => {
             let group = existing(&spec.groups, kind, name)?;
-            let health = Fieldset::of::<HealthSpec>(HEALTH_PREFIX, group.map(|group| &group.health));
+            let health =
+                Fieldset::of::<HealthSpec>(HEALTH_PREFIX, group.map(|group| &group.health));
             let back = if is_new { "/groups".to_owned() } else { child("/groups", name) };
             ("/groups", back, html! { (own::<GroupSpec>(group)) (health.render("Health check")) })
         }
         "backend" => {
             let group = group()?;
             let backend = existing(&group.backends, kind, name)?;
-            let overrides = Fieldset::overrides(&group.health, backend.map(|backend| &backend.health));
+            let overrides =
+                Fieldset::overrides(&group.health, backend.map(|backend| &backend.health));
             let fields = html! { (own::<BackendSpec>(backend)) (overrides.render("Overrides of the group's health check")) };
             ("/groups", child("/groups", &group.name), fields)
         }
@@ -61,14 +65,22 @@ pub async fn page(visit: &Visit, kind: &str) -> Result<Page, Problem> {
         }
     };
     let owner = [visit.text("listener"), visit.text("group")].concat();
-    let title = if is_new { format!("New {kind}") } else { format!("Edit {kind} {name}{}", visit.text("rule")) };
+    let title = if is_new {
+        format!("New {kind}")
+    } else {
+        format!("Edit {kind} {name}{}", visit.text("rule"))
+    };
     let title = if owner.is_empty() { title } else { format!("{title} of {owner}") };
     let summary = html! { "An empty field has its default. Nothing changes before you have reviewed the difference." };
     Ok(Page::new(section, title, Refresh::Never, body).summary(summary))
 }
 
 /// The item that the form changes, or `None` if the form creates one.
-fn existing<'i, T: Table>(items: &'i [T], kind: &str, name: &str) -> Result<Option<&'i T>, Problem> {
+fn existing<'i, T: Table>(
+    items: &'i [T],
+    kind: &str,
+    name: &str,
+) -> Result<Option<&'i T>, Problem> {
     (!name.is_empty()).then(|| find(items, kind, name)).transpose()
 }
 

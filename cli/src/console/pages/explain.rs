@@ -36,10 +36,15 @@ pub async fn page(visit: &Visit) -> Result<Page, Problem> {
 }
 
 async fn connection(visit: &Visit) -> Result<Markup, Problem> {
-    let client = visit.parameters.parse("client")?.ok_or_else(|| Problem::in_field("client", "enter a client"))?;
-    let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|p| p.word() == visit.text("protocol"));
+    let client = visit
+        .parameters
+        .parse("client")?
+        .ok_or_else(|| Problem::in_field("client", "enter a client"))?;
+    let protocol =
+        [Protocol::Tcp, Protocol::Udp].into_iter().find(|p| p.word() == visit.text("protocol"));
     let query = ExplainQuery { client, vip: visit.parameters.parse("vip")?, protocol };
-    let explanation: Explanation = visit.get(&format!("/v1/explain?{}", query.to_query_string())).await?;
+    let explanation: Explanation =
+        visit.get(&format!("/v1/explain?{}", query.to_query_string())).await?;
     let flow = &explanation.flow;
     let lan = visit.view.status.as_ref().and_then(|status| status.lan.as_ref());
     let vip = lan.and_then(|lan| lan.addresses.iter().find(|entry| entry.address == flow.vip.ip()));
@@ -58,8 +63,10 @@ async fn connection(visit: &Visit) -> Result<Markup, Problem> {
 
 async fn http_request(visit: &Visit, url: &str) -> Result<Markup, Problem> {
     let (client, vip) = (visit.parameters.parse("client")?, visit.parameters.parse("vip")?);
-    let query = RequestQuery { url: url.to_owned(), method: None, headers: Vec::new(), client, vip };
+    let query =
+        RequestQuery { url: url.to_owned(), method: None, headers: Vec::new(), client, vip };
     let response = visit.login.client.send(Method::POST, "/v1/explain/request", &query).await?;
-    let text = request::text(&response.value, &query).replace("set it with --from", "enter a client to set it");
+    let text = request::text(&response.value, &query)
+        .replace("set it with --from", "enter a client to set it");
     Ok(card("Result", html! {}, html! { .text { pre tabindex="0" { (text) } } }))
 }

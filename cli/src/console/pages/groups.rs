@@ -98,7 +98,11 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
 pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
     let config = visit.config().await?;
     let spec = &config.spec;
-    let group = spec.groups.iter().find(|g| g.name == name).ok_or_else(|| Problem::missing("group", name))?;
+    let group = spec
+        .groups
+        .iter()
+        .find(|g| g.name == name)
+        .ok_or_else(|| Problem::missing("group", name))?;
     let body = html! {
         (backends::section(visit, spec, Scope::Group(group))?)
         #reports {
@@ -123,10 +127,18 @@ async fn sources(visit: &Visit, group: &GroupSpec) -> Markup {
     let denial = visit.denial(Route::PutGroup);
     let add = link_button("Add source", &url("/edit/source", &[("group", &group.name)]), &denial);
     if group.discovery.is_empty() {
-        return card("Discovery", add, empty("No sources", "A source adds backends from DNS, etcd or a file."));
+        return card(
+            "Discovery",
+            add,
+            empty("No sources", "A source adds backends from DNS, etcd or a file."),
+        );
     }
     let statuses = match visit.view.failure {
-        None => visit.get::<SourceList>("/v1/discovery").await.map(|list| list.sources).unwrap_or_default(),
+        None => visit
+            .get::<SourceList>("/v1/discovery")
+            .await
+            .map(|list| list.sources)
+            .unwrap_or_default(),
         Some(_) => Vec::new(),
     };
     let rows = html! {

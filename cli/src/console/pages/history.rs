@@ -13,7 +13,11 @@ use crate::console::visit::{Visit, url};
 use crate::diff;
 
 fn rollback_button(visit: &Visit, label: &str, revision: u64) -> Markup {
-    review_button(label, &url("/review/rollback", &[("revision", &revision.to_string())]), &visit.denial(Route::Rollback))
+    review_button(
+        label,
+        &url("/review/rollback", &[("revision", &revision.to_string())]),
+        &visit.denial(Route::Rollback),
+    )
 }
 
 pub async fn list(visit: &Visit) -> Result<Page, Problem> {
@@ -48,10 +52,16 @@ pub async fn one(visit: &Visit, revision: &str) -> Result<Page, Problem> {
     let revisions = visit.get::<RevisionList>("/v1/config/history").await?.revisions;
     let index = revisions.iter().position(|info| revision.parse() == Ok(info.revision));
     let index = index.ok_or_else(|| {
-        Problem::new("not-found", format!("the history has no revision {revision}"), "it keeps only the last revisions")
+        Problem::new(
+            "not-found",
+            format!("the history has no revision {revision}"),
+            "it keeps only the last revisions",
+        )
     })?;
     let (info, previous) = (&revisions[index], revisions.get(index + 1));
-    let fetch = async |info: &RevisionInfo| visit.get::<ConfigDocument>(&format!("/v1/config/history/{}", info.revision)).await;
+    let fetch = async |info: &RevisionInfo| {
+        visit.get::<ConfigDocument>(&format!("/v1/config/history/{}", info.revision)).await
+    };
     let before = match previous {
         Some(previous) => fetch(previous).await?.spec,
         None => Default::default(),
@@ -80,5 +90,6 @@ pub async fn one(visit: &Visit, revision: &str) -> Result<Page, Problem> {
         (0, None) => html! {},
         _ => rollback_button(visit, "Roll back to this", info.revision),
     };
-    Ok(Page::new("/history", format!("Revision {}", info.revision), Refresh::Never, body).actions(actions))
+    Ok(Page::new("/history", format!("Revision {}", info.revision), Refresh::Never, body)
+        .actions(actions))
 }

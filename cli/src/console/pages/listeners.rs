@@ -10,7 +10,9 @@ use super::backends;
 use crate::console::changes::rule_version;
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::listing::{Listing, Row, number_cells};
-use crate::console::html::{Tone, badge, card, count, empty, graph, link_button, notice, review_button, settings, table};
+use crate::console::html::{
+    Tone, badge, card, count, empty, graph, link_button, notice, review_button, settings, table,
+};
 use crate::console::problem::Problem;
 use crate::console::view::Point;
 use crate::console::visit::{Visit, child, url};
@@ -38,11 +40,20 @@ pub fn links(path: &str, names: &[&str]) -> Markup {
 
 pub async fn list(visit: &Visit) -> Result<Page, Problem> {
     let config = visit.config().await?;
-    let statuses: HashMap<&str, &ListenerStatus> =
-        visit.cluster()?.listeners.iter().flatten().map(|status| (status.name.as_str(), status)).collect();
+    let statuses: HashMap<&str, &ListenerStatus> = visit
+        .cluster()?
+        .listeners
+        .iter()
+        .flatten()
+        .map(|status| (status.name.as_str(), status))
+        .collect();
     let rows = config.spec.listeners.iter().map(|listener| {
         let status = statuses.get(listener.name.as_str()).copied();
-        Row { item: (listener, status), tone: state(status).0, numbers: visit.view.rates.listeners.get(&listener.name) }
+        Row {
+            item: (listener, status),
+            tone: state(status).0,
+            numbers: visit.view.rates.listeners.get(&listener.name),
+        }
     });
     let mut rows: Vec<_> = rows.collect();
     rows.sort_by(|a, b| a.item.0.name.cmp(&b.item.0.name));
@@ -72,15 +83,25 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
     };
     let page = Page::new("/listeners", "Listeners", Refresh::Live, body);
     let page = page.summary(html! { "The VIPs and ports that clients connect to." });
-    Ok(page.actions(link_button("New listener", "/edit/listener", &visit.denial(Route::PutListener))))
+    Ok(page.actions(link_button(
+        "New listener",
+        "/edit/listener",
+        &visit.denial(Route::PutListener),
+    )))
 }
 
 pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
     let config = visit.config().await?;
-    let listener = config.spec.listeners.iter().find(|l| l.name == name).ok_or_else(|| Problem::missing("listener", name))?;
+    let listener = config
+        .spec
+        .listeners
+        .iter()
+        .find(|l| l.name == name)
+        .ok_or_else(|| Problem::missing("listener", name))?;
     let status = visit.cluster()?.listeners.iter().flatten().find(|status| status.name == name);
     visit.view.displayed_listener.replace(name.to_owned());
-    let numbers = |point: &Point| point.listeners.get(name).copied().unwrap_or(point.other_listeners);
+    let numbers =
+        |point: &Point| point.listeners.get(name).copied().unwrap_or(point.other_listeners);
     let groups = listener.groups();
     let body = html! {
         #problem { @if let Some(problem) = status.and_then(|s| s.problem.as_ref()) { (notice(Tone::Bad, problem)) } }
@@ -126,8 +147,15 @@ fn rules(visit: &Visit, listener: &ListenerSpec) -> Markup {
         @if !rules.is_empty() { span.muted { (count(rules.len(), "rule")) } }
         (link_button("Add rule", &url("/edit/rule", &[("listener", &listener.name)]), &denial))
     };
-    card("Rules", actions, match rules.is_empty() {
-        true => empty("No rules", "Rules send some requests to other groups, redirect them, or restrict them."),
-        false => table(&[">No.", "Rule", ""], rows),
-    })
+    card(
+        "Rules",
+        actions,
+        match rules.is_empty() {
+            true => empty(
+                "No rules",
+                "Rules send some requests to other groups, redirect them, or restrict them.",
+            ),
+            false => table(&[">No.", "Rule", ""], rows),
+        },
+    )
 }

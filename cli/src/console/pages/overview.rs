@@ -41,7 +41,12 @@ fn totals(view: &View, cluster: &ClusterStatus) -> Markup {
     let listeners = cluster.listeners.as_deref().unwrap_or_default();
     let throughput = numbers[BITS_IN].zip(numbers[BITS_OUT]).map(|(a, b)| a + b);
     let shares = [
-        ("Listeners serving", "/listeners", listeners.iter().filter(|l| l.problem.is_none()).count(), listeners.len()),
+        (
+            "Listeners serving",
+            "/listeners",
+            listeners.iter().filter(|l| l.problem.is_none()).count(),
+            listeners.len(),
+        ),
         (
             "Backends healthy",
             "/backends",
@@ -73,8 +78,12 @@ fn remedy(cluster: &ClusterStatus, text: &str) -> Option<String> {
         ));
     }
     let remedy = match text {
-        _ if text.contains("no majority") => "start the directors that are down; if they are lost, run `holdfast cluster recover`",
-        _ if text.contains("takes no new connections") => "repair, undrain or add a backend of its group",
+        _ if text.contains("no majority") => {
+            "start the directors that are down; if they are lost, run `holdfast cluster recover`"
+        }
+        _ if text.contains("takes no new connections") => {
+            "repair, undrain or add a backend of its group"
+        }
         _ if text.contains(" is not ready") => "run `holdfast doctor` on its machine",
         _ => return None,
     };
@@ -84,12 +93,17 @@ fn remedy(cluster: &ClusterStatus, text: &str) -> Option<String> {
 fn problems(view: &View, cluster: &ClusterStatus) -> Markup {
     let mut rows: Vec<(Tone, String)> = Vec::new();
     for row in view.status.as_deref().map(problem_rows).unwrap_or_default() {
-        rows.push((if row.severity == Severity::Problem { Tone::Bad } else { Tone::Warn }, row.detail));
+        rows.push((
+            if row.severity == Severity::Problem { Tone::Bad } else { Tone::Warn },
+            row.detail,
+        ));
     }
     let is_down = |name: &str| cluster.nodes.iter().any(|node| node.name == name && !node.up);
-    rows.extend(view.uncounted.iter().filter(|(name, _)| !is_down(name)).map(|(name, reason)| match name.as_str() {
-        "" => (Tone::Warn, format!("there are no traffic figures: {reason}")),
-        name => (Tone::Warn, format!("the traffic figures omit {name}: {reason}")),
+    rows.extend(view.uncounted.iter().filter(|(name, _)| !is_down(name)).map(|(name, reason)| {
+        match name.as_str() {
+            "" => (Tone::Warn, format!("there are no traffic figures: {reason}")),
+            name => (Tone::Warn, format!("the traffic figures omit {name}: {reason}")),
+        }
     }));
     html! {
         @if rows.is_empty() { (empty("No problems", "All directors, listeners and backends are in order.")) }

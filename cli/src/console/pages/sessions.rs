@@ -4,7 +4,9 @@ use holdfast_schema::admin::{Route, SESSION_STATES, SessionEntry, SessionList, S
 use maud::{Markup, html};
 
 use crate::console::html::layout::{Page, Refresh};
-use crate::console::html::{Tone, badge, count, empty, notice, query_choice, query_field, span, table};
+use crate::console::html::{
+    Tone, badge, count, empty, notice, query_choice, query_field, span, table,
+};
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, child, url};
 
@@ -39,7 +41,17 @@ async fn fetch(visit: &Visit) -> Result<SessionList, Problem> {
 }
 
 fn results(list: &SessionList) -> Markup {
-    let headings = ["Client", "Listener", "Backend", "State", "Director", "Replicated~", ">Age~", ">Idle~", ""];
+    let headings = [
+        "Client",
+        "Listener",
+        "Backend",
+        "State",
+        "Director",
+        "Replicated~",
+        ">Age~",
+        ">Idle~",
+        "",
+    ];
     html! {
         @if !list.missing.is_empty() {
             (notice(Tone::Warn, &format!("sessions may be missing, because {} did not respond", list.missing.join(", "))))
@@ -59,7 +71,8 @@ fn results(list: &SessionList) -> Markup {
 
 fn row(session: &SessionEntry) -> Markup {
     let (record, key) = (&session.record, &session.record.key);
-    let (client, vip, protocol) = (key.source().to_string(), key.destination().to_string(), key.protocol.to_string());
+    let (client, vip, protocol) =
+        (key.source().to_string(), key.destination().to_string(), key.protocol.to_string());
     let tone = if session.state == "established" { Tone::Good } else { Tone::Idle };
     html! {
         tr {

@@ -45,42 +45,68 @@ struct Line {
 pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Markup {
     if spec.listeners.is_empty() {
         let add = link_button("New group", "/edit/group", &visit.denial(Route::PutGroup));
-        return card("Traffic path", add, empty("No listeners yet", "Create a group of backends, and then a listener for it."));
+        return card(
+            "Traffic path",
+            add,
+            empty("No listeners yet", "Create a group of backends, and then a listener for it."),
+        );
     }
     let view = &visit.view;
     let statuses = cluster.listeners.iter().flatten();
-    let failing: HashSet<&str> = statuses.filter(|l| l.problem.is_some()).map(|l| l.name.as_str()).collect();
-    let sessions = |listener: &ListenerSpec| view.rates.listeners.get(&listener.name)[SESSIONS].unwrap_or(0.0) as u64;
+    let failing: HashSet<&str> =
+        statuses.filter(|l| l.problem.is_some()).map(|l| l.name.as_str()).collect();
+    let sessions = |listener: &ListenerSpec| {
+        view.rates.listeners.get(&listener.name)[SESSIONS].unwrap_or(0.0) as u64
+    };
     let mut listeners: Vec<&ListenerSpec> = spec.listeners.iter().collect();
     listeners.sort_by_cached_key(|l| (!failing.contains(l.name.as_str()), Reverse(sessions(l))));
     listeners.truncate(MAX_ROWS);
     // The order is independent of the traffic, so that the boxes do not move.
-    listeners.sort_by(|a, b| (a.protocol.is_proxied(), &a.name).cmp(&(b.protocol.is_proxied(), &b.name)));
+    listeners.sort_by(|a, b| {
+        (a.protocol.is_proxied(), &a.name).cmp(&(b.protocol.is_proxied(), &b.name))
+    });
     let mut seen = HashSet::new();
-    let groups: Vec<&str> = listeners.iter().flat_map(|l| l.groups()).filter(|g| seen.insert(*g)).take(MAX_ROWS).collect();
+    let groups: Vec<&str> = listeners
+        .iter()
+        .flat_map(|l| l.groups())
+        .filter(|g| seen.insert(*g))
+        .take(MAX_ROWS)
+        .collect();
     let rows = listeners.len().max(groups.len()).max(cluster.nodes.len());
-    let place = |column: Column, index: usize, of: usize| (column, TOP + ROW * (index as f64 + (rows - of + 1) as f64 / 2.0));
-    let group_place = |name: &str| Some(place(GROUPS, groups.iter().position(|g| *g == name)?, groups.len()));
-    let (has_proxies, proxies) = (listeners.iter().any(|l| l.protocol.is_proxied()), place(PROXIES, rows - 1, rows));
+    let place = |column: Column, index: usize, of: usize| {
+        (column, TOP + ROW * (index as f64 + (rows - of + 1) as f64 / 2.0))
+    };
+    let group_place =
+        |name: &str| Some(place(GROUPS, groups.iter().position(|g| *g == name)?, groups.len()));
+    let (has_proxies, proxies) =
+        (listeners.iter().any(|l| l.protocol.is_proxied()), place(PROXIES, rows - 1, rows));
 
     let mut lines: Vec<Line> = Vec::new();
-    let mut connect = |from: Place, to: Place, class: &str, sessions: u64| {
-        match lines.iter_mut().find(|line| (line.from, line.to) == (from, to)) {
-            Some(line) => line.sessions += sessions,
-            None => lines.push(Line { from, to, class: class.to_owned(), sessions }),
-        }
+    let mut connect = |from: Place, to: Place, class: &str, sessions: u64| match lines
+        .iter_mut()
+        .find(|line| (line.from, line.to) == (from, to))
+    {
+        Some(line) => line.sessions += sessions,
+        None => lines.push(Line { from, to, class: class.to_owned(), sessions }),
     };
     for (row, listener) in listeners.iter().enumerate() {
         let targets: Vec<Place> = listener.groups().into_iter().filter_map(group_place).collect();
         for (index, node) in cluster.nodes.iter().enumerate().filter(|(_, node)| node.up) {
-            let counters = view.counters.get(&node.name).and_then(|traffic| traffic.listeners.get(&listener.name));
+            let counters = view
+                .counters
+                .get(&node.name)
+                .and_then(|traffic| traffic.listeners.get(&listener.name));
             let sessions = counters.map_or(0, |counters| counters.sessions);
             if sessions == 0 && director_state(node).0 == Tone::Idle {
                 continue;
             }
             let director = place(DIRECTORS, index, cluster.nodes.len());
             connect(place(LISTENERS, row, listeners.len()), director, &colour(index), sessions);
-            if let Some(next) = if listener.protocol.is_proxied() { Some(proxies) } else { targets.first().copied() } {
+            if let Some(next) = if listener.protocol.is_proxied() {
+                Some(proxies)
+            } else {
+                targets.first().copied()
+            } {
                 connect(director, next, &colour(index), sessions);
             }
         }
@@ -90,7 +116,8 @@ pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Mar
     }
     let busiest = lines.iter().map(|line| line.sessions).max().unwrap_or(0).max(1);
 
-    let mut tones: BTreeMap<&str, Vec<Tone>> = groups.iter().map(|name| (*name, Vec::new())).collect();
+    let mut tones: BTreeMap<&str, Vec<Tone>> =
+        groups.iter().map(|name| (*name, Vec::new())).collect();
     for backend in &cluster.backends {
         if let Some(tones) = tones.get_mut(backend.group.as_str()) {
             tones.push(backend_state(backend).0);
@@ -155,7 +182,13 @@ fn group(place: Place, name: &str, backends: &[Tone]) -> Markup {
     }
 }
 
-fn labelled_box(((left, width), y): Place, link: &str, tone: Tone, name: &str, detail: &str) -> Markup {
+fn labelled_box(
+    ((left, width), y): Place,
+    link: &str,
+    tone: Tone,
+    name: &str,
+    detail: &str,
+) -> Markup {
     // SVG cannot shorten text by itself. The right part of a group's box is reserved for its dots.
     let room = ((width.min(if left == GROUPS.0 { 170.0 } else { width }) - 24.0) / 7.0) as usize;
     let fitted = |text: &str| match text.chars().count() > room {

@@ -1,0 +1,374 @@
+//! Tests the web console's server with curl: its guards, its logins, and the requests that its forms cause.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, ChildStdout, Command};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use holdfast_schema::access_token::AccessToken;
+use holdfast_schema::admin::ErrorCode;
+use holdfast_schema::config::keys::{BACKEND, DISCOVERY, GROUP, HEALTH, KEY_LEVEL, LISTENER, RULE};
+use holdfast_schema::config::{BackendSpec, ClusterSpec, ListenerProtocol, parse_rule};
+use holdfast_test_support::poll;
+use serde_json::{Value, json};
+
+use crate::fake::{self, FakeDirector, Reply, Request, error, ok};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+struct Console {
+    process: Child,
+    output: BufReader<ChildStdout>,
+    origin: String,
+    code: String,
+    /// The options of curl for every request, which include the login's secrets.
+    options: Vec<String>,
+}
+
+impl Drop for Console {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn between<'t>(text: &'t str, start: &str, end: &str) -> &'t str {
+    let rest = text.split_once(start).unwrap_or_else(|| panic!("{start} is not in {text}")).1;
+    rest.split_once(end).map_or(rest, |(inner, _)| inner)
+}
+
+#[track_caller]
+fn has(text: &str, part: &str) {
+    assert!(text.contains(part), "{part} is not in {text}");
+}
+
+impl Console {
+    fn start(director: &FakeDirector, args: &[&str]) -> Console {
+        let mut process = director.command(&[&["console"], args].concat()).spawn().unwrap();
+        let output = BufReader::new(process.stdout.take().unwrap());
+        let mut console = Console {
+            process,
+            output,
+            origin: String::new(),
+            code: String::new(),
+            options: Vec::new(),
+        };
+        console.read_link();
+        console
+    }
+
+    fn logged_in(director: &FakeDirector) -> Console {
+        let mut console = Console::start(director, &[]);
+        console.log_in(&format!("code={}", console.code));
+        console
+    }
+
+    fn read_link(&mut self) {
+        let mut line = String::new();
+        self.output.read_line(&mut line).unwrap();
+        let (url, code) = line.trim().split_once("#code=").unwrap_or((line.trim(), ""));
+        (self.origin, self.code) = (url.trim_end_matches('/').to_owned(), code.to_owned());
+    }
+
+    /// Returns the response with its header.
+    fn curl(&self, path: &str, options: &[&str]) -> String {
+        let mut curl = Command::new("curl");
+        curl.args(["-sSi", "--noproxy", "*", "--max-time", "30"]).args(&self.options).args(options);
+        let output = curl.arg(format!("{}{path}", self.origin)).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    }
+
+    fn get(&self, path: &str) -> String {
+        self.curl(path, &[])
+    }
+
+    /// Each field has the form `NAME=TEXT`.
+    fn post(&self, path: &str, fields: &[&str]) -> String {
+        let origin = format!("origin: {}", self.origin);
+        let fields = fields.iter().flat_map(|field| ["--data-urlencode", field]);
+        self.curl(path, &Vec::from_iter(["-X", "POST", "-H", &origin].into_iter().chain(fields)))
+    }
+
+    fn log_in(&mut self, field: &str) -> String {
+        let response = self.post("/login", &[field]);
+        let (cookie, key) =
+            (between(&response, "set-cookie: ", ";"), between(&response, "\r\n\r\n", "\n"));
+        self.options.extend([format!("-Hcookie: {cookie}"), format!("-Hx-console-key: {key}")]);
+        response
+    }
+
+    fn apply(&self, review: &str) -> String {
+        self.post("/apply", &[&format!("plan={}", between(review, "name=\"plan\" value=\"", "\""))])
+    }
+}
+
+/// Answers like a director of release 0.3.0, whose configuration is `spec`.
+fn older_release(spec: &Mutex<Value>, request: &Request) -> Reply {
+    let mut spec = spec.lock().unwrap();
+    match request.line().as_str() {
+        "GET /v1/status" => ok(&fake::status()),
+        "GET /v1/config" => ok(&json!({ "revision": 7, "spec": *spec, "key_level": KEY_LEVEL })),
+        "POST /v1/config/check" => fake::done(7, "valid"),
+        "PUT /v1/config" => {
+            *spec = request.body["spec"].clone();
+            fake::done(7, "replaced")
+        }
+        other => error(ErrorCode::NotFound, &format!("the admin API has no `{other}`"), ""),
+    }
+}
+
+fn director(spec: &ClusterSpec) -> (FakeDirector, Arc<Mutex<Value>>) {
+    let spec = Arc::new(Mutex::new(json!(spec)));
+    let shared = spec.clone();
+    (FakeDirector::start(move |request| older_release(&shared, request)), spec)
+}
+
+/// The example, whose listener is proxied and has a rule.
+fn site() -> ClusterSpec {
+    let mut spec = fake::example();
+    spec.listeners[0].protocol = ListenerProtocol::Http;
+    spec.listeners[0].options.http.rules.push(parse_rule("path = '/a', status = 200").unwrap());
+    spec
+}
+
+#[test]
+fn link_works_once_and_login_needs_both_secrets() {
+    let (director, _) = director(&fake::example());
+    let mut console = Console::start(&director, &[]);
+    let (document, code) = (console.get("/listeners"), format!("code={}", console.code));
+    has(&document, "content-security-policy: default-src 'none'; script-src 'self';");
+    assert!(!document.contains("203.0.113.10"), "{document}");
+    has(&console.post("/login", &["code=wrong"]), " 401 ");
+    has(&console.log_in(&code), "HttpOnly; SameSite=Strict");
+    has(&console.get("/listeners"), "203.0.113.10:443");
+    has(&console.post("/login", &[&code]), "already been used");
+
+    let secrets = std::mem::take(&mut console.options);
+    for secret in &secrets {
+        console.options = vec![secret.clone()];
+        assert!(!console.get("/listeners").contains("203.0.113.10"), "{secret}");
+        has(&console.post("/review/remove-listener?name=web", &[]), " 401 ");
+    }
+    console.options = secrets;
+    console.post("/logout", &[]);
+    has(&console.get("/listeners"), " 401 ");
+    console.options.clear();
+    console.read_link();
+    console.log_in(&format!("code={}", console.code));
+    has(&console.get("/groups/web"), "connection refused");
+}
+
+#[test]
+fn foreign_hosts_origins_and_large_forms_are_refused() {
+    let (director, _) = director(&fake::example());
+    let console = Console::logged_in(&director);
+    has(&console.curl("/", &["-Hhost: rebound.example"]), " 421 ");
+    has(&console.curl("/", &["-Hhost: localhost:1"]), " 200 ");
+    for origin in ["-Horigin:", "-Horigin: null", "-Horigin: http://127.0.0.1:1"] {
+        has(&console.curl("/review/remove-listener?name=web", &["-XPOST", origin]), " 403 ");
+    }
+    has(&console.post("/login", &[&format!("code={}", "x".repeat(20_000))]), "larger than 16 KiB");
+    has(&director.run(&["console", "--listen", "192.0.2.1:8443"]).failed(2), "needs TLS");
+}
+
+#[test]
+fn form_has_the_effect_of_its_command() {
+    let cases: [(&str, &[&str]); 9] = [
+        (
+            "listener",
+            &[
+                "key.name=dns",
+                "key.vip=203.0.113.11",
+                "key.ports=53,5353",
+                "key.protocol=udp",
+                "key.group=web",
+            ],
+        ),
+        (
+            "listener?name=web",
+            &["key.set-response-headers=A: it's <b>, c\nD: e", "key.deny=10.0.0.0/8\n10.1.0.0/16"],
+        ),
+        (
+            "rule?listener=web",
+            &["position=1", "key.host=a.example", "key.split={ group = 'web', weight = 3 }"],
+        ),
+        (
+            "group?name=web",
+            &[
+                "key.slow-start=30s",
+                "health.type=tcp",
+                "health.port=",
+                "health.send=\"PING\\r\\n\"",
+            ],
+        ),
+        (
+            "backend?group=web",
+            &["key.name=web-3", "key.address=10.0.0.13:443", "key.backup=true", "health.path=/up"],
+        ),
+        ("weights?group=web", &["weight.web-1=5", "weight.web-2=0"]),
+        ("drain-backend?group=web&name=web-2", &[]),
+        ("source?group=web", &["key.name=pool", "key.host=pool.example", "key.port=443"]),
+        ("remove-backend?group=web&name=web-1", &[]),
+    ];
+    let ((by_form, form_spec), (by_command, command_spec)) = (director(&site()), director(&site()));
+    let console = Console::logged_in(&by_form);
+    for (path, fields) in cases {
+        let before = form_spec.lock().unwrap().clone();
+        let review = console.post(&format!("/review/{path}"), fields);
+        let text = between(&review, "<pre id=\"command\">", "</pre>");
+        let commands = text
+            .replace("&quot;", "\"")
+            .replace("&lt;", "<")
+            .replace("&gt;", ">")
+            .replace("&amp;", "&");
+        assert_eq!(*form_spec.lock().unwrap(), before, "a review must change nothing");
+        has(&console.apply(&review), "Applied as");
+        has(&console.apply(&review), "already applied");
+
+        let script = format!("holdfast() {{ \"$0\" --socket \"$SOCKET\" \"$@\"; }}\n{commands}");
+        let mut shell = Command::new("bash");
+        shell
+            .args(["-ec", &script, env!("CARGO_BIN_EXE_holdfast")])
+            .env("SOCKET", by_command.socket());
+        let output = fake::command_output(shell.output().unwrap());
+        assert_eq!(output.code, 0, "{commands}: {}", output.err);
+        assert_eq!(*form_spec.lock().unwrap(), *command_spec.lock().unwrap(), "{commands}");
+    }
+}
+
+#[test]
+fn invalid_field_is_named_and_changes_nothing() {
+    let (director, _) = director(&fake::example());
+    let console = Console::logged_in(&director);
+    for (path, fields, field, cause) in [
+        ("listener", &["key.name=web"][..], "key.name", "already exists"),
+        ("listener", &["key.name=a", "key.port=80"], "key.vip", "is required"),
+        ("listener?name=web", &["key.port=70000"], "key.port", "from 1 to 65535"),
+        ("listener?name=web", &["key.allow=,"], "key.allow", "no items"),
+        ("listener?name=web", &["key.gzip=true"], "key.gzip", "has no effect"),
+        ("weights?group=web", &["weight.web-1=-1"], "weight.web-1", "from 0 to 1000"),
+        ("certificate", &["name=a", "chain=text"], "chain", "no certificate in PEM form"),
+    ] {
+        let response = console.post(&format!("/review/{path}"), fields);
+        has(&response, &format!("data-field=\"{field}\""));
+        has(&response, cause);
+    }
+    assert!(director.requests().iter().all(|request| request.method == "GET"));
+}
+
+#[test]
+fn every_key_has_a_field() {
+    let (director, _) = director(&site());
+    let console = Console::logged_in(&director);
+    for (path, prefix, section) in [
+        ("listener", "key", &LISTENER),
+        ("rule?listener=web", "key", &RULE),
+        ("group", "key", &GROUP),
+        ("group", "health", &HEALTH),
+        ("backend?group=web", "key", &BACKEND),
+        ("source?group=web", "key", &DISCOVERY),
+    ] {
+        let form = console.get(&format!("/edit/{path}"));
+        let has_own_control =
+            |name: &str| path.starts_with("backend") && matches!(name, "drain" | "health");
+        for key in section.keys().filter(|key| !key.is_nested() && !has_own_control(key.name)) {
+            has(&form, &format!("name=\"{prefix}.{}\"", key.name));
+        }
+    }
+}
+
+#[test]
+fn long_lists_are_paged_and_searched() {
+    let (mut spec, mut status) = (fake::example(), fake::status());
+    let backends = &mut status.cluster.as_mut().unwrap().backends;
+    for index in 0..120 {
+        let backend = BackendSpec::new(format!("many-{index:03}"), ([10, 1, 0, index], 80).into());
+        backends.push(holdfast_schema::admin::BackendStatus {
+            name: backend.name.clone(),
+            ..backends[0].clone()
+        });
+        spec.groups[0].backends.push(backend);
+    }
+    let spec = Mutex::new(json!(spec));
+    let director = FakeDirector::start(move |request| match request.path.as_str() {
+        "/v1/status" => ok(&status),
+        _ => older_release(&spec, request),
+    });
+    let console = Console::logged_in(&director);
+    let rows = |query: &str| console.get(&format!("/backends?{query}")).matches("<tr id=").count();
+    assert_eq!(
+        ["", "page=3", "page=99", "q=MANY-11", "faulty=on", "q=none"].map(rows),
+        [50, 23, 23, 10, 1, 0]
+    );
+    assert_eq!(director.request_lines().iter().filter(|line| *line == "GET /v1/config").count(), 1);
+}
+
+#[test]
+fn frozen_director_is_visible_within_two_seconds() {
+    let (spec, gate) = (Mutex::new(json!(fake::example())), Arc::new(Mutex::new(())));
+    let shared = gate.clone();
+    let director = FakeDirector::start(move |request| {
+        drop(shared.lock());
+        older_release(&spec, request)
+    });
+    let console = Console::logged_in(&director);
+    has(&console.get("/"), "d2 is down");
+    let (frozen, since) = (gate.lock().unwrap(), Instant::now());
+    poll::until(TIMEOUT, "the page reports the silence", || {
+        console.get("/").contains("Director d1 does not respond")
+    });
+    assert!(since.elapsed() < Duration::from_secs(2), "{:?}", since.elapsed());
+    drop(frozen);
+    poll::until(TIMEOUT, "the page recovers", || {
+        !console.get("/").contains("does not respond to the console")
+    });
+}
+
+#[test]
+fn team_member_has_the_rights_of_a_valid_token() {
+    let (spec, removed) = (Mutex::new(json!(fake::example())), Arc::new(AtomicBool::new(false)));
+    let shared = removed.clone();
+    let director = FakeDirector::start(move |request| match request.path.as_str() {
+        _ if shared.load(Ordering::SeqCst) => {
+            error(ErrorCode::Unauthenticated, "the token is unknown", "")
+        }
+        "/v1/identity" => ok(
+            &json!({ "token": "ann", "role": "deployer", "groups": ["web"], "expires_in_s": 600 }),
+        ),
+        _ => older_release(&spec, request),
+    });
+    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let file = director.socket().with_file_name("console.pem").display().to_string();
+    std::fs::write(&file, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+    let token = AccessToken {
+        name: "ann".into(),
+        secret: [1; 32],
+        authority: [2; 32],
+        addresses: Vec::new(),
+    };
+    let token = format!("token={}", token.encode());
+    let start = |director| {
+        let mut console =
+            Console::start(director, &["--listen", "127.0.0.1:0", "--certificate", &file]);
+        console.options.extend(["--cacert".to_owned(), file.clone()]);
+        console
+    };
+
+    let mut console = start(&director);
+    has(&console.curl("/", &["-Hhost: localhost"]), " 421 ");
+    has(&console.post("/login", &["code="]), " 401 ");
+    has(&console.log_in(&token), "; Secure");
+    let page = console.get("/groups/web");
+    assert!(!between(&page, "name=\"weight.web-1\"", ">").contains("disabled"), "{page}");
+    has(between(&page, "/review/remove-group", ">"), "disabled title=\"This needs the role editor");
+    has(&console.get("/sessions"), "Not permitted");
+    removed.store(true, Ordering::SeqCst);
+    poll::until(TIMEOUT, "the login ends", || {
+        console.get("/groups/web").contains("The token is unknown")
+    });
+
+    // A director without roles would grant the rights of its socket.
+    let (older, _) = self::director(&fake::example());
+    has(&start(&older).post("/login", &[&token]), "does not support tokens");
+}

@@ -1,0 +1,123 @@
+//! Operates the web console in a browser, as a user would. Elements are named by CSS selectors.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use crate::browser::Browser;
+use crate::cluster::TIMEOUT;
+use crate::lab::Lab;
+use crate::run::{binary, eventually, run};
+
+/// Runs a subcommand of `holdfast-chaos lab`, and returns its output.
+pub fn lab_command(lab: &Lab, words: &[&str]) -> Result<String> {
+    let mut chaos = Command::new(binary("holdfast-chaos"));
+    run(chaos.arg("lab").args(words).arg("--lab").arg(lab.file()), TIMEOUT)?.ok()
+}
+
+/// A browser that is logged in to the console of a lab with `--console`.
+pub struct Console {
+    /// The browser.
+    pub browser: Browser,
+}
+
+impl Console {
+    /// Opens the lab's link in a browser in the router's namespace.
+    pub fn open(lab: &Lab) -> Result<Console> {
+        let mut chromium = lab.command_in(&lab.text("/routers/0/netns")?, "chromium");
+        chromium.arg("--window-size=1280,900");
+        let mut console = Console { browser: Browser::start_with(lab, chromium)? };
+        let record = "window.faults = []; for (const kind of ['error', 'unhandledrejection', 'securitypolicyviolation']) \
+                      addEventListener(kind, event => faults.push(`${kind}: ${event.message ?? event.reason ?? event.blockedURI}`))";
+        console.browser.call("Page.enable", json!({}))?;
+        console
+            .browser
+            .call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": record }))?;
+        console
+            .browser
+            .call("Page.navigate", json!({ "url": lab_command(lab, &["console"])?.trim() }))?;
+        console.wait_for("h1", "Overview")?;
+        Ok(console)
+    }
+
+    /// Waits for an enabled element, and evaluates an expression in which that element is `element`.
+    pub fn with(&mut self, selector: &str, expression: &str) -> Result<Value> {
+        let script = format!(
+            "(element => element && !element.disabled && [{expression}])(document.querySelector({}))",
+            json!(selector)
+        );
+        let result = eventually(&format!("{selector} appears"), TIMEOUT, || {
+            self.browser.evaluate(&script)?.get(0).cloned().context("there is no such element")
+        });
+        result.with_context(|| self.page_text())
+    }
+
+    fn page_text(&mut self) -> String {
+        format!(
+            "the page shows {}",
+            self.browser.evaluate("document.body.innerText").unwrap_or_default()
+        )
+    }
+
+    /// Waits until an element displays a text.
+    pub fn wait_for(&mut self, selector: &str, text: &str) -> Result<()> {
+        let script = format!("document.querySelector({})?.innerText ?? ''", json!(selector));
+        let result = eventually(&format!("{selector} shows {text:?}"), TIMEOUT, || {
+            let shown = self.browser.evaluate(&script)?;
+            ensure!(shown.as_str().is_some_and(|shown| shown.contains(text)), "it shows {shown}");
+            Ok(())
+        });
+        result.with_context(|| self.page_text())
+    }
+
+    /// Clicks an element.
+    pub fn click(&mut self, selector: &str) -> Result<()> {
+        self.with(selector, "element.click()").map(drop)
+    }
+
+    /// Follows the link to a path, and waits for the page's heading.
+    pub fn follow(&mut self, path: &str, heading: &str) -> Result<()> {
+        self.click(&format!("a[href='{path}']"))?;
+        self.wait_for("h1", heading)
+    }
+
+    /// Replaces the text of a field, which keeps the focus.
+    pub fn fill(&mut self, name: &str, text: &str) -> Result<()> {
+        self.with(&format!("[name='{name}']"), "element.focus(), element.select()")?;
+        self.browser.call("Input.insertText", json!({ "text": text })).map(drop)
+    }
+
+    /// Presses the Enter key.
+    pub fn press_enter(&mut self) -> Result<()> {
+        let key =
+            json!({ "type": "keyDown", "key": "Enter", "windowsVirtualKeyCode": 13, "text": "\r" });
+        self.browser.call("Input.dispatchKeyEvent", key).map(drop)
+    }
+
+    /// Chooses a file for a text field, and waits until the field has its content.
+    pub fn choose_file(&mut self, name: &str, file: &Path) -> Result<()> {
+        let expression = format!("document.querySelector('[data-into={name}]')");
+        let chooser = self.browser.call("Runtime.evaluate", json!({ "expression": expression }))?;
+        self.browser.call(
+            "DOM.setFileInputFiles",
+            json!({ "objectId": chooser["result"]["objectId"], "files": [file] }),
+        )?;
+        self.with(&format!("[name={name}]:not(:placeholder-shown)"), "true").map(drop)
+    }
+
+    /// Waits for a review that contains these texts, and applies it.
+    pub fn apply(&mut self, texts: &[&str]) -> Result<()> {
+        texts.iter().try_for_each(|text| self.wait_for("dialog[open]", text))?;
+        self.click("dialog[open] button.primary")?;
+        self.with("body:not([aria-busy=true]) dialog:not([open])", "true").map(drop)
+    }
+
+    /// Fails if a script has failed, or if the page has violated its content security policy.
+    pub fn ensure_no_faults(&mut self) -> Result<()> {
+        let faults = self.browser.evaluate("faults")?;
+        ensure!(faults == json!([]), "{faults}");
+        Ok(())
+    }
+}
