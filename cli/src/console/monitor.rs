@@ -22,7 +22,7 @@ use crate::client::Client;
 const STATUS_INTERVAL: Duration = Duration::from_millis(400);
 const TRAFFIC_INTERVAL: Duration = Duration::from_millis(800);
 
-/// How much longer than the previous request a request may take before it counts as late.
+/// How much longer than usual a request may take before it counts as late.
 const PATIENCE: Duration = Duration::from_millis(800);
 
 /// The time after which a request is abandoned.
@@ -71,6 +71,13 @@ impl Monitor {
         self.wait_for(REQUEST_TIMEOUT, |view| view.status.is_some() || view.failure.is_some())
             .await;
         self.view.borrow().clone()
+    }
+
+    /// Waits briefly for the next status, so that a page is refreshed as soon as there is one.
+    pub async fn next_status(&self) {
+        let state = |view: &View| (view.updated, view.failure.is_some());
+        let before = state(&self.view.borrow());
+        self.wait_for(STATUS_INTERVAL, |view| state(view) != before).await;
     }
 
     /// Waits briefly until the view shows a change that was just made.
@@ -128,7 +135,8 @@ impl Monitor {
     }
 
     async fn poll_status(&self) {
-        let mut usual = PATIENCE / 2;
+        // The shorter of the last two durations, so that one slow response does not delay the next warning.
+        let (mut usual, mut previous) = (PATIENCE / 2, PATIENCE / 2);
         while self.wanted_until.get() > Some(Instant::now()) {
             let started = Instant::now();
             let mut request =
@@ -142,7 +150,7 @@ impl Monitor {
             };
             match response {
                 Ok(status) => {
-                    usual = started.elapsed().min(PATIENCE);
+                    (usual, previous) = (started.elapsed().min(previous), started.elapsed());
                     self.update(|view| view.record_status(status, Instant::now()));
                     self.poll_drains().await;
                 }

@@ -23,6 +23,9 @@ type Response = hyper::Response<Full<Bytes>>;
 /// The header with the login's key. A request without it receives only the document and its assets.
 const KEY_HEADER: &str = "x-console-key";
 
+/// Marks a request that only refreshes a page, and can therefore wait for new data.
+const REFRESH_HEADER: &str = "x-console-refresh";
+
 const MAX_LOGIN_BYTES: usize = 16 << 10;
 const MAX_FORM_BYTES: usize = 4 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -118,6 +121,9 @@ async fn dispatch(console: &Console, peer: IpAddr, request: Request<Incoming>) -
             Err(problem) => return markup(StatusCode::PAYLOAD_TOO_LARGE, problem.render()),
         }
     }
+    if head.headers.contains_key(REFRESH_HEADER) {
+        login.monitor.next_status().await;
+    }
     let visit = Visit::new(login, path, parameters).await;
     let result = match (&visit.view.failure, is_post) {
         (Some(problem), _) if problem.ends_login() => Err(problem.clone()),
@@ -182,7 +188,12 @@ fn text_of<'h>(head: &'h Parts, name: &str) -> Option<&'h str> {
 }
 
 fn login_page(console: &Console, problem: Option<&Problem>) -> Response {
-    markup(StatusCode::UNAUTHORIZED, layout::login(console.site.is_team(), problem))
+    // The director's hint for a refused token addresses clients of the API.
+    let problem = problem.map(|problem| match problem.ends_login() {
+        true => Problem::new(problem.code, &problem.message, ""),
+        false => problem.clone(),
+    });
+    markup(StatusCode::UNAUTHORIZED, layout::login(console.site.is_team(), problem.as_ref()))
 }
 
 fn markup(status: StatusCode, markup: Markup) -> Response {

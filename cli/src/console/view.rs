@@ -1,6 +1,7 @@
 //! Accumulates the responses that a login's monitor receives: the state of the cluster, recent rates, and events. This
 //! module does no I/O.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -12,6 +13,7 @@ use holdfast_schema::cluster::MemberState;
 
 use super::html::{Tone, count};
 use super::problem::Problem;
+use crate::commands::top::model::{Row, Severity, problem_rows};
 use crate::commands::top::rates::{Numbers, Rates, add};
 
 /// The time that a graph covers.
@@ -86,7 +88,7 @@ pub struct View {
     pub uncounted: BTreeMap<String, String>,
     pub history: VecDeque<Rc<Point>>,
     /// The listener whose page was requested last.
-    pub displayed_listener: Rc<std::cell::RefCell<String>>,
+    pub displayed_listener: Rc<RefCell<String>>,
     pub drains: BTreeMap<String, DrainStatus>,
     pub handovers: BTreeMap<String, Handover>,
     /// The newest event comes first.
@@ -119,6 +121,27 @@ fn sessions(point: &Point, director: &str) -> Option<u64> {
 impl View {
     pub fn cluster(&self) -> Option<&ClusterStatus> {
         self.status.as_ref()?.cluster.as_ref()
+    }
+
+    /// The problems and the warnings, in that order.
+    pub fn problems(&self) -> Vec<(Tone, String)> {
+        let classify = |row: Row| {
+            let is_planned = row.detail.starts_with("a planned change ")
+                || row.detail.ends_with(" is draining")
+                || row.detail.ends_with(" is joining");
+            (
+                if row.severity == Severity::Problem && !is_planned {
+                    Tone::Bad
+                } else {
+                    Tone::Warn
+                },
+                row.detail,
+            )
+        };
+        let rows = self.status.as_deref().map(problem_rows).unwrap_or_default();
+        let mut problems: Vec<_> = rows.into_iter().map(classify).collect();
+        problems.sort_by_key(|(tone, _)| *tone);
+        problems
     }
 
     pub fn record_status(&mut self, status: Status, now: Instant) {

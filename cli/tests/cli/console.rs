@@ -204,7 +204,7 @@ fn form_has_the_effect_of_its_command() {
         ),
         (
             "backend?group=web",
-            &["key.name=web-3", "key.address=10.0.0.13:443", "key.backup=true", "health.path=/up"],
+            &["key.name=web-3", "key.address=10.0.0.13:443", "key.backup=true", "health.rise=5"],
         ),
         ("weights?group=web", &["weight.web-1=5", "weight.web-2=0"]),
         ("drain-backend?group=web&name=web-2", &[]),
@@ -255,6 +255,20 @@ fn invalid_field_is_named_and_changes_nothing() {
         has(&response, cause);
     }
     assert!(director.requests().iter().all(|request| request.method == "GET"));
+}
+
+#[test]
+fn review_mentions_sessions_that_cannot_be_counted() {
+    let (director, _) = director(&fake::example());
+    let console = Console::logged_in(&director);
+    has(&console.post("/review/listener?name=web", &["key.idle-timeout=1h"]), "No session ends");
+    for (path, field, effect) in [
+        ("listener?name=web", "key.deny=10.0.0.0/8", "cuts off the connected clients"),
+        ("group?name=web", "key.single-active=true", "connections are reset"),
+    ] {
+        let review = console.post(&format!("/review/{path}"), &[field]);
+        assert!(review.contains(effect) && !review.contains("No session ends"), "{review}");
+    }
 }
 
 #[test]

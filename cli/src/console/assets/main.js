@@ -3,8 +3,11 @@
 import * as forms from "./forms.js";
 import { merge } from "./merge.js";
 
-/** The pause between two refreshes of a live page. */
-const REFRESH_MS = 400;
+/** The pause between two refreshes. The server also delays a refresh until it has new data. */
+const REFRESH_MS = 150;
+const RETRY_MS = 1000;
+/** The time for which the status waits for a live page, which contains it. */
+const LIVE_PAGE_MS = 800;
 const SEARCH_DELAY_MS = 150;
 const TOAST_MS = 8000;
 
@@ -35,9 +38,10 @@ const address = () => location.pathname + location.search;
  * Sends a request with the login's key. Returns null if the console cannot be reached.
  * @param {string} url
  * @param {URLSearchParams} [body]
+ * @param {Record<string, string>} [otherHeaders]
  */
-async function request(url, body) {
-  const headers = { "x-console-key": localStorage.getItem("key") ?? "" };
+async function request(url, body, otherHeaders) {
+  const headers = { "x-console-key": localStorage.getItem("key") ?? "", ...otherHeaders };
   const signal = AbortSignal.timeout(body ? POST_TIMEOUT_MS : GET_TIMEOUT_MS);
   try {
     const response = await fetch(url, { method: body ? "POST" : "GET", headers, body, signal });
@@ -89,11 +93,13 @@ function show(fresh, inPlace) {
   } else {
     forms.forget();
     dialog.close();
+    byId("toasts").replaceChildren();
     old.replaceWith(fresh);
     scrollTo(0, 0);
     fresh.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
     const first = fresh.querySelector("[autofocus]") ?? fresh.querySelector("h1");
     if (first instanceof HTMLElement) first.focus({ preventScroll: true });
+    if (location.hash === "#problems") document.getElementById("problems")?.scrollIntoView();
   }
   forms.decorate();
   shownAt = performance.now();
@@ -108,7 +114,7 @@ async function load(inPlace = false) {
 
 /** @param {string} url */
 function go(url, inPlace = false) {
-  if (url !== address()) history.pushState(null, "", url);
+  if (url !== address() + location.hash) history.pushState(null, "", url);
   return load(inPlace);
 }
 
@@ -118,10 +124,10 @@ function go(url, inPlace = false) {
  */
 async function poll(choose) {
   for (;;) {
-    await new Promise((resume) => setTimeout(resume, REFRESH_MS));
+    await new Promise((resume) => setTimeout(resume, byId("offline").hidden ? REFRESH_MS : RETRY_MS));
     const url = document.hidden || document.getElementById("login") ? null : choose();
     const started = generation;
-    const response = url && (await request(url));
+    const response = url && (await request(url, undefined, { "x-console-refresh": "1" }));
     if (response && started === generation) show(parse(response.text), true);
   }
 }
@@ -139,7 +145,7 @@ function duePage() {
 
 /** The status is fetched separately while the page is static, or while it waits for a director. */
 function dueStatus() {
-  const patience = byId("app").dataset.refresh === "0" ? 2 * REFRESH_MS : 0;
+  const patience = byId("app").dataset.refresh === "0" ? LIVE_PAGE_MS : 0;
   return performance.now() - shownAt >= patience ? "/status" : null;
 }
 
@@ -269,6 +275,8 @@ document.addEventListener("reset", () => {
 });
 
 document.addEventListener("keydown", (event) => {
+  // Holding the key must not apply a change as soon as its review opens.
+  if (event.key === "Enter" && event.repeat && dialog.open) event.preventDefault();
   const search = document.querySelector("input[type=search]");
   if (event.key === "/" && !forms.isControl(event.target) && search instanceof HTMLElement) {
     event.preventDefault();

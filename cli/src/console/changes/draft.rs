@@ -1,5 +1,7 @@
 //! Turns a modified copy of the configuration into a plan, and has the director validate it.
 
+use std::collections::HashSet;
+
 use holdfast_schema::admin::{ConfigDocument, EditResponse, ItemDocument};
 use holdfast_schema::config::keys::{KEY_LEVEL, UNREPORTED_KEY_LEVEL};
 use holdfast_schema::config::{ClusterSpec, warnings};
@@ -7,7 +9,8 @@ use hyper::Method;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::{Ended, Force, Plan};
+use super::{Force, Plan, effects};
+use crate::console::logins::identify;
 use crate::console::problem::Problem;
 use crate::console::visit::Visit;
 use crate::{coverage, diff};
@@ -88,12 +91,13 @@ impl Draft {
                 "the configuration already has these settings",
             ));
         }
-        let known: std::collections::HashSet<String> =
+        let known: HashSet<String> =
             warnings(old).into_iter().map(|warning| warning.message).collect();
         let added = warnings(new).into_iter().filter(|warning| !known.contains(&warning.message));
         plan.warnings
             .extend(added.map(|warning| format!("{} ({})", warning.message, warning.hint)));
         plan.warnings.extend(coverage::notes(&visit.login.client, old, new, false).await);
+        plan.effects = effects::uncounted(old, new);
         (plan.force, plan.has_message) = (Force::IfRefused, true);
         Ok(())
     }
@@ -101,7 +105,7 @@ impl Draft {
 
 /// Whether the director is newer than release 0.3.0. It is queried each time, because it may have been upgraded.
 async fn has_item_routes(visit: &Visit) -> Result<bool, Problem> {
-    Ok(crate::console::logins::identify(&visit.login.client).await?.is_some())
+    Ok(identify(&visit.login.client).await?.is_some())
 }
 
 /// Sends the plan's request as a dry run. With `force`, the director counts the sessions instead of refusing to end them.
@@ -126,7 +130,7 @@ async fn check(visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
             ));
         }
         plan.force = if count.total > 0 { Force::Required } else { plan.force };
-        plan.ended = Ended::Sessions(count.total);
+        plan.ended = count.total;
     }
     Ok(plan)
 }
@@ -139,8 +143,8 @@ async fn check_without_count(visit: &Visit, mut plan: Plan, path: &str) -> Resul
     }
     match visit.login.client.send::<Value>(Method::POST, path, &body).await {
         Err(failure) if failure.code() == "precondition" && failure.hint().contains("--force") => {
-            (plan.ended, plan.force) =
-                (Ended::Described(failure.message().to_owned()), Force::Required);
+            plan.effects.push(failure.message().to_owned());
+            plan.force = Force::Required;
         }
         // The first releases cannot check a change.
         Err(failure) if failure.code() != "not-found" => return Err(failure.into()),

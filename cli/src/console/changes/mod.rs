@@ -4,6 +4,7 @@
 
 mod backends;
 mod draft;
+mod effects;
 mod items;
 mod operations;
 mod review;
@@ -24,13 +25,6 @@ use super::visit::Visit;
 use crate::diff::Change;
 use crate::values;
 
-/// The sessions that a change would end.
-pub enum Ended {
-    Sessions(u64),
-    /// The number cannot be known in advance. The text describes the effect.
-    Described(String),
-}
-
 /// Whether a request takes the reason that overrides a precondition.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Force {
@@ -44,7 +38,10 @@ pub struct Plan {
     title: String,
     changes: Vec<Change>,
     warnings: Vec<String>,
-    ended: Ended,
+    /// The number of sessions that the change ends at once.
+    ended: u64,
+    /// The effects on sessions whose number is not known in advance.
+    effects: Vec<String>,
     /// The arguments of each equivalent `holdfast` command.
     commands: Vec<Vec<String>>,
     method: Method,
@@ -63,7 +60,8 @@ impl Plan {
             title,
             changes: Vec::new(),
             warnings: Vec::new(),
-            ended: Ended::Sessions(0),
+            ended: 0,
+            effects: Vec::new(),
             commands: Vec::new(),
             method,
             path,

@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
-use super::{Ended, Force, Plan};
+use super::{Force, Plan};
 use crate::console::html::count;
 use crate::console::problem::Problem;
 use crate::console::site::names;
@@ -62,14 +62,14 @@ pub async fn drain_director(visit: &Visit, drains: bool) -> Result<Plan, Problem
     }
     for proxy in cluster.proxies.iter().filter(|proxy| proxy.director.as_deref() == Some(name)) {
         plan.changes.push(state_change("proxy", &proxy.name, &proxy.state.to_string(), true));
-        plan.warnings.extend(closing_text(proxy));
+        plan.effects.extend(closing_text(proxy));
     }
     let (config, counters) = (visit.config().await?, visit.view.counters.get(name));
     let unreplicated =
         config.spec.listeners.iter().filter(|l| l.replicate_after == ReplicateAfter::Never);
-    let ended: u64 =
+    plan.ended =
         unreplicated.filter_map(|l| Some(counters?.listeners.get(&l.name)?.sessions)).sum();
-    plan.ended = Ended::Sessions(ended);
+
     Ok(plan)
 }
 
@@ -81,7 +81,7 @@ pub fn drain_proxy(visit: &Visit, drains: bool) -> Result<Plan, Problem> {
         .ok_or_else(|| Problem::missing("proxy", name))?;
     let mut plan = drain("proxy", ("proxy", "/v1/proxies"), name, drains);
     plan.changes.push(state_change("proxy", name, &proxy.state.to_string(), drains));
-    plan.ended = closing_text(proxy).filter(|_| drains).map_or(plan.ended, Ended::Described);
+    plan.effects.extend(closing_text(proxy).filter(|_| drains));
     Ok(plan)
 }
 

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use holdfast_schema::cluster::MAX_MESSAGE_CHARS;
 use maud::{Markup, html};
 
-use super::{Ended, Force, Plan};
+use super::{Force, Plan};
 use crate::console::html::{Tone, count, notice};
 use crate::console::problem::Problem;
 use crate::console::visit::Visit;
@@ -74,11 +74,12 @@ pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Marku
                 @for warning in &plan.warnings { (notice(Tone::Warn, warning)) }
                 h3 { "Connections" }
                 #ended {
-                    @match &plan.ended {
-                        Ended::Sessions(0) => { (notice(Tone::Good, "no session ends.")) }
-                        Ended::Sessions(number) => { (notice(Tone::Bad, &format!("this ends {}.", count(*number as usize, "live session")))) }
-                        Ended::Described(text) => { (notice(Tone::Warn, text)) }
+                    @if plan.ended > 0 {
+                        (notice(Tone::Bad, &format!("this ends {}.", count(plan.ended as usize, "live session"))))
+                    } @else if plan.effects.is_empty() {
+                        (notice(Tone::Good, "no session ends."))
                     }
+                    @for effect in &plan.effects { (notice(Tone::Warn, effect)) }
                 }
                 h3 { "Equivalent command" }
                 .command {

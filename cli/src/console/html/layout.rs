@@ -5,7 +5,7 @@ use maud::{DOCTYPE, Markup, html};
 
 use super::{Tone, badge, count, prose, review_button, sentence, span};
 use crate::commands::history::pending_text;
-use crate::commands::top::model::{Severity, problem_rows};
+
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, url};
 
@@ -144,7 +144,8 @@ pub fn frame(visit: &Visit, page: Page) -> Markup {
                         span.muted {
                             (identity.role.name())
                             @if let Some(seconds) = identity.expires_in_s {
-                                ", expires in " (span(seconds.saturating_sub(visit.login.started.elapsed().as_secs())))
+                                @let left = seconds.saturating_sub(visit.login.started.elapsed().as_secs());
+                                ", " (span(left)) " left"
                             }
                         }
                     }
@@ -173,8 +174,8 @@ pub fn frame(visit: &Visit, page: Page) -> Markup {
 /// The cluster's state, which is above every page.
 pub fn status(visit: &Visit) -> Markup {
     let view = &visit.view;
-    let rows = view.status.as_deref().map(problem_rows).unwrap_or_default();
-    let problems = rows.iter().filter(|row| row.severity == Severity::Problem).count();
+    let rows = view.problems();
+    let problems = rows.iter().filter(|(tone, _)| *tone == Tone::Bad).count();
     let nodes = view.cluster().into_iter().flat_map(|cluster| &cluster.nodes);
     let down: Vec<&str> = nodes.filter(|node| !node.up).map(|node| node.name.as_str()).collect();
     let state = match (problems, rows.len()) {
@@ -190,7 +191,12 @@ pub fn status(visit: &Visit) -> Markup {
     html! {
         #status {
             .bar {
-                a #state href="/" aria-live="polite" { (badge(state)) }
+                a #state href="/#problems" {
+                    span aria-live="polite" { (badge(state)) }
+                    @if let Some((_, text)) = rows.first().filter(|_| down.is_empty() && view.failure.is_none()) {
+                        span.first.wide { (sentence(text).replace('`', "")) }
+                    }
+                }
                 @if let (Some(status), Some(cluster)) = (&view.status, view.cluster()) {
                     span { "Revision " a href="/history" { (cluster.revision) } }
                     span.wide { "Leader " b { (cluster.leader.as_deref().unwrap_or("none")) } }

@@ -92,7 +92,7 @@ impl<'v, T> Listing<'v, T> {
             false => html! { button type="button" disabled { (label) } },
         };
         html! {
-            .scroll { table {
+            .scroll { table.listing {
                 thead { tr {
                     (heading_cells(before))
                     @for (index, name, label) in COLUMNS {
@@ -115,9 +115,11 @@ impl<'v, T> Listing<'v, T> {
 
 pub fn number_cells(numbers: &Numbers) -> Markup {
     html! {
-        @for (index, ..) in COLUMNS {
+        @for (index, _, label) in COLUMNS {
             @let is_zero = numbers[index].is_none_or(|number| number == 0.0);
-            td.number.wide[index != SESSIONS].muted[is_zero].failing[index == FAILED && !is_zero] { (number_text(numbers[index])) }
+            td.number.wide[index != SESSIONS].muted[is_zero].failing[index == FAILED && !is_zero] data-label=(label) {
+                (number_text(numbers[index]))
+            }
         }
     }
 }

@@ -46,7 +46,10 @@ pub fn prose(text: &str) -> Markup {
 pub fn sentence(text: &str) -> String {
     let text = text.trim();
     let first = text.split([' ', ':', ',']).next().unwrap_or_default();
-    match !first.is_empty() && first.bytes().all(|byte| byte.is_ascii_lowercase()) {
+    match !first.is_empty()
+        && !first.starts_with("holdfast")
+        && first.bytes().all(|byte| byte.is_ascii_lowercase())
+    {
         true => text[..1].to_ascii_uppercase() + &text[1..],
         false => text.to_owned(),
     }
@@ -67,7 +70,8 @@ pub fn span(seconds: u64) -> String {
         0..60 => format!("{seconds} s"),
         60..7_200 => format!("{} min", seconds / 60),
         7_200..172_800 => format!("{} h", seconds / 3_600),
-        _ => count((seconds / 86_400) as usize, "day"),
+        172_800..63_072_000 => count((seconds / 86_400) as usize, "day"),
+        _ => count((seconds / 31_557_600).max(2) as usize, "year"),
     }
 }
 

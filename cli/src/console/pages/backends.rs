@@ -144,7 +144,7 @@ fn backend_row(visit: &Visit, row: &Row<&BackendStatus>, is_in_group: bool) -> M
                 }
             }
             td.wide { (endpoint_text(backend.address)) }
-            td.number {
+            td.number data-label="Weight" {
                 @if is_in_group && is_declared {
                     input.weight type="number" name={ "weight." (backend.name) } value=(backend.weight) required
                         min=(limits::WEIGHT.start()) max=(limits::WEIGHT.end()) aria-label={ "Weight of " (backend.name) }

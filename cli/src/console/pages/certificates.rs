@@ -53,7 +53,7 @@ fn row(visit: &Visit, certificate: &StoredCertificate) -> Markup {
         tr id={ "certificate-" (certificate.name) } {
             th scope="row" { (certificate.name) span.tag { (certificate.kind) } }
             td { (badge((tone, &certificate.state))) @for problem in &certificate.problems { p.reason { (prose(problem)) } } }
-            td {
+            td data-label="Expiry" {
                 @match certificate.expires_in_s {
                     Some(seconds) if seconds >= 0 => { "in " (span(seconds.unsigned_abs())) }
                     Some(seconds) => { (span(seconds.unsigned_abs())) " ago" }

@@ -167,7 +167,7 @@ fn proxy_row(visit: &Visit, proxy: &ProxyStatus) -> Markup {
             td.wide { @if let Some(address) = proxy.address { (address) } }
             td.wide { (proxy.director.as_deref().unwrap_or("-")) }
             td.wide { (proxy.version.as_deref().unwrap_or("-")) }
-            td.number { (number_text(proxy.connections.map(|n| n as f64))) }
+            td.number data-label="Connections" { (number_text(proxy.connections.map(|n| n as f64))) }
             td { .actions { @if proxy.address.is_some() { (review_button(label, &url(action, &[("name", &proxy.name)]), &visit.denial(route))) } } }
         }
     }

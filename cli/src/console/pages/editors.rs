@@ -8,7 +8,7 @@ use maud::{Markup, html};
 
 use crate::console::changes::{find, rule_index};
 use crate::console::forms::fields::Fieldset;
-use crate::console::forms::{HEALTH_PREFIX, Table};
+use crate::console::forms::{HEALTH_PREFIX, OWN_PREFIX, Table};
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, child};
@@ -85,7 +85,7 @@ fn existing<'i, T: Table>(
 }
 
 fn own<T: Table>(item: Option<&T>) -> Markup {
-    Fieldset::of(crate::console::forms::OWN_PREFIX, item).render("Settings")
+    Fieldset::of(OWN_PREFIX, item).render("Settings")
 }
 
 fn position(position: usize, last: usize) -> Markup {

@@ -153,7 +153,7 @@ async fn sources(visit: &Visit, group: &GroupSpec) -> Markup {
                     @for reason in status.iter().flat_map(|s| s.error.iter().chain(&s.left_out_reasons)) { p.reason { (reason) } }
                 }
                 td { span.tag { (source.kind.word()) } (status.map_or("", |status| status.target.as_str())) }
-                td.number { (status.map_or(0, |status| status.backends)) }
+                td.number data-label="Backends" { (status.map_or(0, |status| status.backends)) }
                 td { .actions {
                     (link_button("Edit", &url("/edit/source", &fields), &denial))
                     (review_button("Remove", &url("/review/remove-source", &fields), &denial))

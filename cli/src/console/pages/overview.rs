@@ -4,7 +4,7 @@ use holdfast_schema::admin::ClusterStatus;
 use maud::{Markup, html};
 
 use super::{directors, traffic_path};
-use crate::commands::top::model::{Severity, number_text, problem_rows};
+use crate::commands::top::model::number_text;
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::{Tone, badge, card, count, empty, graph, prose, sentence, span};
 use crate::console::problem::Problem;
@@ -91,13 +91,7 @@ fn remedy(cluster: &ClusterStatus, text: &str) -> Option<String> {
 }
 
 fn problems(view: &View, cluster: &ClusterStatus) -> Markup {
-    let mut rows: Vec<(Tone, String)> = Vec::new();
-    for row in view.status.as_deref().map(problem_rows).unwrap_or_default() {
-        rows.push((
-            if row.severity == Severity::Problem { Tone::Bad } else { Tone::Warn },
-            row.detail,
-        ));
-    }
+    let mut rows = view.problems();
     let is_down = |name: &str| cluster.nodes.iter().any(|node| node.name == name && !node.up);
     rows.extend(view.uncounted.iter().filter(|(name, _)| !is_down(name)).map(|(name, reason)| {
         match name.as_str() {

@@ -80,7 +80,7 @@ fn row(session: &SessionEntry) -> Markup {
             td { a href=(child("/listeners", &session.listener)) title=(vip) { (session.listener) } }
             td { (crate::commands::explain::shown(&session.backend)) }
             td { (badge((tone, &session.state))) }
-            td { (session.director) }
+            td data-label="Director" { (session.director) }
             td.wide { (if session.replicated { "yes" } else { "no" }) }
             td.number.wide { (span(u64::from(record.created_age_ms / 1_000))) }
             td.number.wide { (span(u64::from(record.idle_ms() / 1_000))) }
