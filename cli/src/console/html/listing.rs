@@ -25,13 +25,50 @@ pub struct Row<T> {
     pub numbers: Numbers,
 }
 
+/// Selects the page of a list that a parameter names.
+pub struct Pager<'v> {
+    visit: &'v Visit,
+    parameter: &'static str,
+    page: usize,
+    rows: usize,
+}
+
+impl<'v> Pager<'v> {
+    pub fn new(visit: &'v Visit, parameter: &'static str, rows: usize) -> Pager<'v> {
+        let page =
+            visit.text(parameter).parse().unwrap_or(1).clamp(1, rows.div_ceil(PAGE_ROWS).max(1));
+        Pager { visit, parameter, page, rows }
+    }
+
+    pub fn select<I: Iterator>(&self, rows: I) -> impl Iterator<Item = I::Item> {
+        rows.skip((self.page - 1) * PAGE_ROWS).take(PAGE_ROWS)
+    }
+
+    /// The number of rows, and the links to the adjacent pages.
+    pub fn render(&self, noun: &str) -> Markup {
+        let pages = self.rows.div_ceil(PAGE_ROWS);
+        let step = |label: &str, page: usize| {
+            let url = self.visit.url_with(&[(self.parameter, &page.to_string())]);
+            match (1..=pages).contains(&page) {
+                true => html! { a.button data-in-place href=(url) { (label) } },
+                false => html! { button type="button" disabled { (label) } },
+            }
+        };
+        html! {
+            footer.pager {
+                span.muted { (count(self.rows, noun)) @if pages > 1 { ", page " (self.page) " of " (pages) } }
+                @if pages > 1 { .actions { (step("Previous", self.page - 1)) (step("Next", self.page + 1)) } }
+            }
+        }
+    }
+}
+
 /// One page of a list.
 pub struct Listing<'v, T> {
     visit: &'v Visit,
     noun: &'static str,
     pub rows: Vec<Row<T>>,
-    page: usize,
-    matching: usize,
+    pager: Pager<'v>,
     pub total: usize,
 }
 
@@ -57,11 +94,8 @@ impl<'v, T> Listing<'v, T> {
             let number = |row: &Row<T>| row.numbers[*index].unwrap_or(-1.0);
             rows.sort_by(|a, b| number(b).total_cmp(&number(a)));
         }
-        let matching = rows.len();
-        let page =
-            visit.text("page").parse().unwrap_or(1).clamp(1, matching.div_ceil(PAGE_ROWS).max(1));
-        let rows = rows.into_iter().skip((page - 1) * PAGE_ROWS).take(PAGE_ROWS).collect();
-        Listing { visit, noun, rows, page, matching, total }
+        let pager = Pager::new(visit, "page", rows.len());
+        Listing { visit, noun, rows: pager.select(rows.into_iter()).collect(), pager, total }
     }
 
     pub fn search(&self) -> Markup {
@@ -78,19 +112,13 @@ impl<'v, T> Listing<'v, T> {
 
     /// The table and the links to other pages. The columns of [`number_cells`] lie between `before` and `after`.
     pub fn table(&self, before: &[&str], after: &[&str], rows: Markup) -> Markup {
-        let (visit, pages) = (self.visit, self.matching.div_ceil(PAGE_ROWS));
+        let visit = self.visit;
         if self.rows.is_empty() {
             return empty(
                 &format!("No {} matches", self.noun),
                 "Change the search, or clear the filter.",
             );
         }
-        let step = |label: &str, page: usize| match (1..=pages).contains(&page) {
-            true => {
-                html! { a.button data-in-place href=(visit.url_with(&[("page", &page.to_string())])) { (label) } }
-            }
-            false => html! { button type="button" disabled { (label) } },
-        };
         html! {
             .scroll { table.listing {
                 thead { tr {
@@ -105,10 +133,7 @@ impl<'v, T> Listing<'v, T> {
                 } }
                 tbody { (rows) }
             } }
-            footer.pager {
-                span.muted { (count(self.matching, self.noun)) @if pages > 1 { ", page " (self.page) " of " (pages) } }
-                @if pages > 1 { .actions { (step("Previous", self.page - 1)) (step("Next", self.page + 1)) } }
-            }
+            (self.pager.render(self.noun))
         }
     }
 }

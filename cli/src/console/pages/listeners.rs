@@ -9,9 +9,9 @@ use maud::{Markup, html};
 use super::backends;
 use crate::console::changes::rule_version;
 use crate::console::html::layout::{Page, Refresh};
-use crate::console::html::listing::{Listing, Row, number_cells};
+use crate::console::html::listing::{Listing, Pager, Row, number_cells};
 use crate::console::html::{
-    Tone, badge, card, count, empty, graph, link_button, notice, review_button, settings, table,
+    Tone, badge, card, empty, graph, link_button, notice, review_button, settings, table,
 };
 use crate::console::problem::Problem;
 use crate::console::view::Point;
@@ -129,8 +129,9 @@ fn vip_filter(listener: &ListenerSpec) -> String {
 
 fn rules(visit: &Visit, listener: &ListenerSpec) -> Markup {
     let (rules, denial) = (&listener.options.http.rules, visit.denial(Route::PutListener));
+    let pager = Pager::new(visit, "rules", rules.len());
     let rows = html! {
-        @for (index, rule) in rules.iter().enumerate() {
+        @for (index, rule) in pager.select(rules.iter().enumerate()) {
             @let (position, version) = ((index + 1).to_string(), rule_version(rule));
             @let fields = [("listener", listener.name.as_str()), ("rule", &position), ("version", &version)];
             tr {
@@ -143,10 +144,8 @@ fn rules(visit: &Visit, listener: &ListenerSpec) -> Markup {
             }
         }
     };
-    let actions = html! {
-        @if !rules.is_empty() { span.muted { (count(rules.len(), "rule")) } }
-        (link_button("Add rule", &url("/edit/rule", &[("listener", &listener.name)]), &denial))
-    };
+    let actions =
+        link_button("Add rule", &url("/edit/rule", &[("listener", &listener.name)]), &denial);
     card(
         "Rules",
         actions,
@@ -155,7 +154,7 @@ fn rules(visit: &Visit, listener: &ListenerSpec) -> Markup {
                 "No rules",
                 "Rules send some requests to other groups, redirect them, or restrict them.",
             ),
-            false => table(&[">No.", "Rule", ""], rows),
+            false => html! { (table(&[">No.", "Rule", ""], rows)) (pager.render("rule")) },
         },
     )
 }
