@@ -11,6 +11,11 @@ use crate::cluster::TIMEOUT;
 use crate::lab::Lab;
 use crate::run::{binary, eventually, run};
 
+/// Collects the errors of scripts and the violations of the content security policy.
+const RECORD_FAULTS: &str = "window.faults = [];
+    for (const kind of ['error', 'unhandledrejection', 'securitypolicyviolation'])
+        addEventListener(kind, event => faults.push(`${kind}: ${event.message ?? event.reason ?? event.blockedURI}`))";
+
 /// Runs a subcommand of `holdfast-chaos lab`, and returns its output.
 pub fn lab_command(lab: &Lab, words: &[&str]) -> Result<String> {
     let mut chaos = Command::new(binary("holdfast-chaos"));
@@ -29,12 +34,10 @@ impl Console {
         let mut chromium = lab.command_in(&lab.text("/routers/0/netns")?, "chromium");
         chromium.arg("--window-size=1280,900");
         let mut console = Console { browser: Browser::start_with(lab, chromium)? };
-        let record = "window.faults = []; for (const kind of ['error', 'unhandledrejection', 'securitypolicyviolation']) \
-                      addEventListener(kind, event => faults.push(`${kind}: ${event.message ?? event.reason ?? event.blockedURI}`))";
         console.browser.call("Page.enable", json!({}))?;
         console
             .browser
-            .call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": record }))?;
+            .call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": RECORD_FAULTS }))?;
         console
             .browser
             .call("Page.navigate", json!({ "url": lab_command(lab, &["console"])?.trim() }))?;

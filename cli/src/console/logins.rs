@@ -1,7 +1,8 @@
 //! Holds the browsers' logins, and the one-time code of the link.
 //!
-//! A login has two secrets, and a request needs both. Scripts cannot read the *cookie*, but the browser sends it to every
-//! port of the host. The *key* is in the browser's local storage, which only pages from the console's own port can read.
+//! A login has two secrets, and a request needs both. Scripts cannot read the *cookie*, but the browser sends it to
+//! every port of the host. The *key* is in the browser's local storage, which only pages from the console's own port
+//! can read.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};

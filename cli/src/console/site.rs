@@ -25,7 +25,7 @@ impl Tls {
     pub fn load(chain_file: &Path, key_file: Option<&Path>) -> Result<Tls, Failure> {
         let key_file = key_file.unwrap_or(chain_file);
         let unusable = |file: &Path, cause: String| {
-            let hint = "give the server's PEM certificate with --certificate, and its key without a passphrase with --key";
+            let hint = "give a PEM certificate with --certificate, and its key without a passphrase with --key";
             Failure::error(format!("cannot use {}: {cause}", file.display()), hint)
         };
         let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_file_iter(chain_file)

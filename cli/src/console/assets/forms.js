@@ -16,7 +16,7 @@ const changed = new Map();
  * @returns {value is Control}
  */
 export function isControl(value) {
-  return value instanceof HTMLInputElement || value instanceof HTMLSelectElement || value instanceof HTMLTextAreaElement;
+  return [HTMLInputElement, HTMLSelectElement, HTMLTextAreaElement].some((type) => value instanceof type);
 }
 
 /** @param {Control} control */

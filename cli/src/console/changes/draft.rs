@@ -25,8 +25,8 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Reads the version of the item at `path`, and then the configuration. If the item changes in between, the director
-    /// refuses the request.
+    /// Reads the version of the item at `path`, and then the configuration. If the item changes in between, the
+    /// director refuses the request.
     pub async fn begin(visit: &Visit, path: Option<&str>) -> Result<Draft, Problem> {
         let mut version = String::new();
         if let Some(path) = path {
@@ -108,7 +108,8 @@ async fn has_item_routes(visit: &Visit) -> Result<bool, Problem> {
     Ok(identify(&visit.login.client).await?.is_some())
 }
 
-/// Sends the plan's request as a dry run. With `force`, the director counts the sessions instead of refusing to end them.
+/// Sends the plan's request as a dry run. With `force`, the director counts the sessions instead of refusing to end
+/// them.
 async fn check(visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
     let mut body = plan.body.clone();
     body["dry_run"] = true.into();

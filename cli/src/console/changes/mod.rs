@@ -163,7 +163,8 @@ async fn apply(visit: &Visit) -> Result<Markup, Problem> {
                 return Err(problem);
             }
             if problem.code == "revision-conflict" {
-                problem.hint = "another change was made after this review; close it, and review your change again".to_owned();
+                problem.hint =
+                    "another change was made after this review; close it, and review your change again".to_owned();
             }
             return Ok(review::dialog(visit, plan, Some(&problem)));
         }
@@ -173,7 +174,9 @@ async fn apply(visit: &Visit) -> Result<Markup, Problem> {
     Ok(html! {
         .toast data-next=[&plan.next] {
             @match (revision, response["message"].as_str()) {
-                (Some(revision), _) => { "Applied as " a href={ "/history/" (revision) } { "revision " (revision) } "." }
+                (Some(revision), _) => {
+                    "Applied as " a href={ "/history/" (revision) } { "revision " (revision) } "."
+                }
                 (None, Some(message)) => { (sentence(message)) }
                 (None, None) => "The drain has started.",
             }

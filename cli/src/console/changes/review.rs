@@ -31,7 +31,9 @@ pub fn differences(changes: &[Change]) -> Markup {
                     }
                 }
             }
-            @if changes.len() > MAX_CHANGES { li.idle { "and " (count(changes.len() - MAX_CHANGES, "further change")) } }
+            @if changes.len() > MAX_CHANGES {
+                li.idle { "and " (count(changes.len() - MAX_CHANGES, "further change")) }
+            }
         }
     }
 }
@@ -88,11 +90,13 @@ pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Marku
                 }
                 @if plan.has_message {
                     label for="message" { "Message for the history " span.muted { "(optional)" } }
-                    input #message name="message" value=(visit.text("message")) maxlength=(MAX_MESSAGE_CHARS) autocomplete="off" autofocus;
+                    input #message name="message" value=(visit.text("message")) maxlength=(MAX_MESSAGE_CHARS)
+                        autocomplete="off" autofocus;
                 }
                 @if needs_force {
                     label for="force" { "Reason for forcing the change" }
-                    input #force name="force" value=(visit.text("force")) maxlength=(MAX_MESSAGE_CHARS) autocomplete="off" required;
+                    input #force name="force" value=(visit.text("force")) maxlength=(MAX_MESSAGE_CHARS)
+                        autocomplete="off" required;
                 }
             }
             footer {

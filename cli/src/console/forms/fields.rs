@@ -145,11 +145,14 @@ impl Fieldset {
                             @for word in words { option selected[word == value] { (word) } }
                         }
                     } @else if text::is_list(key) {
-                        textarea id=(name) name=(name) rows=(value.lines().count().clamp(2, 10)) placeholder=(placeholder)
+                        textarea id=(name) name=(name) rows=(value.lines().count().clamp(2, 10))
+                            placeholder=(placeholder)
                             data-default=(default) spellcheck="false" aria-describedby=(help) { (value) }
                     } @else {
-                        input id=(name) name=(name) value=(value) placeholder=(placeholder) data-default=(default) disabled[is_fixed]
-                            inputmode=[matches!(key.kind, Kind::Integer(_)).then_some("numeric")] list=[(key.name == "group").then_some("groups")]
+                        input id=(name) name=(name) value=(value) placeholder=(placeholder)
+                            data-default=(default) disabled[is_fixed]
+                            inputmode=[matches!(key.kind, Kind::Integer(_)).then_some("numeric")]
+                                list=[(key.name == "group").then_some("groups")]
                             autocomplete="off" autocapitalize="off" spellcheck="false" aria-describedby=(help);
                     }
                     p.help id=(help) { (prose(key.description)) " " (syntax(&key.kind)) }

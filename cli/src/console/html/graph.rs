@@ -55,7 +55,12 @@ pub fn traffic(
     html! {
         #graphs {
             (sessions.unwrap_or_else(|| draw(view, "Sessions", &[series("open", "c0", SESSIONS)], false)))
-            (draw(view, "Connections per second", &[series("new", "c0", OPENED), series("failed", "bad", FAILED)], false))
+            (draw(
+                view,
+                "Connections per second",
+                &[series("new", "c0", OPENED), series("failed", "bad", FAILED)],
+                false,
+            ))
             (draw(view, "Throughput in bit/s", &[series("out", "c0", BITS_OUT), series("in", "c1", BITS_IN)], false))
         }
     }
@@ -101,14 +106,21 @@ fn draw(view: &View, title: &str, series: &[Series], is_stacked: bool) -> Markup
                 }
             }
             .plot {
-                .axis aria-hidden="true" { @for value in [top, top / 2.0, 0.0] { span { (number_text(Some(value)).replace(".0", "")) } } }
-                svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" role="img" aria-label=(title) .stacked[is_stacked] {
+                .axis aria-hidden="true" {
+                    @for value in [top, top / 2.0, 0.0] { span { (number_text(Some(value)).replace(".0", "")) } }
+                }
+                svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" role="img"
+                    aria-label=(title) .stacked[is_stacked] {
                     path.grid d={ "M0 0H" (WIDTH) "M0 " (HEIGHT / 2.0) "H" (WIDTH) "M0 " (HEIGHT) "H" (WIDTH) } {}
                     @for (one, band) in series.iter().zip(&bands).rev() {
                         g.(one.class) {
-                            @for run in band.split(Option::is_none).filter(|run| run.iter().flatten().any(|(_, low, high)| high > low)) {
-                                @let upper: String = run.iter().flatten().map(|(index, _, high)| at(*index, *high)).collect();
-                                @let lower: String = run.iter().flatten().rev().map(|(index, low, _)| at(*index, *low)).collect();
+                            @for run in band.split(Option::is_none)
+                                .filter(|run| run.iter().flatten().any(|(_, low, high)| high > low))
+                            {
+                                @let upper: String =
+                                    run.iter().flatten().map(|(index, _, high)| at(*index, *high)).collect();
+                                @let lower: String =
+                                    run.iter().flatten().rev().map(|(index, low, _)| at(*index, *low)).collect();
                                 polygon points={ (upper) (lower) } {}
                                 @if !is_stacked { polyline points=(upper) {} }
                             }

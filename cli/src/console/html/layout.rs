@@ -71,13 +71,18 @@ pub fn document() -> Markup {
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { "Holdfast" }
                 link rel="icon" href="/assets/icon.svg";
-                @for name in ["base", "components", "graphs"] { link rel="stylesheet" href={ "/assets/" (name) ".css" }; }
+                @for name in ["base", "components", "graphs"] {
+                    link rel="stylesheet" href={ "/assets/" (name) ".css" };
+                }
                 script src="/assets/theme.js" {}
                 script type="module" src="/assets/main.js" {}
             }
             body {
                 #offline .notice.bad role="alert" hidden {
-                    p { strong { "The console does not respond." } " This page is out of date. Check that " code { "holdfast console" } " is running." }
+                    p {
+                        strong { "The console does not respond." }
+                        " This page is out of date. Check that " code { "holdfast console" } " is running."
+                    }
                 }
                 #app { .gate { (brand()) p.muted { "Loading…" } noscript { "The console needs JavaScript." } } }
                 dialog #dialog aria-labelledby="dialog-title" {}
@@ -102,7 +107,8 @@ pub fn login(is_team: bool, problem: Option<&Problem>) -> Markup {
                     @if is_team {
                         form method="post" action="/login" {
                             label for="token" { "Token" }
-                            input #token name="token" type="password" required autofocus autocomplete="current-password";
+                            input #token name="token" type="password" required autofocus
+                                autocomplete="current-password";
                             p.help { (prose("An administrator creates your token with `holdfast token add`.")) }
                             button.primary { "Log in" }
                         }
@@ -213,7 +219,9 @@ pub fn status(visit: &Visit) -> Markup {
                                 None => "No director responds to the console.",
                             }
                         }
-                        @if let Some(updated) = view.updated { " The data below is " (span(updated.elapsed().as_secs())) " old." }
+                        @if let Some(updated) = view.updated {
+                            " The data below is " (span(updated.elapsed().as_secs())) " old."
+                        }
                     }
                     p { (prose(&sentence(&failure.message))) ". " (prose(&sentence(&failure.hint))) }
                 }

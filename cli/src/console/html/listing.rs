@@ -103,8 +103,11 @@ impl<'v, T> Listing<'v, T> {
         html! {
             form #search .search role="search" action=(visit.path) data-instant {
                 input type="search" name="q" value=(visit.text("q")) autocomplete="off" spellcheck="false"
-                    placeholder={ "Search " (self.noun) "s" } aria-label={ "Search " (self.noun) "s" } aria-keyshortcuts="/";
-                label.check { input type="checkbox" name="faulty" checked[!visit.text("faulty").is_empty()]; "Needs attention" }
+                    placeholder={ "Search " (self.noun) "s" } aria-label={ "Search " (self.noun) "s" }
+                        aria-keyshortcuts="/";
+                label.check {
+                    input type="checkbox" name="faulty" checked[!visit.text("faulty").is_empty()]; "Needs attention"
+                }
                 input type="hidden" name="sort" value=(visit.text("sort"));
             }
         }
@@ -126,7 +129,8 @@ impl<'v, T> Listing<'v, T> {
                     @for (index, name, label) in COLUMNS {
                         @let is_sorted = visit.text("sort") == name;
                         th.number.wide[index != SESSIONS] scope="col" aria-sort=[is_sorted.then_some("descending")] {
-                            a data-in-place href=(visit.url_with(&[("sort", if is_sorted { "" } else { name }), ("page", "")])) { (label) }
+                            @let sort = if is_sorted { "" } else { name };
+                            a data-in-place href=(visit.url_with(&[("sort", sort), ("page", "")])) { (label) }
                         }
                     }
                     (heading_cells(after))

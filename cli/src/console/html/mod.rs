@@ -78,7 +78,9 @@ pub fn span(seconds: u64) -> String {
 /// A button that opens the review of a change.
 pub fn review_button(label: &str, url: &str, denial: &Denial) -> Markup {
     html! {
-        button.danger[label == "Remove"] type="button" data-review=(url) disabled[denial.is_some()] title=[denial] { (label) }
+        button.danger[label == "Remove"] type="button" data-review=(url) disabled[denial.is_some()] title=[denial] {
+            (label)
+        }
     }
 }
 
@@ -148,7 +150,8 @@ pub fn query_field(name: &str, label: &str, example: &str, value: &str) -> Marku
     html! {
         label {
             span { (label) }
-            input name=(name) value=(value) placeholder=(example) autocomplete="off" autocapitalize="off" spellcheck="false";
+            input name=(name) value=(value) placeholder=(example) autocomplete="off" autocapitalize="off"
+                spellcheck="false";
         }
     }
 }

@@ -106,9 +106,14 @@ pub fn section(visit: &Visit, spec: &ClusterSpec, scope: Scope<'_>) -> Result<Ma
             } @else {
                 header { @if !matches!(scope, Scope::All) { h2 { "Backends" } } (listing.search()) }
                 @if let Some(group) = group {
-                    form #weights method="post" action=(url("/review/weights", &[("group", &group.name)])) data-changes {
+                    form #weights method="post" action=(url("/review/weights", &[("group", &group.name)]))
+                        data-changes {
                         (table)
-                        .unsaved { span data-count {} .actions { button type="reset" { "Discard" } button.primary { "Review" } } }
+                        .unsaved {
+                            span data-count {} .actions {
+                                button type="reset" { "Discard" } button.primary { "Review" }
+                            }
+                        }
                     }
                 } @else { (table) }
             }
@@ -147,7 +152,8 @@ fn backend_row(visit: &Visit, row: &Row<&BackendStatus>, is_in_group: bool) -> M
             td.number data-label="Weight" {
                 @if is_in_group && is_declared {
                     input.weight type="number" name={ "weight." (backend.name) } value=(backend.weight) required
-                        min=(limits::WEIGHT.start()) max=(limits::WEIGHT.end()) aria-label={ "Weight of " (backend.name) }
+                        min=(limits::WEIGHT.start()) max=(limits::WEIGHT.end())
+                            aria-label={ "Weight of " (backend.name) }
                         disabled[denial.is_some()] title=[&denial];
                 } @else { (backend.weight) }
             }
@@ -156,7 +162,11 @@ fn backend_row(visit: &Visit, row: &Row<&BackendStatus>, is_in_group: bool) -> M
                 (review_button(label, &url(action, &fields), &denial))
                 @if is_in_group && is_declared {
                     (link_button("Edit", &url("/edit/backend", &fields), &visit.denial(Route::PutBackend)))
-                    (review_button("Remove", &url("/review/remove-backend", &fields), &visit.denial(Route::RemoveBackend)))
+                    (review_button(
+                        "Remove",
+                        &url("/review/remove-backend", &fields),
+                        &visit.denial(Route::RemoveBackend),
+                    ))
                 }
             } }
         }

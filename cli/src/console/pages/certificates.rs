@@ -18,7 +18,10 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
     let body = html! {
         section #list .card {
             @if certificates.is_empty() {
-                (empty("No certificates yet", "Upload one for an https listener, or obtain one with `holdfast certificate add --acme`."))
+                (empty(
+                    "No certificates yet",
+                    "Upload one for an https listener, or obtain one with `holdfast certificate add --acme`.",
+                ))
             } @else {
                 (table(&["Certificate", "State", "Expires", "Names~", "Issuer~", "Used by~", ""], rows))
             }
@@ -52,7 +55,12 @@ fn row(visit: &Visit, certificate: &StoredCertificate) -> Markup {
     html! {
         tr id={ "certificate-" (certificate.name) } {
             th scope="row" { (certificate.name) span.tag { (certificate.kind) } }
-            td { (badge((tone, &certificate.state))) @for problem in &certificate.problems { p.reason { (prose(problem)) } } }
+            td {
+                (badge((tone, &certificate.state)))
+                @for problem in &certificate.problems {
+                    p.reason { (prose(problem)) }
+                }
+            }
             td data-label="Expiry" {
                 @match certificate.expires_in_s {
                     Some(seconds) if seconds >= 0 => { "in " (span(seconds.unsigned_abs())) }
@@ -62,11 +70,19 @@ fn row(visit: &Visit, certificate: &StoredCertificate) -> Markup {
                 p.reason { (certificate.expires.as_deref().and_then(|time| time.get(..10)).unwrap_or_default()) }
             }
             td.wide.wrap { (some(&certificate.names)) }
-            td.wide.wrap { (certificate.issuer.as_deref().unwrap_or("-")) p.reason { (certificate.key_type.as_deref().unwrap_or_default()) } }
+            td.wide.wrap {
+                (certificate.issuer.as_deref().unwrap_or("-")) p.reason {
+                    (certificate.key_type.as_deref().unwrap_or_default())
+                }
+            }
             td.wide.wrap { (some(&certificate.used_by)) }
             td { .actions {
                 (link_button("Replace", &url("/edit/certificate", &fields), &visit.denial(Route::ReplaceCertificate)))
-                (review_button("Remove", &url("/review/remove-certificate", &fields[..1]), &visit.denial(Route::RemoveCertificate)))
+                (review_button(
+                    "Remove",
+                    &url("/review/remove-certificate", &fields[..1]),
+                    &visit.denial(Route::RemoveCertificate),
+                ))
             } }
         }
     }
@@ -80,7 +96,8 @@ pub fn upload(visit: &Visit) -> Result<Page, Problem> {
             label for=(field) { (label) }
             .control {
                 input type="file" data-into=(field) aria-label={ "File for: " (label) };
-                textarea id=(field) name=(field) rows="5" spellcheck="false" autocomplete="off" placeholder="Choose a file, or paste its PEM text" {}
+                textarea id=(field) name=(field) rows="5" spellcheck="false" autocomplete="off"
+                    placeholder="Choose a file, or paste its PEM text" {}
                 p.help { (help) }
             }
         }
@@ -104,9 +121,19 @@ pub fn upload(visit: &Visit) -> Result<Page, Problem> {
                         option value="ca" selected[visit.text("type") == "ca"] { "Trusted CA" }
                     } }
                 }
-                .field { (file("chain", "Certificates", "A server's certificate, followed by its intermediate certificates; or CA certificates.")) }
+                .field {
+                    (file(
+                        "chain",
+                        "Certificates",
+                        "A server's certificate, followed by its intermediate certificates; or CA certificates.",
+                    ))
+                }
                 .field data-only=r#"[["type",["uploaded"]]]"# {
-                    (file("key", "Private key", "Without a passphrase. It is not needed if it is in the certificates' file."))
+                    (file(
+                        "key",
+                        "Private key",
+                        "Without a passphrase. It is not needed if it is in the certificates' file.",
+                    ))
                 }
             }
             footer { a.button href="/certificates" { "Cancel" } button.primary { "Review" } }

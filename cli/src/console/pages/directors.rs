@@ -56,7 +56,11 @@ pub fn page(visit: &Visit) -> Result<Page, Problem> {
     };
     let body = html! {
         (cards(visit, cluster))
-        (card("Membership", html! {}, table(&["Director", "Address", "Routes", "LIPs~", ">Revision", ">Votes~", ">Drops/s~"], members)))
+        (card(
+            "Membership",
+            html! {},
+            table(&["Director", "Address", "Routes", "LIPs~", ">Revision", ">Votes~", ">Drops/s~"], members),
+        ))
         (card("Proxies", html! {}, proxies))
         @if let Some(lan) = lan {
             (card("Addresses on the LAN", html! {}, table(&["Address", "Kind", "State", "Holder"], html! {
@@ -64,12 +68,18 @@ pub fn page(visit: &Visit) -> Result<Page, Problem> {
                     tr {
                         th scope="row" { (entry.address) }
                         td { (entry.kind.label().to_uppercase()) }
-                        td { (badge((if entry.holder.is_some() { Tone::Good } else { Tone::Bad }, entry.state.label()))) }
+                        td {
+                            (badge((if entry.holder.is_some() { Tone::Good } else { Tone::Bad }, entry.state.label())))
+                        }
                         td { (entry.holder.as_deref().unwrap_or("-")) }
                     }
                 }
                 @if lan.addresses.len() > MAX_ADDRESSES {
-                    tr { td.muted colspan="4" { code { "holdfast status" } " lists all " (lan.addresses.len()) " addresses." } }
+                    tr {
+                        td.muted colspan="4" {
+                            code { "holdfast status" } " lists all " (lan.addresses.len()) " addresses."
+                        }
+                    }
                 }
             })))
         }
@@ -81,7 +91,9 @@ pub fn page(visit: &Visit) -> Result<Page, Problem> {
 
 pub fn cards(visit: &Visit, cluster: &ClusterStatus) -> Markup {
     html! {
-        #directors { @for (index, node) in cluster.nodes.iter().enumerate() { (director(visit, cluster, node, index)) } }
+        #directors {
+            @for (index, node) in cluster.nodes.iter().enumerate() { (director(visit, cluster, node, index)) }
+        }
     }
 }
 
@@ -107,19 +119,28 @@ fn director(visit: &Visit, cluster: &ClusterStatus, node: &NodeStatus, index: us
                 h2.swatch.(colour(index)) { (node.name) }
                 (badge(state))
                 @if cluster.leader.as_ref() == Some(&node.name) && node.up { span.muted { "leader" } }
-                .actions { @if node.up { (review_button(label, &url(action, &[("name", &node.name)]), &visit.denial(route))) } }
+                .actions {
+                    @if node.up { (review_button(label, &url(action, &[("name", &node.name)]), &visit.denial(route))) }
+                }
             }
             dl {
-                div { dt { "Sessions" } dd.sessions { (number_text(numbers[SESSIONS].or(node.sessions.map(|n| n as f64)))) } }
+                div {
+                    dt { "Sessions" }
+                    dd.sessions { (number_text(numbers[SESSIONS].or(node.sessions.map(|n| n as f64)))) }
+                }
                 div { dt { "New/s" } dd { (number_text(numbers[OPENED])) } }
                 div { dt { "Bit/s" } dd { (number_text(throughput)) } }
             }
             @for proxy in cluster.proxies.iter().filter(|proxy| proxy.director.as_ref() == Some(&node.name)) {
                 p.note { span.dot.(proxy_tone(proxy).class()) {} "Proxy " (proxy.state.to_string()) }
             }
-            @if let Some(drain) = view.drains.get(&node.name).filter(|_| node.state == MemberState::Draining) { (progress(drain)) }
+            @if let Some(drain) = view.drains.get(&node.name).filter(|_| node.state == MemberState::Draining) {
+                (progress(drain))
+            }
             @if let Some(handover) = view.handovers.get(&node.name) { p.note.handover { (handover_text(handover)) } }
-            @if node.up && node.state == MemberState::Drained { p.note { (switch_off_advice(cluster, &node.name)) "." } }
+            @if node.up && node.state == MemberState::Drained {
+                p.note { (switch_off_advice(cluster, &node.name)) "." }
+            }
         }
     }
 }
@@ -163,12 +184,23 @@ fn proxy_row(visit: &Visit, proxy: &ProxyStatus) -> Markup {
     html! {
         tr id={ "proxy-" (proxy.name) } {
             th scope="row" { (proxy.name) }
-            td { (badge((proxy_tone(proxy), proxy.state.to_string()))) @for problem in &proxy.problems { p.reason { (problem) } } }
+            td {
+                (badge((proxy_tone(proxy), proxy.state.to_string())))
+                @for problem in &proxy.problems {
+                    p.reason { (problem) }
+                }
+            }
             td.wide { @if let Some(address) = proxy.address { (address) } }
             td.wide { (proxy.director.as_deref().unwrap_or("-")) }
             td.wide { (proxy.version.as_deref().unwrap_or("-")) }
             td.number data-label="Connections" { (number_text(proxy.connections.map(|n| n as f64))) }
-            td { .actions { @if proxy.address.is_some() { (review_button(label, &url(action, &[("name", &proxy.name)]), &visit.denial(route))) } } }
+            td {
+                .actions {
+                    @if proxy.address.is_some() {
+                        (review_button(label, &url(action, &[("name", &proxy.name)]), &visit.denial(route)))
+                    }
+                }
+            }
         }
     }
 }

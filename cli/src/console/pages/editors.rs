@@ -47,7 +47,9 @@ pub async fn page(visit: &Visit, kind: &str) -> Result<Page, Problem> {
             let backend = existing(&group.backends, kind, name)?;
             let overrides =
                 Fieldset::overrides(&group.health, backend.map(|backend| &backend.health));
-            let fields = html! { (own::<BackendSpec>(backend)) (overrides.render("Overrides of the group's health check")) };
+            let fields = html! {
+                (own::<BackendSpec>(backend)) (overrides.render("Overrides of the group's health check"))
+            };
             ("/groups", child("/groups", &group.name), fields)
         }
         "source" => {

@@ -16,7 +16,12 @@ pub async fn page(visit: &Visit) -> Result<Page, Problem> {
     visit.require(Route::Explain)?;
     let result = match (visit.text("url"), visit.text("client")) {
         ("", "") => Ok(html! {
-            .card { (empty("Enter a client or a URL", "A client shows its connections and their backends. A URL shows the rule that a request would match.")) }
+            .card {
+                (empty(
+                    "Enter a client or a URL",
+                    "A client shows its connections and their backends. A URL shows its rule and its backend.",
+                ))
+            }
         }),
         ("", _) => connection(visit).await,
         (url, _) => http_request(visit, url).await,
@@ -52,7 +57,10 @@ async fn connection(visit: &Visit) -> Result<Markup, Problem> {
         @for missing in &explanation.missing {
             (notice(Tone::Warn, &format!("the report of {} is incomplete: {}", missing.name, missing.cause)))
         }
-        (card("Result", html! { span.muted { (flow.protocol.word()) " " (flow.client.to_string()) " → " (flow.vip.to_string()) } }, html! {
+        (card("Result", html! {
+            span.muted { (flow.protocol.word()) " " (flow.client.to_string()) " → " (flow.vip.to_string()) }
+        }
+        , html! {
             .text { @for paragraph in verdict::paragraphs(&explanation, vip) { p { (prose(&paragraph)) } } }
         }))
         (card("Details", html! {}, html! {

@@ -106,7 +106,11 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
     let body = html! {
         (backends::section(visit, spec, Scope::Group(group))?)
         #reports {
-            (card("Health check", html! {}, settings(&group.health, &["type", "path", "interval", "timeout", "rise", "fall"])))
+            (card(
+                "Health check",
+                html! {},
+                settings(&group.health, &["type", "path", "interval", "timeout", "rise", "fall"]),
+            ))
             (card("Settings", html! {}, settings(group, &["kind", "slow-start", "failback-delay", "single-active"])))
         }
         (sources(visit, group).await)
@@ -150,7 +154,9 @@ async fn sources(visit: &Visit, group: &GroupSpec) -> Markup {
                 th scope="row" { (source.name) }
                 td {
                     (badge((match state { "ok" => Tone::Good, "failing" => Tone::Bad, _ => Tone::Idle }, state)))
-                    @for reason in status.iter().flat_map(|s| s.error.iter().chain(&s.left_out_reasons)) { p.reason { (reason) } }
+                    @for reason in status.iter().flat_map(|s| s.error.iter().chain(&s.left_out_reasons)) {
+                        p.reason { (reason) }
+                    }
                 }
                 td { span.tag { (source.kind.word()) } (status.map_or("", |status| status.target.as_str())) }
                 td.number data-label="Backends" { (status.map_or(0, |status| status.backends)) }

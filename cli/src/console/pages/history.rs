@@ -31,7 +31,15 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
                 td.wide { (notes_text(info)) }
                 td.wide { (author.map(user_text).unwrap_or_default()) }
                 td.wide { (author.and_then(|author| time_text(author.time_s)).unwrap_or_default()) }
-                td { .actions { @if index == 0 { (badge((Tone::Good, "current"))) } @else { (rollback_button(visit, "Roll back to this", info.revision)) } } }
+                td {
+                    .actions {
+                        @if index == 0 {
+                            (badge((Tone::Good, "current")))
+                        } @else {
+                            (rollback_button(visit, "Roll back to this", info.revision))
+                        }
+                    }
+                }
             }
         }
     };

@@ -32,7 +32,9 @@ fn state(status: Option<&ListenerStatus>) -> (Tone, &'static str) {
 /// Links to the first few of some items.
 pub fn links(path: &str, names: &[&str]) -> Markup {
     html! {
-        @for (index, name) in names.iter().take(MAX_GROUPS).enumerate() { @if index > 0 { ", " } a href=(child(path, name)) { (name) } }
+        @for (index, name) in names.iter().take(MAX_GROUPS).enumerate() {
+            @if index > 0 { ", " } a href=(child(path, name)) { (name) }
+        }
         @if names.len() > MAX_GROUPS { " and " (names.len() - MAX_GROUPS) " more" }
         @if names.is_empty() { span.muted { "none" } }
     }
@@ -64,7 +66,12 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
         @for Row { item: (listener, status), numbers, .. } in &listing.rows {
             tr id={ "listener-" (listener.name) } {
                 th scope="row" { a href=(child("/listeners", &listener.name)) { (listener.name) } }
-                td { (badge(state(*status))) @if let Some(problem) = status.and_then(|s| s.problem.as_ref()) { p.reason { (problem) } } }
+                td {
+                    (badge(state(*status)))
+                    @if let Some(problem) = status.and_then(|s| s.problem.as_ref()) {
+                        p.reason { (problem) }
+                    }
+                }
                 td { span.tag { (listener.protocol.word()) } (listener.front()) }
                 td.wide { (links("/groups", &listener.groups())) }
                 (number_cells(numbers))
@@ -74,7 +81,10 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
     let body = html! {
         section #list .card {
             @if listing.total == 0 {
-                (empty("No listeners yet", "A listener accepts connections on a VIP, and sends them to a group of backends."))
+                (empty(
+                    "No listeners yet",
+                    "A listener accepts connections on a VIP, and sends them to a group of backends.",
+                ))
             } @else {
                 header { (listing.search()) }
                 (listing.table(&["Listener", "State", "Address", "Groups~"], &[], rows))
@@ -108,12 +118,20 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
         (graph::traffic(&visit.view, None, &numbers))
         @if !groups.is_empty() { (backends::section(visit, &config.spec, backends::Scope::Groups(&groups))?) }
         @if listener.protocol.is_proxied() { (rules(visit, listener)) }
-        (card("Settings", html! {}, settings(listener, &["protocol", "mode", "scheduler", "idle-timeout", "replicate-after"])))
+        (card(
+            "Settings",
+            html! {},
+            settings(listener, &["protocol", "mode", "scheduler", "idle-timeout", "replicate-after"]),
+        ))
     };
     let actions = html! {
         (link_button("Sessions", &url("/sessions", &[("vip", &vip_filter(listener))]), &visit.denial(Route::Sessions)))
         (link_button("Edit", &url("/edit/listener", &[("name", name)]), &visit.denial(Route::PutListener)))
-        (review_button("Remove", &url("/review/remove-listener", &[("name", name)]), &visit.denial(Route::RemoveListener)))
+        (review_button(
+            "Remove",
+            &url("/review/remove-listener", &[("name", name)]),
+            &visit.denial(Route::RemoveListener),
+        ))
     };
     let summary = html! {
         (badge(state(status))) span.tag { (listener.protocol.word()) } (listener.front())

@@ -30,7 +30,8 @@ pub async fn page(visit: &Visit) -> Result<Page, Problem> {
         }
     };
     let summary = html! {
-        (count(cluster.nodes.len(), "director")) ", " (count(cluster.listeners.as_ref().map_or(0, Vec::len), "listener"))
+        (count(cluster.nodes.len(), "director")) ", "
+            (count(cluster.listeners.as_ref().map_or(0, Vec::len), "listener"))
         " and " (count(cluster.backends.len(), "backend"))
     };
     Ok(Page::new("/", "Overview", Refresh::Live, body).summary(summary))
@@ -56,7 +57,11 @@ fn totals(view: &View, cluster: &ClusterStatus) -> Markup {
     ];
     html! {
         #totals .card {
-            @for (label, number, unit) in [("Sessions", numbers[SESSIONS], ""), ("New connections", numbers[OPENED], "per second"), ("Throughput", throughput, "bit/s")] {
+            @for (label, number, unit) in [
+                ("Sessions", numbers[SESSIONS], ""),
+                ("New connections", numbers[OPENED], "per second"),
+                ("Throughput", throughput, "bit/s"),
+            ] {
                 div { span { (label) } b { (number_text(number)) " " small { (unit) } } }
             }
             @for (label, path, good, all) in shares {
@@ -109,7 +114,9 @@ fn problems(view: &View, cluster: &ClusterStatus) -> Markup {
                     (badge((*tone, if *tone == Tone::Bad { "problem" } else { "warning" })))
                     div {
                         p { (prose(&sentence(outage.map_or(text, |outage| &outage.message)))) }
-                        @if let Some(remedy) = outage.map(|outage| outage.remedy.clone()).or_else(|| remedy(cluster, text)) {
+                        @if let Some(remedy) = outage.map(|outage| outage.remedy.clone())
+                            .or_else(|| remedy(cluster, text))
+                        {
                             p.muted { "Remedy: " (prose(&remedy)) }
                         }
                     }
@@ -124,10 +131,15 @@ fn problems(view: &View, cluster: &ClusterStatus) -> Markup {
 
 fn events(view: &View) -> Markup {
     html! {
-        @if view.events.is_empty() { (empty("No events yet", "Changes of state appear here while the console is open.")) }
+        @if view.events.is_empty() {
+            (empty("No events yet", "Changes of state appear here while the console is open."))
+        }
         ul.entries {
             @for event in &view.events {
-                li { span.dot.(event.tone.class()) {} p { (event.text) } span.age { (span(event.at.elapsed().as_secs())) " ago" } }
+                li {
+                    span.dot.(event.tone.class()) {} p { (event.text) }
+                    span.age { (span(event.at.elapsed().as_secs())) " ago" }
+                }
             }
         }
     }

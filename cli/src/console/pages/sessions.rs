@@ -54,15 +54,23 @@ fn results(list: &SessionList) -> Markup {
     ];
     html! {
         @if !list.missing.is_empty() {
-            (notice(Tone::Warn, &format!("sessions may be missing, because {} did not respond", list.missing.join(", "))))
+            (notice(
+                Tone::Warn,
+                &format!("sessions may be missing, because {} did not respond", list.missing.join(", ")),
+            ))
         }
         section #list .card {
             @if list.sessions.is_empty() {
-                (empty("No sessions", "No director has a session that matches. Explain also shows connections that have ended."))
+                (empty(
+                    "No sessions",
+                    "No director has a session that matches. Explain also shows connections that have ended.",
+                ))
             } @else {
                 (table(&headings, html! { @for session in &list.sessions { (row(session)) } }))
                 footer.pager.muted {
-                    (count(list.sessions.len(), "session")) @if list.truncated { " of many; narrow the filter to see the others" }
+                    (count(list.sessions.len(), "session")) @if list.truncated {
+                        " of many; narrow the filter to see the others"
+                    }
                 }
             }
         }
@@ -84,7 +92,13 @@ fn row(session: &SessionEntry) -> Markup {
             td.wide { (if session.replicated { "yes" } else { "no" }) }
             td.number.wide { (span(u64::from(record.created_age_ms / 1_000))) }
             td.number.wide { (span(u64::from(record.idle_ms() / 1_000))) }
-            td { .actions { a.button href=(url("/explain", &[("client", &client), ("vip", &vip), ("protocol", &protocol)])) { "Explain" } } }
+            td {
+                .actions {
+                    a.button href=(url("/explain", &[("client", &client), ("vip", &vip), ("protocol", &protocol)])) {
+                        "Explain"
+                    }
+                }
+            }
         }
     }
 }

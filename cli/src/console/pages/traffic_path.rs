@@ -126,15 +126,26 @@ pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Mar
     tones.values_mut().for_each(|tones| tones.sort());
     let serving = cluster.proxies.iter().filter(|proxy| proxy.state.receives_connections()).count();
     let drawing = html! {
-        .scroll { svg.path viewBox={ "0 0 " (WIDTH) " " (TOP + ROW * rows as f64) } role="group" aria-label="Traffic path" {
-            @for ((x, _), title) in [(LISTENERS, "Listeners and VIPs"), (DIRECTORS, "Directors"), (GROUPS, "Groups and backends")] {
+        @let height = TOP + ROW * rows as f64;
+        .scroll { svg.path viewBox={ "0 0 " (WIDTH) " " (height) } role="group" aria-label="Traffic path" {
+            @for ((x, _), title) in [
+                (LISTENERS, "Listeners and VIPs"),
+                (DIRECTORS, "Directors"),
+                (GROUPS, "Groups and backends"),
+            ] {
                 text.heading x=(x) y="14" { (title) }
             }
             g { @for line in &lines { (curve(line, busiest)) } }
             @for (row, listener) in listeners.iter().enumerate() {
                 @let tone = if failing.contains(listener.name.as_str()) { Tone::Bad } else { Tone::Good };
                 @let detail = format!("{} {}", listener.protocol, listener.front());
-                (labelled_box(place(LISTENERS, row, listeners.len()), &child("/listeners", &listener.name), tone, &listener.name, &detail))
+                (labelled_box(
+                    place(LISTENERS, row, listeners.len()),
+                    &child("/listeners", &listener.name),
+                    tone,
+                    &listener.name,
+                    &detail,
+                ))
             }
             @for (index, node) in cluster.nodes.iter().enumerate() {
                 @let (tone, state) = director_state(node);
@@ -142,13 +153,23 @@ pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Mar
             }
             @if has_proxies {
                 @let detail = format!("{serving} of {} serving", cluster.proxies.len());
-                (labelled_box(proxies, "/directors", if serving == 0 { Tone::Bad } else { Tone::Good }, "Proxies", &detail))
+                (labelled_box(
+                    proxies,
+                    "/directors",
+                    if serving == 0 { Tone::Bad } else { Tone::Good },
+                    "Proxies",
+                    &detail,
+                ))
             }
-            @for (row, name) in groups.iter().enumerate() { (group(place(GROUPS, row, groups.len()), name, &tones[name])) }
+            @for (row, name) in groups.iter().enumerate() {
+                (group(place(GROUPS, row, groups.len()), name, &tones[name]))
+            }
         } }
     };
     let selection = html! {
-        @if spec.listeners.len() > MAX_ROWS { a href="/listeners?sort=sessions" { (MAX_ROWS) " of " (count(spec.listeners.len(), "listener")) } }
+        @if spec.listeners.len() > MAX_ROWS {
+            a href="/listeners?sort=sessions" { (MAX_ROWS) " of " (count(spec.listeners.len(), "listener")) }
+        }
     };
     card("Traffic path", selection, drawing)
 }
@@ -158,7 +179,8 @@ fn curve(line: &Line, busiest: u64) -> Markup {
     let (x1, middle) = (left + width, (left + width + x2) / 2.0);
     let thickness = format!("{:.1}", 1.0 + 7.0 * line.sessions as f64 / busiest as f64);
     html! {
-        path.line.(line.class).unused[line.sessions == 0] stroke-width=(thickness) d=(format!("M{x1} {y1}C{middle} {y1} {middle} {y2} {x2} {y2}")) {
+        path.line.(line.class).unused[line.sessions == 0] stroke-width=(thickness)
+            d=(format!("M{x1} {y1}C{middle} {y1} {middle} {y2} {x2} {y2}")) {
             title { (count(line.sessions as usize, "session")) }
         }
     }
@@ -171,7 +193,13 @@ fn group(place: Place, name: &str, backends: &[Tone]) -> Markup {
     let detail = format!("{healthy} of {} serving", backends.len());
     let (shown, per_row) = (backends.len().min(MAX_DOTS), MAX_DOTS / 2);
     html! {
-        (labelled_box(place, &child("/groups", name), if healthy > 0 { tone.max(Tone::Warn) } else { tone }, name, &detail))
+        (labelled_box(
+            place,
+            &child("/groups", name),
+            if healthy > 0 { tone.max(Tone::Warn) } else { tone },
+            name,
+            &detail,
+        ))
         g {
             @for (index, tone) in backends.iter().take(MAX_DOTS).enumerate() {
                 @let x = left + width - 4.0 - 11.0 * (shown.min(per_row) - index % per_row) as f64;
