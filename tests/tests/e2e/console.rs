@@ -69,6 +69,7 @@ fn change_weights(console: &mut Console) -> Result<()> {
     console.fill("weight.b2", "70")?;
     console.wait_for(".unsaved", "2 changed weights")?;
     console.press_enter()?;
+    console.wait_for("dialog[open]", "Change weights")?;
     console.fill("message", MARKUP)?;
     console.apply(&[
         "weight: 100 -> 30",
@@ -135,19 +136,22 @@ fn operator_changes_cluster_while_connections_continue() -> Result<()> {
     console.wait_for("#result", "app/b")?;
     ensure_markup_is_text(&mut console)?;
 
+    // The director that the console uses is killed, so that the console must also fail over.
+    let used = console.with("#status span:not(.wide) > b", "element.textContent")?;
+    let mut names = ["d1", "d2", "d3"];
+    names.sort_by_key(|name| used != *name);
+    let [victim, drained, survivor] = names;
     lab.wait_until_settled(&cluster.live()[0], TIMEOUT)?;
-    console.click("#director-d2 [data-review]")?;
-    console.apply(&["holdfast node drain d2"])?;
-    console.wait_for("#director-d2 .badge", "drained")?;
+    console.click(&format!("#director-{drained} [data-review]"))?;
+    console.apply(&[&format!("holdfast node drain {drained}")])?;
+    console.wait_for(&format!("#director-{drained} .badge"), "drained")?;
 
-    // The console is connected to the first director, so it must also fail over.
     cluster.wait_until_replicated("app")?;
-    console.wait_for("#status", "Connected to d")?;
-    cluster.kill("d1")?;
-    let killed = Instant::now();
-    console.wait_for("#director-d1 .badge", "down")?;
+    cluster.kill(victim)?;
+    let (killed, card) = (Instant::now(), format!("#director-{victim}"));
+    console.wait_for(&format!("{card} .badge"), "down")?;
     let noticed = killed.elapsed();
-    console.wait_for("#director-d1", "Takeover: d3 +")?;
+    console.wait_for(&card, &format!("{survivor} +"))?;
     println!(
         "the death was visible after {noticed:?}, and the takeover after {:?}",
         killed.elapsed()
@@ -169,9 +173,9 @@ fn operator_changes_cluster_while_connections_continue() -> Result<()> {
         })?;
         exchange.finish()?;
     }
-    lab_command(&lab, &["start", "d1"])?;
+    lab_command(&lab, &["start", victim])?;
     console.follow("/directors", "Directors")?;
-    console.wait_for("#director-d1 .badge", "active")?;
+    console.wait_for(&format!("{card} .badge"), "active")?;
     console.ensure_no_faults()?;
     drop(console);
     lab.down()
