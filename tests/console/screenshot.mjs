@@ -20,13 +20,13 @@ let browser;
 try {
   lab("up", "--console", "--bin-dir", programs, "--owner", String(process.pid));
   browser = await startBrowser(folder);
-  await browser.call("Emulation.setDeviceMetricsOverride", { width: 1360, height: 900, deviceScaleFactor: 1.5, mobile: false });
+  await browser.call("Emulation.setDeviceMetricsOverride", { width: 1360, height: 912, deviceScaleFactor: 1.5, mobile: false });
   await browser.call("Page.navigate", { url: lab("console").trim() });
   await browser.waitFor("document.querySelector('#state .good') !== null");
   await sleep(BEFORE_MS);
   lab("kill", "d3");
   await sleep(AFTER_MS);
-  await browser.waitFor("document.body.innerText.includes('Takeover')");
+  await browser.waitFor("document.body.innerText.includes('Since then')");
   await browser.screenshot(file);
 } finally {
   await browser?.close();

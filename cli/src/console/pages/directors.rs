@@ -161,7 +161,7 @@ fn handover_text(handover: &Handover) -> String {
     if gains.is_empty() || handover.had == 0 {
         had
     } else {
-        format!("{had} Takeover: {}.", gains.join(", "))
+        format!("{had} Since then: {}.", gains.join(", "))
     }
 }
 
