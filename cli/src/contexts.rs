@@ -36,8 +36,10 @@ pub fn select(socket: Option<PathBuf>, context: Option<String>) -> Result<Client
         let token = parse_token(&text.to_string_lossy()).map_err(|f| f.with_context(origin))?;
         return Client::remote(origin.to_owned(), &token);
     }
-    let named = context.or_else(|| Some(variable("HOLDFAST_CONTEXT")?.to_string_lossy().into_owned()));
-    let selected = || Contexts::open().ok().filter(|_| variable("HOLDFAST_SOCKET").is_none())?.selected();
+    let named =
+        context.or_else(|| Some(variable("HOLDFAST_CONTEXT")?.to_string_lossy().into_owned()));
+    let selected =
+        || Contexts::open().ok().filter(|_| variable("HOLDFAST_SOCKET").is_none())?.selected();
     match named.or_else(selected) {
         Some(name) => Client::remote(format!("context {name}"), &Contexts::open()?.read(&name)?),
         None => Ok(local(None)),
@@ -66,9 +68,10 @@ impl Contexts {
     /// Locates the folder, which need not exist.
     pub fn open() -> Result<Contexts, Failure> {
         let home = || Some(Path::new(&variable("HOME")?).join(".config"));
-        let base = variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home).ok_or_else(|| {
-            Failure::error("there is no folder for contexts", "set $HOME or $XDG_CONFIG_HOME")
-        })?;
+        let base =
+            variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home).ok_or_else(|| {
+                Failure::error("there is no folder for contexts", "set $HOME or $XDG_CONFIG_HOME")
+            })?;
         Ok(Contexts { folder: base.join("holdfast/contexts") })
     }
 

@@ -159,7 +159,9 @@ impl Lab {
     /// The addresses at which the directors serve the admin API over TLS. Labs of older releases have none.
     pub fn admin_addresses(&self) -> Result<Vec<std::net::SocketAddr>> {
         let address = |director: &Director| {
-            let file = std::fs::read_to_string(Path::new(&director.admin_socket).with_file_name("node.toml"))?;
+            let file = std::fs::read_to_string(
+                Path::new(&director.admin_socket).with_file_name("node.toml"),
+            )?;
             let value = file.lines().find_map(|line| line.strip_prefix("admin-address = "));
             Ok(value.context("the director has no admin-address")?.trim_matches('"').parse()?)
         };

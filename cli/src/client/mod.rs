@@ -120,12 +120,16 @@ impl Client {
             *request.headers_mut() = self.headers.clone();
             let stream = directors.connect_to(index).await?;
             let response = exchange(stream, &directors.addresses[index], request).await;
-            match response.map_err(|f| f.message().to_owned())?.headers().contains_key(STALE_HEADER) {
-                true => Err("no contact with a leader; it gives every token the role viewer".to_owned()),
+            match response.map_err(|f| f.message().to_owned())?.headers().contains_key(STALE_HEADER)
+            {
+                true => {
+                    Err("no contact with a leader; it gives every token the role viewer".to_owned())
+                }
                 false => Ok(()),
             }
         };
-        let errors = join_all((0..directors.addresses.len()).map(check)).await.into_iter().map(Result::err);
+        let errors =
+            join_all((0..directors.addresses.len()).map(check)).await.into_iter().map(Result::err);
         directors.addresses.iter().cloned().zip(errors).collect()
     }
 
@@ -209,10 +213,14 @@ impl Client {
         Ok(response.into_body())
     }
 
-    async fn route(&self, request: Request<Full<Bytes>>) -> Result<hyper::Response<Bytes>, Failure> {
+    async fn route(
+        &self,
+        request: Request<Full<Bytes>>,
+    ) -> Result<hyper::Response<Bytes>, Failure> {
         match &self.target {
             Target::Socket(path) => {
-                let stream = UnixStream::connect(path).await.map_err(|e| connect_failure(path, &e))?;
+                let stream =
+                    UnixStream::connect(path).await.map_err(|e| connect_failure(path, &e))?;
                 exchange(stream, &path.display().to_string(), request).await
             }
             Target::Remote(directors) => fail_over(directors, request).await,
@@ -257,8 +265,9 @@ async fn exchange(
             "holdfastd may have exited, and the request may have taken effect; check with `holdfast status`",
         )
     };
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(connection_lost)?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(connection_lost)?;
     tokio::spawn(connection);
     let (head, body) = sender.send_request(request).await.map_err(connection_lost)?.into_parts();
     let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|e| {

@@ -51,14 +51,16 @@ fn verify(
     let ca = chain.iter().find(|ca| fingerprint(ca) == authority);
     let mut roots = RootCertStore::empty();
     roots.add(ca.ok_or(CertificateError::UnknownIssuer)?.clone())?;
-    let (leaf, algorithms) = (ParsedCertificate::try_from(leaf)?, holdfast_common::tls::algorithms());
+    let (leaf, algorithms) =
+        (ParsedCertificate::try_from(leaf)?, holdfast_common::tls::algorithms());
     verify_server_cert_signed_by_trust_anchor(&leaf, &roots, &[], now, algorithms.all)
 }
 
 fn describe(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            "it is not a director of the token's cluster, or the cluster's CA was replaced".to_owned()
+            "it is not a director of the token's cluster, or the cluster's CA was replaced"
+                .to_owned()
         }
         Some(error @ rustls::Error::InvalidMessage(_)) => format!("it does not use TLS ({error})"),
         _ => error.to_string(),
@@ -79,19 +81,23 @@ impl Directors {
         let verifier = holdfast_common::tls::server_verifier(move |leaf, chain, now| {
             verify(authority, leaf, chain, now)
         });
-        let mut config = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|e| Failure::error(format!("cannot configure TLS: {e}"), ""))?
-            .dangerous()
-            .with_custom_certificate_verifier(verifier)
-            .with_no_client_auth();
+        let mut config =
+            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+                .with_protocol_versions(&[&rustls::version::TLS13])
+                .map_err(|e| Failure::error(format!("cannot configure TLS: {e}"), ""))?
+                .dangerous()
+                .with_custom_certificate_verifier(verifier)
+                .with_no_client_auth();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let (addresses, connector) = (token.addresses.clone(), Arc::new(config).into());
         Ok(Directors { name, addresses, authority, connector, preferred: AtomicUsize::new(0) })
     }
 
     /// Connects to one director.
-    pub fn connect_to(&self, index: usize) -> impl Future<Output = Result<TlsStream<TcpStream>, String>> + use<> {
+    pub fn connect_to(
+        &self,
+        index: usize,
+    ) -> impl Future<Output = Result<TlsStream<TcpStream>, String>> + use<> {
         let (address, connector) = (self.addresses[index].clone(), self.connector.clone());
         let connect = async move {
             let stream = TcpStream::connect(&address).await?;
@@ -103,7 +109,9 @@ impl Directors {
             // A director's endpoint for proxies has a valid certificate too, but selects no protocol.
             match stream.get_ref().1.alpn_protocol() {
                 Some(_) => Ok(stream),
-                None => Err(io::Error::other("it is a director's `peer-address`, and not its `admin-address`")),
+                None => Err(io::Error::other(
+                    "it is a director's `peer-address`, and not its `admin-address`",
+                )),
             }
         };
         async {
@@ -116,7 +124,10 @@ impl Directors {
 
     /// Connects to the first director that completes a handshake, and returns its index. A daemon that hangs completes
     /// none. The directors in `except` are not tried.
-    pub async fn connect(&self, except: &[usize]) -> Result<(usize, TlsStream<TcpStream>), Failure> {
+    pub async fn connect(
+        &self,
+        except: &[usize],
+    ) -> Result<(usize, TlsStream<TcpStream>), Failure> {
         let (count, first) = (self.addresses.len(), self.preferred.load(Ordering::Relaxed));
         let mut waiting = (first..first + count).map(|n| n % count).filter(|n| !except.contains(n));
         let (mut attempts, mut causes) = (JoinSet::new(), Vec::new());

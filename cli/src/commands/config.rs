@@ -4,11 +4,11 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use holdfast_schema::admin::Identity;
-use holdfast_schema::redact::REDACTED;
 use holdfast_schema::config::{
     ConfigError, ConfigErrors, FileKind, TextError, check_cluster, decode, kind_of, limits,
     parse_node,
 };
+use holdfast_schema::redact::REDACTED;
 use serde_json::{Value, json};
 
 use super::{Context, history};
@@ -26,7 +26,9 @@ pub async fn run(context: &Context, command: ConfigCommand) -> Result<(), Failur
         let role = context.client.get_parsed::<Identity>("/v1/identity").await?.role;
         expects_secrets = role.reads_secrets();
         if !expects_secrets && !context.output.is_json() {
-            context.output.note(&format!("note: the role {role} receives {REDACTED} in place of secrets"));
+            context
+                .output
+                .note(&format!("note: the role {role} receives {REDACTED} in place of secrets"));
         }
     }
     match command {

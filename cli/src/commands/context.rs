@@ -68,7 +68,8 @@ pub async fn run(context: &Context, command: ContextCommand) -> Result<(), Failu
         ContextCommand::Add { name, addresses } => add(&name, addresses).await?,
         ContextCommand::Use { name, .. } => {
             Contexts::open()?.select(name.as_deref())?;
-            let target = name.map_or("the admin socket".to_owned(), |name| format!("context {name}"));
+            let target =
+                name.map_or("the admin socket".to_owned(), |name| format!("context {name}"));
             format!("commands now use {target}")
         }
         ContextCommand::Remove { name } => {
@@ -91,7 +92,10 @@ async fn read_token() -> Result<AccessToken, Failure> {
 
 async fn add(name: &str, addresses: Vec<String>) -> Result<String, Failure> {
     if addresses.len() > MAX_ADDRESSES {
-        return Err(Failure::usage(format!("a context holds at most {MAX_ADDRESSES} addresses"), ""));
+        return Err(Failure::usage(
+            format!("a context holds at most {MAX_ADDRESSES} addresses"),
+            "",
+        ));
     }
     let (contexts, mut token) = (Contexts::open()?, read_token().await?);
     if !addresses.is_empty() {
@@ -107,7 +111,9 @@ async fn add(name: &str, addresses: Vec<String>) -> Result<String, Failure> {
     }
     let usage = match contexts.selected().as_deref() == Some(name) {
         true => "commands use it by default".to_owned(),
-        false => format!("use it with `--context {name}`, or select it with `holdfast context use {name}`"),
+        false => format!(
+            "use it with `--context {name}`, or select it with `holdfast context use {name}`"
+        ),
     };
     Ok(format!("{verb} context {name}, with the role {}; {usage}", identity.role))
 }
@@ -124,7 +130,9 @@ fn list(context: &Context) -> Result<(), Failure> {
                 table.row([shown, token, addresses.join(", ")]);
             }
             Err(failure) => {
-                rows.push(json!({ "name": name, "selected": selected, "error": failure.message() }));
+                rows.push(
+                    json!({ "name": name, "selected": selected, "error": failure.message() }),
+                );
                 table.row([shown, String::new(), failure.message().to_owned()]);
             }
         }
@@ -147,7 +155,8 @@ async fn show(context: &Context) -> Result<(), Failure> {
     if !probes.is_empty() {
         text += &format!("\n{}", table.print());
     }
-    let directors = probes.iter().map(|(address, error)| json!({ "address": address, "error": error }));
+    let directors =
+        probes.iter().map(|(address, error)| json!({ "address": address, "error": error }));
     identity.json["directors"] = directors.collect();
     context.output.result(&identity.json, || text)
 }

@@ -52,20 +52,25 @@ pub enum TokenCommand {
 pub struct Lifetime(Option<u64>);
 
 fn role() -> impl TypedValueParser<Value = Role> {
-    PossibleValuesParser::new(Role::ALL.map(Role::name))
-        .try_map(|name| Role::ALL.into_iter().find(|role| role.name() == name).ok_or("no such role"))
+    PossibleValuesParser::new(Role::ALL.map(Role::name)).try_map(|name| {
+        Role::ALL.into_iter().find(|role| role.name() == name).ok_or("no such role")
+    })
 }
 
 /// Other durations end at 49 days, so longer lifetimes are whole days.
 fn lifetime(text: &str) -> Result<Lifetime, String> {
     let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
-    let millis = days.map(|days| u64::from(days) * DAY_S * 1_000).or(parse_millis(text).ok().map(u64::from));
+    let millis =
+        days.map(|days| u64::from(days) * DAY_S * 1_000).or(parse_millis(text).ok().map(u64::from));
     match millis {
         _ if text == "never" => Ok(Lifetime(None)),
         Some(millis) if millis % 1_000 == 0 && (1..=3_650 * DAY_S).contains(&(millis / 1_000)) => {
             Ok(Lifetime(Some(millis / 1_000)))
         }
-        _ => Err("write whole seconds from 1s to 3650d, such as `12h` or `90d`, or `never`".to_owned()),
+        _ => {
+            Err("write whole seconds from 1s to 3650d, such as `12h` or `90d`, or `never`"
+                .to_owned())
+        }
     }
 }
 
@@ -79,13 +84,15 @@ pub async fn run(context: &Context, command: TokenCommand) -> Result<(), Failure
         TokenCommand::List => {
             let list = context.client.get::<TokenList>("/v1/tokens").await?;
             context.output.result(&list.json, || match &list.value.tokens[..] {
-                [] => "there are no tokens; `holdfast token add NAME --role ROLE` creates one".to_owned(),
+                [] => "there are no tokens; `holdfast token add NAME --role ROLE` creates one"
+                    .to_owned(),
                 tokens => table(tokens),
             })
         }
         TokenCommand::Add { name, role, groups, expires, addresses } => {
             let groups = groups.into_iter().collect();
-            add(context, TokenRequest { name, role, groups, expires_in_s: expires.0, addresses }).await
+            add(context, TokenRequest { name, role, groups, expires_in_s: expires.0, addresses })
+                .await
         }
         TokenCommand::Remove { name } => {
             let path = format!("/v1/tokens/{name}");
@@ -142,7 +149,9 @@ mod tests {
 
     #[test]
     fn lifetime_may_exceed_other_durations() {
-        for (text, seconds) in [("365d", Some(365 * DAY_S)), ("1h30m", Some(5_400)), ("never", None)] {
+        for (text, seconds) in
+            [("365d", Some(365 * DAY_S)), ("1h30m", Some(5_400)), ("never", None)]
+        {
             assert_eq!(lifetime(text), Ok(Lifetime(seconds)));
         }
         for bad in ["0", "0d", "3651d", "1500ms", "90", "1y", ""] {

@@ -69,8 +69,12 @@ pub async fn run(context: &Context, options: &Options) -> Result<(), Failure> {
     let Options { config, interface, join, lan, bgp } = options;
     let is_local = config.is_some() || interface.is_some() || join.is_some() || *lan || *bgp;
     if is_local && context.client.socket().is_none() {
-        let message = format!("these options check this machine, but {} is remote", context.client.target());
-        return Err(Failure::usage(message, "omit them, or select this machine with --socket PATH"));
+        let message =
+            format!("these options check this machine, but {} is remote", context.client.target());
+        return Err(Failure::usage(
+            message,
+            "omit them, or select this machine with --socket PATH",
+        ));
     }
     let token = options.join.as_deref().map(token::from_argument).transpose()?;
     let report = match &token {
@@ -143,7 +147,10 @@ async fn examine_with(client: &Client, options: &Options, token: Option<&TokenFi
 /// Checks only the cluster, because this machine is not one of its directors.
 async fn examine_remotely(client: &Client) -> Report {
     let mut report = Report::default();
-    let reason = format!("{} is remote; run `holdfast doctor` on a director to check its machine", client.target());
+    let reason = format!(
+        "{} is remote; run `holdfast doctor` on a director to check its machine",
+        client.target()
+    );
     report.skipped(Check::Interface, reason);
     match client.get_parsed::<Status>("/v1/status").await {
         Ok(status) => {

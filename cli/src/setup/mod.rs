@@ -46,7 +46,10 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
     }
     let root = Root(args.root.clone().unwrap_or_else(|| "/".into()));
     let facts = read::facts().await?;
-    let socket = context.client.socket().unwrap_or(std::path::Path::new(holdfast_schema::config::DEFAULT_ADMIN_SOCKET));
+    let socket = context
+        .client
+        .socket()
+        .unwrap_or(std::path::Path::new(holdfast_schema::config::DEFAULT_ADMIN_SOCKET));
     let mut host = Host::read(&args, &root, socket).await?;
     if args.invite.is_some() && !host.is_member && !args.lan && args.routers.is_empty() {
         let hint = "run `holdfast setup --invite` on a director of the cluster";

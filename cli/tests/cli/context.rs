@@ -48,7 +48,8 @@ fn flags_and_variables_take_precedence_over_the_selected_context() {
         std::fs::set_permissions(folder.join(name), PermissionsExt::from_mode(mode)).unwrap();
     }
     let (socket, none) = (home.path().join("absent.sock").display().to_string(), ("LANG", "C"));
-    let expect = |variable, line: &str, code, text: &str| expect(home.path(), variable, line, code, text);
+    let expect =
+        |variable, line: &str, code, text: &str| expect(home.path(), variable, line, code, text);
 
     expect(none, "context use prod", 0, "commands now use context prod");
     expect(none, "context list", 0, "prod*");
@@ -57,7 +58,12 @@ fn flags_and_variables_take_precedence_over_the_selected_context() {
     expect(("HOLDFAST_CONTEXT", "test"), "status", 3, "of context test");
     expect(("HOLDFAST_TOKEN", &token), "status", 3, "of $HOLDFAST_TOKEN");
     expect(("HOLDFAST_TOKEN", &token), "--context test status", 3, "of context test");
-    expect(("HOLDFAST_TOKEN", &token), &format!("--socket {socket} status"), 3, "there is no socket");
+    expect(
+        ("HOLDFAST_TOKEN", &token),
+        &format!("--socket {socket} status"),
+        3,
+        "there is no socket",
+    );
     expect(none, "--context ../contexts/prod status", 1, "there is no context");
     expect(none, "--context open status", 4, "chmod 600");
     expect(none, "--context test setup", 2, "omit --context");

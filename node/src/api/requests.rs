@@ -46,7 +46,8 @@ impl Requests {
     pub fn permit(&self, token: Option<&str>) -> Result<Permit<'_>, String> {
         let (mut counts, token) = (self.in_progress.lock(), token.map(str::to_owned));
         let same_kind = counts.iter().filter(|(other, _)| other.is_some() == token.is_some());
-        let refusal = if same_kind.map(|(_, count)| count).sum::<usize>() >= MAX_CONCURRENT_REQUESTS {
+        let refusal = if same_kind.map(|(_, count)| count).sum::<usize>() >= MAX_CONCURRENT_REQUESTS
+        {
             format!("{MAX_CONCURRENT_REQUESTS} requests are already in progress")
         } else if token.is_some() && counts.get(&token) == Some(&MAX_REQUESTS_OF_TOKEN) {
             format!("{MAX_REQUESTS_OF_TOKEN} requests with this token are already in progress")

@@ -40,7 +40,9 @@ impl EndpointTls {
         });
         if self.0.is_none() {
             let config = issue(&node.store.authority().ok()?, SystemTime::now())
-                .inspect_err(|error| tracing::error!(%error, "cannot configure TLS for an endpoint"))
+                .inspect_err(
+                    |error| tracing::error!(%error, "cannot configure TLS for an endpoint"),
+                )
                 .ok()?;
             let authority = authority.clone();
             self.0 = Some(Issued { authority, address, at: Instant::now(), config });

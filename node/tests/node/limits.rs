@@ -3,8 +3,8 @@
 use holdfast_director::core::CoreConfig;
 use holdfast_director::steering::MAX_ADDRESSES;
 use holdfast_director::tables::CLASS_PORTS;
-use holdfast_node::api::admin::{MAX_TOKEN_LIFETIME_S, tls};
 use holdfast_node::api::admin::guard::DEADLINE;
+use holdfast_node::api::admin::{MAX_TOKEN_LIFETIME_S, tls};
 use holdfast_node::api::requests::{MAX_CONCURRENT_REQUESTS, MAX_REQUESTS_OF_TOKEN};
 use holdfast_schema::access_token;
 use holdfast_schema::bucket::BUCKETS;
@@ -88,11 +88,15 @@ fn documented_limits_match_the_code() {
         ("requests to the admin API", vec![MAX_CONCURRENT_REQUESTS as u64, DEADLINE.as_secs()]),
         (
             "[remote requests](remote-access.md)",
-            [MAX_CONCURRENT_REQUESTS, MAX_REQUESTS_OF_TOKEN, tls::MAX_CONNECTIONS].map(|n| n as u64).into(),
+            [MAX_CONCURRENT_REQUESTS, MAX_REQUESTS_OF_TOKEN, tls::MAX_CONNECTIONS]
+                .map(|n| n as u64)
+                .into(),
         ),
         (
             "tokens of the admin API",
-            [MAX_ACCESS_TOKENS, MAX_TOKEN_GROUPS, access_token::MAX_ADDRESSES].map(|n| n as u64).into(),
+            [MAX_ACCESS_TOKENS, MAX_TOKEN_GROUPS, access_token::MAX_ADDRESSES]
+                .map(|n| n as u64)
+                .into(),
         ),
         ("[captures](capture.md#limits)", vec![]),
         (

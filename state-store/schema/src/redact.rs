@@ -15,7 +15,8 @@ use crate::config::keys::{
 /// The text that replaces a secret.
 pub const REDACTED: &str = "[redacted]";
 
-static SECTIONS: [&Section; 8] = [&LISTENER, &RULE, &SPLIT, &GROUP, &HEALTH, &STEP, &BACKEND, &DISCOVERY];
+static SECTIONS: [&Section; 8] =
+    [&LISTENER, &RULE, &SPLIT, &GROUP, &HEALTH, &STEP, &BACKEND, &DISCOVERY];
 
 /// The keys of a cluster file whose values are free text, but cannot be secret.
 const PUBLIC_TEXT_KEYS: [&str; 26] = [
@@ -183,7 +184,8 @@ fn settings(json: &mut Value, key: Option<&str>, keys: &HashMap<&str, &str>) {
 mod tests {
     use super::*;
     use crate::config::{
-        self, BackendSpec, ClusterSpec, DiscoverySpec, Fields, GroupSpec, HealthSpec, Keys, ListenerSpec, Settings,
+        self, BackendSpec, ClusterSpec, DiscoverySpec, Fields, GroupSpec, HealthSpec, Keys,
+        ListenerSpec, Settings,
     };
 
     #[test]
@@ -230,7 +232,11 @@ mod tests {
             };
             Some((key.name.to_owned(), value))
         };
-        section.keys().filter(|key| !PUBLIC_TEXT_KEYS.contains(&key.name)).filter_map(plant).collect()
+        section
+            .keys()
+            .filter(|key| !PUBLIC_TEXT_KEYS.contains(&key.name))
+            .filter_map(plant)
+            .collect()
     }
 
     #[test]
@@ -241,7 +247,8 @@ mod tests {
         group.discovery = vec![DiscoverySpec::from_fields(secrets(&DISCOVERY))];
         let mut listener = ListenerSpec::from_fields(secrets(&LISTENER));
         assert!(listener.set("cookie", Some(&config::Value::text("insert"))));
-        let spec = ClusterSpec { listeners: vec![listener], groups: vec![group], ..Default::default() };
+        let spec =
+            ClusterSpec { listeners: vec![listener], groups: vec![group], ..Default::default() };
         let mut response = serde_json::json!({ "spec": spec });
         assert!(response.to_string().matches("hunter2").count() > 40);
         json(&mut response);

@@ -305,8 +305,16 @@ fn contexts_skip_failed_directors(
     let (status, body) = laptop.request(Some(admin), "GET", "/v1/groups/site")?;
     ensure!(status == 200 && !body.contains(SECRET), "{status} {body}");
     laptop.expect("", &holdfast("context show"), 0, "no contact with a leader")?;
-    let isolated = format!("echo $HOLDFAST_TOKEN | holdfast context add one --address {}", laptop.addresses[0]);
-    laptop.expect(editor, &format!("{isolated}; holdfast --context one config show"), 5, "lacks its secrets")?;
+    let isolated = format!(
+        "echo $HOLDFAST_TOKEN | holdfast context add one --address {}",
+        laptop.addresses[0]
+    );
+    laptop.expect(
+        editor,
+        &format!("{isolated}; holdfast --context one config show"),
+        5,
+        "lacks its secrets",
+    )?;
     eventually("another director makes the change", TIMEOUT, || {
         laptop.shell("", &holdfast("backend set site b1 --weight 10"))?.ok()
     })?;

@@ -84,12 +84,19 @@ pub async fn run(context: &Context, args: BundleArgs) -> Result<(), Failure> {
     let (node_file, node) = match is_local {
         true => machine::node_file(&args.node_file),
         false => {
-            let reason = "only a bundle that is made on a director has its node file, logs and interfaces";
+            let reason =
+                "only a bundle that is made on a director has its node file, logs and interfaces";
             (("machine".to_owned(), Err(reason.to_owned())), None)
         }
     };
     let (local, remote) = tokio::join!(
-        async { if is_local { machine::collect(&args, node.as_ref(), deadline).await } else { Vec::new() } },
+        async {
+            if is_local {
+                machine::collect(&args, node.as_ref(), deadline).await
+            } else {
+                Vec::new()
+            }
+        },
         cluster::collect(&context.client, &args.node_file, node.as_ref(), deadline),
     );
     let items = [node_file].into_iter().chain(local).chain(remote);

@@ -66,7 +66,8 @@ impl<S: Sync> FromRequestParts<S> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Caller, ApiError> {
-        let missing = || ApiError::new(ErrorCode::Internal, "the request was not authenticated", "");
+        let missing =
+            || ApiError::new(ErrorCode::Internal, "the request was not authenticated", "");
         parts.extensions.get().cloned().ok_or_else(missing)
     }
 }
@@ -106,7 +107,9 @@ impl Caller {
         Err(ApiError::new(
             ErrorCode::NotAllowed,
             format!("{operation} needs the role {role}, and token {token} has the role {has}"),
-            format!("an admin can create such a token with `holdfast token add NAME --role {role}`"),
+            format!(
+                "an admin can create such a token with `holdfast token add NAME --role {role}`"
+            ),
         ))
     }
 

@@ -14,7 +14,8 @@ use super::exposure::{self, Recipients};
 /// Fails if the caller may not make one of the changes, or if a change writes a redacted value back.
 pub fn permit(caller: &Caller, old: &ClusterSpec, new: &ClusterSpec) -> Result<(), ApiError> {
     let is_limited = caller.identity.role < Role::Admin;
-    let needs_admin = |change: Option<String>| change.map_or(Ok(()), |c| caller.require(Role::Admin, &c));
+    let needs_admin =
+        |change: Option<String>| change.map_or(Ok(()), |c| caller.require(Role::Admin, &c));
     let recipients = is_limited.then(|| Recipients::of(&new.groups));
     for (old, new) in changed(&old.listeners, &new.listeners, |listener| &listener.name) {
         refuse_redacted("listener", &new.name, old, new)?;

@@ -75,7 +75,10 @@ pub async fn hold_format(
         return Err(ApiError::new(ErrorCode::Internal, message, "nothing was changed"));
     }
     let message = match hold {
-        true => format!("the cluster stays at format {}, held by director {}", cluster.format, api.node.spec.id),
+        true => format!(
+            "the cluster stays at format {}, held by director {}",
+            cluster.format, api.node.spec.id
+        ),
         false => hold_released_message(
             &api.node.spec.id,
             cluster.format,

@@ -19,9 +19,26 @@ fn file_key(check: &HealthCheck) -> Option<&'static str> {
 
 /// A source without the settings that only affect scheduling.
 fn origin(source: &DiscoverySpec) -> DiscoverySpec {
-    let DiscoverySpec { weight, backup, max_connections, draining, priority, drained, interval_ms, .. } =
-        DiscoverySpec::default();
-    DiscoverySpec { weight, backup, max_connections, draining, priority, drained, interval_ms, ..source.clone() }
+    let DiscoverySpec {
+        weight,
+        backup,
+        max_connections,
+        draining,
+        priority,
+        drained,
+        interval_ms,
+        ..
+    } = DiscoverySpec::default();
+    DiscoverySpec {
+        weight,
+        backup,
+        max_connections,
+        draining,
+        priority,
+        drained,
+        interval_ms,
+        ..source.clone()
+    }
 }
 
 /// Describes a use of the directors' files that `new` has and `old` lacks.
@@ -49,7 +66,10 @@ pub fn added(old: Option<&GroupSpec>, new: &GroupSpec) -> Option<String> {
             (_, Some(_)) if !is_known => "key-file",
             _ => check_key.filter(|_| !is_known)?,
         };
-        Some(format!("a new or changed use of `{key}` for discovery source {group}/{}", source.name))
+        Some(format!(
+            "a new or changed use of `{key}` for discovery source {group}/{}",
+            source.name
+        ))
     })
 }
 
@@ -72,16 +92,29 @@ impl<'s> Recipients<'s> {
                 if file_key(check).is_some() {
                     let servers = servers.iter().chain(&check.address);
                     all.addresses.extend(servers.map(|ip| (ip.to_canonical(), &*group.name)));
-                    all.implied_ports.extend((!has_port && check.port.is_none()).then_some(&*group.name));
+                    all.implied_ports
+                        .extend((!has_port && check.port.is_none()).then_some(&*group.name));
                 }
             };
             for backend in &group.backends {
-                add(&group.health_of(backend).check, &[backend.address.ip()], backend.address.port() != 0);
+                add(
+                    &group.health_of(backend).check,
+                    &[backend.address.ip()],
+                    backend.address.port() != 0,
+                );
             }
             for source in &group.discovery {
-                let resolvers = source.resolvers.iter().filter_map(|r| Some(parse_endpoint(r).ok()?.ip()));
-                let etcd = source.endpoints.iter().filter_map(|url| EtcdEndpoint::parse(url)?.host.parse().ok());
-                add(&group.health.check, &Vec::from_iter(resolvers.chain(etcd)), source.port.is_some());
+                let resolvers =
+                    source.resolvers.iter().filter_map(|r| Some(parse_endpoint(r).ok()?.ip()));
+                let etcd = source
+                    .endpoints
+                    .iter()
+                    .filter_map(|url| EtcdEndpoint::parse(url)?.host.parse().ok());
+                add(
+                    &group.health.check,
+                    &Vec::from_iter(resolvers.chain(etcd)),
+                    source.port.is_some(),
+                );
             }
         }
         all
@@ -94,8 +127,11 @@ impl<'s> Recipients<'s> {
             return Some(format!("a listener on {}, on which {CHECK} {group} depends,", new.vip));
         }
         let ports = |l: &ListenerSpec| (l.ports(), l.options.backend_port, l.transport());
-        let had = |group| old.is_some_and(|old| ports(old) == ports(new) && old.groups().contains(&group));
-        let group = new.groups().into_iter().find(|g| self.implied_ports.contains(g) && !had(*g))?;
+        let had = |group| {
+            old.is_some_and(|old| ports(old) == ports(new) && old.groups().contains(&group))
+        };
+        let group =
+            new.groups().into_iter().find(|g| self.implied_ports.contains(g) && !had(*g))?;
         Some(format!("a listener that determines the port for {CHECK} {group}"))
     }
 }
@@ -165,7 +201,8 @@ mod tests {
             let mut groups = [group(password_file)];
             groups[0].discovery[0].resolvers = vec!["10.0.0.53:53".to_owned()];
             groups[0].health.check.address = Some([10, 0, 0, 9].into());
-            let (recipients, old) = (Recipients::of(&groups), listener([192, 0, 2, 1], 6_379, "db"));
+            let (recipients, old) =
+                (Recipients::of(&groups), listener([192, 0, 2, 1], 6_379, "db"));
             for (vip, port, group, diverts) in [
                 ([10, 0, 0, 53], 53, "other", true),
                 ([10, 0, 0, 9], 6_379, "other", true),

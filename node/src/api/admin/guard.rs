@@ -83,7 +83,9 @@ fn authenticate(
     let token = match (token, origin) {
         (Some(token), _) => token,
         (None, Origin::Socket { .. }) => return Ok(Identity::local()),
-        (None, Origin::Tls { .. }) => return Err(unauthenticated("the request has no header `Authorization: Bearer TOKEN`")),
+        (None, Origin::Tls { .. }) => {
+            return Err(unauthenticated("the request has no header `Authorization: Bearer TOKEN`"));
+        }
     };
     let cluster = api.node.cluster().filter(|_| api.node.store.eviction_reason().is_none());
     let cluster = cluster.ok_or_else(|| unauthenticated("this director belongs to no cluster"))?;
@@ -120,11 +122,14 @@ async fn serve(
     if let Some(route) = route {
         caller.require(route.role(), &format!("{} {}", route.method(), route.path()))?;
     }
-    let _permit = api.requests.permit(caller.identity.token.as_deref()).map_err(|message| {
-        ApiError::new(ErrorCode::Unavailable, message, "try again")
-    })?;
+    let _permit = api
+        .requests
+        .permit(caller.identity.token.as_deref())
+        .map_err(|message| ApiError::new(ErrorCode::Unavailable, message, "try again"))?;
     let reads_secrets = match caller.identity.token {
-        Some(_) => !limit_if_stale(api, route, &caller).await? && caller.identity.role.reads_secrets(),
+        Some(_) => {
+            !limit_if_stale(api, route, &caller).await? && caller.identity.role.reads_secrets()
+        }
         None => true,
     };
     request.extensions_mut().insert(caller);
@@ -142,7 +147,11 @@ async fn serve(
 
 /// A director without contact to the cluster does not learn that a token was removed, so it grants every token only the
 /// rights of a viewer. Returns whether this limit applies.
-async fn limit_if_stale(api: &Api, route: Option<Route>, caller: &Caller) -> Result<bool, ApiError> {
+async fn limit_if_stale(
+    api: &Api,
+    route: Option<Route>,
+    caller: &Caller,
+) -> Result<bool, ApiError> {
     let Some(route) = route else { return Ok(false) };
     let is_privileged = route.role() > Role::Viewer;
     let returns_settings =
@@ -174,7 +183,8 @@ async fn without_secrets(response: Response) -> Result<Response, ApiError> {
         return Ok(Response::from_parts(parts, body));
     }
     let internal = |cause: String| ApiError::new(ErrorCode::Internal, cause, "");
-    let bytes = axum::body::to_bytes(body, usize::MAX).await.map_err(|e| internal(e.to_string()))?;
+    let bytes =
+        axum::body::to_bytes(body, usize::MAX).await.map_err(|e| internal(e.to_string()))?;
     let redacted = tokio::task::spawn_blocking(move || {
         let mut json = serde_json::from_slice(&bytes)?;
         redact::json(&mut json);
@@ -191,8 +201,12 @@ mod tests {
 
     #[test]
     fn token_needs_its_secret_and_must_not_be_expired() {
-        let token =
-            AccessToken { name: "ci".to_owned(), secret: [1; 32], authority: [0; 32], addresses: vec![] };
+        let token = AccessToken {
+            name: "ci".to_owned(),
+            secret: [1; 32],
+            authority: [0; 32],
+            addresses: vec![],
+        };
         let grant = Grant {
             secret_hash: token.secret_hash(),
             role: Role::Editor,
@@ -202,7 +216,8 @@ mod tests {
         let grants = [("ci".to_owned(), grant)].into();
         let identity = verify(&grants, &token, 99).unwrap();
         assert_eq!((identity.role, identity.expires_in_s), (Role::Editor, Some(1)));
-        let refusal = |token: &AccessToken, now_s| verify(&grants, token, now_s).unwrap_err().0.message;
+        let refusal =
+            |token: &AccessToken, now_s| verify(&grants, token, now_s).unwrap_err().0.message;
         assert_eq!(refusal(&token, 100), "token ci has expired");
         // A token that was removed and added again has a new secret.
         let previous = AccessToken { secret: [2; 32], ..token };

@@ -96,7 +96,8 @@ pub(super) fn router(api: Api) -> Router {
     let guard = |route| from_fn_with_state((api.clone(), route), guard::admit);
     let mut router = Router::new();
     for &route in Route::ALL {
-        let limit = if route == Route::Restore { backup::MAX_RESTORE_BYTES } else { MAX_BODY_BYTES };
+        let limit =
+            if route == Route::Restore { backup::MAX_RESTORE_BYTES } else { MAX_BODY_BYTES };
         let limited: MethodRouter<Api> = handler(route).route_layer(DefaultBodyLimit::max(limit));
         router = router.route(route.path(), limited.route_layer(guard(Some(route))));
     }

@@ -4,7 +4,8 @@ use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use holdfast_schema::admin::{
-    ErrorCode, Route, ProxyCondition, ProxyStatus, SESSION_STATES, SessionCount, SessionList, SessionQuery,
+    ErrorCode, ProxyCondition, ProxyStatus, Route, SESSION_STATES, SessionCount, SessionList,
+    SessionQuery,
 };
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::list_existing;

@@ -52,7 +52,8 @@ pub async fn run(listener: TcpListener, api: Api) {
     let mut open: VecDeque<Connection> = VecDeque::new();
     loop {
         let accepted = listener.accept().await;
-        let (local, stream, address) = match accepted.and_then(|(s, a)| Ok((s.local_addr()?, s, a))) {
+        let (local, stream, address) = match accepted.and_then(|(s, a)| Ok((s.local_addr()?, s, a)))
+        {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection on `admin-address`");
@@ -61,14 +62,17 @@ pub async fn run(listener: TcpListener, api: Api) {
             }
         };
         let local = local.ip().to_canonical();
-        let Some(acceptor) = tls.get(&api.node, Some(local), |ca, now| admin::server(ca, local, now))
+        let Some(acceptor) =
+            tls.get(&api.node, Some(local), |ca, now| admin::server(ca, local, now))
         else {
             continue;
         };
         open.retain(|connection| !connection.task.is_finished());
         if open.len() >= MAX_CONNECTIONS {
             let anonymous = open.iter().position(|c| !c.authenticated.load(Ordering::Relaxed));
-            open.remove(anonymous.unwrap_or(0)).into_iter().for_each(|evicted| evicted.task.abort());
+            open.remove(anonymous.unwrap_or(0))
+                .into_iter()
+                .for_each(|evicted| evicted.task.abort());
             api.requests.evicted.fetch_add(1, Ordering::Relaxed);
         }
         let authenticated = Arc::new(AtomicBool::new(false));

@@ -125,8 +125,12 @@ fn validate(request: &TokenRequest, cluster: &ClusterState) -> Result<(), ApiErr
     check_name(name).map_err(|cause| bad_request(format!("the token's name {cause}")))?;
     addresses.iter().try_for_each(|address| check_address(address)).map_err(bad_request)?;
     let problem = match (role, groups.len()) {
-        (Role::Deployer, 1..=MAX_TOKEN_GROUPS) | (Role::Viewer | Role::Editor | Role::Admin, 0) => None,
-        (Role::Deployer, _) => Some(format!("a deployer's token needs 1 to {MAX_TOKEN_GROUPS} groups")),
+        (Role::Deployer, 1..=MAX_TOKEN_GROUPS) | (Role::Viewer | Role::Editor | Role::Admin, 0) => {
+            None
+        }
+        (Role::Deployer, _) => {
+            Some(format!("a deployer's token needs 1 to {MAX_TOKEN_GROUPS} groups"))
+        }
         _ => Some(format!("groups limit only the role deployer, and not the role {role}")),
     };
     let problem = problem.or_else(|| match expires_in_s {
