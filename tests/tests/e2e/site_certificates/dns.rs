@@ -121,7 +121,7 @@ fn wildcard_is_issued_by_updates_across_a_change_of_leader() -> Result<()> {
             let bytes = fs::read(&path).unwrap_or_default();
             let text = String::from_utf8_lossy(&bytes);
             ensure!(!text.contains(secret), "{}", path.display());
-            has_settings |= text.contains("dns-01 {");
+            has_settings |= !path.ends_with("holdfastd.log") && text.contains("*.site.test");
         }
         ensure!(has_settings, "the search must be able to find text in the databases");
     }
