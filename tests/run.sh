@@ -118,8 +118,9 @@ stage_simulation() {
         "$TARGET_DIR/checked/release/holdfast-simulate" soak --seeds 300 --marks
 }
 
-# These modules look for leftovers on the whole machine, or depend on a burst of load, so no other lab may run.
-EXCLUSIVE=(no_trace:: flood:: scenario:: matrix::)
+# These modules look for leftovers on the whole machine, depend on a burst of load, or time a browser, so no other lab
+# may run.
+EXCLUSIVE=(no_trace:: flood:: scenario:: matrix:: console::)
 EXCLUSIVE_UPGRADE=upgrade::previous_release_with_all_modes
 
 stage_e2e() {
