@@ -1,4 +1,4 @@
-"""Checks a lab's admin API against the description that it serves. tests/tests/e2e/openapi.rs starts this script.
+"""Checks a lab's admin API against docs/openapi.json. tests/tests/e2e/openapi.rs starts this script.
 
 Usage: HOLDFAST_TOKEN=TOKEN REQUESTS_CA_BUNDLE=FILE check.py URL LAB_FILE
 """
@@ -18,7 +18,7 @@ from schemathesis.specs.openapi import checks
 HERE = Path(__file__).parent
 URL, LAB = sys.argv[1], json.loads(Path(sys.argv[2]).read_text())
 ADMIN = os.environ["HOLDFAST_TOKEN"]
-DESCRIPTION = f"{URL}/v1/openapi.json"
+DESCRIPTION = HERE.parents[1] / "docs/openapi.json"
 CONFORMANCE = [checks.status_code_conformance, checks.content_type_conformance, checks.response_schema_conformance]
 
 # These operations would destroy the lab or its token, or cannot succeed in a working cluster.
@@ -31,7 +31,7 @@ def bearer(token):
     return {"Authorization": f"Bearer {token}"} if token else {}
 
 
-schema = schemathesis.openapi.from_url(DESCRIPTION, headers=bearer(ADMIN))
+schema = schemathesis.openapi.from_path(DESCRIPTION)
 schema.validate()
 OPERATIONS = {op["operationId"]: op for path in schema.raw_schema["paths"].values() for op in path.values()}
 succeeded = set()
@@ -69,16 +69,16 @@ def read_configuration(token):
                  "history", "countSessions", "certificates", "proxies", "recoveryPlan"]:
         call(name, token=token)
     call("revision", revision=call("config")["revision"], token=token)
-    for name in ["echo", "site"]:
+    for name in ["stream", "site"]:
         call("listener", name=name, token=token)
         call("group", group=name, token=token)
         call("backend", group=name, name="b1", token=token)
 
 
 def inspect_sessions():
-    client, vip = LAB["clients"][0]["addr"], LAB["spare_vips"][0]
+    vip = LAB["spare_vips"][0]
+    client = call("persistence", query={"table": "stream"})["entries"][0]["client"].split("/")[0]
     assert call("sessions", query={"vip": f"{vip}:9000", "state": "established"})["sessions"]
-    assert call("persistence", query={"table": "echo"})["entries"]
     assert call("explain", query={"client": client, "vip": f"{vip}:9000"})["connections"]
     for source, port in [(f"{client}:1", 443), ("192.0.2.1", 9000), (client, 1)]:
         call("explain", query={"client": source, "vip": f"{vip}:{port}", "protocol": "tcp"})
@@ -88,13 +88,13 @@ def inspect_sessions():
     subprocess.run(["curl", "-sSf", "--cacert", LAB["certificate"]["ca"], f"https://{vip}/"], check=True, capture_output=True)
     reads = [{"id": capture["id"], "director": name, "step": "finish"} for name in capture["directors"]]
     assert [packet for read in reads for packet in call("readCapture", read)["packets"]]
-    assert call("removeListener", {"dry_run": True, "force": "test"}, name="echo")["ended_sessions"]["total"]
+    assert call("removeListener", {"dry_run": True, "force": "test"}, name="stream")["ended_sessions"]["total"]
     call("clearPersistence")
 
 
 def change_items():
     group = call("group", group="site")["spec"] | {"name": "copy"}
-    listener = call("listener", name="echo")["spec"] | {"name": "copy", "group": "copy", "port": 7, "ports": None}
+    listener = call("listener", name="stream")["spec"] | {"name": "copy", "group": "copy", "port": 7, "ports": None}
     backend = {"name": "b2", "address": "192.0.2.1:80", "weight": 1, "draining": False}
     call("putGroup", {"spec": group, "expected_version": ""}, group="copy")
     call("putGroup", {"spec": group | {"backends": []}, "expected_version": ""}, group="copy", status=409)
@@ -163,7 +163,7 @@ def refuse(viewer):
 def fuzz():
     names = [check.__name__ for check in CONFORMANCE] + ["not_a_server_error", "ignored_auth"]
     command = [Path(sys.executable).with_name("schemathesis"), "--config-file", HERE / "schemathesis.toml", "run"]
-    command += [DESCRIPTION, "--checks", ",".join(names), "--phases", "coverage,fuzzing", "--no-color"]
+    command += [DESCRIPTION, "--url", URL, "--checks", ",".join(names), "--phases", "coverage,fuzzing", "--no-color"]
     command += ["--tls-verify", os.environ["REQUESTS_CA_BUNDLE"]]
     command += [f"--exclude-operation-id={name}" for name in NOT_FUZZED]
     subprocess.run(command, check=True, env=os.environ | {"SCHEMATHESIS_HOOKS": str(HERE / "hooks.py")})
@@ -182,3 +182,4 @@ call("tokens")
 call("removeToken", name="viewer")
 assert succeeded == OPERATIONS.keys() - ONLY_REFUSED, f"not called: {OPERATIONS.keys() - ONLY_REFUSED - succeeded}"
 fuzz()
+assert call("openApi") == json.loads(DESCRIPTION.read_text()), "the daemon serves another description"

@@ -5,7 +5,6 @@
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -22,10 +21,10 @@ fn configuration(vip: &str, backend: &str) -> String {
     format!(
         r#"
 [[listener]]
-name = "echo"
+name = "stream"
 vip = "{vip}"
 ports = [{ECHO_PORT}, "9100-9110"]
-group = "echo"
+group = "stream"
 persistence = "5m"
 replicate-after = "never"
 deny = ["192.0.2.0/24"]
@@ -40,7 +39,7 @@ certificates = ["lab"]
 rule = [{{ path = "/old", redirect = "/" }}, {{ split = [{{ group = "site" }}] }}]
 
 [[group]]
-name = "echo"
+name = "stream"
 health = {{ type = "tcp", rise = 1, steps = [{{ send = "a", expect = "a" }}] }}
 backend = [{{ name = "b1", address = "{backend}", health = {{ interval = "1s", port = {ECHO_PORT} }} }}]
 
@@ -60,7 +59,7 @@ fn responses_conform_to_openapi_description() -> Result<()> {
     let tools =
         tools.context("set HOLDFAST_SCHEMATHESIS to the output of tests/openapi/install.sh")?;
     let lab = Lab::up_with(2, 1, 1, &["--proxies"])?;
-    let address = lab.serve_admin_api()?[0];
+    let address = lab.admin_addresses()?[0];
     let cluster = Cluster::of(&lab)?;
     let (client, vip) = (lab.text("/clients/0/netns")?, lab.text("/spare_vips/0")?);
     let backend = lab.text("/backends/0/addr")?;
@@ -74,7 +73,7 @@ fn responses_conform_to_openapi_description() -> Result<()> {
 
     let added = cluster.holdfast("token add fuzzer --role admin")?;
     let token = added["token"].as_str().context("the response has no token")?;
-    let mut show = Command::new(binary("holdfast"));
+    let mut show = lab.command_in(&client, binary("holdfast"));
     show.args(["context", "show", "--ca"]).env("HOLDFAST_TOKEN", token);
     let ca = lab.dir().join("admin-ca.pem");
     std::fs::write(&ca, run(&mut show, TIMEOUT)?.ok()?)?;

@@ -145,10 +145,7 @@ fn type_text(schema: &Value) -> String {
             (Some(0), Some(0xffff | 0xffff_ffff)) | (None, _) | (_, None) => kind.to_owned(),
             (Some(least), Some(most)) => format!("integer from {least} to {most}"),
         },
-        "array" if schema["prefixItems"].is_array() => {
-            let parts = items(&schema["prefixItems"]).map(type_text).collect();
-            format!("pair of {}", joined(parts, " and "))
-        }
+        "array" if schema["minItems"] == 2 && schema["maxItems"] == 2 => "pair".to_owned(),
         "array" => format!("list of {}", type_text(&schema["items"])),
         "object" if schema["additionalProperties"].is_object() => {
             format!("map of {}", type_text(&schema["additionalProperties"]))

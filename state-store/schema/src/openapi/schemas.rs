@@ -114,6 +114,12 @@ fn simplify(schema: &mut Schema) {
         Some("uint32") => _ = object.entry("maximum").or_insert(u32::MAX.into()),
         _ => {}
     }
+    // Many tools, including schemathesis, do not support `prefixItems`. The descriptions give the order in a pair.
+    if let Some(Value::Array(mut parts)) = object.remove("prefixItems") {
+        parts.dedup();
+        let any = if parts.len() == 1 { parts.remove(0) } else { json!({ "anyOf": parts }) };
+        object.insert("items".into(), any);
+    }
     // Client generators turn `enum` into an enumeration, but `oneOf` into a union with a type for each keyword.
     let variants = object.get("oneOf").cloned().unwrap_or_default();
     if variants.is_array() && items(&variants).all(|variant| variant["const"].is_string()) {

@@ -15,7 +15,7 @@ pub struct RequestQuery {
     pub url: String,
     /// The method, if it is not `GET`.
     pub method: Option<String>,
-    /// The names and values of the headers.
+    /// The headers, as pairs of name and value.
     pub headers: Vec<(String, String)>,
     /// The source of the connection.
     pub client: Option<Endpoint>,
@@ -56,7 +56,7 @@ pub struct ExplainedRequest {
     pub method: String,
     /// The path and the query.
     pub target: String,
-    /// The names and values of the headers.
+    /// The headers, as pairs of name and value.
     pub headers: Vec<(String, String)>,
 }
 
