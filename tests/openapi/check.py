@@ -6,6 +6,7 @@ Usage: HOLDFAST_TOKEN=TOKEN REQUESTS_CA_BUNDLE=FILE check.py URL LAB_FILE
 import base64
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -169,6 +170,8 @@ def fuzz():
     subprocess.run(command, check=True, env=os.environ | {"SCHEMATHESIS_HOOKS": str(HERE / "hooks.py")})
 
 
+# An exception also ends the process of schemathesis.
+signal.signal(signal.SIGTERM, lambda *_: sys.exit("timed out"))
 viewer = call("addToken", {"name": "viewer", "role": "viewer", "expires_in_s": 3600})["token"]
 for token in [ADMIN, viewer]:
     read_configuration(token)

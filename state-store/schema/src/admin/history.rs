@@ -10,9 +10,11 @@ use crate::cluster::RevisionInfo;
 pub struct ChangeNote {
     /// The operator's message: one line of at most 200 characters. Without it, the director summarises the change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(length(min = 1, max = crate::cluster::MAX_MESSAGE_CHARS)))]
     pub message: Option<String>,
-    /// The user who ran the client with `sudo`.
+    /// The user who ran the client with `sudo`. It is ignored if the client has a token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(length(min = 1, max = crate::cluster::MAX_MESSAGE_CHARS)))]
     pub sudo_user: Option<String>,
 }
 
@@ -53,7 +55,7 @@ pub struct ConfirmRequest {
     /// If set, only this revision is confirmed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-    /// The user who ran the client with `sudo`.
+    /// The user who ran the client with `sudo`. It is ignored if the client has a token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sudo_user: Option<String>,
 }

@@ -252,7 +252,9 @@ pub struct ConfigChange {
     /// The description of the new revision in the history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<ChangeNote>,
-    /// If set, the cluster rolls the change back unless it is confirmed within this time, from 5 s to 24 h.
+    /// If set, the cluster rolls the change back unless it is confirmed within this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(range(min = *crate::cluster::CONFIRM_WITHIN_MS.start())))]
+    #[cfg_attr(test, schemars(extend("maximum" = crate::cluster::CONFIRM_WITHIN_MS.end())))]
     pub confirm_within_ms: Option<u32>,
 }
