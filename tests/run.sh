@@ -59,6 +59,8 @@ stage_fmt() { $CARGO fmt --all --check; }
 
 stage_javascript() { tests/console/lint.sh "$TARGET_DIR"; }
 
+stage_python() { tests/openapi/lint.sh "$TARGET_DIR"; }
+
 stage_rocksdb() { use_rocksdb; }
 
 # The release binaries and the end-to-end tests. The simulation is excluded because it enables features that inject
@@ -179,7 +181,7 @@ if [ -n "${STAGES:-}" ]; then
 else
     run fmt rocksdb build
     # The simulation is last, because it keeps all processors busy until its end.
-    start_in_background older checked clippy docs deny javascript deb models simulation
+    start_in_background older checked clippy docs deny javascript python deb models simulation
     run e2e unit lab
     finish_background
 fi

@@ -1,0 +1,17 @@
+#!/usr/bin/env bash
+# Lints the Python scripts with Ruff, and checks their types with mypy. Both are installed into TARGET_DIR/tools.
+#
+# Usage: tests/openapi/lint.sh TARGET_DIR
+set -euo pipefail
+tools=$(realpath -m "${1:?usage: tests/openapi/lint.sh TARGET_DIR}")/tools/python
+cd "$(dirname "$0")"
+packages=(ruff==0.14.0 mypy==1.18.2)
+
+if [ "$(cat "$tools/installed" 2>/dev/null)" != "${packages[*]}" ]; then
+    python3 -m venv "$tools"
+    "$tools/bin/pip" install --quiet --disable-pip-version-check --no-compile "${packages[@]}"
+    echo "${packages[*]}" >"$tools/installed"
+fi
+
+"$tools/bin/ruff" check --quiet --no-cache .
+"$tools/bin/mypy" --cache-dir "$tools/cache" --ignore-missing-imports --check-untyped-defs .
