@@ -136,11 +136,15 @@ test: packages ## Run all CI checks
 	@SUDO="$(SUDO)" tests/run.sh
 
 .PHONY: test-all
-test-all: test test-peers chaos test-kernels ## Run the CI checks, test-peers, the fault matrix and the tests on real kernels (three hours)
+test-all: test test-peers test-openapi chaos test-kernels ## Run the CI checks, test-peers, test-openapi, the fault matrix and the tests on real kernels (three hours)
 
 .PHONY: test-peers
 test-peers: packages ## Verify the recorded behaviour of nginx and haproxy, with which the tests compare the proxy
 	@SUDO="$(SUDO)" STAGES="rocksdb peers" tests/run.sh
+
+.PHONY: test-openapi
+test-openapi: packages ## Check the admin API against its OpenAPI description, with schemathesis
+	@SUDO="$(SUDO)" STAGES="rocksdb openapi" tests/run.sh
 
 .PHONY: test-kernels
 test-kernels: deb ## Test the packages and the quick start on real kernels with emulated network cards (RUNS, KERNELS, CARDS)

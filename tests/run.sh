@@ -108,6 +108,14 @@ stage_lab() { HOLDFAST_TESTS=unit checked test --workspace --test chaos -- lab_c
 # Runs nginx and haproxy through the table of HTTP exchanges. Only `make test-all` includes this stage.
 stage_peers() { HOLDFAST_TESTS=unit checked test --workspace --test proxy -- --ignored comparison::; }
 
+# Checks the admin API with schemathesis. Only `make test-all` includes this stage.
+stage_openapi() {
+    [ -n "${e2e:-}" ] || stage_build
+    HOLDFAST_SCHEMATHESIS=$(tests/openapi/install.sh "$TARGET_DIR")
+    export HOLDFAST_SCHEMATHESIS HOLDFAST_BIN_DIR=$TARGET_DIR/release
+    tests/runner.sh "$e2e" --ignored openapi::
+}
+
 stage_generate() { HOLDFAST_WRITE_DOCS=1 HOLDFAST_TESTS=unit checked test --workspace --tests --quiet -- reference; }
 
 # Every order in which loads and stores of the slab and its indexes may take effect, with a few preemptions.

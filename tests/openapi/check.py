@@ -163,7 +163,8 @@ def refuse(viewer):
 
 def fuzz():
     names = [check.__name__ for check in CONFORMANCE] + ["not_a_server_error", "ignored_auth"]
-    command = [Path(sys.executable).with_name("schemathesis"), "--config-file", HERE / "schemathesis.toml", "run"]
+    command: list[str | Path] = [Path(sys.executable).with_name("schemathesis")]
+    command += ["--config-file", HERE / "schemathesis.toml", "run"]
     command += [DESCRIPTION, "--url", URL, "--checks", ",".join(names), "--phases", "coverage,fuzzing", "--no-color"]
     command += ["--tls-verify", os.environ["REQUESTS_CA_BUNDLE"]]
     command += [f"--exclude-operation-id={name}" for name in NOT_FUZZED]

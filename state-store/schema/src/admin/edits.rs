@@ -24,6 +24,7 @@ pub struct ItemDocument<T> {
 /// The options of a change to a single listener, group or backend.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
 pub struct EditOptions {
     /// If set, the change is refused unless the item still has this `version`. The empty string requires that the item
     /// does not exist.
@@ -43,6 +44,7 @@ pub struct EditOptions {
 /// Request to create or replace a listener, group or backend.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "{T}Change"))]
+#[serde(deny_unknown_fields)]
 pub struct ItemChange<T> {
     /// The item's new settings. Their `name` must equal the name in the path.
     pub spec: T,
@@ -76,6 +78,7 @@ pub struct BackendAdjustment {
 /// and `force` has no effect.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
 pub struct BackendAdjustments {
     /// The changes, by the backend's name.
     pub backends: BTreeMap<String, BackendAdjustment>,
@@ -102,4 +105,27 @@ pub struct EditResponse {
     /// Warnings about settings that the change of a single item introduces, and that are probably unintended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn misspelt_dry_run_is_refused_instead_of_applied() {
+        for (option, is_valid) in [("dry_run", true), ("dryrun", false)] {
+            let options = [
+                from_value::<EditOptions>(json!({ option: true })),
+                from_value::<ItemChange<u8>>(json!({ "spec": 1, option: true })).map(|c| c.options),
+                from_value::<BackendAdjustments>(json!({ "backends": {}, option: true }))
+                    .map(|c| c.options),
+            ];
+            assert_eq!(
+                options.map(|read| read.ok().map(|o| o.dry_run)),
+                [is_valid.then_some(true); 3]
+            );
+        }
+    }
 }
