@@ -61,7 +61,7 @@ test|lintian|lintian|checks the Debian packages in the tests
 test|openssl|openssl|generates RSA keys in the tests
 test|chromium|chromium|opens the web console, the HTML report and an HTTPS site in the tests
 test|npm|npm|installs the linter and the type checker for the JavaScript of the web console
-test|python3-venv|/usr/lib/python3.11/ensurepip|installs the linter, the type checker and the API fuzzer for Python
+test|python3-venv|/usr/share/python-wheels|installs the linter, the type checker and the API fuzzer for Python
 test|keepalived|keepalived|is the baseline of the failover on a LAN
 bench|conntrackd|conntrackd|copies the connections of that baseline to its backup
 bench|wrk|wrk|opens connections and sends requests in the benchmarks
