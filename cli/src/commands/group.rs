@@ -46,18 +46,7 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
             editor(Options::forcible(note, force))
                 .edit(Item::Group(&name), &message, |spec| {
                     find(spec, &name)?;
-                    let users: Vec<&str> = spec
-                        .listeners
-                        .iter()
-                        .filter(|l| l.groups().contains(&name.as_str()))
-                        .map(|l| l.name.as_str())
-                        .collect();
-                    if !users.is_empty() {
-                        return Err(Failure::precondition(
-                            format!("group \"{name}\" is used by listener {}", users.join(", ")),
-                            "remove the listener first, or give it and its rules another group",
-                        ));
-                    }
+                    require_unused(spec, &name)?;
                     spec.groups.retain(|g| g.name != name);
                     Ok(())
                 })
@@ -106,4 +95,16 @@ async fn list(context: &Context) -> Result<(), Failure> {
         }
         table.print()
     })
+}
+
+/// Fails if a listener or one of its rules uses the group.
+pub fn require_unused(spec: &ClusterSpec, name: &str) -> Result<(), Failure> {
+    let users = spec.listeners.iter().filter(|listener| listener.groups().contains(&name));
+    match users.map(|listener| listener.name.as_str()).collect::<Vec<_>>() {
+        none if none.is_empty() => Ok(()),
+        users => Err(Failure::precondition(
+            format!("group \"{name}\" is used by listener {}", users.join(", ")),
+            "remove the listener first, or give it and its rules another group",
+        )),
+    }
 }

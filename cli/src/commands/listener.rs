@@ -35,8 +35,11 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
             editor(Options::forcible(note, force))
                 .edit(Item::Listener(&name), &message, |spec| {
                     let listener = find(spec, &name)?;
-                    unset.apply::<ChangedListener>(listener);
-                    flags.apply(listener)
+                    // The second pass resets the keys whose defaults depend on a key that the first pass has set.
+                    (0..2).try_for_each(|_| {
+                        unset.apply::<ChangedListener>(listener);
+                        flags.apply(listener)
+                    })
                 })
                 .await
         }

@@ -11,7 +11,7 @@ pub mod context;
 pub mod discovery;
 mod drain;
 pub mod explain;
-mod group;
+pub mod group;
 pub mod history;
 pub mod import;
 mod listener;

@@ -174,7 +174,7 @@ fn foreign_hosts_origins_and_large_forms_are_refused() {
 
 #[test]
 fn form_has_the_effect_of_its_command() {
-    let cases: [(&str, &[&str]); 9] = [
+    let cases: [(&str, &[&str]); 12] = [
         (
             "listener",
             &[
@@ -206,6 +206,18 @@ fn form_has_the_effect_of_its_command() {
             "backend?group=web",
             &["key.name=web-3", "key.address=10.0.0.13:443", "key.backup=true", "health.rise=5"],
         ),
+        (
+            "listener",
+            &[
+                "key.name=old",
+                "key.vip=203.0.113.12",
+                "key.port=80",
+                "key.protocol=http",
+                "key.group=web",
+            ],
+        ),
+        ("listener?name=old", &["key.group=", "key.redirect=https://a.example/"]),
+        ("listener?name=old", &["key.port=", "key.ports=80,8000-8010"]),
         ("weights?group=web", &["weight.web-1=5", "weight.web-2=0"]),
         ("drain-backend?group=web&name=web-2", &[]),
         ("source?group=web", &["key.name=pool", "key.host=pool.example", "key.port=443"]),

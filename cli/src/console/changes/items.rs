@@ -142,6 +142,7 @@ pub async fn group(visit: &Visit) -> Result<Plan, Problem> {
 pub async fn remove_group(visit: &Visit) -> Result<Plan, Problem> {
     let (name, path) = (visit.text("name"), child("/v1/groups", visit.text("name")));
     let mut draft = Draft::begin(visit, Some(&path)).await?;
+    crate::commands::group::require_unused(&draft.spec, name)?;
     draft.spec.groups.remove(index_of(&draft.spec.groups, "group", name)?);
     let plan = draft.remove(visit, format!("Remove group {name}"), path).await?;
     Ok(plan.command(&["group", "remove", name], &[]).then("/groups".to_owned()))

@@ -89,14 +89,19 @@ impl Edits {
             }
             if !input.is_empty() {
                 let (value, argument) =
-                    text::parse(key, input).map_err(|cause| Problem::in_field(field, cause))?;
+                    text::parse(key, input).map_err(|cause| match cause.starts_with("is ") {
+                        true => edits.problem(key, &cause, ""),
+                        false => Problem::in_field(field, cause),
+                    })?;
                 edits.set.insert(key.name.to_owned(), value);
                 if !(is_fixed && matches!(key.presence, Presence::Required)) {
                     edits.flags.extend([format!("--{}", key.flag), argument]);
                 }
             } else if !is_new {
                 edits.reset.push(key.name);
-                edits.flags.extend(["--unset".to_owned(), key.flag.to_owned()]);
+                if !is_required(key) {
+                    edits.flags.extend(["--unset".to_owned(), key.flag.to_owned()]);
+                }
             }
         }
         Ok(edits)
@@ -106,6 +111,8 @@ impl Edits {
     pub fn apply<T: Table>(&self, settings: &mut T) -> Result<(), Problem> {
         self.reset.iter().for_each(|key| flags::reset(settings, key));
         settings.update(&self.set);
+        // A default can depend on a key that has just been set.
+        self.reset.iter().for_each(|key| flags::reset(settings, key));
         self.check(settings)?;
         let is_missing = |key: &&Key| {
             let is_empty =

@@ -158,8 +158,10 @@ fn handover_text(handover: &Handover) -> String {
     let gains: Vec<String> =
         handover.gains.iter().map(|(name, gain)| format!("{name} +{gain}")).collect();
     let had = format!("It had {}.", count(handover.had as usize, "session"));
-    if gains.is_empty() || handover.had == 0 {
+    if handover.had == 0 {
         had
+    } else if gains.is_empty() {
+        format!("{had} Replicated sessions move with their next packet.")
     } else {
         format!("{had} Since then: {}.", gains.join(", "))
     }

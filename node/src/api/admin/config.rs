@@ -197,7 +197,7 @@ pub(super) fn require_valid(errors: &[SpecError]) -> Result<(), ApiError> {
         return Ok(());
     }
     let text: Vec<String> = errors.iter().map(ToString::to_string).collect();
-    Err(ApiError::new(ErrorCode::Invalid, text.join("\n"), ""))
+    Err(ApiError::new(ErrorCode::Invalid, text.join("\n"), errors[0].hint.clone()))
 }
 
 /// Validates a new configuration. Returns the sessions that a dry run would end.
