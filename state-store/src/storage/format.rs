@@ -71,9 +71,9 @@ mod tests {
         check(folder.path()).unwrap();
         record(folder.path(), Format::NEWEST).unwrap();
         check(folder.path()).unwrap();
-        std::fs::write(folder.path().join(FILE), "7 by holdfastd 3.1.0\r\n").unwrap();
+        std::fs::write(folder.path().join(FILE), "99 by holdfastd 3.1.0\r\n").unwrap();
         let text = check(folder.path()).unwrap_err().to_string();
-        assert!(text.contains("format 7, written by holdfastd 3.1.0"), "{text}");
+        assert!(text.contains("format 99, written by holdfastd 3.1.0"), "{text}");
         assert!(text.contains(&format!("up to format {}", Format::NEWEST)), "{text}");
     }
 }
