@@ -198,7 +198,8 @@ fn check_source_hash(cluster: &Cluster, clients: &Clients, services: &[Service])
 
 #[test]
 fn schedulers_distribute_in_every_mode_and_move_no_session() -> Result<()> {
-    let lab = Lab::up_with(3, 3, 1, &["--modes"])?;
+    // The expected shares assume that no director withdraws, which it would after a pause of one processor.
+    let lab = Lab::up_with(3, 3, 1, &["--modes", "--guard-timeout", "2000"])?;
     let (cluster, clients) = (Cluster::of(&lab)?, Clients::new(&lab)?);
     let (services, _servers) = add_services(&lab, &cluster)?;
     let held = check_new_backends_fill_up_first(&cluster, &clients, &services)?;
