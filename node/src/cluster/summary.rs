@@ -141,13 +141,17 @@ impl Summaries {
         (mono_ms() < at_ms + SUMMARY_LIFETIME_MS).then(|| summary.clone())
     }
 
-    /// Whether every director that was running at `since_ms` reports a stall of at least `length_ms`. Never blocks.
+    /// Whether every director that was running at `since_ms` reports a stall of at least `length_ms`, or has no routes
+    /// with which it could have taken over. Never blocks.
     pub fn all_stalled(&self, since_ms: u64, length_ms: u64) -> bool {
         self.received.try_lock().is_some_and(|received| {
             let mut running =
                 received.values().filter(|(_, at_ms)| since_ms < at_ms + SUMMARY_LIFETIME_MS);
-            running
-                .all(|(summary, at_ms)| *at_ms > since_ms && summary.stalled_ms >= Some(length_ms))
+            running.all(|(summary, at_ms)| {
+                let has_no_routes =
+                    !summary.lan && summary.announcement == Some(Announcement::Withdrawn);
+                *at_ms > since_ms && (has_no_routes || summary.stalled_ms >= Some(length_ms))
+            })
         })
     }
 
@@ -190,6 +194,24 @@ mod tests {
         // does not respond.
         for announcement in [Some(Announcement::Worse), Some(Announcement::Withdrawn), None] {
             assert!(!serves(true, announcement), "{announcement:?}");
+        }
+    }
+
+    #[test]
+    fn director_without_routes_has_not_taken_over() {
+        for (announcement, keeps_routes) in [
+            (Some(Announcement::Withdrawn), true),
+            (Some(Announcement::Worse), false),
+            (Some(Announcement::Announced), false),
+            (None, false),
+        ] {
+            let summaries = Summaries::default();
+            let stalled = Summary { stalled_ms: Some(400), ..Summary::default() };
+            let ran = Summary { announcement, ..Summary::default() };
+            let received =
+                [(2, stalled), (3, ran)].map(|(id, s)| (DirectorId(id), (Arc::new(s), 1_500)));
+            summaries.received.lock().extend(received);
+            assert_eq!(summaries.all_stalled(1_000, 300), keeps_routes, "{announcement:?}");
         }
     }
 
