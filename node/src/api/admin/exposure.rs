@@ -1,7 +1,7 @@
 //! Finds the changes of a group or a listener that could reveal a secret of the directors' machines. This module does no I/O.
 //!
 //! A health check sends its `password-file` to the backends, a check program may do anything, and a discovery source
-//! reports the lines of its file and logs in to etcd with its key. Whoever chooses these files, their arguments or their
+//! reports the lines of its file and logs in to etcd with its key. A user who chooses these files, their arguments or their
 //! recipients can therefore obtain the secrets.
 
 use std::collections::HashMap;
