@@ -266,6 +266,41 @@ fn check_bad_requests(daemon: &Daemon<'_>) {
     );
 }
 
+#[test]
+fn audit_line_names_only_a_created_revision() {
+    if !privileged() {
+        return;
+    }
+    let machine = Machine::new("audit");
+    let daemon = machine.start();
+    let (code, done) = daemon.request("POST", "/v1/cluster/init", &json!({"shards": 2}));
+    assert_eq!(code, 200, "{done}");
+    daemon.wait_until_settled();
+    let first = daemon.try_get("/v1/config").unwrap()["revision"].as_u64().unwrap();
+    let whole = json!({"expected_revision": first, "spec": spec("10.78.0.1:80")});
+    let weight = |dry_run: bool| json!({"backends": {"b1": {"weight": 50}}, "dry_run": dry_run});
+    let rollback = json!({"revision": first + 1, "expected_revision": first + 2});
+    let backends = "/v1/groups/web/backends";
+    for (method, path, body, status, created) in [
+        ("PUT", "/v1/config", whole.clone(), 200, Some(first + 1)),
+        ("PUT", "/v1/config", whole, 409, None),
+        ("PATCH", backends, weight(true), 200, None),
+        ("PATCH", backends, weight(false), 200, Some(first + 2)),
+        // The backend already has this weight.
+        ("PATCH", backends, weight(false), 200, None),
+        ("POST", "/v1/config/rollback", rollback, 200, Some(first + 3)),
+    ] {
+        let (code, response) = daemon.request(method, path, &body);
+        assert_eq!(code, status, "{method} {path}: {response}");
+        // The line is written before the response is sent.
+        let log = std::fs::read_to_string(machine.path("log")).unwrap();
+        let line = log.lines().rfind(|line| line.contains(" audit: ")).unwrap();
+        let field = created.map(|revision| format!(" revision={revision}")).unwrap_or_default();
+        let expected = format!("request=\"{method} {path}\"{field} status={status}");
+        assert!(line.contains(&expected), "`{expected}` is not in `{line}`");
+    }
+}
+
 /// A daemon that fails after opening its data directory must still shut down cleanly. If it did not, every restart
 /// would be treated as a restart after a crash.
 #[test]

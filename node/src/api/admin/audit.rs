@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -25,6 +26,8 @@ pub struct Record {
     is_change: bool,
     /// The name of the token that the client presented, even if it is not valid.
     pub token: Option<String>,
+    /// The revision that the request has created. The handler sets it through its `Caller`.
+    pub revision: Arc<OnceLock<u64>>,
     outcome: Option<(u16, Option<ErrorBody>)>,
 }
 
@@ -42,6 +45,7 @@ impl Record {
             request: format!("{:.16} {path}", request.method().as_str()),
             is_change: route.is_some_and(|r| r.method() != "GET" && !reads.contains(&r)),
             token: None,
+            revision: Arc::default(),
             outcome: None,
         }
     }
@@ -62,6 +66,7 @@ impl Drop for Record {
                     from = %self.origin,
                     relayed_for = self.relayed_for.map(tracing::field::display),
                     request = self.request.as_str(),
+                    revision = self.revision.get().copied(),
                     $($rest)*
                 )
             };

@@ -1,8 +1,8 @@
 //! Describes the client that sent an admin request, and checks the rights that depend on the request's content.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 use axum::extract::FromRequestParts;
 use axum::extract::connect_info::Connected;
@@ -60,6 +60,8 @@ pub struct Caller {
     pub origin: Origin,
     /// The client's rights.
     pub identity: Identity,
+    /// Receives the revision that the request creates, for the audit log.
+    pub created_revision: Arc<OnceLock<u64>>,
 }
 
 impl<S: Sync> FromRequestParts<S> for Caller {

@@ -68,7 +68,7 @@ pub async fn change(
     request: Result<Bytes, BytesRejection>,
 ) -> Result<Json<EditResponse>, ApiError> {
     let (_, prepared) = prepare_submitted(&api, &caller, request, false).await?;
-    let revision = commit(&api, prepared.command).await?;
+    let revision = commit(&api, &caller, prepared.command).await?;
     Ok(Json(response(revision, format!("revision {revision}"), None)))
 }
 
@@ -99,10 +99,17 @@ pub(super) async fn latest(api: &Api) -> Result<Arc<ClusterState>, ApiError> {
     Ok(api.node.cluster().ok_or(StoreError::NotMember)?)
 }
 
-/// Proposes a command, and waits until this director has applied it. Returns the new revision.
-pub(super) async fn commit(api: &Api, command: ControlCommand) -> Result<u64, ApiError> {
+/// Proposes a command, and waits until this director has applied it. Returns the new revision, and records it for the
+/// audit log.
+pub(super) async fn commit(
+    api: &Api,
+    caller: &Caller,
+    command: ControlCommand,
+) -> Result<u64, ApiError> {
     let node = &api.node;
     let revision = into_revision(node.store.control(command, COMMAND_TIMEOUT).await?)?;
+    // This precedes the wait, during which the client may disconnect.
+    caller.created_revision.set(revision).ok();
     let is_applied = || node.cluster().is_some_and(|cluster| cluster.revision >= revision);
     // The change is committed, so it has succeeded even if this director stays behind.
     node.wait_until(COMMAND_TIMEOUT, is_applied).await;

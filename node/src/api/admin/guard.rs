@@ -42,7 +42,8 @@ pub async fn admit(
         let token = bearer_token(request.headers())?;
         record.token = token.as_ref().map(|token| token.name.clone());
         let identity = authenticate(&api, &origin, token.as_ref())?;
-        serve(&api, route, Caller { origin, identity }, request, next).await
+        let caller = Caller { origin, identity, created_revision: record.revision.clone() };
+        serve(&api, route, caller, request, next).await
     };
     let mut response = response.await.into_response();
     if record.token.is_some() && !quorum::is_current(&api.node) {

@@ -110,7 +110,7 @@ pub async fn roll_back(
             true => {
                 config::dry_run(&api.node.store.with_current_subnets(&cluster), prepared.command)
             }
-            false => config::commit(&api, prepared.command).await,
+            false => config::commit(&api, &caller, prepared.command).await,
         };
         revision.map(|revision| (revision, prepared.ended_sessions))
     };

@@ -61,7 +61,7 @@ pub async fn submit(
             let accepted = config::response(revision, config::ACCEPTED.to_owned(), ended_sessions);
             return Ok(Json(EditResponse { notes, ..accepted }));
         }
-        match config::commit(api, command).await {
+        match config::commit(api, caller, command).await {
             Ok(revision) => {
                 let done = config::response(revision, format!("revision {revision}"), None);
                 return Ok(Json(EditResponse { notes, ..done }));
