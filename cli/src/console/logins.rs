@@ -76,6 +76,13 @@ impl Login {
     }
 }
 
+/// The polling ends with the login, so that the limits on logins also bound the load on the directors.
+impl Drop for Login {
+    fn drop(&mut self) {
+        self.monitor.stop();
+    }
+}
+
 #[derive(Default)]
 pub struct Logins {
     code: Cell<Option<Hash>>,
@@ -131,6 +138,96 @@ impl Logins {
 
     pub fn remove(&self, login: &Rc<Login>) {
         self.by_secrets.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, login));
-        login.monitor.stop();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::LocalSet;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    fn add(logins: &Logins, token: &str) -> [String; 2] {
+        let client = Client::unusable(Failure::error("there is no director", ""));
+        logins.add(client, Identity { token: Some(token.to_owned()), ..Identity::local() })
+    }
+
+    fn find(logins: &Logins, [cookie, key]: &[String; 2]) -> Option<Rc<Login>> {
+        logins.find(cookie, key)
+    }
+
+    fn set_idle(logins: &Logins, secrets: &[String; 2], idle: Duration) {
+        find(logins, secrets).unwrap().used.set(Instant::now() - idle);
+    }
+
+    /// The indices of the logins that have ended.
+    fn ended(logins: &Logins, all: &[[String; 2]]) -> Vec<usize> {
+        (0..all.len()).filter(|&index| find(logins, &all[index]).is_none()).collect()
+    }
+
+    #[test]
+    fn full_token_ends_its_own_idlest_login() {
+        let logins = Logins::default();
+        let mut all = vec![add(&logins, "other")];
+        all.extend((0..MAX_LOGINS_PER_TOKEN).map(|_| add(&logins, "ann")));
+        set_idle(&logins, &all[0], IDLE_LIMIT / 2);
+        set_idle(&logins, &all[3], IDLE_LIMIT / 4);
+        all.push(add(&logins, "ann"));
+        assert_eq!(ended(&logins, &all), [3]);
+    }
+
+    #[test]
+    fn full_console_ends_the_idlest_login() {
+        let logins = Logins::default();
+        let mut all: Vec<_> = (0..MAX_LOGINS).map(|n| add(&logins, &n.to_string())).collect();
+        set_idle(&logins, &all[3], IDLE_LIMIT / 2);
+        all.push(add(&logins, "ann"));
+        assert_eq!(ended(&logins, &all), [3]);
+    }
+
+    #[test]
+    fn repeated_logins_displace_few_other_members() {
+        let logins = Logins::default();
+        let others: Vec<_> = (0..MAX_LOGINS).map(|n| add(&logins, &n.to_string())).collect();
+        for secrets in &others {
+            set_idle(&logins, secrets, IDLE_LIMIT / 2);
+        }
+        for _ in 0..MAX_LOGINS {
+            add(&logins, "ann");
+        }
+        assert_eq!(ended(&logins, &others).len(), MAX_LOGINS_PER_TOKEN);
+    }
+
+    #[test]
+    fn idle_login_ends_unless_it_is_used() {
+        let logins = Logins::default();
+        let secrets = add(&logins, "ann");
+        set_idle(&logins, &secrets, IDLE_LIMIT / 2);
+        assert!(find(&logins, &secrets).unwrap().used.get().elapsed() < IDLE_LIMIT / 2);
+        set_idle(&logins, &secrets, IDLE_LIMIT);
+        assert!(find(&logins, &secrets).is_none());
+        add(&logins, "other");
+        assert_eq!(logins.by_secrets.borrow().len(), 1, "the idle login's token is discarded");
+    }
+
+    #[tokio::test]
+    async fn displaced_login_stops_polling() {
+        let test = async {
+            let logins = Logins::default();
+            let secrets = add(&logins, "ann");
+            let monitor = find(&logins, &secrets).unwrap().monitor.clone();
+            monitor.view().await;
+            assert_eq!(Rc::strong_count(&monitor), 3, "the test, the login and the polling task");
+            set_idle(&logins, &secrets, IDLE_LIMIT / 2);
+            for _ in 0..MAX_LOGINS_PER_TOKEN {
+                add(&logins, "ann");
+            }
+            while Rc::strong_count(&monitor) > 1 {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        let limited = timeout(Duration::from_secs(20), test);
+        LocalSet::new().run_until(limited).await.expect("the polling continues");
     }
 }

@@ -125,7 +125,7 @@ pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
     console.print_link()?;
     let tasks = LocalSet::new();
     tokio::select! {
-        () = tasks.run_until(server::serve(listener, console)) => {}
+        () = tasks.run_until(server::serve(listener, console, server::LIMITS)) => {}
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}
     }

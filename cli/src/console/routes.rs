@@ -1,5 +1,6 @@
 //! Validates and authenticates a browser's request, and dispatches it.
 
+use std::cell::Cell;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -61,15 +62,26 @@ const ASSETS: [(&str, &str, &str); 8] = assets![
     "theme.js" "text/javascript",
 ];
 
-pub async fn respond(console: &Console, peer: IpAddr, request: Request<Incoming>) -> Response {
-    let mut response = dispatch(console, peer, request).await;
+/// Sets `authenticated` if the request belongs to a login.
+pub async fn respond(
+    console: &Console,
+    peer: IpAddr,
+    authenticated: &Cell<bool>,
+    request: Request<Incoming>,
+) -> Response {
+    let mut response = dispatch(console, peer, authenticated, request).await;
     for (name, value) in HEADERS {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response
 }
 
-async fn dispatch(console: &Console, peer: IpAddr, request: Request<Incoming>) -> Response {
+async fn dispatch(
+    console: &Console,
+    peer: IpAddr,
+    authenticated: &Cell<bool>,
+    request: Request<Incoming>,
+) -> Response {
     let (head, body) = request.into_parts();
     let (path, host) = (head.uri.path(), text_of(&head, "host").unwrap_or_default());
     if !console.site.serves(host) {
@@ -109,6 +121,7 @@ async fn dispatch(console: &Console, peer: IpAddr, request: Request<Incoming>) -
     let Some(login) = cookies.find_map(|cookie| console.logins.find(cookie, key?)) else {
         return login_page(console, None);
     };
+    authenticated.set(true);
     if is_post && path == "/logout" {
         console.logins.remove(&login);
         return with_cookie(login_page(console, None), &console.site.cookie(""));

@@ -284,6 +284,16 @@ fn review_mentions_sessions_that_cannot_be_counted() {
 }
 
 #[test]
+fn fifth_review_discards_the_oldest() {
+    let (director, _) = director(&fake::example());
+    let console = Console::logged_in(&director);
+    let review = |_| console.post("/review/listener?name=web", &["key.idle-timeout=1h"]);
+    let reviews: Vec<String> = (0..5).map(review).collect();
+    has(&console.apply(&reviews[0]), "review has expired");
+    has(&console.apply(&reviews[1]), "Applied as");
+}
+
+#[test]
 fn every_key_has_a_field() {
     let (director, _) = director(&site());
     let console = Console::logged_in(&director);
