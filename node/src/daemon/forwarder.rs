@@ -54,6 +54,7 @@ fn open(api: &Api, cluster: &ClusterState, me: DirectorId, incarnation: u64) -> 
     // The cluster state may still contain the incarnation (start counter) of this director's previous run.
     first.ports().set_incarnation(incarnation);
     sessions.configure(first.configured());
+    sessions.set_stored_shards(node.store.shards_stored());
     api.announcer.fd_store.hand_over_sessions(&sessions, incarnation > 1);
     node.store.attach_sink(sessions.clone());
     // Packets can arrive before any announcement, and a datagram whose session is not loaded would open another one.

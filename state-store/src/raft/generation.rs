@@ -1,6 +1,8 @@
 //! Re-creates a Raft group that has lost its majority. The control group chooses the new generation's number and first
 //! voter.
 
+use holdfast_schema::bucket::ShardId;
+
 use super::driver::{Driver, DriverConfig};
 use super::group::{Group, ReplicaKey, bootstrap, create_empty};
 use super::machine::Machine;
@@ -36,16 +38,17 @@ pub(super) fn recreate<M: Machine>(
 ) -> Result<Group<M>, crate::StoreError> {
     let replica_key = ReplicaKey { generation, ..group.replica_key };
     let (db, state) = (group.db.clone(), group.state.clone());
-    let was_subscriber = group.subscription.is_some();
     let mut machine = group.into_machine();
     tracing::warn!(group = replica_key.name(), generation, first, "re-creating the group");
     if first == replica_key.replica {
         bootstrap(&db, replica_key, &machine.image())?;
         // `bootstrap` has just written all records, so clear the list of records that still need to be written.
         machine.take_dirty();
-        if was_subscriber {
-            // The group starts empty, so the sink has to propose its sessions again.
-            machine.sync_sink();
+        if machine.sessions() == 0
+            && let Some(sink) = machine.sink()
+        {
+            // The group starts empty, so the sink of a former subscriber has to propose its sessions again.
+            sink.installed(ShardId(replica_key.group), &[]);
         }
     } else {
         machine.carry_over();

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::session::{SessionChange, SessionSink};
+use holdfast_schema::session::{SessionChange, SessionRecord, SessionSink};
 
 use super::{Shard, to_record};
 use crate::codec::disk::StoredSession;
@@ -114,22 +114,46 @@ impl Shard {
     }
 
     /// Returns what a subscriber lacks. `applied` is the index of the last applied entry.
-    pub fn content_for(&self, subscriber: DirectorId, position: Position, applied: u64) -> Content {
+    ///
+    /// The subscriber must hold the sessions on its LIPs, which `is_on_own_lip` selects. Sessions from before format 9
+    /// have no holders. If a page has such sessions, the result is the holds that must be applied first.
+    pub fn content_for(
+        &self,
+        subscriber: DirectorId,
+        position: Position,
+        applied: u64,
+        is_on_own_lip: impl Fn(&SessionRecord) -> bool,
+    ) -> Result<Content, Vec<SessionChange>> {
         let bit = Holders::bit(subscriber);
         let slot = match (position, &self.journal) {
-            (Position::After(index), _) if index == applied => return Content::Events(Vec::new()),
+            (Position::After(index), _) if index == applied => {
+                return Ok(Content::Events(Vec::new()));
+            }
             (Position::After(index), Some(Journal { items, floor, .. })) if index >= *floor => {
                 let newer = items.range(items.partition_point(|item| item.index <= index)..);
                 let own = newer.filter(|item| item.recipients & bit != 0);
-                return Content::Events(own.map(|item| item.event.clone()).collect());
+                return Ok(Content::Events(own.map(|item| item.event.clone()).collect()));
             }
             (Position::After(_), _) => 0,
             (Position::Slot(slot), _) => slot as usize,
         };
         let (sessions, next) = self.table.walk(slot, PAGE_SLOTS);
-        let own = sessions.filter(|session| audience(session) & bit != 0);
-        let records = own.map(|session| to_record(&session, self.clock_ms)).collect();
-        Content::Page { is_first: slot == 0, records, next: next as u64 }
+        let (mut records, mut holds) = (Vec::new(), Vec::new());
+        for session in sessions {
+            let record = &session.record;
+            // Being the session's owner does not suffice, because another director may adopt the session.
+            let lasting = session.holders.0 | Holders::bit(record.incarnation.creator);
+            if lasting & bit == 0 && is_on_own_lip(record) {
+                let key = record.key;
+                holds.push(SessionChange::Hold { key, director: subscriber, holds: true });
+            } else if audience(&session) & bit != 0 {
+                records.push(to_record(&session, self.clock_ms));
+            }
+        }
+        if !holds.is_empty() {
+            return Err(holds);
+        }
+        Ok(Content::Page { is_first: slot == 0, records, next: next as u64 })
     }
 }
 

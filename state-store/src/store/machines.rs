@@ -279,6 +279,12 @@ impl ShardMachine {
     }
 }
 
+/// The director that allocates the ports of the session's LIP, if the cluster's format can store its hold.
+fn lip_owner(view: Option<&View>, record: &SessionRecord) -> Option<DirectorId> {
+    let cluster = &view.filter(|view| view.cluster.format >= Format::NINTH)?.cluster;
+    cluster.lips.get(&record.reply.dst.to_ip())?.owner
+}
+
 impl Machine for ShardMachine {
     fn apply(&mut self, index: u64, data: &[u8]) -> Result<(), String> {
         let is_placed = self.context.published.view().is_some_and(|v| v.cluster.is_placed());
@@ -330,7 +336,12 @@ impl Machine for ShardMachine {
 
     fn sync_sink(&mut self) -> bool {
         self.sink();
-        self.load_sink();
+        // A director that has not received a placed shard must not report it as empty. The sink would free the sessions
+        // that it has restored from the previous process. A listing or a snapshot follows.
+        let is_blank = self.shard.is_empty() && self.shard.clock_ms() == 0;
+        if !is_blank || !self.context.published.view().is_some_and(|v| v.cluster.is_placed()) {
+            self.load_sink();
+        }
         self.sink.is_some()
     }
 
@@ -430,15 +441,12 @@ impl Machine for ShardMachine {
     }
 
     fn add_holds(&self, changes: &mut Vec<SessionChange>, subscriber: Option<DirectorId>) {
-        let view =
-            self.context.published.view().filter(|view| view.cluster.format >= Format::NINTH);
+        let view = self.context.published.view();
         let mut holds = Vec::new();
         for change in changes.iter() {
             let SessionChange::Create(record) = change else { continue };
             // The LIP's owner must not reuse the local port. It differs from the creator if a client reused its own port.
-            let lip_owner =
-                view.as_ref().and_then(|v| v.cluster.lips.get(&record.reply.dst.to_ip())?.owner);
-            for director in subscriber.into_iter().chain(lip_owner) {
+            for director in subscriber.into_iter().chain(lip_owner(view.as_deref(), record)) {
                 if director != record.incarnation.creator {
                     holds.push(SessionChange::Hold { key: record.key, director, holds: true });
                 }
@@ -449,7 +457,16 @@ impl Machine for ShardMachine {
 
     fn content_for(&mut self, to: DirectorId, from: Position, applied: u64) -> Option<Content> {
         self.journal_ticks = JOURNAL_TICKS;
-        Some(self.shard.content_for(to, from, applied))
+        let view = self.context.published.view();
+        let is_on_own_lip = |record: &SessionRecord| lip_owner(view.as_deref(), record) == Some(to);
+        match self.shard.content_for(to, from, applied, is_on_own_lip) {
+            Ok(content) => Some(content),
+            Err(holds) => {
+                // The subscriber polls for this page again, which repeats any holds that are lost or find no room.
+                let _ = self.context.feed.push(self.id.0, holds);
+                None
+            }
+        }
     }
 
     fn clear(&mut self) {
@@ -461,12 +478,13 @@ impl Machine for ShardMachine {
 mod tests {
     use std::collections::BTreeMap;
 
-    use holdfast_schema::cluster::RequestId;
+    use holdfast_schema::cluster::{LipAssignment, RequestId};
 
     use super::*;
     use crate::codec::wire::Proposal;
     use crate::control::tests::Cluster;
     use crate::shard::tests::{entry, record};
+    use crate::store::tests::null_sink;
     use crate::store::types::Limits;
 
     /// Returns the replica ID that a director has after a restart in which it lost its session data.
@@ -492,6 +510,55 @@ mod tests {
     #[test]
     fn simulation_can_keep_ids_of_wiped_replicas() {
         assert_eq!((replica_after_session_loss(false), replica_after_session_loss(true)), (3, 2));
+    }
+
+    /// Returns a machine without a log, in a cluster that has placed the shard. Director 4 owns the LIP of `record`.
+    fn placed_machine() -> ShardMachine {
+        let mut control = Cluster::of(4).record;
+        control.cluster.format = Format::NINTH;
+        control.cluster.placement.replicas = vec![[1, 2, 3].map(DirectorId).to_vec()];
+        let lip = LipAssignment { owner: Some(DirectorId(4)), quarantined: false };
+        control.cluster.lips.insert(record(1, 1, 0).reply.dst.to_ip(), lip);
+        let context = ShardContext {
+            published: Arc::default(),
+            sink: Arc::default(),
+            witness_store: Arc::new(Mutex::new(WitnessStore::new(DirectorId(1), 10))),
+            feed: Arc::new(Feed::new(1, &Limits::default())),
+            metrics: Arc::default(),
+        };
+        context.published.publish(View::of(&control));
+        ShardMachine::load(0, Records::new(), context).unwrap()
+    }
+
+    #[test]
+    fn unreceived_shard_is_not_reported_as_empty() {
+        let mut machine = placed_machine();
+        let (sink, loaded) = null_sink();
+        // The counter ends when the machine drops the sink.
+        let counter = std::thread::spawn(move || loaded.iter().count());
+        *machine.context.sink.write() = Some(sink as Arc<dyn SessionSink>);
+        assert!(machine.sync_sink());
+        machine.apply(1, &entry(1, Vec::new())).unwrap();
+        assert!(machine.sync_sink());
+        drop(machine);
+        assert_eq!(counter.join().unwrap(), 1, "the shard is reported only after its first entry");
+    }
+
+    #[test]
+    fn listing_adds_missing_hold_of_lip_owner() {
+        let mut machine = placed_machine();
+        machine.apply(1, &entry(0, vec![SessionChange::Create(record(1, 1, 0))])).unwrap();
+        let list = |machine: &mut ShardMachine, director: u32| {
+            let content = machine.content_for(DirectorId(director), Position::Slot(0), 1)?;
+            let Content::Page { records, .. } = content else { panic!("{content:?}") };
+            Some(records.len())
+        };
+        assert_eq!(list(&mut machine, 3), Some(0));
+        assert_eq!(list(&mut machine, 4), None, "the page waits for the hold");
+        let holds = machine.context.feed.take(0, 10);
+        machine.apply(2, &entry(0, holds)).unwrap();
+        assert_eq!(list(&mut machine, 4), Some(1));
+        assert_eq!(machine.context.feed.waiting(), 0);
     }
 
     #[test]

@@ -2,8 +2,9 @@
 //!
 //! The slab's memory outlives its process if a service manager keeps the file descriptor. The next process creates a
 //! new slab and copies from the old slab those sessions that the store lacks, which are mainly recently opened
-//! sessions. All other sessions come from the store. A record is skipped if its version word shows that the old process
-//! was in the middle of writing it.
+//! sessions. It also copies the stored sessions of the shards that this director has no replica of, because those are
+//! not on its disk. All other sessions come from the store. A record is skipped if its version word shows that the old
+//! process was in the middle of writing it.
 //!
 //! During the restart, another director may have taken a session over, and the client may have reused its port. A
 //! recovered record may therefore be stale, and is treated like a record received from another director
@@ -16,9 +17,9 @@
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
-use holdfast_schema::bucket::BucketKey;
+use holdfast_schema::bucket::{BucketKey, ShardSet};
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::session::SessionFlags;
+use holdfast_schema::session::{SessionFlags, SessionRecord};
 
 use super::remote_records::Source;
 use crate::session::lifecycle::syn_flood::FLOOD_THRESHOLD;
@@ -89,6 +90,18 @@ impl PreviousSlab {
     }
 }
 
+/// Whether a record is completely written, and its session has not ended.
+fn is_recoverable(record: Record<'_>) -> bool {
+    const GONE: u64 = state::DEAD | state::LINKED | state::DETACHED | state::EXPIRING;
+    record.live_version().is_some() && record.get(word::STATE) & GONE == 0
+}
+
+/// Whether the store has the session with all of its flags.
+fn is_stored(record: Record<'_>) -> bool {
+    record.get(word::STATE) & state::ACKED != 0
+        && SessionFlags(record.get(word::REPORTED) as u16).has(record.flags())
+}
+
 fn identity_hash(me: DirectorId, key: &BucketKey) -> u64 {
     let (halves, _) = key.0.as_chunks::<8>();
     halves.iter().fold(u64::from(me.0), |all, half| all.rotate_left(7) ^ u64::from_le_bytes(*half))
@@ -115,7 +128,8 @@ impl SessionTable {
     }
 
     /// Recovers the previous process's sessions that are missing or out of date in the store, and returns their number.
-    /// Call this method after `set_cluster` and before any other use of the table.
+    /// Also restores its stored sessions outside [`SessionTable::stored_shards`], which are not counted.
+    /// Call this method after `set_cluster` and `set_stored_shards`, and before any other use of the table.
     pub fn recover_from(
         &self,
         previous: &PreviousSlab,
@@ -147,17 +161,32 @@ impl SessionTable {
         };
         let recovered = previous.records().filter(recover).count();
         count_many(&self.counts.recovered, recovered as u64);
+        self.restore_subscribed(previous, now);
         Ok(recovered)
     }
 
+    /// Restores the stored sessions of the shards to which this director subscribes. Only a shard's leader lists these
+    /// sessions, and their local ports must stay reserved until it does. The list then frees those that have ended.
+    fn restore_subscribed(&self, previous: &PreviousSlab, now: u64) {
+        let on_disk = self.stored_shards();
+        if on_disk == ShardSet::ALL {
+            return;
+        }
+        // A session that seems to have timed out is restored too, because another director may be forwarding it.
+        for old in previous.records().filter(|old| is_recoverable(*old) && is_stored(*old)) {
+            if self.shard_of(old.bucket()).is_some_and(|shard| !on_disk.contains(shard)) {
+                // With generation 0, the listed owner replaces an adoption that never reached the store.
+                let description = SessionRecord { generation: 0, ..old.describe(now) };
+                let _ = self.accept(&description, now, Source::Store);
+            }
+        }
+    }
+
     fn recover_session(&self, old: Record<'_>, now: u64) -> bool {
-        const GONE: u64 = state::DEAD | state::LINKED | state::DETACHED | state::EXPIRING;
-        let bits = old.get(word::STATE);
-        let stored = SessionFlags(old.get(word::REPORTED) as u16).has(old.flags());
-        let stored = bits & state::ACKED != 0 && stored;
-        if old.live_version().is_none() || bits & GONE != 0 || stored {
+        if !is_recoverable(old) || is_stored(old) {
             return false;
         }
+        let bits = old.get(word::STATE);
         let description = old.describe(now);
         if description.idle_ms() >= description.idle_limit_ms() {
             return false;

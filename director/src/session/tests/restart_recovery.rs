@@ -1,10 +1,10 @@
 //! Tests the recovery of sessions from the memory of a director's previous process.
 
-use holdfast_schema::bucket::{BucketKey, ShardTable};
+use holdfast_schema::bucket::{BucketKey, ShardId, ShardSet, ShardTable};
 use holdfast_schema::session::SessionSink;
 
 use super::*;
-use crate::session::{PreviousSlab, RecoveryError};
+use crate::session::{OpenError, PreviousSlab, RecoveryError};
 
 const KEY: BucketKey = BucketKey([7; 16]);
 
@@ -60,6 +60,26 @@ fn unreplicated_sessions_are_recovered_after_restart() {
         panic!("the session was not recovered")
     };
     assert!(next.young_record(never, 3_000).is_none());
+}
+
+#[test]
+fn subscriber_keeps_ports_reserved_until_the_listing() {
+    // Local ports 1 and 17 belong to shard 1, and port 2 belongs to shard 2.
+    let table = start_process(ME, 1_000);
+    let [open, ended, on_disk] = [1, 17, 2].map(|n| record(n, n, 900, established()));
+    [&open, &ended, &on_disk].into_iter().for_each(|stored| table.created(stored));
+    // The old records are past their idle timeout, but only the store can expire them.
+    let now_ms = 1_000_000;
+    let next = start_process(ME, now_ms);
+    next.set_stored_shards(ShardSet::ALL.without(ShardId(1)));
+    assert_eq!(next.recover_from(&slab_of(&table), now_ms).unwrap(), 0);
+    assert_eq!((next.sessions(), next.unreplicated()), (2, 0));
+    assert_eq!(next.lookup(&on_disk.key), Lookup::Absent);
+    let open_on = |port| next.open(new_session(100, port, OPENED), now_ms).err();
+    assert_eq!([1, 17].map(open_on), [Some(OpenError::ReplyTaken); 2]);
+
+    next.installed(ShardId(1), &[open]);
+    assert_eq!([1, 17].map(open_on), [Some(OpenError::ReplyTaken), None]);
 }
 
 #[test]

@@ -22,8 +22,8 @@ fn subscriber_receives_changes_only_while_it_holds_the_session() {
     let changes = vec![create, hold(1, 2, true), adopt(3), hold(1, 2, false), adopt(4), expire];
     apply(&mut shard, 2, 0, changes);
     let received = [1, 2, 3, 4, 5].map(|director| {
-        let content = shard.content_for(DirectorId(director), Position::After(1), 2);
-        let Content::Events(events) = content else { panic!("{content:?}") };
+        let content = shard.content_for(DirectorId(director), Position::After(1), 2, |_| false);
+        let Ok(Content::Events(events)) = content else { panic!("{content:?}") };
         let name = |event: &Event| format!("{event:?}").split('(').next().unwrap().to_owned();
         Vec::from_iter(events.iter().map(name)).join(" ")
     });
@@ -38,8 +38,8 @@ fn subscriber_that_the_journal_does_not_cover_lists_its_sessions() {
     apply(&mut shard, 2, 0, creates.chain([7, 4_999].map(|n| hold(n, 2, true))).collect());
     (3..8).for_each(|index| apply(&mut shard, index, 2_000, Vec::new()));
     for shard in [Shard::load(shard.image()).unwrap(), shard] {
-        let page = |position| match shard.content_for(DirectorId(2), position, 7) {
-            Content::Page { is_first, records, next } => {
+        let page = |position| match shard.content_for(DirectorId(2), position, 7, |_| false) {
+            Ok(Content::Page { is_first, records, next }) => {
                 (is_first, Vec::from_iter(records.iter().map(|r| r.key)), next)
             }
             other => panic!("{other:?}"),

@@ -21,6 +21,7 @@ use holdfast_node::routing::announce::flush::Flush;
 use holdfast_node::traffic::precautions::{RevisionAge, is_confined};
 use holdfast_node::traffic::sessions::flushes::Flushes;
 use holdfast_node::traffic::sessions::pass::{self, Pass};
+use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId, PlannedChange};
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
@@ -239,6 +240,10 @@ impl Process {
         let (key, shards) = tables.cluster_keys();
         table.set_cluster(key, shards);
         table.configure(tables.configured());
+        // The store has not started yet, so the placement stands in for its replicas.
+        let outside = (0..cluster.shard_count).map(ShardId);
+        let outside = outside.filter(|shard| !cluster.is_placed_on(*shard, me));
+        table.set_stored_shards(outside.fold(ShardSet::ALL, ShardSet::without));
         let previous = params
             .memory
             .map(|memory| PreviousSlab::open(memory).expect("memory has the current layout"));
