@@ -428,16 +428,20 @@ impl<'r, 'd> Table<'r, 'd> {
     }
 
     pub(super) fn one_of(&self, name: &str) -> Option<&'static str> {
-        self.value(name, |value, key| match (value, &key.kind) {
-            // A keyword that is a number needs no quotes.
-            (DeValue::Integer(number), keys::Kind::OneOf([first, ..]))
-                if first.parse::<u32>().is_ok() =>
-            {
-                let hint = format!("it can be {}", key.kind.keywords().join(", "));
-                key.word(&number.to_string())
-                    .map_err(|_| ValueError { message: format!("cannot be {number}"), hint })
+        self.value(name, |value, key| {
+            if !matches!(&key.kind, Kind::OneOf([first, ..]) if first.parse::<u32>().is_ok()) {
+                return key.word(string(value)?);
             }
-            _ => key.word(string(value)?),
+            // A keyword that is a number needs no quotes.
+            let word = match value {
+                DeValue::Integer(number) => {
+                    key.word(&number.to_string()).map_err(|_| format!("cannot be {number}"))
+                }
+                DeValue::String(text) => key.word(text).map_err(|error| error.message),
+                other => Err(format!("cannot be {}", type_name(other))),
+            };
+            let hint = || format!("it can be {}", key.kind.keywords().join(", "));
+            word.map_err(|message| problem(message, hint()))
         })
     }
 

@@ -4,8 +4,8 @@
 //! A node file configures one machine, and a cluster file configures the services of the whole cluster.
 
 use holdfast_schema::config::{
-    DEFAULT_ADMIN_SOCKET, FileKind, HealthSpec, check_cluster, kind_of, limits, parse_cluster,
-    parse_node, reference,
+    DEFAULT_ADMIN_SOCKET, FileKind, HealthSpec, SessionCopies, check_cluster, kind_of, limits,
+    parse_cluster, parse_node, reference,
 };
 
 fn cluster_errors(text: &str) -> String {
@@ -41,6 +41,23 @@ fn common_mistakes_get_specific_hints() {
     ] {
         let errors = cluster_errors(&text);
         assert!(errors.contains(expected) && errors.matches("c.toml:").count() == 1, "{errors}");
+    }
+}
+
+#[test]
+fn invalid_session_copies_get_the_allowed_values() {
+    let file = |value: &str| format!("kind = \"cluster\"\nsession-copies = {value}\n");
+    for value in ["3", "\"3\""] {
+        let spec = parse_cluster(&file(value), "c.toml").unwrap();
+        assert_eq!(spec.session_copies, SessionCopies::Three);
+    }
+    for (value, cause) in
+        [("3.0", "a fraction"), ("true", "true or false"), ("4", "4"), ("\"4\"", "\"4\"")]
+    {
+        let errors = parse_cluster(&file(value), "c.toml").unwrap_err().0;
+        assert_eq!(errors.len(), 1, "{errors:?}");
+        assert_eq!(errors[0].message, format!("`session-copies` cannot be {cause}"));
+        assert_eq!(errors[0].hint, "it can be 3, 5, \"all\"");
     }
 }
 
