@@ -31,7 +31,7 @@ const RETIRED_PER_TICK: usize = 4;
 
 /// Between two ticks, listings are installed until their shards have this many sessions together. The sink scans its whole
 /// table for each listing, which delays heartbeats in a cluster with many sessions.
-const LISTED_PER_TICK: u64 = 16_384;
+pub(super) const LISTED_PER_TICK: u64 = 16_384;
 
 /// A subscriber's state for one shard.
 pub(super) struct Subscription {

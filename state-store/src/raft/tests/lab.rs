@@ -48,6 +48,8 @@ pub struct MemoryMachine {
     pub target_generation: Arc<Mutex<Option<(u32, u64)>>>,
     pub dirty: Vec<u64>,
     pub replaced: bool,
+    /// Whether the group is placed on other directors, so that this one subscribes to it.
+    pub is_outside: bool,
     /// A simulated clock, in milliseconds. It advances whenever the state machine performs a slow task: building a
     /// snapshot, or sending its whole state in `sync_sink`.
     pub slow: Option<Arc<AtomicU64>>,
@@ -122,6 +124,9 @@ impl Machine for MemoryMachine {
     }
     fn carry_over(&mut self) {
         self.applied.lock().clear();
+    }
+    fn is_placed(&self, _: u64) -> bool {
+        !self.is_outside
     }
     fn members(&self) -> Vec<MemberView> {
         self.members.lock().clone()

@@ -17,10 +17,12 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::lab::{self, MemoryMachine, SLOW_MS};
 use crate::codec;
+use crate::codec::subscription::{Content, Reply, Subscriptions};
 use crate::codec::wire::{Address, RaftBatch, SnapshotHeader};
 use crate::membership::MemberView;
 use crate::peer::TrafficClass;
 use crate::raft::machine::Records;
+use crate::raft::subscription::LISTED_PER_TICK;
 use crate::raft::{
     Driver, ELECTION_TICKS, Feed, Group, Input, Peers, ReplicaKey, Routes, TICK, bootstrap,
     create_empty,
@@ -285,6 +287,43 @@ fn sink_is_incomplete_until_it_has_received_group_state() {
         "the last group must confirm its leadership before it has synced the sink"
     );
     pair.until("every group has synced the sink", |pair| !sink_complete(pair).contains(&false));
+}
+
+/// A leader's reply that completes a subscriber's listing of a shard with this many sessions.
+fn last_page(group: &Group<MemoryMachine>, sessions: u64) -> Input {
+    let reply = Reply {
+        shard: group.replica_key.group,
+        generation: group.replica_key.generation,
+        nonce: group.nonce.0,
+        leader: 1,
+        term: 1,
+        applied: 1,
+        sessions,
+        conf_state: Vec::new(),
+        content: Content::Page { is_first: true, records: Vec::new(), next: 0 },
+    };
+    Input::Subscriptions(DirectorId(1), Subscriptions { polls: Vec::new(), replies: vec![reply] })
+}
+
+#[test]
+fn subscriber_installs_few_listings_per_tick() {
+    for (sessions, per_tick) in [(LISTED_PER_TICK / 4, 4), (LISTED_PER_TICK * 4, 1)] {
+        let mut subscriber = director(2, &Arc::default(), &Arc::default());
+        let driver = &mut subscriber.driver;
+        driver.groups.iter_mut().for_each(|group| group.machine.is_outside = true);
+        for tick in 0..4 {
+            let now = TICK * tick;
+            driver.poll(now).unwrap();
+            let waiting = driver.groups.iter().filter(|group| !group.state.caught_up());
+            let pages: Vec<Input> = waiting.map(|group| last_page(group, sessions)).collect();
+            for page in pages {
+                driver.handle_input(page, now).unwrap();
+                driver.poll(now).unwrap();
+            }
+            let installed = driver.groups.iter().filter(|group| group.state.caught_up()).count();
+            assert_eq!(installed as u32, per_tick * (tick + 1), "shards of {sessions} sessions");
+        }
+    }
 }
 
 #[test]
