@@ -359,9 +359,10 @@ fn undrain_message(name: &str, state: MemberState) -> String {
     }
 }
 
-/// Refuses the removal of a drained director whose replicas are still moving.
+/// Refuses the removal of a drained director whose replicas are still moving. A draining director counts too, because
+/// the control leader may already have recorded the end of its drain.
 fn require_moved(member: &Member, leaving: u32) -> Result<(), ApiError> {
-    if member.state != MemberState::Drained || leaving == 0 {
+    if !matches!(member.state, MemberState::Draining | MemberState::Drained) || leaving == 0 {
         return Ok(());
     }
     let name = &member.name;
@@ -397,10 +398,11 @@ mod tests {
 
     #[test]
     fn removal_is_refused_while_replicas_move() {
-        let drained =
-            Member { state: MemberState::Drained, ..crate::cluster::fixture::member(1, false) };
-        assert!(require_moved(&drained, 0).is_ok());
-        assert_eq!(require_moved(&drained, 3).unwrap_err().0.code, ErrorCode::Precondition);
+        for state in [MemberState::Draining, MemberState::Drained] {
+            let member = Member { state, ..crate::cluster::fixture::member(1, false) };
+            assert!(require_moved(&member, 0).is_ok());
+            assert_eq!(require_moved(&member, 3).unwrap_err().0.code, ErrorCode::Precondition);
+        }
     }
 
     #[test]

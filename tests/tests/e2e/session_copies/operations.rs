@@ -5,7 +5,8 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_schema::admin::SessionList;
+use holdfast_schema::admin::{DrainStatus, SessionList};
+use holdfast_schema::cluster::MemberState;
 use holdfast_schema::flow::FlowKey;
 use holdfast_tests::cluster::{Cluster, TIMEOUT};
 use holdfast_tests::numbered::{Clients, Held, Server, Target, serve_udp};
@@ -114,6 +115,33 @@ impl<'a> Traffic<'a> {
     }
 }
 
+/// Requests a director's removal as soon as its traffic has left, when its replicas may still be moving.
+fn drain_and_remove(cluster: &Cluster, name: &str) -> Result<()> {
+    let ensure_moved = |command: &str| -> Result<()> {
+        for shard in &parse_status(cluster.holdfast("status")?)?.groups[1..] {
+            let others = shard.voters.iter().filter(|voter| *voter != name).count();
+            ensure!(
+                others >= 3 && others == shard.voters.len(),
+                "{command} has not waited: {shard:?}"
+            );
+        }
+        Ok(())
+    };
+    let drain = eventually("the traffic leaves the director", TIMEOUT, || {
+        let output = cluster.holdfast(&format!("node drain {name} --no-wait"))?;
+        let drain: DrainStatus = serde_json::from_value(output)?;
+        let is_moving = drain.step == DrainStatus::MOVING_REPLICAS;
+        ensure!(is_moving || drain.state == MemberState::Drained, "{drain:?}");
+        Ok(drain)
+    })?;
+    println!("removing {name} at the step {}", drain.step);
+    if drain.state == MemberState::Drained {
+        ensure_moved("the drain")?;
+    }
+    cluster.holdfast(&format!("node remove {name}"))?;
+    ensure_moved("the removal")
+}
+
 #[test]
 fn shared_sessions_survive_moves_drain_and_crash() -> Result<()> {
     let lab = Lab::up_with(5, BACKENDS.into(), 1, &["--session-copies", "3"])?;
@@ -130,12 +158,11 @@ fn shared_sessions_survive_moves_drain_and_crash() -> Result<()> {
         set_copies(cluster, "3")?;
         has_shares(cluster)
     })?;
-    traffic.survives(&mut cluster, "drain", |cluster| {
-        cluster.holdfast("node drain d5")?;
-        for shard in &parse_status(cluster.holdfast("status")?)?.groups[1..] {
-            ensure!(!shard.voters.contains(&"d5".into()), "the drain has not waited: {shard:?}");
-        }
-        Ok(())
+    traffic.survives(&mut cluster, "drain and removal", |cluster| {
+        drain_and_remove(cluster, "d5")?;
+        cluster.kill("d5")?;
+        lab.wait_until_settled(&cluster.live()[0], TIMEOUT)?;
+        wait_for_shares(cluster, 3, SESSIONS, 60.0..=100.0)
     })?;
     traffic.survives(&mut cluster, "crash", |cluster| cluster.kill("d1").map(drop))?;
 
