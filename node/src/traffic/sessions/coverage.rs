@@ -26,7 +26,8 @@ pub fn uncovered<'r>(
     cluster: Option<&ClusterState>,
     lacking: impl IntoIterator<Item = &'r Vec<ShardId>>,
 ) -> Option<String> {
-    let count = cluster.filter(|cluster| cluster.is_placed())?.shard_count;
+    // Directors may still be copying shards after the placement's lists have been dropped.
+    let count = cluster.filter(|c| c.is_placed() || c.placement.version > 0)?.shard_count;
     let mut shards: Vec<ShardId> = (0..count).map(ShardId).collect();
     lacking.into_iter().for_each(|lacking| shards.retain(|shard| lacking.contains(shard)));
     match shards[..] {
@@ -60,5 +61,15 @@ mod tests {
         assert_eq!(uncovered(Some(&cluster), &lacking), None);
         assert_eq!(uncovered(Some(&cluster), &lacking[1..]).unwrap(), "session group shard-1");
         assert_eq!(uncovered(Some(&cluster), []).unwrap(), "2 session groups");
+    }
+
+    #[test]
+    fn uncopied_shard_is_named_after_placement_ends() {
+        let mut cluster = placed();
+        cluster.placement.replicas.clear();
+        cluster.placement.version = 2;
+        let lacking = [vec![ShardId(1)], Vec::new()];
+        assert_eq!(uncovered(Some(&cluster), &lacking[..1]).unwrap(), "session group shard-1");
+        assert_eq!(uncovered(Some(&cluster), &lacking), None);
     }
 }
