@@ -24,6 +24,10 @@ pub trait Transport: Send + Sync {
     fn send_periodic(&self, to: DirectorId, message: Bytes) {
         self.send(to, TrafficClass::Control, message);
     }
+    /// Like [`Transport::send_periodic`], but the message also waits on an idle connection.
+    fn send_with_next_heartbeat(&self, to: DirectorId, message: Bytes) {
+        self.send_periodic(to, message);
+    }
     /// Sends messages of the class `Control` at once, in the same packets as this director's heartbeat if that is nearly
     /// due.
     fn send_with_heartbeat(&self, messages: Vec<(DirectorId, Bytes)>) {

@@ -371,6 +371,13 @@ impl Network {
         self.enqueue(to, TrafficClass::Control, message, push);
     }
 
+    /// Like [`Network::send_periodic`], but on an idle connection the message waits for the next heartbeat.
+    pub fn send_with_next_heartbeat(&self, to: DirectorId, message: Bytes) {
+        let may_wait = self.shared.defers.load(Ordering::Relaxed);
+        let push = if may_wait { SendQueue::push_unflushed } else { SendQueue::push };
+        self.enqueue(to, TrafficClass::Control, message, push);
+    }
+
     /// Sends messages on the control connections at once, together with the heartbeat if that is nearly due.
     pub fn send_with_heartbeat(&self, messages: Vec<(DirectorId, Bytes)>) {
         for (to, message) in messages {

@@ -22,6 +22,7 @@ use super::feed::Feed;
 use super::group::Group;
 use super::machine::Machine;
 use super::outbox::{Outbox, is_periodic};
+use super::pacing::Pacing;
 use super::quiesce::WAKE_UP;
 use super::recover::{LogEnd, Rebuild};
 use super::status::GroupState;
@@ -31,7 +32,7 @@ use crate::metrics::{Metrics, count};
 use crate::peer::TrafficClass;
 use crate::store::types::Limits;
 
-/// The time for which session changes are collected before they are sent as a batch.
+/// The time for which session changes are collected before they are sent as a batch, unless the driver is busy.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 
 /// The destination of a driver's outgoing messages.
@@ -41,6 +42,10 @@ pub trait Peers: Send + Sync {
     /// Sends a batch of periodic heartbeats and their responses, which may be delayed by up to 100 ms.
     fn send_periodic(&self, to: DirectorId, message: Bytes) {
         self.send(to, TrafficClass::Control, message);
+    }
+    /// Sends a periodic request on the control connection with the director's next heartbeat, within 100 ms.
+    fn send_with_next_heartbeat(&self, to: DirectorId, message: Bytes) {
+        self.send_periodic(to, message);
     }
     /// Whether the send queue to a peer is congested, so that the driver should hold back messages that can wait.
     fn is_congested(&self, _to: DirectorId, _class: TrafficClass) -> bool {
@@ -125,6 +130,7 @@ pub struct Driver<M: Machine> {
     pub(super) feed: Option<Arc<Feed>>,
     /// The time at which the feed is drained next.
     pub(super) feed_at: Option<Duration>,
+    pub(super) pacing: Pacing,
     next_tick: Duration,
     pub(super) ticks: u64,
     /// The number of consecutive ticks without work in a steady cluster.
@@ -167,6 +173,7 @@ impl<M: Machine> Driver<M> {
             learned_routes: Routes::new(),
             feed,
             feed_at: None,
+            pacing: Pacing::default(),
             next_tick: now + TICK,
             ticks: 0,
             idle_ticks: 0,
@@ -214,7 +221,7 @@ impl<M: Machine> Driver<M> {
             self.feed_at = None;
             self.drain_feed();
         }
-        self.propose_pending(now);
+        self.propose_pending(now, !self.pacing.collects());
         self.begin_reads(now);
         self.poll_background(now)?;
         self.process_ready(now)?;
@@ -252,7 +259,7 @@ impl<M: Machine> Driver<M> {
             Input::Forwarded(shard, batch) => self.handle_forwarded(shard, batch),
             Input::Subscriptions(from, batch) => self.handle_subscriptions(from, batch, now)?,
             Input::FeedReady => {
-                let at = now + BATCH_DELAY;
+                let at = if self.pacing.collects() { self.next_tick } else { now + BATCH_DELAY };
                 self.feed_at = Some(self.feed_at.map_or(at, |old| old.min(at)));
             }
             Input::Confirm(group, reply) => {
@@ -279,7 +286,10 @@ impl<M: Machine> Driver<M> {
                 }
             }
             Input::SinkAttached => self.next_unsynced = 0,
-            Input::Resign => self.resign(),
+            Input::Resign => {
+                self.send_changes(now);
+                self.resign();
+            }
             Input::HandOver => self.hands_over = true,
             Input::LogEnd(group, reply) => self.report_log_end(group, reply),
             Input::Recover(group, rebuild, reply) => {
@@ -375,6 +385,10 @@ impl<M: Machine> Driver<M> {
 
     fn tick(&mut self, now: Duration) -> Result<(), String> {
         self.ticks += 1;
+        // Changes stay in the feed while the driver is busy, their group has no leader, or the connection to the leader
+        // is congested. They must precede a transfer of leadership, during which raft-rs refuses proposals.
+        self.send_changes(now);
+        self.pacing.tick();
         (self.retired, self.listed) = (0, 0);
         for group in self.ticking_groups() {
             group.tick();
@@ -389,13 +403,6 @@ impl<M: Machine> Driver<M> {
         }
         self.catch_up(now);
         self.count_idle_tick();
-        if let Some(feed) = &self.feed {
-            // Retry changes that stayed in the feed because their group had no leader, or because the connection to the
-            // leader was congested.
-            if feed.waiting() > 0 && self.feed_at.is_none() {
-                self.feed_at = Some(now);
-            }
-        }
         if !self.ticks.is_multiple_of(20) {
             return Ok(());
         }

@@ -41,6 +41,13 @@ const CHECKPOINTS_KEPT: usize = 4;
 const CHECKPOINT_BYTES: usize = 2 << 20;
 
 impl<M: Machine> Driver<M> {
+    /// Forwards or proposes all changes that have been collected.
+    pub(super) fn send_changes(&mut self, now: Duration) {
+        self.feed_at = None;
+        self.drain_feed();
+        self.propose_pending(now, true);
+    }
+
     /// Moves changes from the feed to the leaders of their shards.
     pub(super) fn drain_feed(&mut self) {
         let Some(feed) = self.feed.clone() else { return };
@@ -71,12 +78,13 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    fn next_batch(&self, at: usize, feed: &Feed) -> Option<Vec<u8>> {
+    fn next_batch(&mut self, at: usize, feed: &Feed) -> Option<Vec<u8>> {
         let group = &self.groups[at];
         let mut changes = feed.take(group.replica_key.group, self.config.limits.batch_changes);
         if changes.is_empty() {
             return None;
         }
+        self.pacing.count_batch();
         let me = self.director_of(at, group.replica_key.replica);
         group.machine.add_holds(&mut changes, me.filter(|_| group.subscribes()));
         Some(codec::encode(&ChangeBatch { changes }))
@@ -84,6 +92,7 @@ impl<M: Machine> Driver<M> {
 
     pub(super) fn handle_forwarded(&mut self, shard: u16, batch: Vec<u8>) {
         let metrics = self.config.metrics.clone();
+        self.pacing.count_batch();
         // The batch can safely be dropped, because its sender proposes unacknowledged changes again.
         match self.group(shard).filter(|g| g.is_leader() && g.pending.len() < MAX_PENDING_BATCHES) {
             Some(group) if group.machine.is_valid_batch(&batch) => group.pending.push_back(batch),
@@ -92,8 +101,9 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Packs the pending batches into log entries and proposes them.
-    pub(super) fn propose_pending(&mut self, now: Duration) {
+    /// Packs the pending batches into log entries and proposes them. Unless `all` is set, a group with few batches
+    /// waits.
+    pub(super) fn propose_pending(&mut self, now: Duration, all: bool) {
         let now_ms = now.as_millis() as u64;
         for group in self.groups.iter_mut().filter(|g| !g.is_halted()) {
             if !group.is_leader() {
@@ -104,6 +114,9 @@ impl<M: Machine> Driver<M> {
                     );
                     group.pending.clear();
                 }
+                continue;
+            }
+            if !all && group.pending.len() < MAX_PENDING_BATCHES / 4 {
                 continue;
             }
             while !group.pending.is_empty() {
@@ -130,6 +143,7 @@ impl<M: Machine> Driver<M> {
 
     /// Commits a no-op entry and replies with its index.
     pub(super) fn barrier(&mut self, number: u16, reply: oneshot::Sender<u64>, now: Duration) {
+        self.send_changes(now);
         let now_ms = now.as_millis() as u64;
         let Some(group) = self.group(number).filter(|g| g.is_leader()) else { return };
         let entry = group.machine.build_entry(now_ms, Vec::new());

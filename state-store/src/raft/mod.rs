@@ -20,6 +20,7 @@ mod log;
 mod logger;
 pub mod machine;
 mod outbox;
+mod pacing;
 mod quiesce;
 mod reads;
 mod ready;

@@ -20,8 +20,28 @@ const BATCH_BYTES: usize = 1 << 20;
 struct PendingBatch {
     batch: RaftBatch,
     bytes: usize,
-    /// Whether the batch holds anything other than periodic heartbeats and their responses.
-    is_urgent: bool,
+    urgency: Urgency,
+}
+
+/// How long a message may wait to share a packet with others.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Urgency {
+    /// A shard's periodic heartbeat. Shards with sessions are never quiescent, so these are most of an idle cluster's work.
+    #[default]
+    NextHeartbeat,
+    /// Any other periodic heartbeat or response.
+    Periodic,
+    Immediate,
+}
+
+impl Urgency {
+    fn of(group: u16, message: &Message) -> Urgency {
+        match message.get_msg_type() {
+            _ if !is_periodic(message) => Urgency::Immediate,
+            MessageType::MsgHeartbeat if group != Address::CONTROL => Urgency::NextHeartbeat,
+            _ => Urgency::Periodic,
+        }
+    }
 }
 
 /// Collects messages until they are flushed.
@@ -45,7 +65,7 @@ impl Outbox {
             _ => TrafficClass::Control,
         };
         let pending = self.pending.entry((to, class)).or_default();
-        pending.is_urgent |= !is_periodic(message);
+        pending.urgency = pending.urgency.max(Urgency::of(address.group, message));
         pending.bytes += bytes.len();
         pending.batch.messages.push(RaftEnvelope { address, message: bytes });
         if pending.bytes > BATCH_BYTES {
@@ -61,9 +81,10 @@ impl Outbox {
                 continue;
             }
             let message = Bytes::from(codec::encode(&pending.batch));
-            match pending.is_urgent {
-                true => self.peers.send(to, class, message),
-                false => self.peers.send_periodic(to, message),
+            match pending.urgency {
+                Urgency::Immediate => self.peers.send(to, class, message),
+                Urgency::Periodic => self.peers.send_periodic(to, message),
+                Urgency::NextHeartbeat => self.peers.send_with_next_heartbeat(to, message),
             }
         }
     }
@@ -83,16 +104,19 @@ mod tests {
 
     use super::*;
 
-    /// Records for each batch whether it may be delayed.
+    /// Records for each batch how it was sent.
     #[derive(Default)]
-    struct Sent(Mutex<Vec<bool>>);
+    struct Sent(Mutex<Vec<Urgency>>);
 
     impl Peers for Sent {
         fn send(&self, _: DirectorId, _: TrafficClass, _: Bytes) {
-            self.0.lock().push(false);
+            self.0.lock().push(Urgency::Immediate);
         }
         fn send_periodic(&self, _: DirectorId, _: Bytes) {
-            self.0.lock().push(true);
+            self.0.lock().push(Urgency::Periodic);
+        }
+        fn send_with_next_heartbeat(&self, _: DirectorId, _: Bytes) {
+            self.0.lock().push(Urgency::NextHeartbeat);
         }
         fn send_snapshot(&self, _: DirectorId, _: Address, _: Bytes, _: Bytes) {}
     }
@@ -102,17 +126,21 @@ mod tests {
         use MessageType::{MsgHeartbeat, MsgHeartbeatResponse, MsgRequestVote};
         let sent = Arc::new(Sent::default());
         let mut outbox = Outbox::new(sent.clone());
-        for (kind, context) in
-            [(MsgHeartbeatResponse, ""), (MsgHeartbeat, "read"), (MsgRequestVote, "")]
-        {
+        for (group, kind, context, expected) in [
+            (0, MsgHeartbeat, "", Urgency::NextHeartbeat),
+            (Address::CONTROL, MsgHeartbeat, "", Urgency::Periodic),
+            (0, MsgHeartbeatResponse, "", Urgency::Periodic),
+            (0, MsgHeartbeat, "read", Urgency::Immediate),
+            (0, MsgRequestVote, "", Urgency::Immediate),
+        ] {
             for (kind, context) in [(kind, context), (MsgHeartbeat, "")] {
                 let mut message = Message { context: context.into(), ..Message::default() };
                 message.set_msg_type(kind);
-                let address = Address { group: 0, generation: 1, from: 1, to: 2 };
+                let address = Address { group, generation: 1, from: 1, to: 2 };
                 outbox.add(DirectorId(2), address, &message);
             }
             outbox.flush();
+            assert_eq!(std::mem::take(&mut *sent.0.lock()), [expected], "{kind:?}");
         }
-        assert_eq!(*sent.0.lock(), [true, false, false]);
     }
 }

@@ -213,6 +213,10 @@ impl Peers for Network {
         self.transport.send_periodic(to, message);
     }
 
+    fn send_with_next_heartbeat(&self, to: DirectorId, message: Bytes) {
+        self.transport.send_with_next_heartbeat(to, message);
+    }
+
     fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool {
         self.transport.is_congested(to, class)
     }

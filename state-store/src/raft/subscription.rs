@@ -222,14 +222,21 @@ impl<M: Machine> Driver<M> {
                 batches.entry(*to).or_default().polls.push(group.next_poll());
             }
         }
-        batches.into_iter().for_each(|(to, batch)| self.send_subscriptions(to, &batch));
+        batches.into_iter().for_each(|(to, batch)| self.send_subscriptions(to, &batch, true));
     }
 
-    /// Sends a batch on the connection that carries Raft's acknowledgements, so that a poll cannot overtake them.
-    fn send_subscriptions(&self, to: DirectorId, batch: &Subscriptions) {
+    /// Sends a batch on the connection that carries Raft's acknowledgements, so that a replica's poll cannot overtake
+    /// them. An [idle](Subscriptions::is_idle) batch shares the packets of the heartbeats instead.
+    fn send_subscriptions(&self, to: DirectorId, batch: &Subscriptions, is_periodic: bool) {
+        let class = if batch.is_idle() { TrafficClass::Control } else { TrafficClass::Log };
         // The next poll repeats what is not sent.
-        if *batch != Subscriptions::default() && !self.peers.is_congested(to, TrafficClass::Log) {
-            self.peers.send(to, TrafficClass::Log, Bytes::from(codec::encode(batch)));
+        if *batch == Subscriptions::default() || self.peers.is_congested(to, class) {
+            return;
+        }
+        let message = Bytes::from(codec::encode(batch));
+        match is_periodic && class == TrafficClass::Control {
+            true => self.peers.send_with_next_heartbeat(to, message),
+            false => self.peers.send(to, class, message),
         }
     }
 
@@ -243,7 +250,7 @@ impl<M: Machine> Driver<M> {
         for poll in received.polls {
             batch.replies.extend(self.group(poll.shard).and_then(|g| g.reply_to(from, poll)));
             if batch.size() > super::MESSAGE_BYTES as usize {
-                self.send_subscriptions(from, &std::mem::take(&mut batch));
+                self.send_subscriptions(from, &std::mem::take(&mut batch), false);
             }
         }
         for reply in received.replies {
@@ -261,7 +268,7 @@ impl<M: Machine> Driver<M> {
                 batch.polls.extend(self.groups[at].accept(reply, conf));
             }
         }
-        self.send_subscriptions(from, &batch);
+        self.send_subscriptions(from, &batch, false);
         Ok(())
     }
 
@@ -298,6 +305,15 @@ impl<M: Machine> Driver<M> {
 }
 
 impl Subscriptions {
+    /// Whether the batch has only the polls of a subscriber that has its listing, and replies without changes.
+    fn is_idle(&self) -> bool {
+        let follows =
+            |poll: &Poll| poll.replica.is_none() && matches!(poll.position, Position::After(_));
+        let is_empty =
+            |reply: &Reply| matches!(&reply.content, Content::Events(all) if all.is_empty());
+        self.polls.iter().all(follows) && self.replies.iter().all(is_empty)
+    }
+
     /// The approximate size in memory.
     pub(super) fn size(&self) -> usize {
         let size = |reply: &Reply| match &reply.content {

@@ -43,6 +43,8 @@ enum Purpose {
     Duplicate(u32),
     /// A packet will open a session unless one exists.
     Opening,
+    /// Like `Opening` or `Miss(None)`, but outside the shard the packet waits long enough for a fetch.
+    Fetch { opens_session: bool },
 }
 
 /// Sends a batch unless the link is congested, because a full queue would drop Raft's messages.
@@ -109,6 +111,17 @@ impl Store {
         self.count_verdict(self.run_query(key, Purpose::Opening, deadline)).await
     }
 
+    /// Like [`Store::query_before_opening`] or [`Store::query`], for a packet without a session that waits longer if this
+    /// director does not store the shard.
+    pub async fn fetch(
+        &self,
+        key: FlowKey,
+        opens_session: bool,
+        deadline: Duration,
+    ) -> MissVerdict {
+        self.count_verdict(self.run_query(key, Purpose::Fetch { opens_session }, deadline)).await
+    }
+
     async fn count_verdict(&self, query: impl Future<Output = MissVerdict>) -> MissVerdict {
         let metrics = &self.shared.metrics;
         count(&metrics.misses_asked);
@@ -125,7 +138,7 @@ impl Store {
         let (known, ack) = match purpose {
             Purpose::Miss(known) => (known, None),
             Purpose::Duplicate(ack) => (None, Some(ack)),
-            Purpose::Opening => (None, None),
+            Purpose::Opening | Purpose::Fetch { .. } => (None, None),
         };
         let Ok(member) = self.member() else { return MissVerdict::Unknown };
         let Some(view) = self.shared.published.view() else { return MissVerdict::Unknown };
@@ -145,27 +158,32 @@ impl Store {
             silent: known.map_or_else(Vec::new, |_| member.transport.silent()),
             ..recipients.with_forwarders(cluster, stale.as_ref())
         };
+        let batches = &member.young.queries;
+        let is_fetch = matches!(purpose, Purpose::Fetch { .. })
+            && member.shard_state(shard).is_some_and(|s| s.is_subscriber());
         let started = Instant::now();
+        let delay = if is_fetch { batches.fetch_delay(started) } else { Duration::ZERO };
         let now_us = || started.elapsed().as_micros() as u64;
-        let mut query = Query::start(0, deadline.as_micros() as u64, recipients)
+        let mut query = Query::start(0, (deadline + delay).as_micros() as u64, recipients)
             .revalidating(member.me, known)
             .with_ack(ack);
         let shard = ack.map_or(shard, |ack| AckTag::of(ack).to_wire());
         let mut answers: FuturesUnordered<BoxFuture<'_, (DirectorId, Answer)>> =
             FuturesUnordered::new();
         // A placement implies format 9. Without a placement, queries are rare and each has its own stream.
-        let batches = &member.young.queries;
         let mut ticket = cluster.is_placed().then(|| batches.begin());
         let id = ticket.as_ref().map_or(0, |ticket| ticket.id);
-        let lookup = Lookup { id, key, shard, confirm: purpose != Purpose::Opening };
-        let mut is_repeat = false;
+        let confirm = !matches!(purpose, Purpose::Opening | Purpose::Fetch { opens_session: true });
+        let lookup = Lookup { id, key, shard, confirm };
+        let (mut is_repeat, is_busy) = (false, || !delay.is_zero() || batches.is_busy());
         loop {
             for to in query.poll_recipients(now_us()) {
                 if ticket.is_none() || to == member.me {
                     answers.push(self.query_director(&member, to, lookup, deadline).boxed());
-                } else if !(is_repeat && now_us() < BUSY_REPEAT_US && batches.is_busy()) {
+                } else if !(is_repeat && now_us() < BUSY_REPEAT_US && is_busy()) {
                     let member = member.clone();
-                    batches.submit(to, lookup, move |to, batch| send_batch(&member, to, &batch));
+                    let send = move |to, batch| send_batch(&member, to, &batch);
+                    batches.submit(to, lookup, delay, send);
                 }
             }
             is_repeat = true;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use holdfast_schema::cluster::DirectorId;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::codec::wire::{Lookup, Lookups, Replies, Response};
 
@@ -19,6 +20,15 @@ const MAX_BATCH: usize = 256;
 const BUSY_QUERIES: usize = 4;
 const COLLECTION_TIME: Duration = Duration::from_millis(1);
 
+/// During a takeover, fetches are collected for this time. A message costs much more CPU time than a fetch in it.
+const TAKEOVER_COLLECTION_TIME: Duration = Duration::from_millis(10);
+
+/// A *takeover* is in progress while replies contain more than one session of at least `MOVED_AGE_MS` in each
+/// `FOUND_INTERVAL`, with a burst of `FOUND_BURST`. Younger sessions are also fetched for the replies of `dnat` backends.
+const MOVED_AGE_MS: u32 = 1_000;
+const FOUND_INTERVAL: Duration = Duration::from_millis(2);
+const FOUND_BURST: u32 = 32;
+
 /// The number of replies that can wait for one query. Further replies are dropped.
 const MAX_REPLIES: usize = 128;
 
@@ -27,8 +37,10 @@ type Reply = (DirectorId, Response);
 struct State {
     last_id: u64,
     pending: HashMap<u64, mpsc::Sender<Reply>, ahash::RandomState>,
-    /// The queries for each director. While there are any, a task is about to send them.
-    unsent: BTreeMap<DirectorId, Vec<Lookup>>,
+    /// The queries for each collection time and director. While a collection time has any, a task is about to send them.
+    unsent: BTreeMap<Duration, BTreeMap<DirectorId, Vec<Lookup>>>,
+    /// A leaky bucket: the time at which the sessions that were found no longer count towards a takeover.
+    found_until: Instant,
 }
 
 /// The batched queries in progress. The callers limit their number.
@@ -54,6 +66,7 @@ impl QueryBatches {
             last_id: boot_count << 48,
             pending: HashMap::default(),
             unsent: BTreeMap::new(),
+            found_until: Instant::now(),
         };
         QueryBatches(Arc::new(Mutex::new(state)))
     }
@@ -70,26 +83,37 @@ impl QueryBatches {
         self.0.lock().pending.len() >= BUSY_QUERIES
     }
 
-    /// Sends a query with `send`, either at once or with the next batch.
+    /// The additional time for which a fetch that begins now waits for others.
+    pub(super) fn fetch_delay(&self, now: Instant) -> Duration {
+        match self.0.lock().found_until > now + FOUND_INTERVAL * FOUND_BURST {
+            true => TAKEOVER_COLLECTION_TIME,
+            false => Duration::ZERO,
+        }
+    }
+
+    /// Sends a query with `send`, either at once or with the next batch. The query may wait for `delay`.
     pub(super) fn submit(
         &self,
         to: DirectorId,
         lookup: Lookup,
+        delay: Duration,
         send: impl Fn(DirectorId, Lookups) + Send + 'static,
     ) {
         let mut state = self.0.lock();
-        if state.pending.len() < BUSY_QUERIES {
+        if delay.is_zero() && state.pending.len() < BUSY_QUERIES {
             drop(state);
             return send(to, Lookups { lookups: vec![lookup] });
         }
-        let is_first = state.unsent.is_empty();
-        state.unsent.entry(to).or_default().push(lookup);
+        let delay = delay.max(COLLECTION_TIME);
+        let unsent = state.unsent.entry(delay).or_default();
+        let is_first = unsent.is_empty();
+        unsent.entry(to).or_default().push(lookup);
         drop(state);
         if is_first {
             let state = self.0.clone();
             tokio::spawn(async move {
-                tokio::time::sleep(COLLECTION_TIME).await;
-                let unsent = std::mem::take(&mut state.lock().unsent);
+                tokio::time::sleep(delay).await;
+                let unsent = state.lock().unsent.remove(&delay).unwrap_or_default();
                 for (to, lookups) in unsent {
                     lookups
                         .chunks(MAX_BATCH)
@@ -101,8 +125,12 @@ impl QueryBatches {
 
     /// Passes replies to the queries that are still in progress.
     pub(super) fn deliver(&self, from: DirectorId, batch: Replies) {
-        let state = self.0.lock();
+        let (mut state, now) = (self.0.lock(), Instant::now());
         for (id, response) in batch.replies {
+            if matches!(&response, Response::Found(found) if found.created_age_ms >= MOVED_AGE_MS) {
+                let until = state.found_until.max(now) + FOUND_INTERVAL;
+                state.found_until = until.min(now + FOUND_INTERVAL * FOUND_BURST * 2);
+            }
             if let Some(query) = state.pending.get(&id) {
                 let _ = query.try_send((from, response));
             }
@@ -112,6 +140,8 @@ impl QueryBatches {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_schema::session::SessionRecord;
+
     use super::*;
     use crate::shard::tests::record;
 
@@ -124,8 +154,8 @@ mod tests {
             let (ticket, sent) = (batches.begin(), sent.clone());
             let lookup =
                 Lookup { id: ticket.id, key: record(1, 5, 0).key, shard: 0, confirm: true };
-            batches
-                .submit(PEER, lookup, move |_, batch| sent.try_send(batch.lookups.len()).unwrap());
+            let send = move |_, batch: Lookups| sent.try_send(batch.lookups.len()).unwrap();
+            batches.submit(PEER, lookup, Duration::ZERO, send);
             ticket
         };
         drop(submit());
@@ -136,6 +166,32 @@ mod tests {
         }
         drop(burst);
         assert!(batches.0.lock().pending.is_empty());
+    }
+
+    #[tokio::test]
+    async fn fetches_are_collected_longer_only_during_a_takeover() {
+        let (batches, (sent, mut ids)) = (QueryBatches::new(1), mpsc::unbounded_channel());
+        let deliver = |response: Response| {
+            let before = Instant::now();
+            batches.deliver(PEER, Replies { replies: vec![(0, response); 100] });
+            batches.fetch_delay(before)
+        };
+        assert_eq!(deliver(Response::DontKnow), Duration::ZERO);
+        let found = |created_age_ms| {
+            Response::Found(Box::new(SessionRecord { created_age_ms, ..record(1, 5, 0) }))
+        };
+        assert_eq!(deliver(found(10)), Duration::ZERO);
+        let delay = deliver(found(5_000));
+        for (id, delay) in [(1, delay), (2, Duration::ZERO), (3, delay)] {
+            let (sent, key) = (sent.clone(), record(1, 5, 0).key);
+            let lookup = Lookup { id, key, shard: 0, confirm: true };
+            batches.submit(PEER, lookup, delay, move |_, batch| {
+                sent.send(Vec::from_iter(batch.lookups.iter().map(|lookup| lookup.id))).unwrap();
+            });
+        }
+        assert_eq!([ids.recv().await, ids.recv().await], [Some(vec![2]), Some(vec![1, 3])]);
+        let later = Instant::now() + FOUND_INTERVAL * FOUND_BURST;
+        assert_eq!(batches.fetch_delay(later), Duration::ZERO);
     }
 
     #[test]

@@ -78,6 +78,10 @@ impl Transport for Network {
         Network::send_periodic(self, to, message);
     }
 
+    fn send_with_next_heartbeat(&self, to: DirectorId, message: Bytes) {
+        Network::send_with_next_heartbeat(self, to, message);
+    }
+
     fn send_with_heartbeat(&self, messages: Vec<(DirectorId, Bytes)>) {
         Network::send_with_heartbeat(self, messages);
     }

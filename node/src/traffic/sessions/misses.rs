@@ -129,6 +129,9 @@ impl MissHandler {
                     }
                 }
                 Some(ack) => node.store.query_by_ack(query.key, ack, DEADLINE).await,
+                None if is_fetch => {
+                    node.store.fetch(query.key, opens_session(query.kind), DEADLINE).await
+                }
                 None if query.known.is_none() && opens_session(query.kind) => {
                     node.store.query_before_opening(query.key, DEADLINE).await
                 }

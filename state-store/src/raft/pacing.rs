@@ -1,0 +1,48 @@
+//! Decides when a driver collects session changes until its next tick.
+//!
+//! An entry costs several messages and a write on each replica, whatever its size. With many shards, each entry would
+//! hold only one or two changes even at thousands of changes a second.
+
+/// With this many batches of changes between two ticks, the driver is busy.
+const BUSY_BATCHES: usize = 8;
+
+/// The numbers of batches that the driver has taken from its feed or received.
+#[derive(Default)]
+pub(super) struct Pacing {
+    since_tick: usize,
+    before_tick: usize,
+}
+
+impl Pacing {
+    pub(super) fn count_batch(&mut self) {
+        self.since_tick += 1;
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.before_tick = std::mem::take(&mut self.since_tick);
+    }
+
+    /// Whether changes wait for the next tick.
+    pub(super) fn collects(&self) -> bool {
+        self.since_tick.max(self.before_tick) >= BUSY_BATCHES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_are_collected_only_while_there_are_many() {
+        let mut pacing = Pacing::default();
+        (1..BUSY_BATCHES).for_each(|_| pacing.count_batch());
+        assert!(!pacing.collects());
+        pacing.count_batch();
+        assert!(pacing.collects());
+        pacing.tick();
+        assert!(pacing.collects());
+        pacing.count_batch();
+        pacing.tick();
+        assert!(!pacing.collects());
+    }
+}
