@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use ahash::RandomState;
 use holdfast_schema::bucket::{BUCKETS, Bucket, BucketKey, ShardId, ShardSet, ShardTable};
-use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{ForwardingMode, SessionRecord, TIME_WAIT_LINGER_MS};
 use parking_lot::{Mutex, RwLock};
@@ -398,15 +398,34 @@ impl SessionTable {
         self.for_each_seen(now_ms, |record, acknowledged, _| visit(record, acknowledged));
     }
 
+    /// Like `for_each`, but reads only the sessions whose listener and backend `selects` accepts.
+    pub fn for_each_of(
+        &self,
+        now_ms: u64,
+        selects: impl Fn(ListenerId, BackendId) -> bool,
+        mut visit: impl FnMut(&SessionRecord),
+    ) {
+        let slots = (0..self.slab.high_water()).map(Slot).filter(|slot| {
+            let session = self.session(*slot);
+            selects(session.listener(), session.backend())
+        });
+        self.visit_slots(slots, now_ms, |record, _, _| visit(record));
+    }
+
     /// Like `for_each`, but also passes the number of milliseconds since this director last saw a packet from the
     /// client, or `None` if it never saw one.
-    pub fn for_each_seen(
+    pub fn for_each_seen(&self, now_ms: u64, visit: impl FnMut(&SessionRecord, bool, Option<u32>)) {
+        self.visit_slots((0..self.slab.high_water()).map(Slot), now_ms, visit);
+    }
+
+    fn visit_slots(
         &self,
+        slots: impl Iterator<Item = Slot>,
         now_ms: u64,
         mut visit: impl FnMut(&SessionRecord, bool, Option<u32>),
     ) {
-        for index in 0..self.slab.high_water() {
-            let record = self.record(Slot(index));
+        for slot in slots {
+            let record = self.record(slot);
             let Some(version) = record.live_version() else { continue };
             self.collect_activity(record);
             let now = now_ms + TIME_BASE_MS;

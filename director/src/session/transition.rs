@@ -160,6 +160,12 @@ pub(super) fn probe_age_ms(bits: u64, now_ms: u64) -> u64 {
     since * PROBED_UNIT_MS
 }
 
+/// Whether a session in this state needs no witnesses, provided that the store has its handshake state.
+pub(super) fn is_past_registration(bits: u64) -> bool {
+    bits & (state::NEVER_REPLICATE | state::DETACHED | state::DEAD) != 0
+        || bits & state::ACKED != 0 && SessionFlags((bits & state::FLAGS) as u16).established()
+}
+
 /// Recomputes the derived bits of a state word.
 fn derive(bits: u64) -> u64 {
     let flags = SessionFlags((bits & state::FLAGS) as u16);
@@ -205,6 +211,10 @@ impl SessionTable {
             }
         };
         self.slab.mark_changed_once(record);
+        let is_answered_now = !old & new & u64::from(SessionFlags::BACKEND_ANSWERED.0) != 0;
+        if is_past_registration(old) && (is_answered_now || !is_past_registration(new)) {
+            self.slab.mark_maybe_young(record);
+        }
         self.count_unreplicated(old, new);
         self.forgeable.update(record, old, new);
         self.count_session(record, old, new);
@@ -224,6 +234,7 @@ impl SessionTable {
         let bits = self.with_share(record, derive(bits));
         record.put(word::STATE, bits);
         self.slab.mark_changed(record);
+        self.slab.mark_maybe_young(record);
         self.count_unreplicated(0, bits);
         self.forgeable.update(record, 0, bits);
         if self.counts.sessions.fetch_add(1, Ordering::Relaxed) == 0 {

@@ -7,8 +7,10 @@ use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord};
 
 use crate::session::Slot;
 use crate::session::lifecycle::tentative::is_udp;
+use crate::session::storage::changed_slots::CHUNK_SLOTS;
 use crate::session::storage::record::{TIME_BASE_MS, state, word};
 use crate::session::table::SessionTable;
+use crate::session::transition::is_past_registration;
 
 impl SessionTable {
     /// Returns the record to register with the witnesses for the session in `slot`, or `None` if the session needs no
@@ -57,17 +59,34 @@ impl SessionTable {
         }
         record.is_unchanged(version).then_some(description)
     }
+
+    /// Lets later scans skip a slot whose session needs no witnesses.
+    fn unmark_if_old(&self, slot: usize) {
+        let record = self.record(Slot(slot as u32));
+        let is_old = || {
+            let bits = record.get(word::STATE);
+            is_past_registration(bits) && !record.handshake_unstored(bits)
+        };
+        if is_old() {
+            self.slab.maybe_young.take(slot / CHUNK_SLOTS, 1 << (slot % CHUNK_SLOTS));
+            // Another thread may have changed and marked the record meanwhile.
+            if !is_old() {
+                self.slab.mark_maybe_young(record);
+            }
+        }
+    }
 }
 
-/// A walk over all young sessions of a table, in small steps.
+/// A walk over all young sessions of a table, in small steps. It does not read the records that an earlier walk
+/// has found to be old.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct YoungScan {
     cursor: u32,
 }
 
 impl YoungScan {
-    /// Scans up to `slots` table slots and visits at most `max_sessions` sessions. Returns whether the walk is
-    /// complete. A session that is opened in an already scanned slot is not visited.
+    /// Reads up to `slots` records or skips as many chunks, and visits at most `max_sessions` sessions. Returns whether
+    /// the walk is complete. A session that is opened in an already scanned slot is not visited.
     pub fn step(
         &mut self,
         table: &SessionTable,
@@ -85,11 +104,16 @@ impl YoungScan {
             if remaining == 0 {
                 return false;
             }
-            if let Some(record) = table.record_to_register(Slot(self.cursor), now_ms, false) {
+            let Some(slot) = table.slab.maybe_young.next_in_chunk(self.cursor as usize) else {
+                self.cursor = (self.cursor + 1).next_multiple_of(CHUNK_SLOTS as u32);
+                continue;
+            };
+            if let Some(record) = table.record_to_register(Slot(slot as u32), now_ms, false) {
                 visit(record);
                 remaining -= 1;
             }
-            self.cursor += 1;
+            table.unmark_if_old(slot);
+            self.cursor = slot as u32 + 1;
         }
         self.cursor >= end
     }

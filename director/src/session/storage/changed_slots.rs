@@ -1,4 +1,4 @@
-//! Records which slots have changed since the sweep last visited them, with one bit for each slot.
+//! Records which slots have changed since a scan last visited them, with one bit for each slot.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
@@ -24,6 +24,12 @@ impl ChangedSlots {
     pub(super) fn contains(&self, slot: usize) -> bool {
         let chunk = self.0.get(slot / CHUNK_SLOTS);
         chunk.is_some_and(|chunk| chunk.load(Ordering::SeqCst) >> (slot % CHUNK_SLOTS) & 1 != 0)
+    }
+
+    /// The first slot of the set that is at least `from`, and in the same chunk.
+    pub(in crate::session) fn next_in_chunk(&self, from: usize) -> Option<usize> {
+        let later = self.0.get(from / CHUNK_SLOTS)?.load(Ordering::Relaxed) >> (from % CHUNK_SLOTS);
+        (later != 0).then(|| from + later.trailing_zeros() as usize)
     }
 
     /// Removes and returns those of a chunk's `slots` that are in the set.

@@ -68,7 +68,10 @@ pub(in crate::session) struct Slab {
     limbo: AtomicU64,
     pending: Mutex<Pending>,
     pub(in crate::session) epochs: Arc<Epochs>,
+    /// The slots that the sweep has to visit.
     pub(in crate::session) changed: ChangedSlots,
+    /// The slots that a scan for young sessions has to visit.
+    pub(in crate::session) maybe_young: ChangedSlots,
 }
 
 impl Slab {
@@ -88,6 +91,7 @@ impl Slab {
             pending: Mutex::default(),
             epochs: Arc::default(),
             changed: ChangedSlots::new(capacity as usize),
+            maybe_young: ChangedSlots::new(capacity as usize),
         }
     }
 
@@ -142,6 +146,11 @@ impl Slab {
     /// Makes the sweep's next pass visit a record. Call this method after changing the record.
     pub(in crate::session) fn mark_changed(&self, record: Record<'_>) {
         self.changed.insert(self.index_of(record));
+    }
+
+    /// Makes the next scan for young sessions visit a record. Call this method after changing the record's state.
+    pub(in crate::session) fn mark_maybe_young(&self, record: Record<'_>) {
+        self.maybe_young.insert(self.index_of(record));
     }
 
     /// Like `mark_changed`, for a change that was written with `SeqCst`. It writes nothing if the record is already

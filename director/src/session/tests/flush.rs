@@ -2,6 +2,7 @@
 
 use holdfast_schema::session::{SessionFlags, SessionSink};
 
+use super::super::transition::Transition;
 use super::super::{SweepPolicy, YoungScan};
 use super::sweep::{Bench, FLUSH, NO_QUORUM, STEADY};
 use super::*;
@@ -119,4 +120,21 @@ fn backend_denial_is_registered_even_by_non_owner() {
         None,
         "a denial is irrelevant to an established session"
     );
+}
+
+#[test]
+fn scan_for_young_sessions_skips_stored_sessions() {
+    let (table, _worker) = table(1_024);
+    let own = |n| SessionRecord { owner: ME, ..record(n, n, 1_000, established()) };
+    (0..1_000).for_each(|n| table.created(&own(n)));
+    let scan = |slots| {
+        let mut keys = Vec::new();
+        let is_complete = YoungScan::default().step(&table, 2, slots, 256, |r| keys.push(r.key));
+        is_complete.then_some(keys)
+    };
+    assert_eq!(scan(2_000), Some(vec![]));
+    assert_eq!(scan(20), Some(vec![]), "the second scan reads no record");
+    let (lost, _) = lookup_slot(&table, &key(700)).unwrap();
+    table.apply_transition(table.record(lost), Transition::NotStored);
+    assert_eq!([scan(20), scan(20)], [Some(vec![key(700)]), Some(vec![key(700)])]);
 }

@@ -83,11 +83,16 @@ pub fn respond(discovery: &Discovery, request: Request) -> Response {
     let table = forwarder.map(|forwarder| &**forwarder.sessions());
     let lacking = coverage::lacking_during(cluster.as_deref(), table, |table| {
         backends = &backends - &discovery.proxies.busy_backends();
-        table.for_each(mono_ms(), |record, _| {
-            if backends.contains(&record.backend) && needs_backend(record.mode, record.flags) {
-                backends.remove(&record.backend);
-            }
-        });
+        let candidates = backends.clone();
+        table.for_each_of(
+            mono_ms(),
+            |_, backend| candidates.contains(&backend),
+            |record| {
+                if needs_backend(record.mode, record.flags) {
+                    backends.remove(&record.backend);
+                }
+            },
+        );
     });
     match lacking.is_empty() {
         true => Response::IdleBackends(backends),

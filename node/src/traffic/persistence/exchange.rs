@@ -199,7 +199,8 @@ pub fn prolong_open(
     now_ms: u64,
 ) -> Vec<Binding> {
     let mut prolonged = Vec::new();
-    sessions.for_each(now_ms, |record, _| {
+    let persists = |id, _| tables.listener_by_id(id).is_some_and(|l| l.affinity.is_some());
+    sessions.for_each_of(now_ms, persists, |record| {
         let listener = tables
             .listener_by_id(record.listener)
             .filter(|_| record.flags.established() && !record.flags.closing());
