@@ -104,6 +104,9 @@ pub struct HeldCount {
     /// The shards that the director does not store.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lacking: Vec<ShardId>,
+    /// Whether the director has restarted, and may not have received all of its own sessions again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_catching_up: bool,
 }
 
 /// Session counts by owner, then by state.

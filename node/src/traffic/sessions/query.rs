@@ -120,6 +120,7 @@ fn tally(sessions: &Sessions, matches: impl Fn(&SessionRecord) -> bool) -> HeldC
     let (cluster, table) =
         (sessions.node.cluster(), sessions.forwarder.get().map(|f| &**f.sessions()));
     let cluster = cluster.as_deref().filter(|cluster| cluster.format >= Format::NINTH);
+    let is_catching_up = sessions.node.store.caught_up().is_err();
     let mut counts = BTreeMap::<_, u64>::new();
     let lacking = lacking_during(cluster, table, |table| {
         table.for_each(mono_ms(), |record, _| {
@@ -136,7 +137,7 @@ fn tally(sessions: &Sessions, matches: impl Fn(&SessionRecord) -> bool) -> HeldC
             *owners.entry(owner).or_default().entry(state.to_owned()).or_default() += n;
         }
     }
-    HeldCount { by_owner, by_shard: cluster.map(|_| by_shard), lacking }
+    HeldCount { by_owner, by_shard: cluster.map(|_| by_shard), lacking, is_catching_up }
 }
 
 #[cfg(test)]

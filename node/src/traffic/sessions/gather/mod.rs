@@ -192,7 +192,7 @@ async fn total(sessions: &Arc<Sessions>, request: Request) -> SessionCount {
 }
 
 /// Sums the session counts of all owners. For each owner, the count that the owner itself reports is used. If the owner
-/// did not respond, the highest count that any other director reports for that owner is used. If a director lacks
+/// did not respond or is catching up, the highest count that any director reports for it is used. If a director lacks
 /// shards, this choice is made for each shard.
 fn sum_counts(names: &Names<'_>, answers: Vec<(DirectorId, HeldCount)>) -> SessionCount {
     let uncovered = coverage::uncovered(names.0, answers.iter().map(|(_, held)| &held.lacking));
@@ -209,7 +209,7 @@ fn sum_counts(names: &Names<'_>, answers: Vec<(DirectorId, HeldCount)>) -> Sessi
             .flat_map(|(shard, owners)| owners.into_iter().map(move |row| (shard, row)));
         for (shard, (owner, states)) in rows {
             let sum = states.values().sum();
-            let from_owner = owner == from;
+            let from_owner = owner == from && !held.is_catching_up;
             let known = owned.entry((owner, shard)).or_default();
             if from_owner || (!known.0 && sum > known.1) {
                 *known = (from_owner, sum, states);

@@ -148,6 +148,9 @@ fn session_held_by_several_directors_is_counted_once() {
     let total = sum_counts(&Names(None), answers);
     assert_eq!(total.total, 10 + 5 + 7);
     assert_eq!(total.by_state, [("established".to_owned(), 22)]);
+    let restarted = HeldCount { is_catching_up: true, ..count(&[(1, 1)]) };
+    let answers = vec![(DirectorId(1), restarted), (DirectorId(2), count(&[(1, 8)]))];
+    assert_eq!(sum_counts(&Names(None), answers).total, 8);
 }
 
 #[test]
@@ -156,7 +159,8 @@ fn sessions_of_dead_owner_are_summed_over_shards() {
     let replica = |id, shard: u16, n| {
         let by_owner = BTreeMap::from([(DirectorId(6), [("established".to_owned(), n)].into())]);
         let by_shard = Some([(ShardId(shard), by_owner.clone())].into());
-        let held = HeldCount { by_owner, by_shard, lacking: vec![ShardId(1 - shard)] };
+        let lacking = vec![ShardId(1 - shard)];
+        let held = HeldCount { by_owner, by_shard, lacking, is_catching_up: false };
         (DirectorId(id), serde_json::from_slice(&serde_json::to_vec(&held).unwrap()).unwrap())
     };
     let names = Names(Some(&cluster));
