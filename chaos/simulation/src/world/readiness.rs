@@ -88,14 +88,17 @@ impl World {
                 let is_fresh = record.idle_ms() < record.idle_limit_ms() / 2;
                 let client = record.key.source();
                 let flow = forwarding::encode_socket(client);
-                // A director outside the shard fetches the session, so several replicas must have it.
+                // A director outside the shard fetches the session, so two replicas must have it. Fewer may be running,
+                // because replicas can die after the flush.
                 let has =
                     |p: &Process| !matches!(p.table.find(&record.key), SessionLookup::NotFound);
-                let stores = |(_, p): (u32, &Process)| !self.is_outside(p, &record.key) && has(p);
+                let replicas =
+                    || self.processes().filter(|(_, p)| !self.is_outside(p, &record.key));
                 let known = || {
                     has(joiner)
                         || self.is_outside(joiner, &record.key)
-                            && self.processes().filter(|p| stores(*p)).count() >= 2
+                            && replicas().filter(|(_, p)| has(p)).count()
+                                >= replicas().count().clamp(1, 2)
                 };
                 if open
                     && is_fresh
