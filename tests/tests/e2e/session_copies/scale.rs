@@ -1,11 +1,11 @@
 //! Measures the directors' shares of the sessions, and the takeover of many flows by queries.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, ensure};
-use holdfast_tests::Lab;
-use holdfast_tests::cluster::Cluster;
+use holdfast_tests::cluster::{Cluster, TIMEOUT};
+use holdfast_tests::{Lab, eventually};
 
 use super::flows::{self, Datagram};
 use super::{BACKENDS, listen, set_copies, wait_for_shares};
@@ -17,17 +17,21 @@ fn share_of_eight_directors_follows_copies() -> Result<()> {
     let lab = Lab::up(8, BACKENDS.into(), 1)?;
     let cluster = Cluster::of(&lab)?;
     listen(&lab, &cluster, "udp", "")?;
-    flows::run(&lab, FLOWS, 12, || wait_for_shares(&cluster, 5, FLOWS, 64.0..=70.0))?;
+    flows::run(&lab, FLOWS, 12, |_| wait_for_shares(&cluster, 5, FLOWS, 64.0..=70.0))?;
     set_copies(&cluster, "3")?;
     wait_for_shares(&cluster, 3, FLOWS, 40.0..=50.0)?;
     lab.down()
 }
 
-/// The longest wait for a reply after the crash. A lost datagram counts with the time from the crash until it was sent.
-fn delay(flow: &[Datagram], crash: Instant) -> Duration {
+/// The longest round trip after the crash, without the time in the backend's socket. A lost datagram counts with the time
+/// from the crash until it was sent.
+fn delay(flow: &[&Datagram], crash: SystemTime) -> Duration {
     let delays = flow.iter().filter_map(|datagram| {
         let sent = *datagram.sent.get().filter(|sent| **sent >= crash)?;
-        Some(datagram.answered.get().map_or(sent - crash, |answered| *answered - sent))
+        match datagram.answered.get().zip(datagram.held.get()) {
+            Some((answered, held)) => answered.duration_since(sent + *held).ok(),
+            None => sent.duration_since(crash).ok(),
+        }
     });
     delays.max().unwrap_or_default()
 }
@@ -36,21 +40,35 @@ fn delay(flow: &[Datagram], crash: Instant) -> Duration {
 #[ignore = "needs an idle machine"]
 fn takeover_of_many_flows_is_complete_and_quick() -> Result<()> {
     const FLOWS: usize = 20_000;
+    const OBSERVED: Duration = Duration::from_secs(8);
     let lab = Lab::up_with(6, BACKENDS.into(), 1, &["--session-copies", "3"])?;
     let mut cluster = Cluster::of(&lab)?;
     listen(&lab, &cluster, "udp", "")?;
-    let (log, crash) = flows::run(&lab, FLOWS, 25, || {
+    let (log, (crash, lag)) = flows::run(&lab, FLOWS, 90, |sender| {
         wait_for_shares(&cluster, 3, FLOWS, 50.0..=65.0)?;
         cluster.wait_until_replicated("copies-udp")?;
-        let crash = Instant::now();
+        // Opening the flows can overload a small machine. Until the client has caught up, it sends more than it should.
+        eventually("the client is on schedule", TIMEOUT, || {
+            ensure!(sender.lag() < Duration::from_millis(10), "it lags by {:?}", sender.lag());
+            Ok(())
+        })?;
+        let (crash, mut lag) = (SystemTime::now(), Duration::ZERO);
         // The loss of the first next hop makes the router move half of all flows.
         cluster.kill("d1")?;
-        Ok(crash)
+        while crash.elapsed()? < OBSERVED {
+            std::thread::sleep(Duration::from_millis(50));
+            lag = lag.max(sender.lag());
+        }
+        sender.stop();
+        Ok((crash, lag))
     })?;
-    ensure!(crash.elapsed() > Duration::from_secs(5), "the traffic ended too soon after the crash");
 
-    let is_after = |datagram: &&Datagram| datagram.sent.get().is_some_and(|sent| *sent >= crash);
-    let is_unanswered = |datagram: &Datagram| datagram.answered.get().is_none();
+    let sent = |flow| Vec::from_iter(<[Datagram]>::iter(flow).filter(|d| d.sent.get().is_some()));
+    let log = Vec::from_iter(log.iter().map(Vec::as_slice).map(sent));
+    let is_after = |datagram: &&&Datagram| datagram.sent.get().is_some_and(|sent| *sent >= crash);
+    let is_unanswered = |datagram: &&Datagram| datagram.answered.get().is_none();
+    let continues = |flow: &Vec<&Datagram>| flow.iter().filter(is_after).count() >= 4;
+    ensure!(log.iter().all(continues), "the traffic ended too soon after the crash");
     let lost = log
         .iter()
         .filter(|flow| {
@@ -63,9 +81,11 @@ fn takeover_of_many_flows_is_complete_and_quick() -> Result<()> {
     delays.sort();
     let (p99, longest) = (delays[FLOWS * 99 / 100], delays[FLOWS - 1]);
     let fetched = cluster.total("holdfast_misses_total", &["result=\"found\""])?;
+    let held = log.iter().flatten().filter(is_after).filter_map(|d| d.held.get()).max();
     println!(
         "{lost} of {FLOWS} flows were lost, {gaps} missed a datagram, and {fetched} queries found a session; \
-         delay: p99 {p99:.0?}, longest {longest:.0?}"
+         delay: p99 {p99:.0?}, longest {longest:.0?}; the client lagged by up to {lag:.0?}, and a backend by {:.0?}",
+        held.copied().unwrap_or_default()
     );
     ensure!(lost == 0, "{lost} flows have ended, or have another backend or local port");
     ensure!(fetched >= (FLOWS / 20) as f64, "too few flows needed a query");
