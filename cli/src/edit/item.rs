@@ -91,7 +91,7 @@ impl Excerpt {
         let mut excerpt = Excerpt { spec, version, revision: 0, key_level: FIRST_KEY_LEVEL };
         match item {
             Item::Listener(_) => {
-                excerpt.spec.listeners = Vec::from_iter(excerpt.fetch(client, item).await?);
+                excerpt.spec.listeners = Vec::from_iter(excerpt.fetch(client, item).await?).into();
             }
             Item::Group(_) => {
                 excerpt.spec.groups = Vec::from_iter(excerpt.fetch(client, item).await?);
@@ -102,7 +102,10 @@ impl Excerpt {
                     false => Some(GroupSpec::new(&id.group)),
                 };
                 let backends = Vec::from_iter(excerpt.fetch(client, item).await?);
-                excerpt.spec.groups.extend(group.map(|group| GroupSpec { backends, ..group }));
+                excerpt
+                    .spec
+                    .groups
+                    .extend(group.map(|group| GroupSpec { backends: backends.into(), ..group }));
             }
         }
         Ok(excerpt)

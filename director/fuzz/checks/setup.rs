@@ -92,7 +92,7 @@ impl Setup {
         let spec = BackendSpec::new("b", self.backend());
         let mut group = GroupSpec::new("fuzz");
         group.backends.push(spec.clone());
-        let backends = [("b".into(), Backend { id: BackendId(20), spec })].into();
+        let backends = [("b".into(), Backend { id: BackendId(20), spec: spec.into() })].into();
         cluster.groups.insert("fuzz".into(), Group { id: GroupId(9), spec: group, backends });
         for (protocol, id) in [Protocol::Tcp, Protocol::Udp].into_iter().zip(LISTENER.0..) {
             let (name, vip) = (format!("fuzz-{protocol}"), self.vip());

@@ -53,7 +53,7 @@ pub(crate) fn random_cluster(rng: &mut SmallRng) -> ClusterState {
         let backend = |n: u32| {
             let address = (host(rng.random_range(10..13), n > 1), *[0, 0, 80].choose(rng).unwrap());
             let spec = BackendSpec::new(format!("b{n}"), SocketAddr::from(address));
-            (spec.name.clone(), Backend { id: BackendId(id * 4 + n), spec })
+            (spec.name.clone(), Backend { id: BackendId(id * 4 + n), spec: spec.into() })
         };
         let (spec, backends) = (GroupSpec::new(format!("g{id}")), (0..4).map(backend).collect());
         cluster.groups.insert(spec.name.clone(), Group { id: GroupId(id), spec, backends });

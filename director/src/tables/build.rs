@@ -266,12 +266,14 @@ fn group_entry(
     let active =
         leases.get(&group.id).map(|lease| &lease.backend).or(transitions.active.get(&group.id));
     let mut eligible = Vec::new();
+    let has_discovered = group.backends.len() > group.spec.backends.len();
+    let mut has_limits = false;
     for (name, backend) in &group.backends {
-        let source = source_of(name).and_then(|s| cluster.discovery.source(&group.spec.name, s));
+        let source = has_discovered.then(|| source_of(name)).flatten();
+        let source = source.and_then(|s| cluster.discovery.source(&group.spec.name, s));
         let discovered = source.and_then(|source| source.backends.get(&backend.spec.address));
         let entry = BackendEntry {
             id: backend.id,
-            name: name.as_str().into(),
             group: group.id,
             addr: backend.spec.address.ip().into(),
             port: backend.spec.address.port(),
@@ -288,9 +290,10 @@ fn group_entry(
         if entry.eligible() {
             eligible.push((entry.id, entry.weight));
         }
+        has_limits |= entry.max_connections.is_some();
         backends.insert(entry.id, entry);
     }
-    eligible.sort();
+    eligible.sort_unstable();
     let has_ramp = eligible.iter().any(|(id, _)| transitions.ramp.contains_key(id));
     if has_ramp {
         for (id, weight) in &mut eligible {
@@ -308,7 +311,6 @@ fn group_entry(
     let schedule = same
         .cloned()
         .unwrap_or_else(|| Arc::new(Schedule::new(&cluster.bucket_key, eligible, size)));
-    let has_limits = group.backends.values().any(|backend| backend.spec.max_connections.is_some());
     GroupEntry { schedule, fill_order: Arc::default(), has_limits, has_ramp }
 }
 

@@ -47,13 +47,13 @@ pub(crate) fn cluster(weights: &[u16]) -> ClusterState {
                 draining: false,
                 ..Default::default()
             };
-            (name, Backend { id: BackendId(id), spec })
+            (name, Backend { id: BackendId(id), spec: spec.into() })
         })
         .collect();
     let group = GroupSpec {
         name: "web".into(),
         health: HealthSpec::default(),
-        backends: backends.values().map(|b| b.spec.clone()).collect(),
+        backends: backends.values().map(|b| (*b.spec).clone()).collect(),
         ..Default::default()
     };
     let listener = ListenerSpec::new("http", VIP.parse().unwrap(), 80, Protocol::Tcp, "web");
@@ -65,7 +65,8 @@ pub(crate) fn cluster(weights: &[u16]) -> ClusterState {
         members: [1, 2].into_iter().map(|id| (DirectorId(id), member(id))).collect(),
         lips: lips.collect(),
         listeners: [("http".into(), Listener { id: ListenerId(1), spec: listener })].into(),
-        groups: [("web".into(), Group { id: GroupId(1), spec: group, backends })].into(),
+        groups: [("web".into(), Group { id: GroupId(1), spec: group, backends: backends.into() })]
+            .into(),
         next: NextIds {
             listener: 2,
             group: 2,

@@ -110,8 +110,6 @@ impl ListenerEntry {
 pub struct BackendEntry {
     /// The backend's ID.
     pub id: BackendId,
-    /// The backend's name.
-    pub name: Arc<str>,
     /// The backend's server group.
     pub group: GroupId,
     /// The backend's address.

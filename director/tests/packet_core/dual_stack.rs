@@ -180,7 +180,7 @@ impl Case {
         let spec = BackendSpec::new("b", server);
         let mut group = GroupSpec::new("modes");
         group.backends.push(spec.clone());
-        let backends = [("b".into(), Backend { id: BackendId(20), spec })].into();
+        let backends = [("b".into(), Backend { id: BackendId(20), spec: spec.into() })].into();
         cluster.groups.insert("modes".into(), Group { id: GroupId(9), spec: group, backends });
         for (protocol, id) in [(Protocol::Tcp, 20), (Protocol::Udp, 21)] {
             let name = format!("modes-{protocol}");

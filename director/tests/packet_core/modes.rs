@@ -322,7 +322,9 @@ fn dnat_client_never_gets_backend_on_its_own_host() {
         let group = case.cluster.groups.get_mut("modes").unwrap();
         for (id, addr) in (21..).zip([own, own, own, others[0], others[1]]) {
             let spec = BackendSpec::new(format!("b{id}"), (addr, id).into());
-            group.backends.insert(spec.name.clone(), Backend { id: BackendId(id.into()), spec });
+            group
+                .backends
+                .insert(spec.name.clone(), Backend { id: BackendId(id.into()), spec: spec.into() });
         }
         case.cluster.next.backend = 26;
         let choices = || {

@@ -372,9 +372,9 @@ fn syn_for_just_removed_backend_gets_another_backend() {
     let syn = Packet::tcp(client, vip, SYN, 100, 0);
     let first = lab.tables.listener(&(*vip.ip()).into(), WEB, Protocol::Tcp).unwrap();
     let first = lab.tables.schedule(first, &(*client.ip()).into(), client.port()).unwrap();
-    let name = first.name.to_string();
+    let first_ip = first.addr.to_ip().to_string();
     let mut cluster = cluster();
-    cluster.groups.get_mut("web").unwrap().backends.remove(&name).unwrap();
+    cluster.groups.get_mut("web").unwrap().backends.retain(|_, backend| backend.id != first.id);
     let newer = tables_of(&cluster);
     lab.table.configure(newer.configured());
     assert_eq!(lab.process_one(&syn.bytes()).0, Verdict::Parked);
@@ -384,7 +384,7 @@ fn syn_for_just_removed_backend_gets_another_backend() {
     let released = lab.poll();
     assert_eq!(released.len(), 1);
     let (local, backend) = verified_endpoints(&released[0].1);
-    assert_ne!(backend.ip().to_string(), name);
+    assert_ne!(backend.ip().to_string(), first_ip);
     assert_eq!(released[0], (Verdict::Transmit, syn.forwarded(local, backend).bytes()));
     // If the listener is removed while the worker still has the old tables, the SYN is dropped.
     cluster.listeners.remove("web");

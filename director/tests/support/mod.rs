@@ -93,13 +93,13 @@ pub fn cluster() -> ClusterState {
             .iter()
             .map(|spec| {
                 backends += 1;
-                (spec.name.clone(), Backend { id: BackendId(backends), spec: spec.clone() })
+                (spec.name.clone(), Backend { id: BackendId(backends), spec: spec.clone().into() })
             })
             .collect();
         let spec = GroupSpec {
             name: name.into(),
             health: HealthSpec::default(),
-            backends: specs,
+            backends: specs.into(),
             ..Default::default()
         };
         (name.to_owned(), Group { id: GroupId(id), spec, backends: numbered })

@@ -33,7 +33,7 @@ pub fn cluster(vip: SocketAddr, lips: &[IpAddr], backends: &[SocketAddr]) -> Clu
                 draining: false,
                 ..Default::default()
             };
-            (name, Backend { id: BackendId(n), spec })
+            (name, Backend { id: BackendId(n), spec: spec.into() })
         })
         .collect();
     let next_backend = backends.len() as u32;
@@ -42,10 +42,10 @@ pub fn cluster(vip: SocketAddr, lips: &[IpAddr], backends: &[SocketAddr]) -> Clu
         spec: GroupSpec {
             name: "group".into(),
             health: HealthSpec::default(),
-            backends: backends.values().map(|b| b.spec.clone()).collect(),
+            backends: backends.values().map(|b| (*b.spec).clone()).collect(),
             ..Default::default()
         },
-        backends,
+        backends: backends.into(),
     };
     let listener = |id: u32, protocol: Protocol| {
         let name = format!("listener-{protocol}");

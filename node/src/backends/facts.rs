@@ -180,7 +180,8 @@ mod tests {
         let facts = |ports, backend_port| {
             let mut cluster = cluster();
             let spec = BackendSpec::new("b1", "10.0.0.1:0".parse().unwrap());
-            let backends = [("b1".to_owned(), Backend { id: BackendId(7), spec })].into();
+            let backends =
+                [("b1".to_owned(), Backend { id: BackendId(7), spec: spec.into() })].into();
             let group = Group { id: GroupId(1), spec: GroupSpec::new("web"), backends };
             cluster.groups.insert("web".to_owned(), group);
             let listener = &mut cluster.listeners.get_mut("web").unwrap().spec;
@@ -213,11 +214,11 @@ mod tests {
         };
         for name in ["web", "unused"] {
             let backends =
-                [("b1".to_owned(), Backend { id: BackendId(7), spec: spec.clone() })].into();
+                [("b1".to_owned(), Backend { id: BackendId(7), spec: spec.clone().into() })].into();
             let spec = GroupSpec {
                 name: name.to_owned(),
                 health: Default::default(),
-                backends: vec![spec.clone()],
+                backends: vec![spec.clone()].into(),
                 ..Default::default()
             };
             cluster.groups.insert(name.to_owned(), Group { id: GroupId(1), spec, backends });

@@ -207,7 +207,7 @@ async fn concurrent_programs_are_limited() {
     let Some(folder) = Folder::with(script) else { return };
     let backends = (0..MAX_PROGRAMS as u32 + 8).map(|n| {
         let spec = BackendSpec::new(format!("b{n}"), "192.0.2.1:80".parse().unwrap());
-        (spec.name.clone(), Backend { id: BackendId(n), spec })
+        (spec.name.clone(), Backend { id: BackendId(n), spec: spec.into() })
     });
     let spec = GroupSpec { health: health("probe", &[], 600_000), ..GroupSpec::new("web") };
     let mut cluster = ClusterState::empty("0".repeat(32), BucketKey([0; 16]), 1);

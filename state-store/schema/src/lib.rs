@@ -42,4 +42,5 @@ pub mod prefix;
 pub mod proxy;
 pub mod redact;
 pub mod session;
+pub mod shared;
 pub mod witness;

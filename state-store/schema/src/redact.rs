@@ -243,12 +243,15 @@ mod tests {
     fn no_free_text_survives_in_a_response() {
         let mut group = GroupSpec::from_fields(secrets(&GROUP));
         group.health = HealthSpec::from_fields(secrets(&HEALTH));
-        group.backends = vec![BackendSpec::from_fields(secrets(&BACKEND))];
+        group.backends = vec![BackendSpec::from_fields(secrets(&BACKEND))].into();
         group.discovery = vec![DiscoverySpec::from_fields(secrets(&DISCOVERY))];
         let mut listener = ListenerSpec::from_fields(secrets(&LISTENER));
         assert!(listener.set("cookie", Some(&config::Value::text("insert"))));
-        let spec =
-            ClusterSpec { listeners: vec![listener], groups: vec![group], ..Default::default() };
+        let spec = ClusterSpec {
+            listeners: vec![listener].into(),
+            groups: vec![group],
+            ..Default::default()
+        };
         let mut response = serde_json::json!({ "spec": spec });
         assert!(response.to_string().matches("hunter2").count() > 40);
         json(&mut response);

@@ -89,7 +89,7 @@ pub(super) fn assign_group_ids(cluster: &mut ClusterState, spec: &GroupSpec) -> 
             next.backend += 1;
             id
         });
-        backends.insert(new.name.clone(), Backend { id, spec: new.clone() });
+        backends.insert(new.name.clone(), Backend { id, spec: new.clone().into() });
     }
-    Group { id, spec: spec.clone(), backends }
+    Group { id, spec: spec.clone(), backends: backends.into() }
 }

@@ -57,7 +57,7 @@ pub(super) fn discover(
                 },
                 |backend| backend.id,
             );
-            backends.insert(spec.name.clone(), Backend { id, spec });
+            backends.insert(spec.name.clone(), Backend { id, spec: spec.into() });
         }
         backends.extend(old.into_iter().filter(|(name, _)| source_of(name).is_none()));
     }

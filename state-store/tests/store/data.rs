@@ -172,7 +172,8 @@ fn spec(lips_per_director: u16) -> ClusterSpec {
                 ..Default::default()
             },
             ..ListenerSpec::new("web", "203.0.113.10".parse().unwrap(), 80, Protocol::Tcp, "web")
-        }],
+        }]
+        .into(),
         groups: vec![GroupSpec {
             name: "web".into(),
             health: HealthSpec::default(),
@@ -182,7 +183,8 @@ fn spec(lips_per_director: u16) -> ClusterSpec {
                 weight: 1,
                 draining: false,
                 ..Default::default()
-            }],
+            }]
+            .into(),
             ..Default::default()
         }],
     }

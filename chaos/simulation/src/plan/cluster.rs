@@ -94,7 +94,8 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
         listeners: vec![
             listener("tcp", plan.forwarding.tcp(), Protocol::Tcp, plan.idle_timeout_ms),
             listener("udp", plan.forwarding.udp(), Protocol::Udp, plan.udp_idle_timeout_ms),
-        ],
+        ]
+        .into(),
         groups: vec![GroupSpec {
             name: "backends".to_owned(),
             health: HealthSpec {

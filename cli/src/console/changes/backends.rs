@@ -37,7 +37,8 @@ pub async fn remove(visit: &Visit) -> Result<Plan, Problem> {
     let (group, name) = (visit.text("group"), visit.text("name"));
     let (mut draft, index, path) = within_group(visit, Some(name)).await?;
     let backends = &mut draft.spec.groups[index].backends;
-    backends.remove(index_of(backends, "backend", name)?);
+    let at = index_of(backends, "backend", name)?;
+    backends.remove(at);
     let plan = draft.remove(visit, format!("Remove backend {group}/{name}"), path).await?;
     Ok(plan.command(&["backend", "remove", group, name], &[]))
 }

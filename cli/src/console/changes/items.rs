@@ -74,7 +74,8 @@ pub async fn listener(visit: &Visit) -> Result<Plan, Problem> {
 pub async fn remove_listener(visit: &Visit) -> Result<Plan, Problem> {
     let (name, path) = (visit.text("name"), child("/v1/listeners", visit.text("name")));
     let mut draft = Draft::begin(visit, Some(&path)).await?;
-    draft.spec.listeners.remove(index_of(&draft.spec.listeners, "listener", name)?);
+    let at = index_of(&draft.spec.listeners, "listener", name)?;
+    draft.spec.listeners.remove(at);
     let plan = draft.remove(visit, format!("Remove listener {name}"), path).await?;
     Ok(plan.command(&["listener", "remove", name], &[]).then("/listeners".to_owned()))
 }

@@ -182,7 +182,8 @@ impl Director {
         let number = self.cluster.next.backend as u8;
         self.cluster.next.backend += 1;
         let spec = BackendSpec::new(number.to_string(), at(backend_ip(number), WEB).into());
-        let backend = Backend { id: backend_id(number), spec: BackendSpec { weight, ..spec } };
+        let backend =
+            Backend { id: backend_id(number), spec: BackendSpec { weight, ..spec }.into() };
         self.group().backends.insert(number.to_string(), backend);
         self.install();
     }

@@ -31,7 +31,8 @@ fn first_fills_backends_in_file_order() {
     for kind in all_kinds() {
         let mut director = Director::new(kind, &[1, 100, 1], |o| o.scheduler = Scheduler::First);
         let group = director.group();
-        group.spec.backends = ["3", "1", "2"].map(|name| group.backends[name].spec.clone()).into();
+        group.spec.backends =
+            ["3", "1", "2"].map(|name| (*group.backends[name].spec).clone()).into();
         (1..=3).for_each(|number| director.set_backend(number, |b| b.max_connections = Some(2)));
         let chosen = [0, 1, 2, 3, 4].map(|host| director.connect(client(host, 2_000)).unwrap());
         assert_eq!(chosen, [3, 3, 1, 1, 2], "{kind:?}");

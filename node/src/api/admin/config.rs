@@ -455,12 +455,13 @@ mod tests {
         let group = GroupSpec {
             name: "web".to_owned(),
             health: Default::default(),
-            backends: vec![backend.clone()],
+            backends: vec![backend.clone()].into(),
             ..Default::default()
         };
         let listeners = cluster.listeners.values().map(|l| l.spec.clone()).collect();
         cluster.spec = ClusterSpec { listeners, groups: vec![group.clone()], ..cluster.spec };
-        let backends = [("b1".to_owned(), Backend { id: BackendId(7), spec: backend })].into();
+        let backends =
+            [("b1".to_owned(), Backend { id: BackendId(7), spec: backend.into() })].into();
         cluster.groups =
             [("web".to_owned(), Group { id: GroupId(1), spec: group, backends })].into();
         let spec = cluster.spec.clone();

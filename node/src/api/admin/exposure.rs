@@ -174,7 +174,8 @@ mod tests {
             assert!(is_exposed(&group(Some("db")), change), "change {number}");
             assert!(!is_exposed(&group(None), change), "change {number}");
         }
-        let empty = GroupSpec { backends: vec![], discovery: vec![], ..group(Some("db")) };
+        let empty =
+            GroupSpec { backends: Default::default(), discovery: vec![], ..group(Some("db")) };
         assert!(added(None, &empty).unwrap().contains("`password-file`"));
     }
 

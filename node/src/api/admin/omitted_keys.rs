@@ -296,7 +296,7 @@ mod tests {
             mss: Some(1_400),
             ..Default::default()
         };
-        cluster.spec.listeners = vec![listener.clone()];
+        cluster.spec.listeners = vec![listener.clone()].into();
         cluster
     }
 
@@ -392,7 +392,7 @@ mod tests {
         group.health.check.method = Some("HEAD".to_owned());
         let backend = holdfast_schema::cluster::Backend {
             id: Default::default(),
-            spec: group.backends[0].clone(),
+            spec: group.backends[0].clone().into(),
         };
         let backends = [("b".to_owned(), backend)].into();
         let stored = holdfast_schema::cluster::Group {

@@ -127,7 +127,7 @@ mod tests {
             let group = GroupSpec {
                 name: (*name).to_owned(),
                 health: Default::default(),
-                backends: Vec::new(),
+                backends: Default::default(),
                 ..Default::default()
             };
             let backends = (0..*count).map(|n| {
@@ -138,7 +138,7 @@ mod tests {
                     draining: false,
                     ..Default::default()
                 };
-                (spec.name.clone(), Backend { id: BackendId(u32::from(n)), spec })
+                (spec.name.clone(), Backend { id: BackendId(u32::from(n)), spec: spec.into() })
             });
             let backends = backends.collect();
             cluster

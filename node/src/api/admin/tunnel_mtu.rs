@@ -68,10 +68,10 @@ mod tests {
             let groups = vec![GroupSpec {
                 name: listener.group.clone(),
                 health: Default::default(),
-                backends: vec![backend],
+                backends: vec![backend].into(),
                 ..Default::default()
             }];
-            let spec = ClusterSpec { listeners: vec![listener], groups, ..cluster().spec };
+            let spec = ClusterSpec { listeners: vec![listener].into(), groups, ..cluster().spec };
             problems(&spec, |_| mtu)
         };
         let ipv6_vip = "2001:db8::1";

@@ -480,14 +480,14 @@ mod tests {
                 draining,
                 ..Default::default()
             };
-            (spec.name.clone(), Backend { id: BackendId(n), spec })
+            (spec.name.clone(), Backend { id: BackendId(n), spec: spec.into() })
         };
         let backends =
             [backend(1, 1, false), backend(2, 0, false), backend(3, 1, true), backend(4, 1, false)];
         let spec = GroupSpec {
             name: listener.group.clone(),
             health: Default::default(),
-            backends: Vec::new(),
+            backends: Default::default(),
             ..Default::default()
         };
         let group = Group { id: GroupId(1), spec, backends: backends.into() };

@@ -164,7 +164,7 @@ mod tests {
                 );
                 for address in addresses.map(|text| parse_endpoint(text).unwrap()) {
                     let mut spec = Box::new(cluster.spec.clone());
-                    spec.groups[0].backends = vec![BackendSpec::new("b", address)];
+                    spec.groups[0].backends = vec![BackendSpec::new("b", address)].into();
                     let command =
                         ControlCommand::Configure { expected: cluster.revision, spec, force: None };
                     let (declared, discovered) =

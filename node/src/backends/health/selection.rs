@@ -36,7 +36,7 @@ mod tests {
     fn active_backend_changes_only_when_necessary() {
         let backend = |id: u32| {
             let spec = BackendSpec { priority: (id == 3).into(), ..Default::default() };
-            (id.to_string(), Backend { id: BackendId(id), spec })
+            (id.to_string(), Backend { id: BackendId(id), spec: spec.into() })
         };
         let group = Group {
             id: GroupId(1),

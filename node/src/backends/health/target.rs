@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_schema::cluster::{BackendId, ClusterState, Group};
+use holdfast_schema::cluster::{Backend, ClusterState, Group};
 use holdfast_schema::config::{
-    BackendSpec, CheckProxyHeader, CheckType, Fields, HealthSpec, ListenerSpec, implied_check_port,
+    BackendSpec, CheckProxyHeader, CheckType, HealthSpec, ListenerSpec, implied_check_port,
 };
 use holdfast_schema::flow::Protocol;
 
@@ -68,13 +68,19 @@ impl Target {
 /// Whether two states have the same backends with the same checks. The comparison is much faster than deriving the
 /// targets, and most changes, such as weights and drains, affect no check.
 pub fn have_same_targets(old: &ClusterState, new: &ClusterState) -> bool {
-    fn backends(group: &Group) -> impl Iterator<Item = (BackendId, SocketAddr, &Fields)> {
-        group.backends.values().map(|b| (b.id, b.spec.address, &b.spec.health))
-    }
-    let is_same = |(old, new): (&Group, &Group)| {
-        old.id == new.id && old.spec.health == new.spec.health && backends(old).eq(backends(new))
+    let is_same_backend = |(old, new): (&Backend, &Backend)| {
+        old.id == new.id
+            && (old.spec.is_shared_with(&new.spec)
+                || (old.spec.address, &old.spec.health) == (new.spec.address, &new.spec.health))
     };
-    old.all_listeners().eq(new.all_listeners())
+    let is_same = |(old, new): (&Group, &Group)| {
+        (old.id, &old.spec.health, old.backends.len())
+            == (new.id, &new.spec.health, new.backends.len())
+            && (old.backends.is_shared_with(&new.backends)
+                || old.backends.values().zip(new.backends.values()).all(is_same_backend))
+    };
+    old.spec.listeners == new.spec.listeners
+        && old.listeners == new.listeners
         && old.groups.len() == new.groups.len()
         && old.groups.values().zip(new.groups.values()).all(is_same)
 }

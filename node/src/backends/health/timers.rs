@@ -121,7 +121,7 @@ mod tests {
                     backup: id == 3,
                     ..BackendSpec::new("b", ([10, 0, 0, 1], 80).into())
                 };
-                (id.to_string(), Backend { id: BackendId(id), spec })
+                (id.to_string(), Backend { id: BackendId(id), spec: spec.into() })
             };
             let mut cluster = crate::cluster::fixture::cluster();
             cluster.groups = [(

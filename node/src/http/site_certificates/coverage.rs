@@ -149,7 +149,7 @@ mod tests {
         let vip = [192, 0, 2, 1].into();
         let mut listener = ListenerSpec::new("web", vip, 443, ListenerProtocol::Https, "app");
         listener.options.http.certificates = words("site other");
-        cluster.spec.listeners = vec![listener];
+        cluster.spec.listeners = vec![listener].into();
         cluster
     }
 

@@ -69,7 +69,7 @@ fn proxies_receive_only_complete_and_used_material() {
     let mut listener = cluster.listeners.values().next().unwrap().spec.clone();
     listener.options.http.certificates = vec!["site".into(), "pending".into()];
     listener.options.http.client_ca = Some("staff".into());
-    cluster.spec.listeners = vec![listener];
+    cluster.spec.listeners = vec![listener].into();
     let filled = |cluster: &ClusterState| {
         let mut config = ProxyConfig::default();
         crate::http::proxies::secrets::fill(

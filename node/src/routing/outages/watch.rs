@@ -299,7 +299,7 @@ impl Watch {
         });
         let backends = LazyCell::new(|| -> HashMap<BackendId, (&BackendSpec, &GroupSpec)> {
             (cluster.groups.values())
-                .flat_map(|g| g.backends.values().map(|b| (b.id, (&b.spec, &g.spec))))
+                .flat_map(|g| g.backends.values().map(|b| (b.id, (&*b.spec, &g.spec))))
                 .collect()
         });
         // A director that stopped reporting may have forwarded answers that no other director saw.

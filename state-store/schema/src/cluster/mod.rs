@@ -35,6 +35,7 @@ use crate::bucket::{BucketKey, ShardTable};
 use crate::config::{BackendSpec, ClusterSpec, GroupSpec, ListenerSpec};
 use crate::format::Format;
 use crate::prefix::Prefix;
+use crate::shared::Shared;
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident, $inner:ty) => {
@@ -99,7 +100,7 @@ pub struct ClusterState {
     /// The configuration as operators wrote it.
     pub spec: ClusterSpec,
     /// Listeners of `spec` with their IDs, by name, as the packet path runs them ([`ListenerSpec::lowered`]).
-    pub listeners: BTreeMap<String, Listener>,
+    pub listeners: Shared<BTreeMap<String, Listener>>,
     /// Groups of `spec`, and [`PROXY_GROUP`], with their IDs, by name.
     pub groups: BTreeMap<String, Group>,
     /// The outstanding join tokens, by the name of the director that may join.
@@ -294,7 +295,7 @@ pub struct Group {
     /// The group's configuration. The `backends` field below repeats the configured backends with their IDs.
     pub spec: GroupSpec,
     /// The declared and the discovered backends, by name.
-    pub backends: BTreeMap<String, Backend>,
+    pub backends: Shared<BTreeMap<String, Backend>>,
 }
 
 /// A backend with its ID.
@@ -303,7 +304,7 @@ pub struct Backend {
     /// Backend ID.
     pub id: BackendId,
     /// The backend's configuration.
-    pub spec: BackendSpec,
+    pub spec: Shared<BackendSpec>,
 }
 
 /// A reservation that lets one new machine join the cluster with a token.
@@ -354,7 +355,7 @@ impl ClusterState {
             members: BTreeMap::new(),
             lips: BTreeMap::new(),
             spec: ClusterSpec::default(),
-            listeners: BTreeMap::new(),
+            listeners: Shared::default(),
             groups: BTreeMap::new(),
             tokens: BTreeMap::new(),
             planned: Vec::new(),

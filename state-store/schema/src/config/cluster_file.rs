@@ -170,7 +170,7 @@ impl Reader {
             // The group is dropped, but the errors in its tables are still reported.
             self.has_unnamed_group = true;
             let mut ignored = Reader::default();
-            group.backends = ignored.items(table, "backend", |_| Location::Cluster(""));
+            group.backends = ignored.items(table, "backend", |_| Location::Cluster("")).into();
             group.discovery = ignored.items(table, "discovery", |_| Location::Cluster(""));
             return;
         }
@@ -178,7 +178,7 @@ impl Reader {
             self.note_spans(table, Location::Group(index, ""));
         }
         group.backends =
-            self.items(table, "backend", |position| Location::Backend(index, position, ""));
+            self.items(table, "backend", |position| Location::Backend(index, position, "")).into();
         group.discovery =
             self.items(table, "discovery", |position| Location::Discovery(index, position, ""));
         self.spec.groups.push(group);

@@ -10,6 +10,7 @@ use super::{
     BackendProtocol, BackendSni, BackendSpec, DiscoverySpec, Fields, HealthSpec, Settings,
     http_syntax, limits,
 };
+use crate::shared::Shared;
 
 /// The keys of a `[[group]]` in a cluster file.
 pub static GROUP: Section = Section {
@@ -27,7 +28,7 @@ settings! {
         /// How the backends are checked.
         "health" health: HealthSpec = HealthSpec::default() => Kind::Table(&HEALTH), absent("`{ type = \"tcp\" }`");
         /// The backends.
-        "backend" backends: Vec<BackendSpec> = Vec::new() => Kind::Tables(&BACKEND), absent("no declared backends");
+        "backend" backends: Shared<Vec<BackendSpec>> = Shared::default() => Kind::Tables(&BACKEND), absent("no declared backends");
     }
     since 4 {
         /// The kind of group. `default`: sessions are spread over the healthy backends. `virtual`: the same, but every
@@ -107,16 +108,7 @@ impl GroupSpec {
 
     /// A copy of the group without its declared backends.
     pub fn without_backends(&self) -> GroupSpec {
-        GroupSpec {
-            name: self.name.clone(),
-            health: self.health.clone(),
-            backends: Vec::new(),
-            discovery: self.discovery.clone(),
-            backend_ca: self.backend_ca.clone(),
-            backend_server_name: self.backend_server_name.clone(),
-            unknown: self.unknown.clone(),
-            ..*self
-        }
+        GroupSpec { backends: Shared::default(), ..self.clone() }
     }
 
     /// Whether proxies use the request's host as the server name in TLS handshakes with the backends.

@@ -66,7 +66,7 @@ mod tests {
         let found = warnings(&ClusterSpec {
             lip_pool,
             lips_per_director: 1,
-            listeners,
+            listeners: listeners.into(),
             groups,
             owners: vec![],
             session_copies: Default::default(),

@@ -10,6 +10,7 @@ use super::{GroupSpec, ListenerSpec, OwnerSpec, SessionCopies, Settings};
 use crate::format::Format;
 use crate::prefix::Prefix;
 use crate::session::ForwardingMode;
+use crate::shared::Shared;
 
 /// The services that the cluster provides, as configured in a cluster file (`kind = "cluster"`).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -22,7 +23,7 @@ pub struct ClusterSpec {
     #[serde(default, skip_serializing_if = "SessionCopies::is_default")]
     pub session_copies: SessionCopies,
     /// Listeners.
-    pub listeners: Vec<ListenerSpec>,
+    pub listeners: Shared<Vec<ListenerSpec>>,
     /// Server groups.
     pub groups: Vec<GroupSpec>,
     /// The grants of the owners.
@@ -130,7 +131,7 @@ impl Default for ClusterSpec {
             lip_pool: Vec::new(),
             lips_per_director: 2,
             session_copies: SessionCopies::default(),
-            listeners: Vec::new(),
+            listeners: Default::default(),
             groups: Vec::new(),
             owners: Vec::new(),
         }
@@ -208,7 +209,8 @@ mod tests {
             listeners: vec![
                 ListenerSpec::new("t", vip, 80, Protocol::Tcp, "g"),
                 ListenerSpec::new("u", vip, 53, Protocol::Udp, "g"),
-            ],
+            ]
+            .into(),
             groups: vec![group],
             ..ClusterSpec::default()
         };

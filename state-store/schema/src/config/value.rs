@@ -156,6 +156,20 @@ impl<T: Setting> Setting for Vec<T> {
     }
 }
 
+impl<T: Setting + Eq> Setting for crate::shared::Shared<T> {
+    fn to_value(&self) -> Option<Value> {
+        T::to_value(self)
+    }
+
+    fn from_value(value: &Value) -> Option<Self> {
+        T::from_value(value).map(Self::from)
+    }
+
+    fn since(&self) -> u16 {
+        T::since(self)
+    }
+}
+
 impl Setting for PrefixList {
     fn to_value(&self) -> Option<Value> {
         list_value(self)

@@ -164,7 +164,9 @@ fn adjust_derived(cluster: &mut ClusterState, name: &str, changes: &Adjustments)
     if changes.keys().any(|backend| origin(&group.spec, backend).is_some()) {
         return derive_group(cluster, name);
     }
-    adjust(&mut group.spec, changes);
+    if let Some(spec) = cluster.spec.groups.iter().find(|spec| spec.name == name) {
+        group.spec.backends = spec.backends.clone();
+    }
     for (name, change) in changes {
         if let Some(backend) = group.backends.get_mut(name) {
             adjust_declared(&mut backend.spec, change);

@@ -22,7 +22,7 @@ pub fn scope(base: &ClusterSpec, service: &ServiceSpec, vips: &[IpAddr]) -> Clus
     ClusterSpec {
         lip_pool: base.lip_pool.clone(),
         lips_per_director: base.lips_per_director,
-        listeners: service.listeners_at(vips),
+        listeners: service.listeners_at(vips).into(),
         groups: service.groups.clone(),
         owners: Vec::new(),
         session_copies: Default::default(),
@@ -86,7 +86,7 @@ pub fn check_service(
     // Departed backends count until they are removed.
     let backends = |group: &GroupSpec| {
         let old = cluster.groups.get(&name.qualify(&group.name));
-        let old = old.into_iter().flat_map(|old| old.backends.values().map(|b| &b.spec));
+        let old = old.into_iter().flat_map(|old| old.backends.values().map(|b| &*b.spec));
         old.chain(&group.backends).map(|b| b.address).collect::<HashSet<_>>().len()
     };
     let prefix = name.qualify("");

@@ -117,13 +117,13 @@ fn derive_group(cluster: &mut ClusterState, spec: GroupSpec, deadline_ms: u32) -
     let (old, next) = (cluster.groups.remove(&spec.name), &mut cluster.next);
     let allocate = |next: &mut u32| std::mem::replace(next, *next + 1);
     let id = old.as_ref().map_or_else(|| GroupId(allocate(&mut next.group)), |old| old.id);
-    let old = old.into_iter().flat_map(|old| old.backends.into_values());
+    let old = old.into_iter().flat_map(|old| old.backends.into_iter().map(|(_, b)| b));
     let mut old: BTreeMap<SocketAddr, Backend> = old.map(|b| (b.spec.address, b)).collect();
     let mut backends = BTreeMap::new();
     for new in &spec.backends {
         let kept = old.remove(&new.address).map(|old| old.id);
         let id = kept.unwrap_or_else(|| BackendId(allocate(&mut next.backend)));
-        backends.insert(new.name.clone(), Backend { id, spec: new.clone() });
+        backends.insert(new.name.clone(), Backend { id, spec: new.clone().into() });
     }
     for (address, mut departed) in old {
         departed.spec.name = discovered_name(DEPARTED, address);
@@ -132,7 +132,7 @@ fn derive_group(cluster: &mut ClusterState, spec: GroupSpec, deadline_ms: u32) -
         departed.spec.health = [("fall".to_owned(), Value::Number(1))].into();
         backends.insert(departed.spec.name.clone(), departed);
     }
-    Group { id, spec, backends }
+    Group { id, spec, backends: backends.into() }
 }
 
 /// Removes the deleted services that `selects` accepts.

@@ -58,7 +58,7 @@ fn overlapping_vips_lips_and_subnets_are_refused() {
 
 #[test]
 fn duplicates_and_missing_groups_are_refused() {
-    let text = invalid(|s| s.listeners.push(s.listeners[0].clone()));
+    let text = invalid(|s| s.listeners.extend_from_within(..1));
     assert!(text.contains("two listeners are called \"web\""), "{text}");
     assert!(text.contains("are both tcp 203.0.113.10:80"), "every problem is reported: {text}");
     let text = invalid(|s| s.listeners[0].group = "db".into());

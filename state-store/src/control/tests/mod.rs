@@ -185,11 +185,12 @@ pub(super) fn spec() -> ClusterSpec {
             80,
             Protocol::Tcp,
             "web",
-        )],
+        )]
+        .into(),
         groups: vec![GroupSpec {
             name: "web".into(),
             health: HealthSpec::default(),
-            backends: vec![backend(1), backend(2)],
+            backends: vec![backend(1), backend(2)].into(),
             ..Default::default()
         }],
     }

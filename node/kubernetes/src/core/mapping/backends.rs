@@ -104,7 +104,7 @@ pub fn fill(mut spec: ServiceSpec, inputs: &Inputs<'_>, warnings: &mut Vec<Notic
             (backend.address, backend.draining, backend.backup, backend.priority)
         });
         backends.dedup_by_key(|backend| backend.address);
-        group.backends = backends;
+        group.backends = backends.into();
     }
     spec
 }

@@ -304,7 +304,7 @@ impl World {
         vips.dedup();
         let mut cluster = ClusterSpec {
             lips_per_director: 1,
-            listeners,
+            listeners: listeners.into(),
             groups: spec.groups.clone(),
             ..Default::default()
         };

@@ -69,7 +69,7 @@ pub fn site(backends: impl IntoIterator<Item = ProxyBackend>, keys: &str) -> Pro
         [[listener]]\nname = 'web'\nvip = '{VIP}'\nport = 80\ngroup = 'app'\n{protocol}\n{keys}"
     );
     let spec = parse_cluster(&file, "site.toml").unwrap_or_else(|errors| panic!("{errors}"));
-    ProxyConfig { listeners: spec.listeners, ..config(backends) }
+    ProxyConfig { listeners: spec.listeners.to_vec(), ..config(backends) }
 }
 
 /// Shortcuts to the parts of [`config`].

@@ -119,7 +119,7 @@ pub async fn backend(
     let cluster = latest(&api).await?;
     let found = cluster.backend_named(&group, &name);
     let spec = &found.ok_or_else(|| unknown_backend(&group, &name))?.spec;
-    document(&cluster, version(&cluster, spec), spec.clone())
+    document(&cluster, version(&cluster, spec), BackendSpec::clone(spec))
 }
 
 /// `PUT /v1/groups/GROUP/backends/NAME`

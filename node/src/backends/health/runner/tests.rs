@@ -25,8 +25,12 @@ fn group(first: BackendId, count: usize, address: SocketAddr, interval_ms: u32) 
         fall: 2,
         ..Default::default()
     };
-    let spec =
-        GroupSpec { name: "any".to_owned(), health, backends: Vec::new(), ..Default::default() };
+    let spec = GroupSpec {
+        name: "any".to_owned(),
+        health,
+        backends: Default::default(),
+        ..Default::default()
+    };
     let backends = (0..count as u32).map(|n| {
         let spec = BackendSpec {
             name: format!("b{n}"),
@@ -35,7 +39,7 @@ fn group(first: BackendId, count: usize, address: SocketAddr, interval_ms: u32) 
             draining: false,
             ..Default::default()
         };
-        (spec.name.clone(), Backend { id: BackendId(first.0 + n), spec })
+        (spec.name.clone(), Backend { id: BackendId(first.0 + n), spec: spec.into() })
     });
     Group { id: GroupId(first.0), spec, backends: backends.collect() }
 }

@@ -13,7 +13,7 @@ impl Samples {
             lip_pool: vec!["10.99.0.0/28".parse().unwrap(), "2001:db8:9::/64".parse().unwrap()],
             lips_per_director: 3,
             session_copies: if self.0 < 9 { SessionCopies::Five } else { SessionCopies::All },
-            listeners: self.listeners(),
+            listeners: self.listeners().into(),
             groups: self.groups(),
             owners: self.owners(),
         }
@@ -126,7 +126,7 @@ impl Samples {
                 fall: 4,
                 ..Default::default()
             },
-            backends: vec![self.backend(n as u8), self.backend(n as u8 + 1)],
+            backends: vec![self.backend(n as u8), self.backend(n as u8 + 1)].into(),
             ..Default::default()
         };
         kinds.into_iter().map(check).enumerate().map(group).collect()
@@ -208,7 +208,7 @@ impl Samples {
         };
         let backends = |n: u32, spec: &GroupSpec| {
             let backend = |(i, spec): (u32, &BackendSpec)| {
-                (spec.name.clone(), Backend { id: BackendId(i), spec: spec.clone() })
+                (spec.name.clone(), Backend { id: BackendId(i), spec: spec.clone().into() })
             };
             (n * 10..).zip(&spec.backends).map(backend).collect()
         };
