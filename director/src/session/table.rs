@@ -95,6 +95,7 @@ pub struct SessionTable {
     now: AtomicU64,
     shards: Vec<AtomicU16>,
     stored_shards: AtomicU64,
+    shards_with_quorum: AtomicU64,
     bucket_key: OnceLock<BucketKey>,
     #[cfg(feature = "simulation")]
     pub(super) expiry_cancellation_disabled: std::sync::atomic::AtomicBool,
@@ -169,6 +170,7 @@ impl SessionTable {
             now: AtomicU64::new(TIME_BASE_MS),
             shards: (0..BUCKETS).map(|_| AtomicU16::new(NO_SHARD)).collect(),
             stored_shards: AtomicU64::new(ShardSet::ALL.0),
+            shards_with_quorum: AtomicU64::new(ShardSet::NONE.0),
             bucket_key: OnceLock::new(),
             #[cfg(feature = "simulation")]
             expiry_cancellation_disabled: std::sync::atomic::AtomicBool::new(false),
@@ -195,6 +197,19 @@ impl SessionTable {
     /// Sets the result of [`SessionTable::stored_shards`].
     pub fn set_stored_shards(&self, shards: ShardSet) {
         self.stored_shards.store(shards.0, Ordering::Relaxed);
+    }
+
+    /// The shards with whose leaders this director is in contact.
+    pub fn shards_with_quorum(&self) -> ShardSet {
+        ShardSet(self.shards_with_quorum.load(Ordering::Relaxed))
+    }
+
+    /// Sets the result of [`SessionTable::shards_with_quorum`].
+    pub fn set_shards_with_quorum(&self, shards: ShardSet) {
+        // Workers read the neighbouring fields for each packet, so an unchanged value is not written.
+        if self.shards_with_quorum() != shards {
+            self.shards_with_quorum.store(shards.0, Ordering::Relaxed);
+        }
     }
 
     /// The reachability checks of backends that answer clients directly.

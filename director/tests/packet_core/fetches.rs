@@ -115,6 +115,20 @@ fn floods_cause_a_bounded_number_of_fetches() {
 }
 
 #[test]
+fn late_fetch_opens_a_session_only_if_the_shard_is_unreachable() {
+    for (quorum, sessions) in [(ShardSet::ALL, 0), (ShardSet::NONE, 1)] {
+        let (mut lab, real) = (outsider(), replicated(true));
+        lab.table.set_shards_with_quorum(quorum);
+        lab.process_one(&request(real.client, true));
+        let id = lab.take_queries()[0].id;
+        lab.advance_ms(300);
+        lab.answer(MissAnswer::Unknown { id });
+        lab.poll();
+        assert_eq!((lab.core.parked(), lab.table.sessions()), (0, sessions));
+    }
+}
+
+#[test]
 fn inconclusive_fetch_delays_new_flow_briefly() {
     let mut lab = outsider();
     lab.process_one(&request(at(CLIENT, 1), true));

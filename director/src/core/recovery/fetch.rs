@@ -5,7 +5,8 @@
 //! counts only those that find nothing.
 
 use ahash::RandomState;
-use holdfast_schema::bucket::{Bucket, ShardSet};
+use holdfast_schema::bucket::{Bucket, ShardId, ShardSet};
+use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::flow::{Addr, FlowKey};
 
 use super::waiting_room::WaitFor;
@@ -36,16 +37,33 @@ fn client<'k>(ctx: &BatchContext<'_>, key: &'k FlowKey) -> Option<&'k Addr> {
     ctx.tables.is_vip(&key.dst).then_some(&key.src)
 }
 
+/// The shard of a key of either direction.
+fn shard_of(ctx: &BatchContext<'_>, key: &FlowKey) -> ShardId {
+    let tables = ctx.tables;
+    tables.shard(match client(ctx, key) {
+        Some(client) => tables.bucket(key.protocol, client, key.src_port),
+        None if tables.is_lip(&key.dst) => Bucket::of_local_port(key.dst_port),
+        None => tables.bucket(key.protocol, &key.dst, key.dst_port),
+    })
+}
+
 impl Core {
     /// Whether the local table has all replicated sessions of this key's shard. The key may be that of either direction.
     pub(in crate::core) fn stores_shard_of(&self, ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
-        let (stored, tables) = (self.table.stored_shards(), ctx.tables);
-        let bucket = || match client(ctx, key) {
-            Some(client) => tables.bucket(key.protocol, client, key.src_port),
-            None if tables.is_lip(&key.dst) => Bucket::of_local_port(key.dst_port),
-            None => tables.bucket(key.protocol, &key.dst, key.dst_port),
-        };
-        stored == ShardSet::ALL || stored.contains(tables.shard(bucket()))
+        let stored = self.table.stored_shards();
+        stored == ShardSet::ALL || stored.contains(shard_of(ctx, key))
+    }
+
+    /// Whether a datagram whose fetch is impossible or late is dropped, instead of opening a session. That needs a
+    /// listener whose fetches find sessions, and replicas that are only slow, so that the next datagram can succeed.
+    pub(super) fn awaits_replicas(
+        &self,
+        ctx: &BatchContext<'_>,
+        key: &FlowKey,
+        listener: ListenerId,
+    ) -> bool {
+        self.udp_budget.allows(listener, ctx.now_ns)
+            && self.table.shards_with_quorum().contains(shard_of(ctx, key))
     }
 
     /// Parks a packet and fetches its session. A packet that `may_be_flood` also needs a token from an allowance.
@@ -73,7 +91,7 @@ impl Core {
         Ok(())
     }
 
-    /// Fetches the session of a client's datagram. Without budget, the datagram opens a session, which yields to a
+    /// Fetches the session of a client's datagram. Without budget, the datagram may open a session, which yields to a
     /// replicated session as soon as a witness reports one.
     pub(super) fn fetch_udp_flow(
         &mut self,
@@ -93,6 +111,10 @@ impl Core {
                 Ok(()) => return Verdict::Parked,
                 // The flow probably has a session, and losing a datagram harms it less than another backend would.
                 Err(reason) if is_waiting || reason == DropReason::WaitingRoomFull => {
+                    return self.drop(reason);
+                }
+                Err(reason) if self.awaits_replicas(ctx, key, listener.id) => {
+                    self.udp_budget.record(listener.id, false, ctx.now_ns);
                     return self.drop(reason);
                 }
                 Err(_) => {}

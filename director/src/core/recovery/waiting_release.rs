@@ -235,7 +235,9 @@ impl Core {
             // The query is repeated until the waiting datagrams time out. Only a young session can still be found.
             MissAnswer::Unknown { .. } => {
                 self.counters.add(Count::AnswersUnknown, 1);
-                self.room.set_fetch(key, false);
+                if in_time {
+                    self.room.set_fetch(key, false);
+                }
             }
         }
     }
@@ -312,6 +314,10 @@ impl Core {
                 {
                     if self.room.contains(&flow.key) {
                         self.udp_budget.record(listener, false, now_ns);
+                        if flow.is_fetch && self.awaits_replicas(&ctx, &flow.key, listener) {
+                            self.abandon_query(&ctx, &flow.key, DropReason::MissTimeout, release);
+                            continue;
+                        }
                         self.counters.add(Count::UdpScheduledUnasked, 1);
                         self.release(&ctx, &flow.key, true, release);
                     }

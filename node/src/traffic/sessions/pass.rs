@@ -96,6 +96,7 @@ impl Pass {
         mut propose: impl FnMut(ShardId, &[SessionChange]) -> bool,
     ) -> StepActions {
         let StepInputs { now_ms, cluster, flush, .. } = *inputs;
+        table.set_shards_with_quorum(inputs.quorum);
         let full = self.pending.propose(now_ms, &mut propose);
         inputs.flushes.lock().begin(&cluster.planned, now_ms);
         let departed = self.departed.get(cluster);

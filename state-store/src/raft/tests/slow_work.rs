@@ -343,24 +343,27 @@ fn changes_stay_in_feed_while_link_is_congested() {
 }
 
 #[test]
-fn busy_leader_proposes_one_entry_per_tick() {
+fn busy_leader_proposes_one_entry_per_group_and_tick() {
     let mut pair = Pair::new();
     let Director { driver, feed, .. } = &mut pair.directors[0];
     let mut now = Duration::from_millis(pair.clock.load(Ordering::Relaxed));
+    let entries = |driver: &Driver<MemoryMachine>| -> u64 {
+        driver.groups.iter().map(|group| group.raw.raft.raft_log.last_index()).sum()
+    };
     // Runs the driver for a second, and returns the number of new entries.
     let mut entries_with_change_every = |interval_ms: u16| {
-        let before = driver.groups[0].raw.raft.raft_log.last_index();
+        let before = entries(driver);
         for ms in 0..1_000 {
             now += Duration::from_millis(1);
             if ms % interval_ms == 0 {
-                feed.push(0, vec![SessionChange::Create(record(ms, 1, 0))]).unwrap();
+                feed.push(ms % GROUPS, vec![SessionChange::Create(record(ms, 1, 0))]).unwrap();
                 driver.handle_input(Input::FeedReady, now).unwrap();
             }
             driver.poll(now).unwrap();
         }
-        driver.groups[0].raw.raft.raft_log.last_index() - before
+        entries(driver) - before
     };
     assert_eq!(entries_with_change_every(20), 50);
-    let entries = entries_with_change_every(1);
-    assert!((20..=40).contains(&entries), "{entries}");
+    let per_group = entries_with_change_every(1) / u64::from(GROUPS);
+    assert!((18..=22).contains(&per_group), "{per_group} entries in 20 ticks");
 }
