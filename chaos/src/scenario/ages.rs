@@ -3,7 +3,7 @@
 use super::facts::StepFacts;
 use super::faults::{ConnectFailureRule, Loss, LossRule, rule};
 use super::report::{Age, AgeReport, LossCause, LostConnection};
-use super::verdict::{MARGIN_MS, RunParams, is_over};
+use super::verdict::{MARGIN_MS, RunParams, is_over, may_lack_copy};
 use crate::workload::record::{Record, SilenceLimits};
 
 /// A connection is newborn if it is younger than this many milliseconds.
@@ -26,7 +26,12 @@ pub fn age(
     }
     let age_ms = record.connected_ms.and_then(|at| facts.begin_ms.checked_sub(at));
     Some(match age_ms {
-        Some(ms) if ms >= params.replicate_after_ms + MARGIN_MS => Age::Long,
+        Some(ms)
+            if ms >= params.replicate_after_ms + MARGIN_MS
+                && !may_lack_copy(record, facts, params) =>
+        {
+            Age::Long
+        }
         Some(ms) if ms >= NEWBORN_MS => Age::Young,
         _ => Age::Newborn,
     })
@@ -206,6 +211,7 @@ mod tests {
         releases_before: 0,
         young_needed: 0,
         is_lan: false,
+        is_placed: false,
     };
 
     fn facts(name: StepName) -> StepFacts {

@@ -227,6 +227,7 @@ mod tests {
         releases_before: 0,
         young_needed: 0,
         is_lan: false,
+        is_placed: false,
     };
     const BASELINE: Baseline = Baseline { opened_ms: 2_000, from_ms: 3_000, until_ms: 8_000 };
 

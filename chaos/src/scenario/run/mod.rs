@@ -502,6 +502,8 @@ impl Run {
             releases_before: self.releases_before,
             young_needed: self.settings.young.needed,
             is_lan: self.plan.topology.is_lan(),
+            is_placed: (self.plan.session_copies.as_deref().unwrap_or("5").parse())
+                .is_ok_and(|copies: usize| self.plan.directors.len() > copies),
         }
     }
 

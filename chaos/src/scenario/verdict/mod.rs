@@ -16,6 +16,7 @@ use super::report::{
     Age, CohortReport, LossCause, ModeCounts, Report, Seconds, Stalls, StepReport, Verdict,
     YoungCounts,
 };
+use super::steps::StepName;
 use crate::workload::record::{Cohort, Record, SilenceLimits, Transport};
 
 /// The minimum number of takeovers in a step that is meant to move connections. A step with fewer takeovers is
@@ -49,6 +50,8 @@ pub struct RunParams {
     pub young_needed: u64,
     /// Whether the lab is a plain LAN.
     pub is_lan: bool,
+    /// Whether the cluster has more directors than session copies.
+    pub is_placed: bool,
 }
 
 /// Returns the silence limit that applies during each step.
@@ -79,7 +82,14 @@ pub fn eligible(
         record.opened_ms < until
     } else {
         connected + params.replicate_after_ms + MARGIN_MS <= facts.begin_ms
+            && !may_lack_copy(record, facts, params)
     }
+}
+
+/// Whether a replicated session counts as young, because it may move to a director that can reach none of its copies. Such
+/// a director cannot distinguish a UDP flow from a new one. A TCP client retransmits instead.
+pub fn may_lack_copy(record: &Record, facts: &StepFacts, params: &RunParams) -> bool {
+    params.is_placed && facts.name == StepName::BlockedLinks && record.transport == Transport::Udp
 }
 
 /// Whether a connection ended or was lost before the step began.

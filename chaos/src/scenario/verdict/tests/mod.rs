@@ -22,6 +22,7 @@ const PARAMS: RunParams = RunParams {
     releases_before: 0,
     young_needed: 0,
     is_lan: false,
+    is_placed: false,
 };
 
 fn facts(name: StepName, begin_ms: u64) -> StepFacts {
@@ -95,6 +96,20 @@ fn connection_must_survive_crash_one_second_after_replication_delay() {
     let mut late = Record::new(6, Cohort::Young, Transport::Tcp, old.remote, 10_100);
     late.connected(20_100);
     assert!(!eligible(&late, &planned, &PARAMS), "connect() returned too late");
+}
+
+#[test]
+fn udp_flow_counts_as_young_only_while_a_placed_cluster_has_no_links() {
+    let tcp = active_connection(1, Cohort::Echo, 1_000, PARAMS.taken_ms);
+    let udp = Record { transport: Transport::Udp, ..tcp.clone() };
+    let eligible = |record: &Record, name, is_placed| {
+        let params = RunParams { is_placed, ..PARAMS };
+        verdict::eligible(record, &facts(name, 10_000), 30_000, &params, &SilenceLimits::default())
+    };
+    assert!(!eligible(&udp, StepName::BlockedLinks, true));
+    assert!(eligible(&tcp, StepName::BlockedLinks, true));
+    assert!(eligible(&udp, StepName::BlockedLinks, false));
+    assert!(eligible(&udp, StepName::HangDaemon, true));
 }
 
 #[test]
