@@ -15,6 +15,7 @@ use super::{Event, World};
 use crate::director::frame;
 use crate::director::packets::PacketOutcome;
 use crate::director::process::Effects;
+use crate::endpoint::segment::Flags;
 use crate::plan::{cluster, forwarding};
 
 /// The maximum time, in microseconds, before a director's worker thread polls its receive queue.
@@ -238,6 +239,10 @@ impl World {
                 .reach(CoveragePoint::Takeover, u64::from(owner.is_some_and(|owner| owner != id)));
         }
         let flow = flow.or_else(|| self.flow_of(&packet));
+        let is_reset = frame::flags(&packet).is_some_and(|flags| Flags(flags).has(Flags::RST));
+        if let Some(flow) = flow.filter(|_| is_reset && !cluster::is_client(*dst.ip())) {
+            self.note_backend_reset(flow);
+        }
         if let Some(headers) = PacketHeaders::parse(&packet) {
             self.record_event(flow, TraceEvent::Released(id, headers));
         }

@@ -135,6 +135,13 @@ impl World {
         self.losses.unreachable(flow, self.queue.now_us(), idle_us, holders);
     }
 
+    /// Records that a director has reset a connection's backend. That ends the session, although the director keeps
+    /// its record for a few seconds.
+    pub(super) fn note_backend_reset(&mut self, flow: FlowId) {
+        let idle_us = u64::from(self.plan.idle_timeout_ms) * 1_000;
+        self.losses.unreachable(flow, self.queue.now_us(), idle_us, Holders::Absent);
+    }
+
     /// Records that a director received a packet of a connection.
     pub(super) fn note_received(&mut self, flow: u64, packet: &[u8]) {
         let idle_ms = match frame::tuple(packet) {
