@@ -66,6 +66,10 @@ pub fn client_reuses_its_port(bed: &Testbed<'_>) -> Result<()> {
             SockRef::from(&client).set_linger(Some(Duration::ZERO))?;
             drop(client);
         }
+        if ending == "lost reset" {
+            // A cookie replaces an open session only if that session has been idle for 200 ms.
+            std::thread::sleep(Duration::from_millis(300));
+        }
         Ok(server)
     };
     // The servers' sockets stay open, so that a session whose reset was lost remains established.
