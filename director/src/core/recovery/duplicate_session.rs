@@ -148,7 +148,9 @@ impl Core {
                 Some(since_ns) => self.has_timed_out(ctx.now_ns, since_ns),
                 None => !self.room.contains(key) && !self.budget.is_half_full(ctx.now_ns),
             };
-            let excluded = known && !near_local && last_resort;
+            // A forged segment matches neither backend either, but its sender does not know the SYN's sequence number.
+            let follows_syn = segment.seq.wrapping_sub(session.incarnation().isn) <= MAX_ACK_LEAD;
+            let excluded = known && !near_local && last_resort && follows_syn;
             match self.table.resolve_duplicate(slot, ctx.now_ms, excluded, segment.ack) {
                 DuplicateVerdict::Replaced(other) => {
                     self.replaced = self.replaced.wrapping_add(1);

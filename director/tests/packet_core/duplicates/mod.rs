@@ -270,6 +270,19 @@ fn unmatched_ack_does_not_select_duplicate_denied_by_its_backend() {
     second.lab.check_counters();
 }
 
+#[test]
+fn forged_segment_does_not_select_unanswered_duplicate() {
+    for (seq, is_selected) in [(0x5000_0000, false), (101, true)] {
+        let mut second = SecondDirector::answered(46_029);
+        let duplicate = second.first.record.clone();
+        second.lab.table.duplicate_found(&duplicate);
+        let segment = Packet::tcp(second.first.client, second.first.vip, ACK, seq, FIRST_ISN + 1);
+        second.process_without_answer(&segment);
+        assert_eq!(second.record().incarnation == duplicate.incarnation, is_selected);
+        assert_eq!(second.resets().len(), usize::from(is_selected));
+    }
+}
+
 /// A client sends its request directly after its ACK, and both arrive in one batch.
 #[test]
 fn next_segment_in_batch_uses_session_selected_by_ack() {
