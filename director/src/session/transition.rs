@@ -249,7 +249,7 @@ impl SessionTable {
             [(true, &self.counts.unreplicated), (false, &self.counts.unreplicated_half_open)]
         {
             let counts =
-                |bits| bits & state::UNREPLICATED != 0 && (all || state::may_be_forged(bits));
+                |bits| bits & state::UNREPLICATED != 0 && (all || state::is_unverified(bits));
             let change = i64::from(counts(new)) - i64::from(counts(old));
             if change != 0 {
                 counted.fetch_add(change, Ordering::Relaxed);

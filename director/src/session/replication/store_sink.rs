@@ -11,7 +11,7 @@ use ahash::RandomState;
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{
-    Incarnation, SessionLookup, SessionRecord, SessionSink, SessionUpdate,
+    CLOSE_LINGER_MS, Incarnation, SessionLookup, SessionRecord, SessionSink, SessionUpdate,
 };
 
 use super::remote_records::Source;
@@ -46,14 +46,23 @@ impl SessionSink for SessionTable {
     }
 
     fn refused(&self, key: &FlowKey, incarnation: &Incarnation) {
-        // The session closed while this director was restarting. A recovered copy would delay every flush until the
-        // store forgets the close, and would then be stored as an open session.
-        self.end_lost_session(&PackedKey::new(key), false, |record| {
+        // The session closed while this director was restarting, or was not among its holders. The copy would delay
+        // every flush until the store forgets the close, and would then be stored as an open session.
+        let (_guest, now) = (self.slab.epochs.guest(), self.now());
+        let ended = self.with_record(&PackedKey::new(key), Wait::Yes, |record, target| {
+            let version = record.live_version()?;
             self.collect_activity(record);
-            self.applies_to(incarnation, record)
+            let last = record.last_local_packet();
+            // With direct server return, the backend may still be sending after the client's FIN.
+            let is_silent = age(now, last) >= CLOSE_LINGER_MS;
+            let has_ended = self.applies_to(incarnation, record)
                 && record.get(word::STATE) & state::UNREPLICATED != 0
-                && record.last_local_packet() == 0
+                && (last == 0 || is_silent && !record.mode().is_direct());
+            has_ended.then_some((target.slot(), version))
         });
+        if let Ok(Some(Some((slot, version)))) = ended {
+            self.free(slot, version, Wait::Yes);
+        }
     }
 
     fn updated(&self, update: &SessionUpdate) {

@@ -12,6 +12,9 @@ use crate::session::storage::record::{TIME_BASE_MS, state, word};
 use crate::session::table::SessionTable;
 use crate::session::transition::is_past_registration;
 
+/// During a flood, a full resync omits half-open sessions from this age on, in milliseconds.
+const HANDSHAKE_MS: u64 = 1_000;
+
 impl SessionTable {
     /// Returns the record to register with the witnesses for the session in `slot`, or `None` if the session needs no
     /// registration. A session needs it if this director owns the session and the store lacks the session or its
@@ -60,6 +63,12 @@ impl SessionTable {
         record.is_unchanged(version).then_some(description)
     }
 
+    /// Whether a session is probably forged, if there is a flood. Witnesses would evict it at once.
+    fn is_stale_handshake(&self, slot: Slot, now_ms: u64) -> bool {
+        state::may_be_forged(self.record(slot).get(word::STATE))
+            && self.session(slot).age_ms(now_ms) >= HANDSHAKE_MS
+    }
+
     /// Lets later scans skip a slot whose session needs no witnesses.
     fn unmark_if_old(&self, slot: usize) {
         let record = self.record(Slot(slot as u32));
@@ -95,7 +104,7 @@ impl YoungScan {
         max_sessions: usize,
         mut visit: impl FnMut(SessionRecord),
     ) -> bool {
-        let end = table.slab.high_water();
+        let (end, flooded) = (table.slab.high_water(), table.is_flooded());
         let mut remaining = max_sessions;
         for _ in 0..slots {
             if self.cursor >= end {
@@ -108,7 +117,9 @@ impl YoungScan {
                 self.cursor = (self.cursor + 1).next_multiple_of(CHUNK_SLOTS as u32);
                 continue;
             };
-            if let Some(record) = table.record_to_register(Slot(slot as u32), now_ms, false) {
+            if !(flooded && table.is_stale_handshake(Slot(slot as u32), now_ms))
+                && let Some(record) = table.record_to_register(Slot(slot as u32), now_ms, false)
+            {
                 visit(record);
                 remaining -= 1;
             }

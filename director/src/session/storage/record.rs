@@ -156,6 +156,11 @@ pub(in crate::session) mod state {
     pub fn may_be_forged(bits: u64) -> bool {
         bits & HALF_OPEN != 0 && bits & u64::from(super::SessionFlags::SYN_COOKIE.0) == 0
     }
+
+    /// Like [`may_be_forged`], but includes the copies of other directors' half-open sessions.
+    pub fn is_unverified(bits: u64) -> bool {
+        may_be_forged(bits) || !super::SessionFlags(bits as u16).is_verified()
+    }
 }
 
 /// The unit of the stored probe time, in milliseconds. That time wraps after more than an hour, which is harmless

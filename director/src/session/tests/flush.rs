@@ -23,6 +23,18 @@ fn flush_waits_only_for_earlier_sessions() {
     assert_eq!(table.unreplicated_before(300), 0);
 }
 
+#[test]
+fn flush_does_not_wait_for_sessions_that_are_fetched_later() {
+    let mut bench = Bench::new();
+    bench.open(1, established(), 100);
+    let (table, creates) = (bench.table.clone(), bench.creates(300, FLUSH));
+    let mut awaited = table.awaited_by_flush(300);
+    table.install(&record(2, 2, 5, established()), 200).unwrap();
+    assert_eq!(awaited.update(&table), 1);
+    table.created(&creates[0]);
+    assert_eq!((awaited.update(&table), table.unreplicated_before(300)), (0, 1));
+}
+
 /// The store needs the handshake state, because a director that takes the session over will not see the handshake.
 #[test]
 fn flush_waits_until_handshake_state_is_stored() {

@@ -101,6 +101,9 @@ fn recovered_session_is_freed_if_the_store_reports_that_it_has_ended() {
     session(2).unwrap().touch(Side::Client, 20_000, 8, 500);
     next.refused(&key(2), &incarnation(2));
     assert!(session(2).is_some(), "this director forwards the session's packets");
+    next.tick(25_000);
+    next.refused(&key(2), &incarnation(2));
+    assert!(session(2).is_none(), "the session's packets have ceased");
     next.refused(&key(3), &incarnation(4));
     assert!(session(3).is_some(), "the refusal is for another session from the same port");
     session(4).unwrap().set_flags(SessionFlags::RESET);

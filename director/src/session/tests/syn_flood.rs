@@ -118,7 +118,16 @@ fn flush_does_not_wait_for_half_open_sessions_during_flood() {
         table.open(new_session(n, n, OPENED), 1_000).unwrap();
     }
     assert!(table.is_flooded());
+    let copy = record(9_000, 9_000, 5, OPENED.with(SessionFlags::BACKEND_ANSWERED));
+    table.install(&copy, 1_000).unwrap();
     assert_eq!((table.unreplicated(), table.unreplicated_before(2_000)), (1, 1));
+    let resynced = |now_ms| {
+        let mut count = 0;
+        super::super::YoungScan::default().step(&table, now_ms, 1 << 20, 1 << 20, |_| count += 1);
+        count
+    };
+    assert!(resynced(1_999) > 4_096);
+    assert_eq!(resynced(2_000), 1, "a resync omits the sessions that have stayed half-open");
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub enum FlushQuery {
 #[derive(Debug)]
 enum Step {
     Paused { until_ms: u64 },
-    Querying { waits_for: BTreeSet<DirectorId>, until_ms: u64 },
+    Querying { waits_for: BTreeSet<DirectorId>, flushed: BTreeSet<DirectorId>, until_ms: u64 },
     Committing { until_ms: u64 },
     Applying { at_least: Vec<u64>, waits_for: BTreeSet<DirectorId>, queried_ms: u64, until_ms: u64 },
 }
@@ -76,6 +76,24 @@ impl Flush {
         self.done
     }
 
+    /// Describes what the flush in progress waits for, unless it is between two attempts.
+    pub fn obstacle(&self) -> Option<String> {
+        let ids = |ids: &BTreeSet<DirectorId>| Vec::from_iter(ids.iter().map(|id| id.0));
+        match &self.step {
+            Step::Paused { .. } => None,
+            Step::Querying { waits_for, .. } => {
+                Some(format!("directors {:?} have unreplicated sessions", ids(waits_for)))
+            }
+            Step::Committing { .. } => Some("a session group commits nothing".to_owned()),
+            Step::Applying { waits_for, .. } if waits_for.is_empty() => {
+                Some("this director lags behind a session group".to_owned())
+            }
+            Step::Applying { waits_for, .. } => {
+                Some(format!("directors {:?} lag behind a session group", ids(waits_for)))
+            }
+        }
+    }
+
     /// Sets the ID of the planned change that needs a flush. `None` stops the flush.
     pub fn set_target(&mut self, planned: Option<u64>) {
         if planned.is_some() && self.done != planned {
@@ -89,10 +107,11 @@ impl Flush {
 
     /// Handles another director's report of whether it has flushed.
     pub fn flushed(&mut self, from: DirectorId, planned: u64, flushed: bool) {
-        if let Step::Querying { waits_for, .. } = &mut self.step
+        if let Step::Querying { waits_for, flushed: reported, .. } = &mut self.step
             && self.target == Some(planned)
             && flushed
         {
+            reported.insert(from);
             waits_for.remove(&from);
         }
     }
@@ -124,13 +143,20 @@ impl Flush {
             Step::Paused { .. } => {
                 inputs.others.iter().for_each(|to| send_query(*to, FlushQuery::Flushed(planned)));
                 let waits_for = inputs.others.iter().copied().collect();
-                self.step = Step::Querying { waits_for, until_ms: now_ms + ANSWER_TIMEOUT_MS };
+                let until_ms = now_ms + ANSWER_TIMEOUT_MS;
+                self.step = Step::Querying { waits_for, flushed: BTreeSet::new(), until_ms };
             }
             Step::Querying { waits_for, .. } if waits_for.is_empty() => {
                 self.step = Step::Committing { until_ms: now_ms + APPLY_TIMEOUT_MS };
                 return true;
             }
-            Step::Querying { until_ms, .. } if now_ms >= *until_ms => self.step = pause,
+            // Earlier reports remain valid. On a busy cluster, some report might be late in every round.
+            Step::Querying { waits_for, flushed, until_ms } if now_ms >= *until_ms => {
+                *waits_for =
+                    inputs.others.iter().copied().filter(|id| !flushed.contains(id)).collect();
+                waits_for.iter().for_each(|to| send_query(*to, FlushQuery::Flushed(planned)));
+                *until_ms = now_ms + ANSWER_TIMEOUT_MS;
+            }
             Step::Querying { .. } => {}
             Step::Committing { until_ms } => match &inputs.barrier {
                 Some(at_least) => {
@@ -223,6 +249,20 @@ mod tests {
         world.applied = 10;
         world.step();
         assert_eq!(world.flush.done(), Some(7));
+    }
+
+    #[test]
+    fn reports_of_different_rounds_complete_the_queries() {
+        let (mut world, slow) = (World::new(), DirectorId(3));
+        world.others.push(slow);
+        world.flush.set_target(Some(7));
+        assert_eq!(world.step().0.len(), 2);
+        world.flush.flushed(OTHER, 7, true);
+        world.now_ms += ANSWER_TIMEOUT_MS;
+        assert_eq!(world.step(), (vec![FlushQuery::Flushed(7)], false));
+        assert_eq!(world.flush.obstacle().unwrap(), "directors [3] have unreplicated sessions");
+        world.flush.flushed(slow, 7, true);
+        assert_eq!(world.step(), (vec![], true));
     }
 
     #[test]

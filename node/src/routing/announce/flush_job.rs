@@ -14,6 +14,7 @@ use crate::cluster::Node;
 use crate::os::clock::mono_ms;
 use crate::traffic::sessions::Sessions;
 use crate::traffic::sessions::messages::{Request, Response};
+use crate::traffic::sessions::sweep::SLOW_FLUSH_MS;
 
 enum Answer {
     Flushed(DirectorId, u64, bool),
@@ -31,6 +32,8 @@ pub struct FlushJob {
     answers: Arc<Mutex<Vec<Answer>>>,
     attempt: u64,
     barrier: Option<Vec<u64>>,
+    /// The time at which the flush in progress began or was last logged.
+    logged_ms: Option<u64>,
 }
 
 impl FlushJob {
@@ -39,9 +42,21 @@ impl FlushJob {
         self.flush.done()
     }
 
+    fn log_if_slow(&mut self, is_running: bool) {
+        let now_ms = mono_ms();
+        self.logged_ms = is_running.then(|| self.logged_ms.unwrap_or(now_ms));
+        if self.logged_ms.is_some_and(|at_ms| now_ms >= at_ms + SLOW_FLUSH_MS)
+            && let Some(obstacle) = self.flush.obstacle()
+        {
+            tracing::warn!("the planned change is waiting: {obstacle}");
+            self.logged_ms = Some(now_ms);
+        }
+    }
+
     /// Advances the flush for the planned change with the ID `planned`, if there is such a change.
     pub fn step(&mut self, node: &Arc<Node>, sessions: &Sessions, planned: Option<u64>) {
         self.flush.set_target(planned);
+        self.log_if_slow(planned.is_some() && planned != self.done());
         for answer in std::mem::take(&mut *self.answers.lock()) {
             match answer {
                 Answer::Flushed(from, planned, flushed) => {

@@ -118,7 +118,7 @@ impl Pass {
             self.last_resync_ms = now_ms;
         }
         if progress.pass_complete && flush {
-            inputs.flushes.lock().pass_complete(|since_ms| table.unreplicated_before(since_ms));
+            inputs.flushes.lock().pass_complete(table);
         }
         StepActions { probes: self.sweeper.take_probes().collect(), resync }
     }

@@ -21,6 +21,9 @@ const IDLE_AFTER_MS: u64 = 2_000;
 /// The longest sleep. A new session or a change of the cluster state ends it sooner.
 const IDLE_STEP: Duration = Duration::from_secs(1);
 
+/// A flush that lasts this long is logged, and again at this interval.
+pub const SLOW_FLUSH_MS: u64 = 10_000;
+
 /// Runs the sweep until the daemon stops. Call this function on a dedicated thread, so that the sweep and the network
 /// tasks do not delay each other.
 pub fn run(sessions: &Sessions, runtime: &tokio::runtime::Handle) {
@@ -34,7 +37,7 @@ pub fn run(sessions: &Sessions, runtime: &tokio::runtime::Handle) {
             thread.unpark();
         }
     });
-    let mut worked_ms = mono_ms();
+    let (mut worked_ms, mut flushing_since_ms) = (mono_ms(), mono_ms());
     while !node.has_begun(Shutdown::Stopping) {
         if table.sessions() == 0 && mono_ms() >= worked_ms + IDLE_AFTER_MS {
             std::thread::park_timeout(IDLE_STEP);
@@ -55,6 +58,14 @@ pub fn run(sessions: &Sessions, runtime: &tokio::runtime::Handle) {
         };
         if table.sessions() > 0 || inputs.flush || pass.behind() {
             worked_ms = inputs.now_ms;
+        }
+        if !inputs.flush {
+            flushing_since_ms = inputs.now_ms;
+        } else if inputs.now_ms >= flushing_since_ms + SLOW_FLUSH_MS {
+            flushing_since_ms = inputs.now_ms;
+            if let Some(session) = sessions.flushes.lock().first_awaited(&table, inputs.now_ms) {
+                tracing::warn!(?session, "a planned change waits for an unreplicated session");
+            }
         }
         let actions =
             pass.step(&table, &inputs, |shard, changes| propose(sessions, shard, changes));

@@ -302,7 +302,7 @@ impl Step<'_> {
 
     /// Whether a session is proposed regardless of its age. Half-open sessions are excluded during a flood.
     pub(super) fn should_flush(&self, bits: u64) -> bool {
-        self.policy.flush && !(self.flooded && state::may_be_forged(bits))
+        self.policy.flush && !(self.flooded && state::is_unverified(bits))
     }
 
     /// Expires, adopts, refreshes or proposes a session as needed. Returns its next due time.
