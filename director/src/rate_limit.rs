@@ -41,6 +41,16 @@ impl TokenBucket {
         self.full_at_ns = self.full_at_ns.saturating_sub(tokens * rate.interval_ns);
     }
 
+    /// Empties the bucket, so that its next token is available at `until_ns` at the earliest.
+    pub fn suspend(&mut self, rate: &Rate, until_ns: u64) {
+        self.full_at_ns = self.full_at_ns.max(until_ns + rate.burst_ns - rate.interval_ns);
+    }
+
+    /// Cancels an overdraft or a suspension.
+    pub fn resume(&mut self, rate: &Rate, now_ns: u64) {
+        self.full_at_ns = self.full_at_ns.min(now_ns + rate.burst_ns);
+    }
+
     /// Whether a token is available.
     #[inline]
     pub fn has_token(&self, rate: &Rate, now_ns: u64) -> bool {

@@ -113,6 +113,10 @@ pub struct Core {
     room: WaitingRoom,
     waiting_keys: Vec<recovery::waiting_room::WaitingFlow>,
     next_check_ns: u64,
+    /// No event brings the next check of the waiting flows forward beyond this time.
+    earliest_check_ns: u64,
+    /// Until this time, the directors count as overloaded because a fetch was slow.
+    overloaded_until_ns: u64,
     young: Vec<Slot>,
     denials: DenialCache,
     budget: PrefixBudget,
@@ -192,6 +196,8 @@ impl Core {
             room: WaitingRoom::new(size, hasher(1)),
             waiting_keys: Vec::with_capacity(config.waiting_flows as usize),
             next_check_ns: 0,
+            earliest_check_ns: 0,
+            overloaded_until_ns: 0,
             young: Vec::with_capacity(MAX_PENDING_YOUNG),
             denials: DenialCache::new(hasher(2)),
             budget: PrefixBudget::new(query_rate, prefix_query_rate, hasher(3)),

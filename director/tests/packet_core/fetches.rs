@@ -4,9 +4,11 @@ use std::net::SocketAddrV4;
 
 use holdfast_director::core::{CoreConfig, Count, DropReason, MissAnswer, Verdict};
 use holdfast_schema::bucket::ShardSet;
+use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::config::NewUdp;
-use holdfast_schema::session::{SessionFlags, SessionRecord, SessionSink};
+use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord, SessionSink};
 
+use super::forged_flows::member;
 use super::forged_misses::forged;
 use super::misses::{RemoteSession, found, remote_session};
 use super::support::packet::*;
@@ -109,9 +111,60 @@ fn floods_cause_a_bounded_number_of_fetches() {
                 lab.answer(MissAnswer::Denied { id: query.id });
             }
         }
+        lab.advance_ms(25);
+        for query in lab.take_queries() {
+            lab.answer(MissAnswer::Denied { id: query.id });
+        }
         assert!(lab.counters().count(Count::Questions) <= limit);
         assert_eq!(lab.counters().count(Count::ToBackendPackets), forwarded);
     }
+}
+
+#[test]
+fn flow_keeps_its_session_during_a_flood_of_datagrams() {
+    let (mut lab, real) = (outsider(), replicated(true));
+    let mut messages = 0;
+    for ms in 0..3_000 {
+        lab.advance_ms(1);
+        lab.batch(&(ms * 4..ms * 4 + 4).map(|n| request(forged(n), true)).collect::<Vec<_>>());
+        let queries = lab.take_queries();
+        messages += u32::from(ms >= 2_000 && !queries.is_empty());
+        queries.iter().for_each(|query| drop(lab.answer(MissAnswer::Denied { id: query.id })));
+    }
+    assert_eq!(messages, 40, "the fetches of a second leave in bulk");
+    assert_eq!(lab.process_one(&request(real.client, true)).0, Verdict::Parked);
+    lab.advance_ms(25);
+    let query = lab.take_queries().pop().unwrap();
+    let released = lab.answer(found(&query, &real.record));
+    assert_eq!(verified_endpoints(&released[0].1), (real.local, real.backend));
+}
+
+#[test]
+fn slow_fetches_shed_a_flood_but_not_a_flow_that_sends_again() {
+    let (mut lab, real) = (outsider(), replicated(true));
+    lab.table.set_shards_with_quorum(ShardSet::ALL);
+    let flood = |lab: &mut Lab, batches: std::ops::Range<u32>, answer_ms| {
+        for first in batches.map(|batch| batch * 100) {
+            lab.batch(&(first..first + 100).map(|n| request(forged(n), true)).collect::<Vec<_>>());
+            lab.advance_ms(answer_ms);
+            for query in lab.take_queries() {
+                lab.answer(MissAnswer::Denied { id: query.id });
+            }
+        }
+        lab.counters().count(Count::SessionsOpenedUdp)
+    };
+    assert_eq!(flood(&mut lab, 0..60, 25), 6_000);
+    let before = flood(&mut lab, 60..130, 100);
+    assert!(flood(&mut lab, 130..140, 100) - before <= 11, "only samples open sessions");
+    flood(&mut lab, 140..141, 0);
+    let datagram = request(real.client, true);
+    assert_eq!(lab.process_one(&datagram).0, Verdict::Drop(DropReason::AskBudget));
+    lab.advance_ms(200);
+    lab.batch(&[request(forged(20_000), true), datagram]);
+    lab.advance_ms(25);
+    let query = lab.take_queries().pop().unwrap();
+    let released = lab.answer(found(&query, &real.record));
+    assert_eq!(verified_endpoints(&released[0].1), (real.local, real.backend));
 }
 
 #[test]
@@ -125,6 +178,32 @@ fn late_fetch_opens_a_session_only_if_the_shard_is_unreachable() {
         lab.answer(MissAnswer::Unknown { id });
         lab.poll();
         assert_eq!((lab.core.parked(), lab.table.sessions()), (0, sessions));
+    }
+}
+
+#[test]
+fn dnat_reply_waits_for_the_registration_of_its_session() {
+    let mut cluster = cluster();
+    cluster.members = (1..=6).map(DirectorId).map(|id| (id, member(id))).collect();
+    cluster.listeners.get_mut("web").unwrap().spec.mode = ForwardingMode::Dnat;
+    let [mut owner, mut other] = [(); 2].map(|()| outsider());
+    [&mut owner, &mut other].into_iter().for_each(|lab| lab.install(&cluster));
+    for (port, is_registered) in [(1, true), (2, false)] {
+        let syn = Packet::tcp(at(CLIENT, port), at(VIP, WEB), SYN, 100, 0);
+        let (client, backend) = verified_endpoints(&owner.sent(&syn.bytes()));
+        other.process_one(&Packet::tcp(backend, client, SYN | ACK, 500, 101).bytes());
+        for _ in 0..2 {
+            let id = other.take_queries()[0].id;
+            assert!(other.answer(MissAnswer::Denied { id }).is_empty());
+            other.advance_ms(5);
+        }
+        let query = other.take_queries()[0];
+        let record = owner.table.find(&query.key).session().unwrap();
+        let (answer, expected) = match is_registered {
+            true => (found(&query, &SessionRecord { owner: OTHER, ..record }), Verdict::Transmit),
+            false => (MissAnswer::Denied { id: query.id }, Verdict::Drop(DropReason::ReplyDenied)),
+        };
+        assert_eq!(other.answer(answer)[0].0, expected);
     }
 }
 

@@ -18,7 +18,7 @@ const CAPACITY: u32 = 800;
 /// The number of a flood's sessions that are opened before the flood is detected.
 const UNDETECTED: usize = CAPACITY as usize / 8 + 1;
 
-fn member(id: DirectorId) -> Member {
+pub(super) fn member(id: DirectorId) -> Member {
     Member {
         id,
         name: format!("d{}", id.0),

@@ -58,7 +58,11 @@ struct Flood {
 
 impl Flood {
     fn start(packet: fn(u32) -> Vec<u8>) -> Flood {
-        let limits = QueryLimits { per_second: 400, prefix_per_second: 400 };
+        Flood::with_budget(packet, 400)
+    }
+
+    fn with_budget(packet: fn(u32) -> Vec<u8>, per_second: u32) -> Flood {
+        let limits = QueryLimits { per_second, prefix_per_second: per_second };
         let config = CoreConfig::for_workers(1 << 20, 1).with_query_limits(&limits, 1);
         let mut flood = Flood { lab: Lab::with_config(4_000, config), packet, sent: 0 };
         flood.lab.skip_counter_slot_checks();
@@ -101,6 +105,19 @@ fn every_kind_of_flood_causes_few_queries() {
         // The query for a lone fragment always times out, which costs five tokens.
         let expected = if kind == 5 { 0..=2 } else { 9..=11 };
         assert!(expected.contains(&queries), "flood {kind} caused {queries} queries");
+    }
+}
+
+#[test]
+fn spent_allowance_is_sampled_until_a_session_is_found() {
+    let mut flood = Flood::with_budget(ack, 8_000);
+    assert_eq!(flood.run(1_000), 10, "the allowance would permit 200 queries");
+    flood.lab.advance_ms(100);
+    for port in 40_000..40_100 {
+        let mut real = remote_session(port, false);
+        real.record.reply.dst_port = port;
+        let request = Packet::tcp(real.client, real.vip, ACK, 101, 501).bytes();
+        assert!(flood.takes_over(&request, &real.record), "{port}");
     }
 }
 

@@ -6,7 +6,6 @@
 
 use ahash::RandomState;
 use holdfast_schema::bucket::{Bucket, ShardId, ShardSet};
-use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::flow::{Addr, FlowKey};
 
 use super::waiting_room::WaitFor;
@@ -21,6 +20,19 @@ use crate::tables::ListenerEntry;
 /// The maximum time that a packet waits for a fetch. The store reports no result within this time unless a replica has
 /// answered, so even an inconclusive answer shows that the session is not replicated.
 pub const FETCH_WAIT_NS: u64 = 250_000_000;
+
+/// The interval of *bulk* fetches, which are those for a listener whose flows are nearly all new. They leave together,
+/// because a message costs much more CPU time than a fetch in it.
+const BULK_INTERVAL_NS: u64 = 25_000_000;
+
+/// A fetch that takes this long shows that the directors are overloaded. They count as overloaded for `OVERLOAD_NS`.
+const SLOW_FETCH_NS: u64 = 100_000_000;
+const OVERLOAD_NS: u64 = 1_000_000_000;
+
+/// The first time for bulk fetches after `after_ns`.
+pub(super) fn next_bulk_fetch_ns(after_ns: u64) -> u64 {
+    (after_ns / BULK_INTERVAL_NS + 1) * BULK_INTERVAL_NS
+}
 
 /// Creates the budget of fetches. Half of its burst fills the waiting room, even if all clients share one prefix.
 pub(in crate::core) fn budget(config: &CoreConfig, hasher: RandomState) -> PrefixBudget {
@@ -54,16 +66,10 @@ impl Core {
         stored == ShardSet::ALL || stored.contains(shard_of(ctx, key))
     }
 
-    /// Whether a datagram whose fetch is impossible or late is dropped, instead of opening a session. That needs a
-    /// listener whose fetches find sessions, and replicas that are only slow, so that the next datagram can succeed.
-    pub(super) fn awaits_replicas(
-        &self,
-        ctx: &BatchContext<'_>,
-        key: &FlowKey,
-        listener: ListenerId,
-    ) -> bool {
-        self.udp_budget.allows(listener, ctx.now_ns)
-            && self.table.shards_with_quorum().contains(shard_of(ctx, key))
+    /// Whether this director is in contact with the shard's leader. A datagram whose fetch is late is then dropped instead
+    /// of opening a session, because the replicas are only slow.
+    pub(super) fn reaches_replicas(&self, ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
+        self.table.shards_with_quorum().contains(shard_of(ctx, key))
     }
 
     /// Parks a packet and fetches its session. A packet that `may_be_flood` also needs a token from an allowance.
@@ -102,18 +108,26 @@ impl Core {
     ) -> Verdict {
         let is_waiting = self.room.contains(key);
         let finds_sessions = self.udp_budget.allows(listener.id, ctx.now_ns);
+        // Overloaded directors treat the datagrams of a flood like its segments, and fetch a flow when it sends again.
+        let sheds = !finds_sessions
+            && ctx.now_ns < self.overloaded_until_ns
+            && (self.table.has_flood_of_flows(listener.id) || self.table.is_flooded());
         // A listener whose flows are nearly all new leaves a part of the room and of the budget to takeovers.
-        if is_waiting || finds_sessions || !self.room.is_fuller_than(3, 4) {
-            let may_be_flood = !finds_sessions
-                && (self.table.has_flood_of_flows(listener.id)
-                    || !self.fetch_budget.is_half_full_for(&key.src, ctx.now_ns));
+        if is_waiting || finds_sessions || sheds || !self.room.is_fuller_than(3, 4) {
+            let may_be_flood = sheds
+                || !finds_sessions && !self.fetch_budget.is_half_full_for(&key.src, ctx.now_ns);
             match self.fetch(ctx, frame, (key, meta), may_be_flood) {
-                Ok(()) => return Verdict::Parked,
+                Ok(()) => {
+                    if !finds_sessions && !is_waiting {
+                        self.room.postpone_query(key, next_bulk_fetch_ns(ctx.now_ns));
+                    }
+                    return Verdict::Parked;
+                }
                 // The flow probably has a session, and losing a datagram harms it less than another backend would.
                 Err(reason) if is_waiting || reason == DropReason::WaitingRoomFull => {
                     return self.drop(reason);
                 }
-                Err(reason) if self.awaits_replicas(ctx, key, listener.id) => {
+                Err(reason) if (finds_sessions || sheds) && self.reaches_replicas(ctx, key) => {
                     self.udp_budget.record(listener.id, false, ctx.now_ns);
                     return self.drop(reason);
                 }
@@ -122,6 +136,13 @@ impl Core {
         }
         self.counters.add(Count::UdpScheduledUnasked, 1);
         self.open_udp(ctx, frame, key, meta, listener)
+    }
+
+    /// Records the duration of a waiting datagram's query, if that is a fetch.
+    pub(super) fn note_fetch_ended(&mut self, key: &FlowKey, since_ns: u64, now_ns: u64) {
+        if now_ns >= since_ns + SLOW_FETCH_NS && self.room.is_fetch(key) {
+            self.overloaded_until_ns = now_ns + OVERLOAD_NS;
+        }
     }
 
     /// Returns the token of a waiting flow whose session was found, if its query is a fetch.

@@ -16,6 +16,10 @@ const FOUND_CREDIT: u64 = 4;
 /// The number of additional tokens that a query costs if it times out.
 const TIMEOUT_DEBIT: u64 = 4;
 
+/// Once the allowance without a hint is spent, it permits one query in this time, until a query finds its session. More
+/// queries would cost much CPU time, and would still reach few of the real packets in a flood.
+const SAMPLE_INTERVAL_NS: u64 = 100_000_000;
+
 /// An allowance with a hint refills this many times as fast as an allowance without a hint.
 const HINTED_FACTOR: u32 = 4;
 
@@ -50,9 +54,14 @@ pub(in crate::core) struct FutileQueries {
     rates: [Rate; 3],
     /// The allowances by kind of traffic and by hint.
     allowances: [[TokenBucket; 3]; 5],
+    /// For each kind of traffic, the time until which its allowance without a hint is suspended.
+    next_sample_ns: [u64; 5],
     sightings: Vec<Sighting>,
     hasher: RandomState,
 }
+
+/// The [`traffic_kind`] of the replies of `dnat` backends.
+const DNAT_REPLIES: usize = 4;
 
 /// Distinguishes fragments, clients' segments, clients' datagrams, packets to LIPs, and replies of `dnat` backends.
 fn traffic_kind(ctx: &BatchContext<'_>, key: &FlowKey) -> usize {
@@ -60,8 +69,13 @@ fn traffic_kind(ctx: &BatchContext<'_>, key: &FlowKey) -> usize {
         _ if key.is_fragment() => 0,
         _ if ctx.tables.is_vip(&key.dst) => 1 + usize::from(key.protocol == Protocol::Udp),
         _ if ctx.tables.is_lip(&key.dst) => 3,
-        _ => 4,
+        _ => DNAT_REPLIES,
     }
+}
+
+/// Whether the key of a waiting flow is that of a `dnat` backend's reply.
+pub(super) fn is_dnat_reply(ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
+    traffic_kind(ctx, key) == DNAT_REPLIES
 }
 
 /// The key to which hints apply. It omits a fragment's identification, which differs in every packet.
@@ -78,6 +92,7 @@ impl FutileQueries {
         FutileQueries {
             rates: [1, HINTED_FACTOR, HINTED_FACTOR].map(rate),
             allowances: Default::default(),
+            next_sample_ns: [0; 5],
             sightings: vec![[0; 4]; config.flow_cache_sessions.clamp(1 << 14, 1 << 20) as usize],
             hasher,
         }
@@ -88,6 +103,15 @@ impl FutileQueries {
         let hash = self.hasher.hash_one(key);
         let index = hash as u32 as usize % self.sightings.len();
         (&mut self.sightings[index], ((hash >> 48) as u16).max(1).to_be_bytes())
+    }
+
+    /// Suspends the spent allowance without a hint until its next sample.
+    fn suspend(&mut self, kind: usize, now_ns: u64) {
+        if now_ns >= self.next_sample_ns[kind] {
+            let (hint, until_ns) = (Hint::None as usize, now_ns + SAMPLE_INTERVAL_NS);
+            self.next_sample_ns[kind] = until_ns;
+            self.allowances[kind][hint].suspend(&self.rates[hint], until_ns);
+        }
     }
 
     /// Records a packet, and returns whether it is a retransmission that justifies a query.
@@ -139,6 +163,7 @@ impl Core {
         } else if self.futile.note_packet(&key, now) && allows(Hint::Retransmitted) {
             Hint::Retransmitted
         } else {
+            self.futile.suspend(kind, ctx.now_ns);
             return Err(BudgetError::Overall);
         };
         charge_budget(self)?;
@@ -173,6 +198,10 @@ impl Core {
         } else {
             Hint::None
         } as usize;
+        if hint == Hint::None as usize {
+            self.futile.next_sample_ns[kind] = 0;
+            self.futile.allowances[kind][hint].resume(&self.futile.rates[hint], ctx.now_ns);
+        }
         self.futile.allowances[kind][hint].refund(&self.futile.rates[hint], FOUND_CREDIT);
         // Each further packet of this sender needs a query of its own.
         if is_fragment {

@@ -7,6 +7,7 @@ use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{SessionFlags, SessionRecord};
 
+use super::futile_queries::is_dnat_reply;
 use super::miss::{MissAnswer, MissQuery};
 use super::waiting_room::{Chain, WaitFor};
 use crate::core::cookies::Claim;
@@ -23,6 +24,17 @@ const LOCK_RETRY_NS: u64 = 250_000;
 
 /// The interval for checking whether a waiting flow's session has appeared in the local table before any answer came.
 const CHECK_INTERVAL_NS: u64 = 1_000_000;
+
+/// A check looks up every waiting flow. The next one waits for this long for each full group of `CHECK_GROUP` flows, so
+/// that a crowded room leaves the worker most of its time.
+const CHECK_PAUSE_NS: u64 = 128_000;
+const CHECK_GROUP: u32 = 64;
+
+/// The time within which a new session reaches its witnesses.
+const REGISTRATION_NS: u64 = 10_000_000;
+
+/// In a cluster of up to this many directors, a query reaches every director, and therefore the session's owner.
+const QUERIED_DIRECTORS: usize = 3;
 
 /// The time for which a segment waits for the claim of its SYN cookie, or for a lock after that claim. It is long, because
 /// an overloaded daemon may take seconds, and the claim of the segment's retransmission would be refused.
@@ -140,9 +152,10 @@ impl Core {
                     self.release_answered(&ctx, &key, release);
                 }
             }
-            // The first fragment may still be in flight, so the query is repeated.
+            // The first fragment or the registration may still be in flight, so the query is repeated.
             MissAnswer::Denied { .. } | MissAnswer::Unknown { .. }
-                if queried.is_some_and(|key| key.is_fragment()) =>
+                if queried.is_some_and(|key| key.is_fragment())
+                    || key.is_some_and(|key| self.may_precede_registration(&ctx, &key)) =>
             {
                 self.counters.add(Count::AnswersUnknown, 1);
             }
@@ -189,6 +202,14 @@ impl Core {
         self.end_batch();
     }
 
+    /// Whether a waiting flow is the reply of a `dnat` backend, which can arrive before the witnesses have its session.
+    fn may_precede_registration(&self, ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
+        ctx.tables.directors() > QUERIED_DIRECTORS
+            && is_dnat_reply(ctx, key)
+            && self.room.stale_of(key).is_none()
+            && self.room.since_ns(key).is_some_and(|since| ctx.now_ns < since + REGISTRATION_NS)
+    }
+
     /// Whether the client's waiting segment completes the handshake of a half-open session.
     fn is_acknowledged(&self, record: &SessionRecord) -> bool {
         let waiting = self.room.first_packet(&record.key).map(packet_meta::classify);
@@ -211,6 +232,7 @@ impl Core {
     ) {
         let since_ns = self.room.since_ns(key).unwrap_or(0);
         let in_time = !self.is_late(ctx.now_ns, since_ns, self.room.is_fetch(key));
+        self.note_fetch_ended(key, since_ns, ctx.now_ns);
         match answer {
             MissAnswer::Found { record, .. } => {
                 self.counters.add(Count::AnswersFound, 1);
@@ -235,8 +257,9 @@ impl Core {
             // The query is repeated until the waiting datagrams time out. Only a young session can still be found.
             MissAnswer::Unknown { .. } => {
                 self.counters.add(Count::AnswersUnknown, 1);
-                if in_time {
+                if in_time && self.room.is_fetch(key) {
                     self.room.set_fetch(key, false);
+                    self.room.repeat_query(answer.id(), ctx.now_ns + self.config.repeat_ns);
                 }
             }
         }
@@ -246,10 +269,12 @@ impl Core {
     /// too long. While [`Core::parked`] is not 0, call this method after [`Core::process`] and every millisecond.
     /// Calling it more often costs almost nothing.
     pub fn poll(&mut self, tables: &ForwardingTables, now_ns: u64, release: &mut Release<'_>) {
-        let check_due = now_ns >= self.next_check_ns;
+        let check_due = now_ns >= self.next_check_ns.max(self.earliest_check_ns);
         if self.room.len() > 0 && (check_due || self.room.waits_for_lock()) {
             if check_due {
                 self.next_check_ns = now_ns + CHECK_INTERVAL_NS;
+                self.earliest_check_ns =
+                    now_ns + u64::from(self.room.flows() / CHECK_GROUP) * CHECK_PAUSE_NS;
             }
             let ctx = self.begin_batch(tables, now_ns);
             let mut waiting = std::mem::take(&mut self.waiting_keys);
@@ -314,7 +339,8 @@ impl Core {
                 {
                     if self.room.contains(&flow.key) {
                         self.udp_budget.record(listener, false, now_ns);
-                        if flow.is_fetch && self.awaits_replicas(&ctx, &flow.key, listener) {
+                        self.note_fetch_ended(&flow.key, flow.since_ns, now_ns);
+                        if flow.is_fetch && self.reaches_replicas(&ctx, &flow.key) {
                             self.abandon_query(&ctx, &flow.key, DropReason::MissTimeout, release);
                             continue;
                         }

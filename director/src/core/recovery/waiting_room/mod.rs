@@ -9,6 +9,7 @@ use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::{Addr, FlowKey};
 use holdfast_schema::session::Incarnation;
 
+use super::fetch::next_bulk_fetch_ns;
 use super::miss::{MissKind, MissQuery};
 use super::revalidation::StaleRecord;
 use crate::core::cookies::Claim;
@@ -203,8 +204,7 @@ impl WaitingRoom {
         self.used_packets
     }
 
-    #[cfg(test)]
-    fn flows(&self) -> u32 {
+    pub(in crate::core) fn flows(&self) -> u32 {
         self.used_flows
     }
 
@@ -591,6 +591,7 @@ impl WaitingRoom {
                     flow.queried = true;
                     flow.next_ns = match kind {
                         MissKind::Cookie(_) => u64::MAX,
+                        MissKind::Udp if flow.is_fetch => next_bulk_fetch_ns(now_ns + repeat_ns),
                         _ if kind == MissKind::Connect || flow.is_fetch => {
                             now_ns + (now_ns.saturating_sub(flow.since_ns) / 2).max(repeat_ns)
                         }
