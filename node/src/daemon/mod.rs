@@ -248,7 +248,7 @@ impl Tasks {
             .spawn_thread("hf-sweep", move || sweep::run(&sessions, &runtime))?;
         let sessions = api.sessions.clone();
         let misses =
-            MissHandler::new(sessions.clone(), api.persistence.clone(), api.syn_cookies.clone());
+            MissHandler::new(sessions.clone(), api.persistence.clone(), api.syn_cookies.clone())?;
         self.essential("the session registration thread").spawn_thread("hf-young", move || {
             forward::use_worker_priority();
             young::run(&sessions, &misses);

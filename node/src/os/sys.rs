@@ -85,6 +85,18 @@ pub fn nice_thread(nice: i32) -> io::Result<()> {
     }
 }
 
+/// Keeps the threads and processes that the calling thread starts from inheriting a negative nice value.
+pub fn reset_priority_on_fork() -> io::Result<()> {
+    let param = libc::sched_param { sched_priority: 0 };
+    // SAFETY: `param` is a valid sched_param that lives across the call; pid 0 is the calling thread.
+    match unsafe {
+        libc::sched_setscheduler(0, libc::sched_getscheduler(0) | libc::SCHED_RESET_ON_FORK, &param)
+    } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Raises the priority of this process's autogroup. Outside of cgroups, Linux by default schedules the processes of
 /// each session (see setsid(2)) as one autogroup, and a thread's nice value has an effect only within its group.
 pub fn raise_autogroup() -> io::Result<()> {

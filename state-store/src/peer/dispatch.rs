@@ -1,14 +1,18 @@
 //! Passes the messages of one connection to the handler, in order.
 //!
-//! Waking the handler's runtime costs more CPU time than handling a small message. The thread `hf-peers` therefore
-//! offers each message to the handler directly, unless earlier messages still wait for the runtime. A rate limit moves
-//! the work to the runtime under heavy load, so that the work cannot delay heartbeats.
+//! Waking another thread costs more CPU time than handling a small message. The thread `hf-peers` therefore offers each
+//! message to the handler directly, unless earlier messages still wait. A rate limit moves the work to another thread
+//! under heavy load, so that the work cannot delay heartbeats.
+//!
+//! For control connections, that thread is `hf-messages`, which has the priority of `hf-peers`. On a busy machine, queries
+//! and Raft's heartbeats would otherwise wait for the handler's runtime.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_schema::cluster::DirectorId;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::TrafficClass;
 use super::network::Shared;
@@ -23,7 +27,7 @@ const DIRECT_BYTES_PER_S: u64 = 16 << 20;
 /// The amount that `hf-peers` handles itself at once, in bytes.
 const DIRECT_BURST_BYTES: u64 = 64 << 10;
 
-/// The maximum total size of a connection's messages that wait for the runtime. A larger message waits alone.
+/// The maximum total size of a connection's messages that wait for the handler. A larger message waits alone.
 const BACKLOG_BYTES: usize = 4 << 20;
 
 /// The number of bytes that are added to each message's length, so that both limits also apply to empty messages.
@@ -35,6 +39,20 @@ const DENSITY: usize = 4;
 /// Creates the rate limit, which all connections share.
 pub(super) fn pacer() -> Pacer {
     Pacer::new(DIRECT_BYTES_PER_S, DIRECT_BURST_BYTES)
+}
+
+/// Starts the thread `hf-messages`, which runs until the transport stops.
+pub(super) fn start_thread(
+    on_start: fn(),
+    mut stop: watch::Receiver<bool>,
+) -> std::io::Result<Handle> {
+    let runtime = Builder::new_current_thread().build()?;
+    let handle = runtime.handle().clone();
+    std::thread::Builder::new().name("hf-messages".to_owned()).spawn(move || {
+        on_start();
+        let _ = runtime.block_on(stop.wait_for(|stop| *stop));
+    })?;
+    Ok(handle)
 }
 
 pub(super) struct Dispatcher {
@@ -49,9 +67,14 @@ pub(super) struct Dispatcher {
 impl Dispatcher {
     pub(super) fn start(shared: &Arc<Shared>, from: DirectorId, class: TrafficClass) -> Dispatcher {
         let (backlog, mut waiting) = mpsc::unbounded_channel::<(Bytes, OwnedSemaphorePermit)>();
-        let handler = shared.handler.clone();
-        shared.spawn(&shared.handler_runtime, async move {
+        let (handler, context) = (shared.handler.clone(), shared.handler_runtime.clone());
+        let runtime = match class {
+            TrafficClass::Control => &shared.message_runtime,
+            TrafficClass::Log => &shared.handler_runtime,
+        };
+        shared.spawn(runtime, async move {
             while let Some((message, room)) = waiting.recv().await {
+                let _context = context.enter();
                 handler.message(from, class, message);
                 drop(room);
             }

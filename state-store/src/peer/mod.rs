@@ -146,7 +146,7 @@ pub struct NetworkConfig {
     pub limits: Limits,
     /// The timing parameters of failure detection.
     pub timing: Timing,
-    /// A function that the thread `hf-peers` calls when it starts.
+    /// A function that the threads `hf-peers` and `hf-messages` call when they start.
     pub on_thread_start: fn(),
 }
 
@@ -217,7 +217,7 @@ pub struct PeerLiveness {
 /// The handler for incoming traffic. Its methods are called on the runtime of [`Network::bind`], unless stated
 /// otherwise.
 pub trait Inbound: Send + Sync + 'static {
-    /// Handles a message. Must not block, because that would delay the following messages.
+    /// Handles a message, possibly on the thread `hf-messages`. Must not block, because that would delay other messages.
     fn message(&self, from: DirectorId, class: TrafficClass, message: Bytes);
     /// Handles a message on the thread `hf-peers`, if that is possible without waiting. If this function returns false,
     /// the message is passed to [`Inbound::message`].

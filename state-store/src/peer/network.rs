@@ -70,6 +70,8 @@ pub(super) struct Shared {
     pub(super) joins: Semaphore,
     /// The runtime that the handler is called on.
     pub(super) handler_runtime: Handle,
+    /// The runtime of the thread `hf-messages`.
+    pub(super) message_runtime: Handle,
     /// The runtime of the thread `hf-peers`.
     pub(super) peer_runtime: Handle,
     pub(super) stopping: watch::Sender<bool>,
@@ -198,6 +200,9 @@ impl Network {
             let _ = state.set_recv_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
             let _ = state.set_send_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
         }
+        let (stopping, mut stop) = watch::channel(false);
+        let message_runtime = super::dispatch::start_thread(config.on_thread_start, stop.clone())
+            .map_err(|e| failed(&e))?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -215,7 +220,6 @@ impl Network {
         };
         let limits = config.limits;
         let me = config.identity.director();
-        let (stopping, mut stop) = watch::channel(false);
         let shared = Arc::new(Shared {
             me,
             cluster: config.identity.cluster(),
@@ -246,6 +250,7 @@ impl Network {
             )),
             joins: Semaphore::new(limits.max_concurrent_joins),
             handler_runtime: handler_runtime.clone(),
+            message_runtime,
             peer_runtime: runtime.handle().clone(),
             stopping,
             started: Instant::now(),

@@ -43,6 +43,8 @@ pub struct Environment {
     pub runtime: tokio::runtime::Handle,
     /// Notified when a group's leader, term, configuration or readiness changes.
     pub changes: watch::Sender<()>,
+    /// Called at the start of the driver's thread.
+    pub on_thread: fn(),
 }
 
 impl Input {
@@ -248,7 +250,7 @@ pub fn start<M: Machine>(
     (handle, inputs): (Handle, Receiver<Input>),
 ) -> std::io::Result<DriverThread> {
     let (name, metrics) = (config.name, config.metrics.clone());
-    let Environment { db, transport, runtime, changes } = environment;
+    let Environment { db, transport, runtime, changes, on_thread } = environment;
     let disk = writer::start(name, db, metrics, handle.inputs.clone())?;
     let peers = Arc::new(Network { transport, runtime, driver: handle.clone() });
     let driver = Driver::new(config, groups, disk, peers, routes, feed, Duration::ZERO);
@@ -257,6 +259,7 @@ pub fn start<M: Machine>(
     let mut driver_loop = DriverLoop { driver, inputs, handle: handle.clone(), changes, started };
     let published = states.clone();
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        on_thread();
         // raft-rs panics on violated invariants. Catch the panic and mark the replicas as halted.
         let result = catch_unwind(AssertUnwindSafe(|| driver_loop.run()));
         let reason = match result {

@@ -122,7 +122,8 @@ impl Dependencies {
     fn environment(&self, db: &Database, transport: &Arc<dyn Transport>) -> Environment {
         let (runtime, changes) =
             (tokio::runtime::Handle::current(), self.published.changes.clone());
-        Environment { db: db.clone(), transport: transport.clone(), runtime, changes }
+        let on_thread = self.config.on_driver_thread;
+        Environment { db: db.clone(), transport: transport.clone(), runtime, changes, on_thread }
     }
 }
 

@@ -20,6 +20,9 @@ const MAX_BATCH: usize = 256;
 const BUSY_QUERIES: usize = 4;
 const COLLECTION_TIME: Duration = Duration::from_millis(1);
 
+/// Queries are still collected for this time afterwards, so that the first queries of the next burst do not leave alone.
+const BUSY_TIME: Duration = Duration::from_millis(50);
+
 /// During a takeover, fetches are collected for this time. A message costs much more CPU time than a fetch in it.
 const TAKEOVER_COLLECTION_TIME: Duration = Duration::from_millis(10);
 
@@ -41,6 +44,14 @@ struct State {
     unsent: BTreeMap<Duration, BTreeMap<DirectorId, Vec<Lookup>>>,
     /// A leaky bucket: the time at which the sessions that were found no longer count towards a takeover.
     found_until: Instant,
+    /// The time until which queries are collected.
+    busy_until: Instant,
+}
+
+impl State {
+    fn collects(&self) -> bool {
+        self.pending.len() >= BUSY_QUERIES || Instant::now() < self.busy_until
+    }
 }
 
 /// The batched queries in progress. The callers limit their number.
@@ -67,6 +78,7 @@ impl QueryBatches {
             pending: HashMap::default(),
             unsent: BTreeMap::new(),
             found_until: Instant::now(),
+            busy_until: Instant::now(),
         };
         QueryBatches(Arc::new(Mutex::new(state)))
     }
@@ -76,6 +88,9 @@ impl QueryBatches {
         let id = state.last_id.wrapping_add(1);
         state.last_id = id;
         state.pending.insert(id, sender);
+        if state.pending.len() >= BUSY_QUERIES {
+            state.busy_until = Instant::now() + BUSY_TIME;
+        }
         Ticket { batches: self, id, replies }
     }
 
@@ -100,7 +115,7 @@ impl QueryBatches {
         send: impl Fn(DirectorId, Lookups) + Send + 'static,
     ) {
         let mut state = self.0.lock();
-        if delay.is_zero() && state.pending.len() < BUSY_QUERIES {
+        if delay.is_zero() && !state.collects() {
             drop(state);
             return send(to, Lookups { lookups: vec![lookup] });
         }
@@ -160,12 +175,17 @@ mod tests {
         };
         drop(submit());
         assert_eq!(sizes.try_recv(), Ok(1));
+        let before = Instant::now();
         let burst: Vec<_> = (0..1_000).map(|_| submit()).collect();
         for expected in [1, 1, 1, 256, 256, 256, 229] {
             assert_eq!(sizes.recv().await, Some(expected));
         }
         drop(burst);
         assert!(batches.0.lock().pending.is_empty());
+        assert!(batches.0.lock().busy_until >= before + BUSY_TIME);
+        batches.0.lock().busy_until += Duration::from_secs(600);
+        let _next_burst = [submit(), submit()];
+        assert_eq!(sizes.recv().await, Some(2));
     }
 
     #[tokio::test]

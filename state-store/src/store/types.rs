@@ -30,9 +30,11 @@ pub struct StoreConfig {
     pub limits: Limits,
     /// The number of threads that run the session groups.
     pub session_drivers: usize,
-    /// Called at the start of the thread that sends heartbeats, queries and young sessions. The callback can set that
+    /// Called at the start of the threads that carry heartbeats, queries and young sessions. The callback can set the
     /// thread's priority.
     pub on_peer_thread: fn(),
+    /// Likewise for the threads of the Raft drivers.
+    pub on_driver_thread: fn(),
     /// The reason why the data directory cannot be written. A member's store then only reports its identity.
     pub unwritable: Option<String>,
     /// A file outside the data directory that lasts until the machine restarts. It records a failed write that the
@@ -65,6 +67,7 @@ impl StoreConfig {
             limits: Limits::default(),
             session_drivers: default_session_drivers(),
             on_peer_thread: || {},
+            on_driver_thread: || {},
             unwritable: None,
             failure_marker: None,
         }

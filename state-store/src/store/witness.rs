@@ -125,6 +125,11 @@ impl RegistrarHandle {
         roles.registrar().lock().on_sessions_dropped(now_ms);
     }
 
+    /// Sets whether many of this director's new sessions are probably forged, so that their batches may leave later.
+    pub fn set_flooded(&self, is_flooded: bool) {
+        self.roles_and_time().0.registrar().lock().set_flooded(is_flooded);
+    }
+
     /// Whether a scan of all young sessions must start now. If so, the scan counts as started.
     pub fn begin_walk_if_due(&self) -> bool {
         let (roles, now_ms) = self.roles_and_time();

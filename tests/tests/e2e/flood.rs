@@ -52,7 +52,7 @@ fn clients_connect_and_director_drains_during_syn_flood() -> Result<()> {
         ensure!(status.to_string().contains("a SYN flood"), "{}", status["warnings"]);
         Ok(())
     })?;
-    for thread in ["hf-young", "hf-peers"] {
+    for thread in ["hf-young", "hf-queries", "hf-peers", "hf-messages"] {
         let (thread_nice, worker_nice) =
             (nice(director.daemon, thread)?, nice(director.daemon, "hf-worker-0")?);
         ensure!(

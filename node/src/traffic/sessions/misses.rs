@@ -13,10 +13,11 @@ use holdfast_schema::cluster::{ClusterState, Member, MemberState};
 use holdfast_state_store::MissVerdict;
 use holdfast_state_store::witness::FETCH_TIMEOUT_US;
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{Semaphore, oneshot};
 
 use super::Sessions;
+use crate::traffic::forward::use_worker_priority;
 use crate::traffic::persistence::service::Persistence;
 use crate::traffic::syn_cookies::SynCookies;
 
@@ -42,6 +43,8 @@ pub struct MissHandler {
     persistence: Arc<Persistence>,
     syn_cookies: Arc<SynCookies>,
     runtime: Handle,
+    /// Dropping the sender ends the runtime's thread.
+    _stop: oneshot::Sender<()>,
     permits: Arc<Semaphore>,
     fetch_permits: Arc<Semaphore>,
     /// The queries in progress, which are tracked so that duplicates can be dropped. A worker repeats its query after
@@ -50,21 +53,29 @@ pub struct MissHandler {
 }
 
 impl MissHandler {
-    /// Creates a handler that runs its queries on the current runtime.
+    /// Creates a handler, and starts the thread that runs its queries. Packets wait for that thread, so it has the
+    /// workers' priority.
     pub fn new(
         sessions: Arc<Sessions>,
         persistence: Arc<Persistence>,
         syn_cookies: Arc<SynCookies>,
-    ) -> MissHandler {
-        MissHandler {
+    ) -> std::io::Result<MissHandler> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let (handle, (_stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+        std::thread::Builder::new().name("hf-queries".to_owned()).spawn(move || {
+            use_worker_priority();
+            let _ = runtime.block_on(stopped);
+        })?;
+        Ok(MissHandler {
             sessions,
             persistence,
             syn_cookies,
-            runtime: Handle::current(),
+            runtime: handle,
+            _stop,
             permits: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)),
             fetch_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_FETCHES)),
             in_progress: Arc::default(),
-        }
+        })
     }
 
     /// Queries the other directors and passes the result to the worker. Does nothing if the same query is already in

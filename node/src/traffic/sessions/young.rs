@@ -117,6 +117,7 @@ impl Registration {
         let many = self.records.len() >= BUSY_SESSIONS;
         self.has_new_sessions = any;
         if any {
+            registrar.set_flooded(table.is_flooded());
             registrar.on_opened(&self.records);
         }
         // Check whether the workers have dropped any registrations before sending anything to the witnesses. A witness

@@ -239,6 +239,9 @@ async fn heartbeats_continue_while_the_handler_blocks() {
     // Wait for fifteen heartbeats. A director that was silent for that long would be declared down.
     wait_until("heartbeats", || first.heartbeats() >= before + 15).await;
     assert_eq!(first.network.evaluate_liveness(), []);
+    blocker.blocked.store(false, Ordering::SeqCst);
+    first.network.send(id(2), TrafficClass::Control, "needs no runtime".into());
+    wait_until("the control message", || blocker.blocked.load(Ordering::SeqCst)).await;
     *blocker.released.lock() = true;
     blocker.release.notify_all();
     second.shutdown().await;

@@ -338,8 +338,13 @@ impl TestCluster {
         let me = DirectorId(replica as u32);
         let transport = Arc::new(TestTransport { me, net: Arc::downgrade(&self.net) });
         let runtime = self.runtime.handle().clone();
-        let environment =
-            Environment { db: db.clone(), transport, runtime, changes: Default::default() };
+        let environment = Environment {
+            db: db.clone(),
+            transport,
+            runtime,
+            changes: Default::default(),
+            on_thread: || {},
+        };
         let running = start(config, vec![group], environment, routes, None, inputs).unwrap();
         self.net.nodes.lock().insert(me, running.handle.clone());
         self.nodes.push(Node { replica, db, applied, running });

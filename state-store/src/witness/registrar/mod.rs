@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use holdfast_schema::bucket::{Bucket, BucketKey};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-use holdfast_schema::session::SessionRecord;
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::session::{ForwardingMode, SessionRecord};
 use holdfast_schema::witness::WitnessTable;
 
 use crate::codec::wire::Register;
@@ -27,6 +28,11 @@ const WALK_QUEUE_LIMIT: usize = MAX_BATCH * 3 / 4;
 
 /// The time between two batches to the same witness, in milliseconds.
 pub const INTERVAL_MS: u64 = 2;
+
+/// The average time between two batches that contain only [deferrable](is_deferrable) records, in milliseconds, and the
+/// number of such batches that may leave sooner. A batch costs much more CPU time than a record in it.
+const DEFERRED_INTERVAL_MS: u64 = 10;
+const DEFERRED_BURST: u64 = 50;
 
 /// The idle time after which an empty batch is sent as a heartbeat, in milliseconds. It is slightly shorter than the
 /// interval of the heartbeats between directors, so that both can share a packet.
@@ -116,6 +122,17 @@ struct Queue {
     paused: bool,
     last_sent_ms: Option<u64>,
     last_synced_since: Option<u64>,
+    /// A leaky bucket: the time at which the batches that were sent no longer delay deferrable records.
+    spent_until_ms: u64,
+}
+
+/// Whether a record may wait under load. A crash at worst gives a UDP flow a new session. Handshakes and the replies of
+/// `dnat` backends wait for their records at other directors, so those are delayed only during a flood.
+fn is_deferrable(record: &SessionRecord, is_flooded: bool) -> bool {
+    match record.key.protocol {
+        Protocol::Udp => is_flooded || record.mode != ForwardingMode::Dnat,
+        Protocol::Tcp => is_flooded && !record.flags.is_verified(),
+    }
 }
 
 impl Queue {
@@ -128,7 +145,15 @@ impl Queue {
             paused: false,
             last_sent_ms: None,
             last_synced_since: None,
+            spent_until_ms: 0,
         }
+    }
+
+    /// Whether the queued records wait for further ones.
+    fn defers(&self, now_ms: u64, is_flooded: bool) -> bool {
+        self.spent_until_ms > now_ms + DEFERRED_BURST * DEFERRED_INTERVAL_MS
+            && (1..MAX_BATCH / 2).contains(&self.records.len())
+            && self.records.iter().all(|record| is_deferrable(record, is_flooded))
     }
 
     /// Returns the `synced_from` field for the next batch: the number of the batch that began the last full resync, or
@@ -171,6 +196,7 @@ pub struct Registrar {
     unused_number: u64,
     /// Whether there may be new sessions that have not reached the registrar yet.
     behind: bool,
+    is_flooded: bool,
     /// Maximum number of queued records per witness.
     limit: usize,
     repeated_ms: u64,
@@ -211,6 +237,7 @@ impl Registrar {
             queues: BTreeMap::new(),
             unused_number: 0,
             behind: false,
+            is_flooded: false,
             limit: limit.max(MAX_BATCH),
             repeated_ms: 0,
             sent: 0,
@@ -291,6 +318,11 @@ impl Registrar {
     /// Sets whether there may be new sessions that have not reached the registrar. If so, no witness is in sync.
     pub fn set_behind(&mut self, behind: bool) {
         self.behind = behind;
+    }
+
+    /// Sets whether many of this director's new sessions are probably forged.
+    pub fn set_flooded(&mut self, is_flooded: bool) {
+        self.is_flooded = is_flooded;
     }
 
     /// Pauses sending to witnesses whose links are congested, and resumes it for the others. Registrations are queued
@@ -386,6 +418,12 @@ impl Registrar {
             if queue.paused || silent_ms(queue) < INTERVAL_MS || !changed && !is_due {
                 continue;
             }
+            if !self.behind && queue.defers(now_ms, self.is_flooded) {
+                continue;
+            }
+            let spent_ms = queue.spent_until_ms.saturating_sub(now_ms);
+            queue.spent_until_ms =
+                now_ms + spent_ms.min(DEFERRED_BURST * DEFERRED_INTERVAL_MS) + DEFERRED_INTERVAL_MS;
             let count = queue.records.len().min(MAX_BATCH);
             let records = merged(queue.records.drain(..count));
             self.sent += records.len() as u64;

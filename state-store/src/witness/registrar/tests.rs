@@ -65,6 +65,32 @@ fn new_session_is_sent_to_both_witnesses() {
 }
 
 #[test]
+fn only_udp_flows_and_floods_are_deferred_under_load() {
+    use ForwardingMode::{Dnat, FullNat};
+    use Protocol::{Tcp, Udp};
+    for (protocol, mode, is_flooded, interval_ms) in [
+        (Udp, FullNat, false, 10),
+        (Udp, Dnat, false, 2),
+        (Udp, Dnat, true, 10),
+        (Tcp, FullNat, false, 2),
+        (Tcp, FullNat, true, 10),
+    ] {
+        let mut registrar = registrar(&cluster(2), 1_000);
+        registrar.set_flooded(is_flooded);
+        resync_all(&mut registrar, 0);
+        let sent_at = (2..1_000).filter(|now_ms| {
+            let mut session = SessionRecord { mode, ..record(*now_ms as u16, 1, 1, 1) };
+            session.key.protocol = protocol;
+            registrar.on_opened(*now_ms, &session);
+            !registrar.tick(*now_ms).is_empty()
+        });
+        let gaps: Vec<u64> = Vec::from_iter(sent_at).windows(2).map(|at| at[1] - at[0]).collect();
+        assert_eq!(gaps[..40], [2; 40], "a short burst is not deferred");
+        assert_eq!((gaps.last(), gaps.iter().max()), (Some(&interval_ms), Some(&interval_ms)));
+    }
+}
+
+#[test]
 fn idle_registrar_sends_heartbeats() {
     let mut registrar = registrar(&cluster(3), 1_000);
     resync_all(&mut registrar, 0);
