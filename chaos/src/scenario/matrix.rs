@@ -121,6 +121,10 @@ const FLOODS: Testbed = Testbed {
     ..THREE
 };
 
+/// The lab for a fault of [`FLOODS`] that needs too many cores in an enlarged lab.
+const FLOODED_DRAIN: Testbed =
+    Testbed { name: "flooded-drain", faults: &[StepName::DrainInFloods], ..FLOODS };
+
 /// The labs of the matrix on a plain LAN. Two directors are the usual installation there, and only one of them votes.
 const LAN_TESTBEDS: [Testbed; 6] = [
     Testbed {
@@ -209,6 +213,19 @@ fn jobs(
     Ok(jobs.collect())
 }
 
+/// Moves `drain-in-floods` from an enlarged lab into one of the usual size, if there are fewer than two cores for every
+/// three directors. The directors would otherwise have no CPU time for their heartbeats, whatever `session-copies` is.
+fn fit_to_cores(jobs: Vec<Job>, cores: usize) -> Vec<Job> {
+    let split = |job: Job| {
+        let (testbed, directors) = (&FLOODED_DRAIN, FLOODED_DRAIN.directors);
+        let is_crowded = job.directors > directors && usize::from(job.directors) * 2 > cores * 3;
+        let (moved, kept) =
+            job.faults.iter().partition(|fault| is_crowded && testbed.faults.contains(fault));
+        [Job { faults: kept, ..job }, Job { faults: moved, testbed, directors, ..job }]
+    };
+    jobs.into_iter().flat_map(split).filter(|job| !job.faults.is_empty()).collect()
+}
+
 /// Runs the matrix, reports the results and cleans up.
 pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
     let began_ms = now_ms();
@@ -217,7 +234,8 @@ pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
         Some(seed) => seed..=seed,
         None => 1..=chaos.seeds,
     };
-    let jobs = jobs(chaos.lan, chaos.directors, &chaos.faults, seeds)?;
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let jobs = fit_to_cores(jobs(chaos.lan, chaos.directors, &chaos.faults, seeds)?, cores);
     let repro = ReproCommand::from_args("chaos", std::env::args());
     let command = command(&chaos, &repro);
     for file in chaos.report.iter().chain(&page(&chaos)) {
@@ -501,6 +519,18 @@ mod tests {
         };
         assert_eq!(sizes(6), [6, 4, 6, 6, 6]);
         assert_eq!(sizes(3), [3, 2, 3, 5, 3]);
+    }
+
+    #[test]
+    fn drain_in_floods_is_enlarged_only_with_enough_cores() {
+        let faults = [StepName::KillInAckFlood, StepName::DrainInFloods];
+        let labs = |size, cores| {
+            let jobs = fit_to_cores(jobs(false, size, &faults, 1..=1).unwrap(), cores);
+            Vec::from_iter(jobs.into_iter().map(|job| (job.directors, job.faults)))
+        };
+        assert_eq!(labs(Some(6), 2), [(6, vec![faults[0]]), (3, vec![faults[1]])]);
+        assert_eq!(labs(Some(6), 4), [(6, faults.to_vec())]);
+        assert_eq!(labs(None, 1), [(3, faults.to_vec())]);
     }
 
     #[test]

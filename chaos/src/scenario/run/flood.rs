@@ -20,6 +20,9 @@ use crate::workload::flood::{Flood, FloodKind, FloodTotals, MAX_SECONDS, Target}
 /// The packets per second of a step's floods together.
 const RATE: u32 = 20_000;
 
+/// The time by which a flood precedes the burst of young connections, in milliseconds.
+pub(super) const LEAD_MS: u64 = 1_500;
+
 /// The flooded modes besides full NAT. With all modes, each listener's share would be too small to start its defence.
 const MODES: [&str; 3] = ["dnat", "dsr-l2", "dsr-ipip"];
 

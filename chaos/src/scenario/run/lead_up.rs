@@ -14,7 +14,7 @@ use crate::lab::plan::Machine;
 use crate::router::paths::{Paths, Router};
 use crate::router::trace::Trace;
 use crate::scenario::burst::{self, BEFORE_MS, BurstSize, DURATION_MS};
-use crate::scenario::clients::Flows;
+use crate::scenario::clients::{Flows, ReservedPort};
 use crate::workload::record::Transport;
 
 /// The last query for paths starts this many milliseconds before the fault.
@@ -30,6 +30,12 @@ pub struct PathsBefore {
     pub paths: Paths,
     /// The director for each port from which a connection will be opened.
     ports: BTreeMap<SocketAddr, String>,
+}
+
+/// A burst of young connections that has yet to begin.
+pub struct Burst {
+    chosen: Vec<ReservedPort>,
+    before: PathsBefore,
 }
 
 impl PathsBefore {
@@ -52,8 +58,8 @@ impl PathsBefore {
 }
 
 impl Run {
-    /// Opens a burst of young connections and returns when it is time for the fault.
-    pub async fn burst(&mut self, size: BurstSize, targets: &[Machine]) -> Result<PathsBefore> {
+    /// Reserves the ports for a burst of young connections, and queries their paths.
+    pub async fn prepare_burst(&mut self, size: BurstSize, targets: &[Machine]) -> Result<Burst> {
         let router = Router::of(&self.plan);
         let serving: BTreeSet<String> = self.serving().map(|d| d.name()).collect();
         let hit: BTreeSet<String> =
@@ -66,13 +72,18 @@ impl Run {
         }
         let chosen = burst::pick(ports, &hit, size);
         let flows = self.clients.flows(now_ms()).await?;
-        let mut before = PathsBefore {
+        let before = PathsBefore {
             queried_ms,
             flows: Flows::new(),
             paths: self.clients.paths(&router, &flows).await?,
             ports: chosen.iter().map(|p| (p.local, p.director.clone())).collect(),
         };
-        let begin_ms = now_ms();
+        Ok(Burst { chosen, before })
+    }
+
+    /// Opens a burst of young connections and returns when it is time for the fault.
+    pub async fn burst(&mut self, Burst { chosen, mut before }: Burst) -> Result<PathsBefore> {
+        let (router, begin_ms) = (Router::of(&self.plan), now_ms());
         self.clients.burst(&chosen, DURATION_MS).await?;
         let until_ms = begin_ms + BEFORE_MS;
         self.watch_for(until_ms.saturating_sub(now_ms() + FINAL_QUERY_MS)).await?;

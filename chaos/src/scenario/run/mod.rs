@@ -225,7 +225,8 @@ impl Run {
         );
         self.progress.println(&text);
         self.begin_downloads().await?;
-        self.burst(self.settings.young.burst, &[]).await?;
+        let burst = self.prepare_burst(self.settings.young.burst, &[]).await?;
+        self.burst(burst).await?;
         self.baseline.from_ms = now_ms();
         let open_at_ms = self.baseline.from_ms.saturating_sub(self.eligible_age_ms());
         self.wait_for_exchanges(open_at_ms, self.baseline.from_ms, true).await?;
@@ -279,10 +280,15 @@ impl Run {
         self.silence_limit_ms = silence_limit_ms(step);
         self.clients.set_web_timeout(self.silence_limit_ms).await?;
 
-        let flood = self.start_flood(step)?;
         let young = self.settings.young;
         let size = if step.is_crash() { young.burst } else { young.planned };
-        let mut before = self.burst(size, &targets).await?;
+        // A flood can leave this process too little CPU time for thousands of path queries, so they come first.
+        let burst = self.prepare_burst(size, &targets).await?;
+        let flood = self.start_flood(step)?;
+        if flood.is_some() {
+            self.watch_for(flood::LEAD_MS).await?;
+        }
+        let mut before = self.burst(burst).await?;
         let vips: Vec<String> = self.plan.vips().iter().map(ToString::to_string).collect();
         let mut trace = Trace::new(Router::of(&self.plan));
         trace.set_flows(self.clients.flows_by_interface(&before.flows));
