@@ -23,8 +23,8 @@ const fn budget(cause: Cause, loss: Loss, losses: u64, max_per_seed: u64) -> Bud
     Budget { cause, loss, losses, max_per_seed }
 }
 
-/// The rates that were measured over three thousand seeds, or over 1,200 for SYN cookies. The entries with at most 20
-/// losses are so rare that their figures are guesses.
+/// The rates that were measured over three thousand seeds, over 1,200 for SYN cookies, or over 2,000 for lost shards. The
+/// entries with at most 20 losses are so rare that their figures are guesses.
 const BUDGETS: &[Budget] = &[
     budget(Cause::Orphaned, Loss::TimedOut, 790, 12),
     budget(Cause::Orphaned, Loss::Reset, 160, 5),
@@ -32,6 +32,8 @@ const BUDGETS: &[Budget] = &[
     budget(Cause::Stranded, Loss::Reset, 40, 3),
     budget(Cause::Unserved, Loss::TimedOut, 40, 12),
     budget(Cause::Unarbitrated, Loss::Duplicated, 600, 5),
+    budget(Cause::ShardLost, Loss::TimedOut, 60, 6),
+    budget(Cause::ShardLost, Loss::Reset, 5, 2),
     budget(Cause::Forgotten, Loss::Duplicated, 40, 2),
     budget(Cause::Unregistered, Loss::TimedOut, 20, 3),
     budget(Cause::Unregistered, Loss::Reset, 20, 3),
@@ -136,7 +138,6 @@ mod tests {
 
     #[test]
     fn unlisted_loss_gets_the_minimal_budget() {
-        // A flood never permits a reset.
         let unlisted = (Cause::Flooded, Loss::Reset);
         assert!(
             report(10_000, 2, unlisted).is_within_budget()

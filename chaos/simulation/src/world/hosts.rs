@@ -164,6 +164,7 @@ impl World {
         if let Some(flow) = connected.map(|event| forwarding::encode_socket(event.local)) {
             self.note_handshake(flow, packet);
             self.note_served();
+            self.losses.connected_us.insert(flow, now_us);
         }
         self.handle_client_output(n, out, events);
     }
@@ -216,6 +217,7 @@ impl World {
         backend.host.packet(now_us, packet, &mut out);
         if backend.host.summary().connected > connected {
             self.check_backend_connection(n, packet);
+            self.losses.accepted.extend(self.flow_of(packet));
         }
         self.handle_backend_output(n, out);
     }

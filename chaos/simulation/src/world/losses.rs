@@ -132,6 +132,10 @@ pub(super) struct LossTracker {
     /// For each client, the last time at which a director dropped one of its segments during a SYN flood because the
     /// session was unknown. The time is in microseconds.
     unanswered: BTreeMap<FlowId, (u64, Cause)>,
+    /// For each client, the time at which its connection received its first reply, in microseconds.
+    pub(super) connected_us: BTreeMap<FlowId, u64>,
+    /// The clients whose handshake a backend has completed.
+    pub(super) accepted: BTreeSet<FlowId>,
     /// For each client, the last time at which a director that was cut off from the shard dropped one of the connection's
     /// packets, in microseconds.
     cut_off_us: BTreeMap<FlowId, u64>,
@@ -224,6 +228,8 @@ impl LossTracker {
         self.outages.begin(flow);
         self.unreachable.begin(flow);
         self.unanswered.remove(&flow);
+        self.connected_us.remove(&flow);
+        self.accepted.remove(&flow);
         self.lost.remove(&flow);
     }
 
@@ -267,7 +273,9 @@ impl LossTracker {
         // connection continues.
         let min_us = if loss == Loss::Reset { idle_us } else { 0 };
         let unserved = since_us.filter(|since| *since < min_us + 2 * RETRY_US);
-        let recent = |(at, _): &&(u64, Cause)| now_us - at < 2 * RETRY_US && loss != Loss::Reset;
+        // Once the witnesses have recovered, they rightly deny an evicted handshake.
+        let is_wrong_reset = loss == Loss::Reset && self.accepted.contains(&flow);
+        let recent = |(at, _): &&(u64, Cause)| now_us - at < 2 * RETRY_US && !is_wrong_reset;
         let unanswered = self.unanswered.get(&flow).filter(recent);
         let cause = self.causes.get(&flow).copied();
         let cause = cause.or(unserved.map(|_| Cause::Unserved));
@@ -511,7 +519,8 @@ mod tests {
         tracker.flooded(7, 13_000_000);
         assert!(!check_loss(&mut tracker, Loss::TimedOut, false), "the client had time to retry");
         tracker.flooded(7, 19_000_000);
-        assert!(!check_loss(&mut tracker, Loss::Reset, false), "a flood never permits a reset");
+        tracker.accepted.insert(7);
+        assert!(!check_loss(&mut tracker, Loss::Reset, false), "the backend has the connection");
         assert!(check_loss(&mut tracker, Loss::TimedOut, false));
         assert_eq!(tracker.counts.total(Cause::Flooded), 1);
     }

@@ -100,7 +100,12 @@ impl World {
                             && replicas().filter(|(_, p)| has(p)).count()
                                 >= replicas().count().clamp(1, 2)
                 };
+                // A flooded director does not flush half-open sessions.
+                let connected_late = |at_us: &u64| now_us - at_us < older_ms * 1_000;
+                let was_exempt = process.table.is_flooded()
+                    && self.losses.connected_us.get(&flow).is_some_and(connected_late);
                 if open
+                    && !was_exempt
                     && is_fresh
                     && u64::from(record.created_age_ms) > older_ms
                     && record.owner.0 == other.id

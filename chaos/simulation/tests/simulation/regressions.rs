@@ -460,3 +460,10 @@ fn witness_may_hold_the_orphan_that_it_proposed() {
 fn replica_may_evict_a_half_open_session() {
     replay(Plan::from_seed, &[1434]).reach(&[CoveragePoint::HalfOpenEvicted]);
 }
+
+/// A flood evicted a handshake whose ACK was lost, and its client was reset half a minute later. A flow was half-open during
+/// a flooded director's flush, and established just afterwards. The simulation wrongly reported both.
+#[test]
+fn half_open_session_is_not_protected_during_a_flood() {
+    replay(Plan::from_seed, &[671, 838]).permit_loss(Cause::Flooded);
+}
