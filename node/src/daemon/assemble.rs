@@ -23,7 +23,7 @@ use crate::routing::announce::state::Announcer;
 use crate::routing::outages::watch::Outages;
 use crate::routing::readiness::Readiness;
 use crate::routing::summary::SummaryBuilder;
-use crate::traffic::forward::{ForwarderCell, use_driver_priority, use_worker_priority};
+use crate::traffic::forward::{ForwarderCell, use_control_priority, use_worker_priority};
 use crate::traffic::inspect::Inspector;
 use crate::traffic::lan::Lan;
 use crate::traffic::load::Load;
@@ -93,7 +93,7 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
     config.unwritable = unwritable.map(str::to_owned);
     config.failure_marker = Some(spec.admin_socket.with_extension("disk-failed"));
     config.on_peer_thread = use_worker_priority;
-    config.on_driver_thread = use_driver_priority;
+    config.on_driver_thread = use_control_priority;
     config.limits.young_sessions = spec.max_young_sessions as usize;
     let store = Store::open(config)
         .await

@@ -21,16 +21,17 @@ use tokio::sync::watch;
 /// The nice value of the workers, which lets them run before ordinary processes.
 const WORKER_NICE: i32 = -10;
 
-/// Gives the calling thread the workers' priority. The threads that register and query sessions need this priority.
-/// Without it, a busy machine would lose its newest sessions in a crash, and its queries would time out.
+/// Gives the calling thread the workers' priority. The threads that register sessions with their witnesses need this
+/// priority. Without it, a busy machine would register sessions long after the workers opened them, and those sessions
+/// would be lost if the director died in the meantime.
 pub fn use_worker_priority() {
     // Ignore a failure: without `CAP_SYS_NICE`, the workers do not get the higher priority either.
     let _ = crate::os::sys::nice_thread(WORKER_NICE);
 }
 
 /// Gives the calling thread a priority between the workers' and the normal one, which the threads that it starts do not
-/// inherit. Busy workers would otherwise delay a Raft driver until its groups lose their leaders.
-pub fn use_driver_priority() {
+/// inherit. Busy workers would otherwise make queries time out, and Raft groups lose their leaders.
+pub fn use_control_priority() {
     use crate::os::sys;
     let _ = sys::reset_priority_on_fork().and_then(|()| sys::nice_thread(WORKER_NICE / 2));
 }

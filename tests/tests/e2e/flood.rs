@@ -52,7 +52,12 @@ fn clients_connect_and_director_drains_during_syn_flood() -> Result<()> {
         ensure!(status.to_string().contains("a SYN flood"), "{}", status["warnings"]);
         Ok(())
     })?;
-    for thread in ["hf-young", "hf-queries", "hf-peers", "hf-messages"] {
+    for thread in ["hf-queries", "hf-sessions"] {
+        let niceness = |thread| nice(director.daemon, thread);
+        let order = [niceness("hf-worker-0")?, niceness(thread)?, niceness("hf-runtime")?];
+        ensure!(order[0] == order[2] || order.is_sorted_by(|a, b| a < b), "{thread}: {order:?}");
+    }
+    for thread in ["hf-young", "hf-peers", "hf-messages"] {
         let (thread_nice, worker_nice) =
             (nice(director.daemon, thread)?, nice(director.daemon, "hf-worker-0")?);
         ensure!(

@@ -17,7 +17,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::Sessions;
-use crate::traffic::forward::use_worker_priority;
+use crate::traffic::forward::use_control_priority;
 use crate::traffic::persistence::service::Persistence;
 use crate::traffic::syn_cookies::SynCookies;
 
@@ -53,8 +53,8 @@ pub struct MissHandler {
 }
 
 impl MissHandler {
-    /// Creates a handler, and starts the thread that runs its queries. Packets wait for that thread, so it has the
-    /// workers' priority.
+    /// Creates a handler, and starts the thread that runs its queries. Packets wait for that thread, so it has a raised
+    /// priority. The workers' is higher still, so that a flood's queries do not make their rings overflow.
     pub fn new(
         sessions: Arc<Sessions>,
         persistence: Arc<Persistence>,
@@ -63,7 +63,7 @@ impl MissHandler {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (handle, (_stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
         std::thread::Builder::new().name("hf-queries".to_owned()).spawn(move || {
-            use_worker_priority();
+            use_control_priority();
             let _ = runtime.block_on(stopped);
         })?;
         Ok(MissHandler {
