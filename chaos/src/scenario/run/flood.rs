@@ -46,7 +46,29 @@ pub async fn send(run: &str, step: StepName) -> Result<()> {
     Ok(())
 }
 
+/// Gives this process and its helpers the CPU share of a daemon, until it is dropped.
+pub(super) struct CpuShare {
+    previous_nice: String,
+}
+
+const AUTOGROUP: &str = "/proc/self/autogroup";
+
+impl Drop for CpuShare {
+    fn drop(&mut self) {
+        let _ = std::fs::write(AUTOGROUP, &self.previous_nice);
+    }
+}
+
 impl Run {
+    /// Raises this process's CPU share in a lab of more than three directors, where the system permits it. Their flooded
+    /// daemons would otherwise starve it, and delay the fault until the burst has ended.
+    pub(super) fn raise_cpu_share(&self) -> Option<CpuShare> {
+        let group =
+            std::fs::read_to_string(AUTOGROUP).ok().filter(|_| self.serving().count() > 3)?;
+        let previous_nice = group.split_whitespace().last()?.to_owned();
+        std::fs::write(AUTOGROUP, "-10").ok().map(|()| CpuShare { previous_nice })
+    }
+
     /// Starts the step's floods, if it has any. The sender is a process with the same CPU share as a daemon, so that
     /// busy daemons do not slow it down.
     pub(super) fn start_flood(&self, step: StepName) -> Result<Option<Child>> {

@@ -285,6 +285,7 @@ impl Run {
         // A flood can leave this process too little CPU time for thousands of path queries, so they come first.
         let burst = self.prepare_burst(size, &targets).await?;
         let flood = self.start_flood(step)?;
+        let cpu_share = flood.as_ref().and_then(|_| self.raise_cpu_share());
         if flood.is_some() {
             self.watch_for(flood::LEAD_MS).await?;
         }
@@ -357,6 +358,7 @@ impl Run {
         if let Some(flood) = flood {
             flood::stop(flood, &mut effect).await?;
         }
+        drop(cpu_share);
         self.trace_new_flows(&mut trace).await?;
         inject::end_ongoing_fault(self).await?;
         self.trace_new_flows(&mut trace).await?;
