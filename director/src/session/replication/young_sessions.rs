@@ -8,7 +8,7 @@ use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord};
 use crate::session::Slot;
 use crate::session::lifecycle::tentative::is_udp;
 use crate::session::storage::changed_slots::CHUNK_SLOTS;
-use crate::session::storage::record::{TIME_BASE_MS, state, word};
+use crate::session::storage::record::{TIME_BASE_MS, half, state, word};
 use crate::session::table::SessionTable;
 use crate::session::transition::is_past_registration;
 
@@ -19,8 +19,9 @@ impl SessionTable {
     /// Returns the record to register with the witnesses for the session in `slot`, or `None` if the session needs no
     /// registration. A session needs it if this director owns the session and the store lacks the session or its
     /// handshake state. If the backend has rejected the connection with a reset, any director registers the session,
-    /// because the owner may be gone or may never see the reset. If the slot has been reused for another session, the
-    /// result describes that session.
+    /// because the owner may be gone or may never see the reset. With full NAT, so does a director that has received
+    /// the SYN-ACK in the owner's place. If the slot has been reused for another session, the result describes that
+    /// session.
     ///
     /// A session that has closed without being replicated is registered too, so that its witnesses learn of the close.
     pub fn young_record(&self, slot: Slot, now_ms: u64) -> Option<SessionRecord> {
@@ -51,7 +52,12 @@ impl SessionTable {
             && bits & exempt == 0
             && !flags.closing()
             && (!is_udp(record) || record.mode() == ForwardingMode::Dnat);
-        if !(is_owned && (unstored || is_needed) || connects || record.denial_unstored(bits)) {
+        let has_syn_ack = record.mode() == ForwardingMode::FullNat
+            && flags.has(SessionFlags::BACKEND_ANSWERED)
+            && !flags.is_verified()
+            && record.get(word::BACKEND + half::LOCAL) != 0;
+        let reports = connects || has_syn_ack && unstored || record.denial_unstored(bits);
+        if !(is_owned && (unstored || is_needed) || reports) {
             return None;
         }
         self.collect_activity(record);

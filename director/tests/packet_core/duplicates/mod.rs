@@ -530,6 +530,41 @@ fn third_director_queries_again_with_the_ack_number() {
 
 /// Three directors each opened a session. This director knows of one duplicate, whose backend has sent no SYN-ACK. The
 /// client chose the third session, which only a query can find.
+/// The client's ACK may reach a third director, which needs the backend's number from the witnesses.
+#[test]
+fn director_that_receives_the_syn_ack_for_a_dead_owner_registers_it() {
+    let (mut first, mut lab) = (half_open(40_000), Lab::new());
+    (first.record.incarnation.creator, first.record.owner) = (OTHER, OTHER);
+    let now_ms = lab.now_ns / MS;
+    let slot = lab.table.install(&first.record, now_ms).unwrap();
+    assert_eq!(lab.table.young_record(slot, now_ms), None);
+    lab.sent(&Packet::tcp(first.backend, first.local, SYN | ACK, FIRST_ISN, 101).bytes());
+    let mut registered = Vec::new();
+    lab.core.take_young(|slot| {
+        registered.extend(lab.table.young_record(slot, now_ms));
+        true
+    });
+    let [record] = &registered[..] else { panic!("{registered:?}") };
+    assert_eq!((record.owner, record.backend_seen.seq), (OTHER, FIRST_ISN + 1));
+}
+
+/// The store can merge one director's flag with the placeholder of a director that has not seen the SYN-ACK.
+#[test]
+fn placeholder_from_the_store_does_not_hide_the_backend_isn() {
+    let (first, mut lab) = (half_open(40_000), Lab::new());
+    let mut stored = first.record.clone();
+    (stored.incarnation.creator, stored.owner) = (OTHER, OTHER);
+    stored.flags = stored.flags.with(SessionFlags::BACKEND_ANSWERED);
+    lab.advance_ms(1_000);
+    lab.table.created(&stored);
+    let ack = Packet::tcp(first.client, first.vip, ACK, 101, FIRST_ISN + 1);
+    assert_eq!(lab.process_one(&ack.bytes()).0, Verdict::Parked);
+    let backend_seen = DirectionState { age_ms: 20, seq: FIRST_ISN + 1, ack: 101 };
+    let (id, record) = (lab.take_queries()[0].id, SessionRecord { backend_seen, ..stored });
+    let forwarded = ack.forwarded(first.local, first.backend).bytes();
+    assert_eq!(lab.answer(MissAnswer::Found { id, record }), [(Verdict::Transmit, forwarded)]);
+}
+
 #[test]
 fn unanswered_duplicate_is_not_selected_during_query() {
     let mut second = SecondDirector::answered(46_031);
