@@ -115,7 +115,7 @@ pub struct Core {
     next_check_ns: u64,
     /// No event brings the next check of the waiting flows forward beyond this time.
     earliest_check_ns: u64,
-    /// Until this time, the directors count as overloaded because a fetch was slow.
+    /// Until this time, the directors count as overloaded because a fetch has timed out.
     overloaded_until_ns: u64,
     young: Vec<Slot>,
     denials: DenialCache,

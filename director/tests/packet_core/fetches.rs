@@ -140,7 +140,7 @@ fn flow_keeps_its_session_during_a_flood_of_datagrams() {
 }
 
 #[test]
-fn slow_fetches_shed_a_flood_but_not_a_flow_that_sends_again() {
+fn timeouts_of_fetches_shed_a_flood_but_not_a_flow_that_sends_again() {
     let (mut lab, real) = (outsider(), replicated(true));
     lab.table.set_shards_with_quorum(ShardSet::ALL);
     let flood = |lab: &mut Lab, batches: std::ops::Range<u32>, answer_ms| {
@@ -154,12 +154,23 @@ fn slow_fetches_shed_a_flood_but_not_a_flow_that_sends_again() {
         lab.counters().count(Count::SessionsOpenedUdp)
     };
     assert_eq!(flood(&mut lab, 0..60, 25), 6_000);
-    let before = flood(&mut lab, 60..130, 100);
-    assert!(flood(&mut lab, 130..140, 100) - before <= 11, "only samples open sessions");
+    assert_eq!(flood(&mut lab, 60..70, 100), 7_000, "slow fetches shed nothing");
+    lab.process_one(&request(forged(30_000), true));
+    lab.advance_ms(250);
+    lab.poll();
+    let before = flood(&mut lab, 70..130, 10);
+    assert!(flood(&mut lab, 130..140, 10) - before <= 2, "only samples open sessions");
     flood(&mut lab, 140..141, 0);
     let datagram = request(real.client, true);
     assert_eq!(lab.process_one(&datagram).0, Verdict::Drop(DropReason::AskBudget));
     lab.advance_ms(200);
+    // Fetches that time out do not use up the flow's retransmissions.
+    for n in 0..3 {
+        lab.batch(&[request(forged(21_000 + n), true)]);
+        assert_eq!(lab.process_one(&datagram).0, Verdict::Parked);
+        lab.advance_ms(250);
+        lab.poll();
+    }
     lab.batch(&[request(forged(20_000), true), datagram]);
     lab.advance_ms(25);
     let query = lab.take_queries().pop().unwrap();

@@ -30,10 +30,6 @@ use crate::witness::{AckTag, Answer, Query, Recipients, bucket_of, local_answer}
 /// For this long after a membership change, a "no such session" answer is not authoritative.
 const SETTLING_TIME: Duration = Duration::from_secs(10);
 
-/// While many queries are in progress, a batched query is not repeated within this time. QUIC detects a lost packet by
-/// the batches that follow it, so an earlier repetition would only add to the load.
-const BUSY_REPEAT_US: u64 = 50_000;
-
 /// The reason for a query.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
@@ -153,7 +149,8 @@ impl Store {
         let recipients = recipients.with_voters(cluster, || {
             member.shard_state(shard).map(|s| s.replica_config()).unwrap_or_default()
         });
-        let stale = known.and_then(|_| self.lookup_table(&key).session());
+        let has_record = known.is_some() || ack.is_some();
+        let stale = has_record.then(|| self.lookup_table(&key).session()).flatten();
         let recipients = Recipients {
             silent: known.map_or_else(Vec::new, |_| member.transport.silent()),
             ..recipients.with_forwarders(cluster, stale.as_ref())
@@ -164,8 +161,11 @@ impl Store {
         let started = Instant::now();
         let delay = if is_fetch { batches.fetch_delay(started) } else { Duration::ZERO };
         let now_us = || started.elapsed().as_micros() as u64;
+        let opens_session =
+            matches!(purpose, Purpose::Opening | Purpose::Fetch { opens_session: true });
         let mut query = Query::start(0, (deadline + delay).as_micros() as u64, recipients)
             .revalidating(member.me, known)
+            .before_opening(opens_session)
             .with_ack(ack);
         let shard = ack.map_or(shard, |ack| AckTag::of(ack).to_wire());
         let mut answers: FuturesUnordered<BoxFuture<'_, (DirectorId, Answer)>> =
@@ -173,20 +173,25 @@ impl Store {
         // A placement implies format 9. Without a placement, queries are rare and each has its own stream.
         let mut ticket = cluster.is_placed().then(|| batches.begin());
         let id = ticket.as_ref().map_or(0, |ticket| ticket.id);
-        let confirm = !matches!(purpose, Purpose::Opening | Purpose::Fetch { opens_session: true });
-        let lookup = Lookup { id, key, shard, confirm };
-        let (mut is_repeat, is_busy) = (false, || !delay.is_zero() || batches.is_busy());
+        let lookup = Lookup { id, key, shard, confirm: !opens_session };
+        let mut is_repeat = false;
         loop {
+            // While many queries are in progress, QUIC detects a lost packet by the batches that follow it. Repetitions
+            // would only multiply the load of directors that are slow to reply.
+            let is_busy = ticket.is_some() && (!delay.is_zero() || batches.is_busy());
             for to in query.poll_recipients(now_us()) {
                 if ticket.is_none() || to == member.me {
                     answers.push(self.query_director(&member, to, lookup, deadline).boxed());
-                } else if !(is_repeat && now_us() < BUSY_REPEAT_US && is_busy()) {
+                } else if !(is_repeat && is_busy) {
                     let member = member.clone();
                     let send = move |to, batch| send_batch(&member, to, &batch);
                     batches.submit(to, lookup, delay, send);
                 }
             }
             is_repeat = true;
+            if is_busy {
+                query.cancel_repeats();
+            }
             if let Some(verdict) = query.verdict(now_us()) {
                 return verdict;
             }

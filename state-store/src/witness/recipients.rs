@@ -123,7 +123,7 @@ impl Recipients {
         self
     }
 
-    /// Adds the directors that forward a possibly stale session, because they may have a more recent record of it.
+    /// Adds the directors that forward a possibly stale or half-open session, because they may have a more recent record of it.
     #[must_use]
     pub fn with_forwarders(
         mut self,

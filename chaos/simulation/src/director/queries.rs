@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_director::core::MissQuery;
+use holdfast_node::traffic::sessions::misses::opens_session;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_state_store::MissVerdict;
 use holdfast_state_store::witness::{Answer, Query, Recipients};
@@ -41,6 +42,7 @@ impl PendingQueries {
         self.next += 1;
         let state = Query::start(now_us, DEADLINE_US, recipients)
             .revalidating(me, query.known)
+            .before_opening(query.known.is_none() && opens_session(query.kind))
             .with_ack(query.ack);
         self.pending.insert(self.next, Pending { worker, query, state });
     }

@@ -25,8 +25,7 @@ pub const FETCH_WAIT_NS: u64 = 250_000_000;
 /// because a message costs much more CPU time than a fetch in it.
 const BULK_INTERVAL_NS: u64 = 25_000_000;
 
-/// A fetch that takes this long shows that the directors are overloaded. They count as overloaded for `OVERLOAD_NS`.
-const SLOW_FETCH_NS: u64 = 100_000_000;
+/// The time for which the directors count as overloaded after a datagram's fetch has timed out.
 const OVERLOAD_NS: u64 = 1_000_000_000;
 
 /// The first time for bulk fetches after `after_ns`.
@@ -138,11 +137,9 @@ impl Core {
         self.open_udp(ctx, frame, key, meta, listener)
     }
 
-    /// Records the duration of a waiting datagram's query, if that is a fetch.
-    pub(super) fn note_fetch_ended(&mut self, key: &FlowKey, since_ns: u64, now_ns: u64) {
-        if now_ns >= since_ns + SLOW_FETCH_NS && self.room.is_fetch(key) {
-            self.overloaded_until_ns = now_ns + OVERLOAD_NS;
-        }
+    /// Records that a datagram's fetch has timed out.
+    pub(super) fn note_fetch_timeout(&mut self, now_ns: u64) {
+        self.overloaded_until_ns = now_ns + OVERLOAD_NS;
     }
 
     /// Returns the token of a waiting flow whose session was found, if its query is a fetch.

@@ -175,8 +175,13 @@ impl Core {
         Ok(())
     }
 
-    /// Slows down the queries without a hint after a timeout, which may show that they overload the directors.
+    /// Slows down the queries without a hint after a timeout, which may show that they overload the directors. A timeout is
+    /// no denial, so the key's next retransmission justifies another query.
     pub(super) fn debit_timeout(&mut self, ctx: &BatchContext<'_>, key: &FlowKey) {
+        let ([first, second, _, queries], tag) = self.futile.sighting(&hint_key(key));
+        if [*first, *second] == tag {
+            *queries = queries.saturating_sub(1);
+        }
         let (kind, hint) = (traffic_kind(ctx, key), Hint::None as usize);
         self.futile.allowances[kind][hint].overdraw(
             &self.futile.rates[hint],

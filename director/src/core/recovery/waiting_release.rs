@@ -232,7 +232,6 @@ impl Core {
     ) {
         let since_ns = self.room.since_ns(key).unwrap_or(0);
         let in_time = !self.is_late(ctx.now_ns, since_ns, self.room.is_fetch(key));
-        self.note_fetch_ended(key, since_ns, ctx.now_ns);
         match answer {
             MissAnswer::Found { record, .. } => {
                 self.counters.add(Count::AnswersFound, 1);
@@ -339,8 +338,8 @@ impl Core {
                 {
                     if self.room.contains(&flow.key) {
                         self.udp_budget.record(listener, false, now_ns);
-                        self.note_fetch_ended(&flow.key, flow.since_ns, now_ns);
                         if flow.is_fetch && self.reaches_replicas(&ctx, &flow.key) {
+                            self.note_fetch_timeout(now_ns);
                             self.abandon_query(&ctx, &flow.key, DropReason::MissTimeout, release);
                             continue;
                         }

@@ -174,7 +174,7 @@ fn may_be_fetch(query: &MissQuery) -> bool {
 }
 
 /// Whether the packet opens a session if its query finds none.
-fn opens_session(kind: MissKind) -> bool {
+pub fn opens_session(kind: MissKind) -> bool {
     kind == MissKind::Udp || kind.is_placement()
 }
 

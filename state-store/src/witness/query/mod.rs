@@ -31,6 +31,9 @@ pub const REVALIDATION_WAIT_US: u64 = 8_000;
 /// A query for an unknown session waits this long for the shard's replicas, if only some directors have the shard.
 pub const FETCH_TIMEOUT_US: u64 = 500_000;
 
+/// A slow denial extends a query up to this duration, at which the packet still waits for the verdict.
+const MAX_EXTENDED_US: u64 = 200_000;
+
 /// The interval at which a query is repeated during that wait.
 const FETCH_REPEAT_US: u64 = 50_000;
 
@@ -138,10 +141,14 @@ pub struct Query {
     /// The end of the timeout, or of a shorter wait after an answer.
     deadline_us: u64,
     sent: bool,
-    /// The querying director and the possibly stale incarnation that it has. `None` unless this is a revalidation.
-    stale: Option<(DirectorId, Incarnation)>,
+    /// The querying director, which can also be a recipient.
+    requester: Option<DirectorId>,
+    /// The possibly stale incarnation that the requester has. `None` unless this is a revalidation.
+    stale: Option<Incarnation>,
     /// The client's acknowledgement number, if the query looks for the duplicate session that expects this number.
     ack: Option<u32>,
+    /// Whether the packet opens a session unless one is found in time, which makes a late answer useless.
+    opens_session: bool,
 }
 
 impl Query {
@@ -162,17 +169,19 @@ impl Query {
             timeout_us,
             deadline_us: now_us + timeout_us,
             sent: false,
+            requester: None,
             stale: None,
             ack: None,
+            opens_session: false,
         }
     }
 
-    /// Makes this query a revalidation: `requester` has the incarnation `known` and looks for a later one. Answers with
-    /// the same incarnation do not decide the query until all directors have answered, and the requester's own copy
-    /// never counts.
+    /// Names the requester. With `known`, the query is a revalidation: the requester has that incarnation and looks for a
+    /// later one. Answers with the same incarnation do not decide the query until all directors have answered, and the
+    /// requester's own copy never counts.
     #[must_use]
     pub fn revalidating(self, requester: DirectorId, known: Option<Incarnation>) -> Query {
-        Query { stale: known.map(|known| (requester, known)), ..self }
+        Query { requester: Some(requester), stale: known, ..self }
     }
 
     /// Makes this a query for the duplicate session that expects the acknowledgement number `ack`. The requester's own
@@ -183,6 +192,12 @@ impl Query {
         Query { ack, ..self }
     }
 
+    /// States whether the packet opens a session if none is found.
+    #[must_use]
+    pub fn before_opening(self, opens_session: bool) -> Query {
+        Query { opens_session, ..self }
+    }
+
     /// Whether a record describes a half-open session other than the one that the client's ACK belongs to.
     fn is_unacknowledged(&self, record: &SessionRecord) -> bool {
         self.ack.is_some() && !record.flags.established() && awaited_ack(record) != self.ack
@@ -190,13 +205,13 @@ impl Query {
 
     /// Whether an incarnation is later than the one that the requester has, if it has one.
     fn is_later(&self, incarnation: &Incarnation) -> bool {
-        self.stale.as_ref().is_none_or(|(_, known)| incarnation > known)
+        self.stale.as_ref().is_none_or(|known| incarnation > known)
     }
 
     /// Whether an answer is the requester's own copy of the record that it is revalidating.
     fn is_own_stale_copy(&self, from: DirectorId, answer: &Answer) -> bool {
         let Answer::Found(record) = answer else { return false };
-        self.stale == Some((from, record.incarnation))
+        self.requester == Some(from) && self.stale == Some(record.incarnation)
     }
 
     /// Returns the directors to send the query to now. The first call returns all recipients. When the repeat is due,
@@ -212,6 +227,12 @@ impl Query {
         }
         let silent = |a: &&Recipient| matches!(a.state, AnswerState::Pending | AnswerState::Failed);
         self.queried.iter().filter(silent).map(|a| a.id).collect()
+    }
+
+    /// Ends the repetitions of a query for an unknown session. A revalidation keeps its one repetition, which also limits
+    /// its wait for silent directors.
+    pub fn cancel_repeats(&mut self) {
+        self.repeat_us = self.repeat_us.filter(|_| self.stale.is_some());
     }
 
     /// Records a director's answer.
@@ -230,6 +251,7 @@ impl Query {
         };
         let unacknowledged =
             matches!(&answer, Answer::Found(record) if self.is_unacknowledged(record));
+        let awaited_replicas = self.awaits_replicas();
         let Some(queried) = self.queried.iter_mut().find(|a| a.id == from) else { return };
         queried.state = match answer {
             // A director may be queried twice. A failed attempt must not overwrite the result of the other attempt.
@@ -245,7 +267,7 @@ impl Query {
                     self.deadline_us = self.deadline_us.min(now_us + REVALIDATION_WAIT_US);
                 } else if first || self.ack.is_some() {
                     self.deadline_us = self.deadline_us.min(now_us + GRACE_US);
-                } else if self.stale.is_some_and(|(_, known)| known == incarnation) {
+                } else if self.stale == Some(incarnation) {
                     self.deadline_us = self.deadline_us.min(now_us + REVALIDATION_WAIT_US);
                 }
                 // Arrival order does not matter: the newest incarnation wins. Among duplicates, the session whose
@@ -259,19 +281,28 @@ impl Query {
                 AnswerState::Found(incarnation)
             }
         };
+        // The first replica to answer may not be a witness of a young session. If it was slow, the others probably are too.
+        if awaited_replicas && self.best.is_none() && !self.awaits_replicas() {
+            let extended_us = (2 * (now_us - self.started_us)).min(MAX_EXTENDED_US);
+            self.deadline_us = self.deadline_us.max(self.started_us + extended_us);
+        }
     }
 
-    /// Whether the session may be replicated, and the replicas have yet to answer. One inconclusive answer does not
-    /// suffice, because that replica may still be receiving the shard.
+    /// Whether the replicas have yet to answer a query for an unknown session. One inconclusive answer does not suffice,
+    /// because that replica may still be receiving the shard. Nor does the requester's own denial, if a late answer can
+    /// still serve the packet's retransmission.
     fn awaits_replicas(&self) -> bool {
-        let replicas = self.queried.iter().filter(|a| self.recipients.replicas.contains(&a.id));
-        let count =
-            |is: fn(&AnswerState) -> bool| replicas.clone().filter(|a| is(&a.state)).count();
-        self.stale.is_none()
-            && self.ack.is_none()
-            && count(|s| matches!(s, AnswerState::Pending | AnswerState::Failed)) > 0
-            && count(|s| matches!(s, AnswerState::Found(_) | AnswerState::NotFound { .. })) == 0
-            && count(|s| *s == AnswerState::Unknown) < 2
+        let (mut pending, mut inconclusive) = (0, 0);
+        for replica in self.queried.iter().filter(|a| self.recipients.replicas.contains(&a.id)) {
+            match replica.state {
+                AnswerState::Pending | AnswerState::Failed => pending += 1,
+                AnswerState::Unknown => inconclusive += 1,
+                AnswerState::NotFound { .. }
+                    if self.requester == Some(replica.id) && !self.opens_session => {}
+                AnswerState::NotFound { .. } | AnswerState::Found(_) => return false,
+            }
+        }
+        self.stale.is_none() && self.ack.is_none() && pending > 0 && inconclusive < 2
     }
 
     /// The time at which the query ends without further answers.

@@ -406,6 +406,40 @@ fn unanswered_fetch_is_repeated() {
 }
 
 #[test]
+fn slow_denial_of_one_replica_extends_the_wait_for_the_others() {
+    let young = record(1, 5, 0);
+    for (requester, denier) in [(D, A), (A, B)] {
+        let mut query = Query::start(0, TIMEOUT_US, placed()).revalidating(requester, None);
+        query.on_answer(10, requester, not_found(false, true));
+        assert_eq!(query.verdict(39_999), None);
+        query.on_answer(40_000, denier, not_found(false, true));
+        assert_eq!(query.verdict(79_999), None);
+        assert_eq!(query.verdict(80_000), Some(MissVerdict::Unknown));
+        query.on_answer(70_000, C, found(&young));
+        let verdict = query.verdict(70_000 + GRACE_US);
+        assert_eq!(verdict, Some(MissVerdict::Found(Box::new(young.clone()))));
+    }
+}
+
+#[test]
+fn replica_does_not_wait_long_before_it_opens_a_session() {
+    let mut query =
+        Query::start(0, TIMEOUT_US, placed()).revalidating(A, None).before_opening(true);
+    query.on_answer(10, A, not_found(false, true));
+    assert_eq!(query.verdict(TIMEOUT_US), Some(MissVerdict::Unknown));
+}
+
+#[test]
+fn only_revalidation_is_repeated_after_cancellation() {
+    for (known, repeated) in [(None, 0), (Some(record(1, 5, 0).incarnation), 5)] {
+        let mut query = Query::start(0, TIMEOUT_US, placed()).revalidating(D, known);
+        query.poll_recipients(0);
+        query.cancel_repeats();
+        assert_eq!(query.poll_recipients(REPEAT_US).len(), repeated);
+    }
+}
+
+#[test]
 fn stale_copies_of_former_witnesses_wait_for_replica() {
     let (old, new) = (record(1, 5, 0), record(1, 9, 0));
     let answers = [(L, found(&old)), (D, found(&old)), (A, found(&new))];

@@ -34,7 +34,8 @@ impl Process {
         let leader = self.store.leader_of(shard);
         let state = self.store.shard_states().get(usize::from(shard.0));
         let unchanged = self.stable_for_ms(now_ms) >= NO_DENIAL_MS;
-        let stale_record = query.known.and_then(|_| self.table.find(key).session());
+        let has_record = query.known.is_some() || query.ack.is_some();
+        let stale_record = has_record.then(|| self.table.find(key).session()).flatten();
         let recipients = self.young.state().recipients(now_ms, cluster, key, leader, unchanged);
         let mut recipients = recipients
             .unwrap_or_default()
