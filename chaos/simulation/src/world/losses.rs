@@ -136,6 +136,8 @@ pub(super) struct LossTracker {
     pub(super) connected_us: BTreeMap<FlowId, u64>,
     /// The clients whose handshake a backend has completed.
     pub(super) accepted: BTreeSet<FlowId>,
+    /// The clients whose half-open session a flood has evicted.
+    pub(super) evicted: BTreeSet<FlowId>,
     /// For each client, the last time at which a director that was cut off from the shard dropped one of the connection's
     /// packets, in microseconds.
     cut_off_us: BTreeMap<FlowId, u64>,
@@ -230,6 +232,7 @@ impl LossTracker {
         self.unanswered.remove(&flow);
         self.connected_us.remove(&flow);
         self.accepted.remove(&flow);
+        self.evicted.remove(&flow);
         self.lost.remove(&flow);
     }
 
@@ -284,7 +287,11 @@ impl LossTracker {
         // An unreachable session that expired stays lost. Its backend has been notified of the end, so a director that
         // learns the session again cannot revive the connection.
         let unreachable = self.unreachable.expired(flow).then_some(Cause::Unreachable);
-        let Some(cause) = cause.or(unreachable) else { return false };
+        // So does an evicted session whose backend was reset before it received the client's ACK.
+        let is_evicted = self.evicted.contains(&flow) && !self.accepted.contains(&flow);
+        let Some(cause) = cause.or(unreachable).or(is_evicted.then_some(Cause::Flooded)) else {
+            return false;
+        };
         self.counts.count(cause, loss);
         self.lost.insert(flow, cause);
         true
@@ -523,6 +530,18 @@ mod tests {
         assert!(!check_loss(&mut tracker, Loss::Reset, false), "the backend has the connection");
         assert!(check_loss(&mut tracker, Loss::TimedOut, false));
         assert_eq!(tracker.counts.total(Cause::Flooded), 1);
+    }
+
+    #[test]
+    fn evicted_session_may_be_lost_only_if_its_backend_never_accepted_it() {
+        let mut tracker = LossTracker::default();
+        tracker.evicted.insert(7);
+        tracker.accepted.insert(7);
+        assert!(!check_loss(&mut tracker, Loss::Reset, true));
+        tracker.accepted.clear();
+        assert!(check_loss(&mut tracker, Loss::Reset, true));
+        tracker.begin(7, None);
+        assert!(!check_loss(&mut tracker, Loss::Reset, true));
     }
 
     #[test]

@@ -27,6 +27,25 @@ pub(super) fn source(packet: &[u8]) -> Option<FlowId> {
 }
 
 impl World {
+    /// Records the losses that a drop by director `id` may permit.
+    fn note_dropped(&mut self, id: u32, flow: u64, reason: DropReason, packet: &[u8]) {
+        match reason {
+            DropReason::MissUnknown => {
+                self.note_unknown(flow, packet);
+                self.note_unreachable(id, flow, packet);
+            }
+            // A query outlasts its packet while no other replica answers.
+            DropReason::MissTimeout if self.plan.placement.is_some() => {
+                self.note_unreachable(id, flow, packet);
+            }
+            DropReason::ReplyDenied => self.note_rejected_reply(id, flow, packet),
+            _ => {}
+        }
+        if is_unknown_session(reason) {
+            self.note_failed_takeover(id, flow, packet);
+        }
+    }
+
     /// The client socket that a packet belongs to, as an integer. `None` for a forged packet.
     pub(super) fn flow_of(&self, packet: &[u8]) -> Option<u64> {
         self.flow_by_addresses(packet).filter(|_| !self.attackers.is_forged(packet))
@@ -198,16 +217,8 @@ impl World {
             let headers = before.and_then(PacketHeaders::parse);
             match (outcome.dropped, headers) {
                 (Some(reason), headers) => {
-                    if let (DropReason::MissUnknown, Some(flow), Some(before)) =
-                        (reason, flow, before)
-                    {
-                        self.note_unknown(flow, before);
-                        self.note_unreachable(id, flow, before);
-                    }
-                    if let (true, Some(flow), Some(before)) =
-                        (is_unknown_session(reason), flow, before)
-                    {
-                        self.note_failed_takeover(id, flow, before);
+                    if let (Some(flow), Some(before)) = (flow, before) {
+                        self.note_dropped(id, flow, reason, before);
                     }
                     self.record_event(flow, TraceEvent::Dropped(id, reason, headers));
                 }

@@ -1,21 +1,37 @@
 //! Records the segments that a director drops because a SYN flood has evicted their half-open session.
 
 use super::World;
+use super::oracle::{Fingerprint, fingerprint};
 use super::trace::FlowId;
 use crate::endpoint::packet::{Packet, TCP};
+use crate::endpoint::segment::Flags;
 
 impl World {
     /// Records that a director dropped a client's packet because the other directors could not say whether the packet's
     /// session exists. During a SYN flood, such a drop is permitted for TCP, because directors evict sessions whose
     /// handshake is not completed in time. A UDP flow or a client with a SYN cookie must always be served.
     pub(super) fn note_unknown(&mut self, flow: FlowId, packet: &[u8]) {
-        let has_cookie =
-            self.oracle.latest(flow).is_some_and(|isn| self.cookies.of(flow, isn).is_some());
-        if !has_cookie
-            && Packet::parse(packet).is_ok_and(|ip| ip.protocol == TCP)
-            && self.witnesses_are_flooded()
-        {
+        if self.may_be_evicted(flow, packet) && self.witnesses_are_flooded() {
             self.losses.flooded(flow, self.queue.now_us());
         }
+    }
+
+    /// Records that director `id` rejected a backend's packet. If a flooded director rejects a SYN-ACK, it has
+    /// evicted the session. The client may notice that much later.
+    pub(super) fn note_rejected_reply(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
+        let is_syn_ack = matches!(fingerprint(packet), Fingerprint::Segment(_, _, flags, _)
+            if Flags(flags).has(Flags::SYN));
+        if is_syn_ack
+            && self.may_be_evicted(flow, packet)
+            && self.process(id).is_some_and(|process| process.table.is_flooded())
+        {
+            self.losses.evicted.insert(flow);
+        }
+    }
+
+    fn may_be_evicted(&self, flow: FlowId, packet: &[u8]) -> bool {
+        let has_cookie =
+            self.oracle.latest(flow).is_some_and(|isn| self.cookies.of(flow, isn).is_some());
+        !has_cookie && Packet::parse(packet).is_ok_and(|ip| ip.protocol == TCP)
     }
 }

@@ -83,15 +83,13 @@ fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
 /// session. The cookie session was registered again in an endless loop.
 #[test]
 fn handshakes_survive_the_switch_to_cookies() {
-    // Known failure: seeds 3 and 4 reset a client. In seed 3, the flood evicts a session whose ACK passed through another
-    // director and was lost on its way to the backend.
-    schedule_seeds(2, |seed| {
+    schedule_seeds(8, |seed| {
         Plan::scheduled(seed, 3, 150, 13_000..17_000)
             .during(13_000..16_000, Fault::Flood(500))
             .during(13_000..17_000, Loss(50_000))
             .rehashing(13_000..17_000, 20)
     })
-    .reach(&[CoveragePoint::CookieInFlood]);
+    .reach(&[CoveragePoint::CookieInFlood, CoveragePoint::CookieRefused]);
 }
 
 /// Two restarted arbiters outvoted the third, so a replay opened a second backend connection.
