@@ -6,8 +6,9 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::rc::Rc;
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 
 use super::burst::YoungLoad;
 use super::environment;
@@ -19,212 +20,19 @@ use super::report::{
 };
 use super::reproduce::{ReproCommand, describe_checkout};
 use super::run::Settings;
-use super::steps::{self, StepName};
+use super::steps::StepName;
 use super::table::{AGE_HEAD, AGE_INTRO, age_rows, aligned, by_mode, unconnected, verdict_label};
+use super::testbeds::{Job, jobs};
 use super::{replicate_after_ms, run_scenario};
 use crate::args::{Chaos, LabOptions};
 use crate::clock::now_ms;
 use crate::interrupt::{Outcome, run_interruptible};
-use crate::lab::{LabSpec, Plan, down};
+use crate::lab::{LabSpec, Plan, cluster, down};
 use crate::{doctor, files, html};
 
-/// A lab, and the faults that are injected in it, one after another.
-struct Testbed {
-    name: &'static str,
-    directors: u8,
-    /// If set, the lab has adjustable clocks, and the director with this number has its own disk.
-    own_disk_director: Option<u8>,
-    /// Whether all machines share one bridge. Traffic between directors then bypasses the router, so network faults
-    /// cannot be injected into that traffic. `--lan` overrides this.
-    bridge: bool,
-    faults: &'static [StepName],
-}
-
-impl Testbed {
-    /// The number of directors at the start, if the labs are enlarged to `size`. A growing lab has that size halfway.
-    fn initial_directors(&self, size: Option<u8>) -> u8 {
-        let added: u8 = self.faults.iter().map(|fault| fault.added_directors() as u8).sum();
-        self.directors.max(size.unwrap_or(0).saturating_sub(added / 2))
-    }
-}
-
-/// The labs of the matrix. Small labs are cheap to run, so the faults that need more directors get separate labs.
-const TESTBEDS: [Testbed; 5] = [THREE, GROWING, MACHINES, FIVE, FLOODS];
-
-const THREE: Testbed = Testbed {
-    name: "three",
-    directors: 3,
-    own_disk_director: None,
-    bridge: false,
-    faults: &[
-        StepName::Reconfigure,
-        StepName::UpgradeProxies,
-        StepName::RestartProxy,
-        StepName::KillDaemon,
-        StepName::HangDaemon,
-        StepName::LoseMachine,
-        StepName::OneWay,
-        StepName::CutOff,
-        StepName::Reshuffle,
-        StepName::BadLinks,
-        StepName::BlockedLinks,
-        // This step comes after `blocked-links`, which causes elections that spread the Raft leaders over the
-        // directors. Before then, one director leads every Raft group, so freezing another would cause no election.
-        StepName::FreezeFollower,
-        StepName::DamageLog,
-        StepName::KillAll,
-    ],
-};
-
-const GROWING: Testbed = Testbed {
-    name: "growing",
-    directors: 2,
-    own_disk_director: None,
-    bridge: true,
-    faults: &[
-        StepName::AddNode,
-        StepName::DrainNode,
-        StepName::UndrainNode,
-        StepName::RollingRestart,
-        StepName::EndDaemon,
-        StepName::AddThree,
-        StepName::DrainTwo,
-    ],
-};
-
-const MACHINES: Testbed = Testbed {
-    name: "machines",
-    directors: 3,
-    own_disk_director: Some(2),
-    bridge: false,
-    faults: &[StepName::ClockJump, StepName::DiskStall, StepName::DiskFull],
-};
-
-const FIVE: Testbed = Testbed {
-    name: "five",
-    directors: 5,
-    own_disk_director: None,
-    bridge: true,
-    faults: &[StepName::KillWithLeader],
-};
-
-const FLOODS: Testbed = Testbed {
-    name: "floods",
-    faults: &[
-        StepName::KillInAckFlood,
-        StepName::KillInResetFlood,
-        StepName::KillInFragmentFlood,
-        StepName::DrainInFloods,
-        StepName::KillInUdpFlood,
-        StepName::KillInSynFlood,
-    ],
-    ..THREE
-};
-
-/// The lab for a fault of [`FLOODS`] that needs too many cores in an enlarged lab.
-const FLOODED_DRAIN: Testbed =
-    Testbed { name: "flooded-drain", faults: &[StepName::DrainInFloods], ..FLOODS };
-
-/// The labs of the matrix on a plain LAN. Two directors are the usual installation there, and only one of them votes.
-const LAN_TESTBEDS: [Testbed; 6] = [
-    Testbed {
-        name: "two",
-        directors: 2,
-        own_disk_director: None,
-        bridge: false,
-        faults: &[
-            StepName::KillDaemon,
-            StepName::HangDaemon,
-            StepName::LoseMachine,
-            StepName::Partition,
-            StepName::CutOffHolder,
-            StepName::EndDaemon,
-            StepName::KillAll,
-        ],
-    },
-    Testbed {
-        faults: &[
-            StepName::Reconfigure,
-            StepName::UpgradeProxies,
-            StepName::RestartProxy,
-            StepName::KillDaemon,
-            StepName::LoseMachine,
-            StepName::Partition,
-            StepName::OneWay,
-            StepName::CutOffHolder,
-            StepName::BadLinks,
-            StepName::BlockedLinks,
-            StepName::FreezeFollower,
-            StepName::DamageLog,
-        ],
-        ..THREE
-    },
-    GROWING,
-    MACHINES,
-    FIVE,
-    FLOODS,
-];
-
-/// A lab to create and the faults to inject in it.
-struct Job {
-    seed: u64,
-    testbed: &'static Testbed,
-    directors: u8,
-    faults: Vec<StepName>,
-}
-
-/// Returns the jobs that inject `faults` with each of the `seeds`. An empty `faults` selects all faults.
-fn jobs(
-    is_lan: bool,
-    size: Option<u8>,
-    faults: &[StepName],
-    seeds: impl Iterator<Item = u64> + Clone,
-) -> Result<Vec<Job>> {
-    let mut all = Vec::new();
-    faults.iter().try_for_each(|fault| fault.check_topology("--faults", is_lan))?;
-    let testbeds: &'static [Testbed] = if is_lan { &LAN_TESTBEDS } else { &TESTBEDS };
-    for testbed in testbeds {
-        let wanted = |f: &&StepName| faults.is_empty() || faults.contains(f);
-        let chosen: Vec<StepName> = testbed.faults.iter().filter(wanted).copied().collect();
-        let left_out = testbed.faults.iter().take_while(|f| !wanted(f));
-        // Directors that the skipped steps would have added are present from the start. A fault then chooses its
-        // targets among the same directors as in the full matrix, and so hits the same ones.
-        let directors = testbed.initial_directors(size)
-            + left_out.map(|f| f.added_directors() as u8).sum::<u8>();
-        if !chosen.is_empty() {
-            steps::check("--faults", &chosen, directors.into())?;
-            all.push((testbed, directors, chosen));
-        }
-    }
-    if let Some(fault) = faults.iter().find(|f| f.changes_release()) {
-        let name = fault.name();
-        bail!(
-            "--faults: {name} is a step of `holdfast-chaos demo --older-bin-dir DIR --steps {name}`"
-        );
-    }
-    let jobs = seeds.flat_map(|seed| {
-        all.iter().map(move |(testbed, directors, faults)| Job {
-            seed,
-            testbed,
-            directors: *directors,
-            faults: faults.clone(),
-        })
-    });
-    Ok(jobs.collect())
-}
-
-/// Moves `drain-in-floods` from an enlarged lab into one of the usual size, if there are fewer than two cores for every
-/// three directors. The directors would otherwise have no CPU time for their heartbeats, whatever `session-copies` is.
-fn fit_to_cores(jobs: Vec<Job>, cores: usize) -> Vec<Job> {
-    let split = |job: Job| {
-        let (testbed, directors) = (&FLOODED_DRAIN, FLOODED_DRAIN.directors);
-        let is_crowded = job.directors > directors && usize::from(job.directors) * 2 > cores * 3;
-        let (moved, kept) =
-            job.faults.iter().partition(|fault| is_crowded && testbed.faults.contains(fault));
-        [Job { faults: kept, ..job }, Job { faults: moved, testbed, directors, ..job }]
-    };
-    jobs.into_iter().flat_map(split).filter(|job| !job.faults.is_empty()).collect()
-}
+/// The number of lost connections that are explained in the logs of a lab, and the time limit for each.
+const EXPLAINED_LOSSES: usize = 5;
+const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the matrix, reports the results and cleans up.
 pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
@@ -234,8 +42,7 @@ pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
         Some(seed) => seed..=seed,
         None => 1..=chaos.seeds,
     };
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let jobs = fit_to_cores(jobs(chaos.lan, chaos.directors, &chaos.faults, seeds)?, cores);
+    let jobs = jobs(chaos.lan, chaos.directors, &chaos.faults, seeds)?;
     let repro = ReproCommand::from_args("chaos", std::env::args());
     let command = command(&chaos, &repro);
     for file in chaos.report.iter().chain(&page(&chaos)) {
@@ -327,6 +134,7 @@ async fn run_job(
     });
     report.lab = job.testbed.name.into();
     report.environment = Environment { load_after: environment::load(), ..environment };
+    explain_losses(&plan, &report).await;
     if report.verdict != Verdict::Pass || chaos.keep_logs.is_some() {
         let to = chaos
             .keep_logs
@@ -344,6 +152,20 @@ async fn run_job(
         report.reason
     );
     Ok(report)
+}
+
+/// Adds the output of `holdfast explain` for the last forbidden losses to the first director's logs.
+async fn explain_losses(plan: &Plan, report: &Report) {
+    let Some(director) = plan.directors().next() else { return };
+    let losses = report.steps.iter().rev().flat_map(|step| &step.lost);
+    let clients = losses.filter(|lost| !lost.permitted).filter_map(|l| Some((l.client?, l.vip)));
+    for (client, vip) in clients.take(EXPLAINED_LOSSES) {
+        let args = ["explain", &client.to_string(), &vip.to_string()];
+        let output = cluster::holdfast_within(plan, director, &args, EXPLAIN_TIMEOUT).await;
+        let file = plan.dir().join(director.name()).join(format!("lost-{}.json", client.port()));
+        // The report is complete without these files.
+        let _ = std::fs::write(file, output.unwrap_or_else(|error| format!("{error:#}\n")));
+    }
 }
 
 fn write(chaos: &Chaos, report: &MatrixReport) -> Result<()> {
@@ -477,7 +299,7 @@ fn render(report: &MatrixReport) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::{Parser, ValueEnum};
+    use clap::Parser;
 
     use super::*;
     use crate::args::{Action, Arguments};
@@ -492,48 +314,6 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_has_a_lab() {
-        for fault in StepName::value_variants() {
-            let found = TESTBEDS.iter().filter(|b| b.faults.contains(fault)).count();
-            let applies =
-                |is_lan| !fault.changes_release() && fault.check_topology("", is_lan).is_ok();
-            assert_eq!(found, usize::from(applies(false)), "{}", fault.name());
-            let on_lan =
-                jobs(true, None, &[], 1..=1).unwrap().iter().any(|job| job.faults.contains(fault));
-            assert_eq!(on_lan, applies(true), "{}", fault.name());
-        }
-        let all = jobs(false, None, &[], 1..=2).unwrap();
-        assert_eq!(all.len(), 2 * TESTBEDS.len());
-        let most = TESTBEDS.iter().map(|b| {
-            usize::from(b.directors) + b.faults.iter().map(|f| f.added_directors()).sum::<usize>()
-        });
-        assert_eq!(most.max(), Some(6));
-    }
-
-    #[test]
-    fn labs_are_enlarged_but_never_shrunk() {
-        let sizes = |size| {
-            Vec::from_iter(
-                jobs(false, Some(size), &[], 1..=1).unwrap().iter().map(|job| job.directors),
-            )
-        };
-        assert_eq!(sizes(6), [6, 4, 6, 6, 6]);
-        assert_eq!(sizes(3), [3, 2, 3, 5, 3]);
-    }
-
-    #[test]
-    fn drain_in_floods_is_enlarged_only_with_enough_cores() {
-        let faults = [StepName::KillInAckFlood, StepName::DrainInFloods];
-        let labs = |size, cores| {
-            let jobs = fit_to_cores(jobs(false, size, &faults, 1..=1).unwrap(), cores);
-            Vec::from_iter(jobs.into_iter().map(|job| (job.directors, job.faults)))
-        };
-        assert_eq!(labs(Some(6), 2), [(6, vec![faults[0]]), (3, vec![faults[1]])]);
-        assert_eq!(labs(Some(6), 4), [(6, faults.to_vec())]);
-        assert_eq!(labs(None, 1), [(3, faults.to_vec())]);
-    }
-
-    #[test]
     fn make_passes_directors_and_copies() {
         let line = make_arguments("make chaos DIRECTORS=6 COPIES=3");
         let chaos = arguments(&Vec::from_iter(line.iter().map(String::as_str)));
@@ -541,43 +321,6 @@ mod tests {
             (chaos.directors, chaos.lab_options().session_copies),
             (Some(6), Some("3".into()))
         );
-    }
-
-    #[test]
-    fn only_labs_for_requested_faults_are_created() {
-        let some = jobs(false, None, &[StepName::OneWay, StepName::KillDaemon], std::iter::once(7))
-            .unwrap();
-        assert_eq!(some.len(), 1);
-        assert_eq!(
-            some[0].faults,
-            [StepName::KillDaemon, StepName::OneWay],
-            "the faults run in the lab's order"
-        );
-        let two = jobs(false, None, &[StepName::DrainTwo], std::iter::once(7)).unwrap();
-        assert_eq!(
-            two[0].directors, 6,
-            "in the full matrix, four more directors have joined before this fault"
-        );
-        let error = jobs(false, None, &[StepName::UndrainNode], std::iter::once(7)).err().unwrap();
-        assert!(error.to_string().contains("--faults: at step 1"), "{error}");
-    }
-
-    /// A fault that runs alone needs the same number of directors as in the full matrix, so that it hits the same
-    /// director (see [`super::super::draws`]).
-    #[test]
-    fn single_fault_runs_with_as_many_directors_as_in_full_matrix() {
-        for testbed in &TESTBEDS {
-            let mut directors = testbed.directors;
-            for fault in testbed.faults {
-                // An undrain cannot run alone, because it needs the preceding drain step.
-                if *fault != StepName::UndrainNode {
-                    let alone = jobs(false, None, &[*fault], std::iter::once(7)).unwrap();
-                    assert_eq!(alone.len(), 1);
-                    assert_eq!(alone[0].directors, directors, "{}", fault.name());
-                }
-                directors += fault.added_directors() as u8;
-            }
-        }
     }
 
     /// The arguments that `make` would pass to the program, taken from a dry run.

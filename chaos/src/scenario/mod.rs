@@ -25,6 +25,7 @@ pub mod single_failures;
 pub mod steps;
 pub mod summary;
 pub mod table;
+mod testbeds;
 pub mod verdict;
 pub mod wait;
 pub mod web;

@@ -8,23 +8,38 @@ use tokio::process::Child;
 
 use super::Run;
 use crate::command::command;
-use crate::lab::Plan;
 use crate::lab::backends::{ECHO_PORT, UDP_PORT};
 use crate::lab::modes::MODE_VARIANTS;
 use crate::lab::plan::VIPS;
 use crate::lab::spawn::LAUNCH_PREFIX;
+use crate::lab::{Plan, cluster};
 use crate::scenario::inject::Effect;
 use crate::scenario::steps::StepName;
 use crate::workload::flood::{Flood, FloodKind, FloodTotals, MAX_SECONDS, Target};
 
-/// The packets per second of a step's floods together.
+/// The usual packets per second of a step's floods together.
 const RATE: u32 = 20_000;
 
 /// The time by which a flood precedes the burst of young connections, in milliseconds.
-pub(super) const LEAD_MS: u64 = 1_500;
+const LEAD_MS: u64 = 1_500;
 
 /// The flooded modes besides full NAT. With all modes, each listener's share would be too small to start its defence.
 const MODES: [&str; 3] = ["dnat", "dsr-l2", "dsr-ipip"];
+
+/// Whether the machine has fewer than two cores for every three directors.
+fn is_crowded(directors: usize, cores: usize) -> bool {
+    directors > 3 && directors * 2 > cores * 3
+}
+
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// The packets per second of a step's floods together. A crowded machine gets half of [`RATE`], except in a SYN flood, which
+/// would then be too weak to start each director's defence.
+fn rate(step: StepName, directors: usize, cores: usize) -> u32 {
+    if is_crowded(directors, cores) && step != StepName::KillInSynFlood { RATE / 2 } else { RATE }
+}
 
 /// The echo listeners for one kind of packet.
 fn targets(plan: &Plan, kind: FloodKind) -> Vec<Target> {
@@ -40,33 +55,61 @@ fn targets(plan: &Plan, kind: FloodKind) -> Vec<Target> {
 pub async fn send(run: &str, step: StepName) -> Result<()> {
     let plan = Plan::load(run)?;
     let targets = step.floods().iter().flat_map(|kind| targets(&plan, *kind)).collect();
-    let flood = Flood::start(&plan, targets, RATE, MAX_SECONDS).await?;
+    let rate = rate(step, plan.directors.len(), cores());
+    let flood = Flood::start(&plan, targets, rate, MAX_SECONDS).await?;
     std::io::copy(&mut std::io::stdin(), &mut std::io::sink())?;
     println!("{}", serde_json::to_string(&flood.stop()?)?);
     Ok(())
 }
 
-/// Gives this process and its helpers the CPU share of a daemon, until it is dropped.
-pub(super) struct CpuShare {
-    previous_nice: String,
+/// The nice values of scheduling groups during a flood on a crowded machine. This process gets the share of the other lab
+/// processes, so that the fault is on time. The daemons and the flood's sender get twice as much, because real ones do not
+/// wait for the CPUs of clients and backends.
+const HARNESS_NICE: &str = "-10";
+const DAEMON_NICE: &str = "-13";
+
+/// The files of the scheduling groups whose nice values were changed, and the previous values. Dropping restores them.
+#[derive(Default)]
+pub(super) struct CpuShares(Vec<(String, String)>);
+
+impl CpuShares {
+    /// Does nothing where the system does not permit the change.
+    fn set(&mut self, pid: u32, nice: &str) {
+        let file = format!("/proc/{pid}/autogroup");
+        let group = std::fs::read_to_string(&file).unwrap_or_default();
+        if let Some(previous) = group.split_whitespace().last()
+            && std::fs::write(&file, nice).is_ok()
+        {
+            self.0.push((file, previous.to_owned()));
+        }
+    }
 }
 
-const AUTOGROUP: &str = "/proc/self/autogroup";
-
-impl Drop for CpuShare {
+impl Drop for CpuShares {
     fn drop(&mut self) {
-        let _ = std::fs::write(AUTOGROUP, &self.previous_nice);
+        for (file, nice) in &self.0 {
+            let _ = std::fs::write(file, nice);
+        }
     }
 }
 
 impl Run {
-    /// Raises this process's CPU share in a lab of more than three directors, where the system permits it. Their flooded
-    /// daemons would otherwise starve it, and delay the fault until the burst has ended.
-    pub(super) fn raise_cpu_share(&self) -> Option<CpuShare> {
-        let group =
-            std::fs::read_to_string(AUTOGROUP).ok().filter(|_| self.serving().count() > 3)?;
-        let previous_nice = group.split_whitespace().last()?.to_owned();
-        std::fs::write(AUTOGROUP, "-10").ok().map(|()| CpuShare { previous_nice })
+    /// Lets a flood run until the burst is due. On a crowded machine, the CPU shares change until the result is dropped.
+    pub(super) async fn lead_with_flood(&mut self, sender: &Child) -> Result<CpuShares> {
+        let mut shares = CpuShares::default();
+        let is_crowded = is_crowded(self.plan.directors.len(), cores());
+        if is_crowded {
+            shares.set(std::process::id(), HARNESS_NICE);
+            for director in self.plan.directors() {
+                shares.set(cluster::daemon_pid(&self.plan, director).await?, DAEMON_NICE);
+            }
+        }
+        self.watch_for(LEAD_MS).await?;
+        // The sender has a scheduling group of its own by now.
+        if let Some(pid) = sender.id().filter(|_| is_crowded) {
+            shares.set(pid, DAEMON_NICE);
+        }
+        Ok(shares)
     }
 
     /// Starts the step's floods, if it has any. The sender is a process with the same CPU share as a daemon, so that
@@ -83,18 +126,37 @@ impl Run {
 }
 
 /// Ends a flood. A flood that was too weak or ended early makes the step inconclusive.
-pub(super) async fn stop(mut sender: Child, effect: &mut Effect) -> Result<()> {
+pub(super) async fn stop(
+    plan: &Plan,
+    step: StepName,
+    mut sender: Child,
+    effect: &mut Effect,
+) -> Result<()> {
     drop(sender.stdin.take());
     let output = sender.wait_with_output().await?.stdout;
     let totals: FloodTotals =
         serde_json::from_slice(&output).context("the flood's sender failed")?;
     let (packets, seconds) = (totals.packets, totals.took.as_secs_f64());
     effect.notes.push(format!("the flood had {packets} packets in {seconds:.1} s"));
-    if (packets as f64) < seconds * f64::from(RATE / 2) {
-        effect.problems.push(format!("the flood had less than half of {RATE} packets a second"));
+    let rate = rate(step, plan.directors.len(), cores());
+    if (packets as f64) < seconds * f64::from(rate / 2) {
+        effect.problems.push(format!("the flood had less than half of {rate} packets a second"));
     }
     if seconds >= MAX_SECONDS.into() {
         effect.problems.push("the flood ended before the connections had resumed".into());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_enlarged_labs_on_few_cores_get_weaker_floods() {
+        let rates = [(3, 1), (6, 2), (6, 4)]
+            .map(|(directors, cores)| rate(StepName::KillInUdpFlood, directors, cores));
+        assert_eq!(rates, [20_000, 10_000, 20_000]);
+        assert_eq!(rate(StepName::KillInSynFlood, 6, 2), 20_000);
+    }
 }

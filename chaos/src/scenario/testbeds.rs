@@ -1,0 +1,260 @@
+//! Assigns the faults of the matrix to labs.
+
+use anyhow::{Result, bail};
+
+use super::steps::{self, StepName};
+
+/// A lab, and the faults that are injected in it, one after another.
+pub(super) struct Testbed {
+    pub(super) name: &'static str,
+    directors: u8,
+    /// If set, the lab has adjustable clocks, and the director with this number has its own disk.
+    pub(super) own_disk_director: Option<u8>,
+    /// Whether all machines share one bridge. Traffic between directors then bypasses the router, so network faults
+    /// cannot be injected into that traffic. `--lan` overrides this.
+    pub(super) bridge: bool,
+    faults: &'static [StepName],
+}
+
+impl Testbed {
+    /// The number of directors at the start, if the labs are enlarged to `size`. A growing lab has that size halfway.
+    fn initial_directors(&self, size: Option<u8>) -> u8 {
+        let added: u8 = self.faults.iter().map(|fault| fault.added_directors() as u8).sum();
+        self.directors.max(size.unwrap_or(0).saturating_sub(added / 2))
+    }
+}
+
+/// The labs of the matrix. Small labs are cheap to run, so the faults that need more directors get separate labs.
+const TESTBEDS: [Testbed; 5] = [THREE, GROWING, MACHINES, FIVE, FLOODS];
+
+const THREE: Testbed = Testbed {
+    name: "three",
+    directors: 3,
+    own_disk_director: None,
+    bridge: false,
+    faults: &[
+        StepName::Reconfigure,
+        StepName::UpgradeProxies,
+        StepName::RestartProxy,
+        StepName::KillDaemon,
+        StepName::HangDaemon,
+        StepName::LoseMachine,
+        StepName::OneWay,
+        StepName::CutOff,
+        StepName::Reshuffle,
+        StepName::BadLinks,
+        StepName::BlockedLinks,
+        // This step comes after `blocked-links`, which causes elections that spread the Raft leaders over the
+        // directors. Before then, one director leads every Raft group, so freezing another would cause no election.
+        StepName::FreezeFollower,
+        StepName::DamageLog,
+        StepName::KillAll,
+    ],
+};
+
+const GROWING: Testbed = Testbed {
+    name: "growing",
+    directors: 2,
+    own_disk_director: None,
+    bridge: true,
+    faults: &[
+        StepName::AddNode,
+        StepName::DrainNode,
+        StepName::UndrainNode,
+        StepName::RollingRestart,
+        StepName::EndDaemon,
+        StepName::AddThree,
+        StepName::DrainTwo,
+    ],
+};
+
+const MACHINES: Testbed = Testbed {
+    name: "machines",
+    directors: 3,
+    own_disk_director: Some(2),
+    bridge: false,
+    faults: &[StepName::ClockJump, StepName::DiskStall, StepName::DiskFull],
+};
+
+const FIVE: Testbed = Testbed {
+    name: "five",
+    directors: 5,
+    own_disk_director: None,
+    bridge: true,
+    faults: &[StepName::KillWithLeader],
+};
+
+const FLOODS: Testbed = Testbed {
+    name: "floods",
+    faults: &[
+        StepName::KillInAckFlood,
+        StepName::KillInResetFlood,
+        StepName::KillInFragmentFlood,
+        StepName::DrainInFloods,
+        StepName::KillInUdpFlood,
+        StepName::KillInSynFlood,
+    ],
+    ..THREE
+};
+
+/// The labs of the matrix on a plain LAN. Two directors are the usual installation there, and only one of them votes.
+const LAN_TESTBEDS: [Testbed; 6] = [
+    Testbed {
+        name: "two",
+        directors: 2,
+        own_disk_director: None,
+        bridge: false,
+        faults: &[
+            StepName::KillDaemon,
+            StepName::HangDaemon,
+            StepName::LoseMachine,
+            StepName::Partition,
+            StepName::CutOffHolder,
+            StepName::EndDaemon,
+            StepName::KillAll,
+        ],
+    },
+    Testbed {
+        faults: &[
+            StepName::Reconfigure,
+            StepName::UpgradeProxies,
+            StepName::RestartProxy,
+            StepName::KillDaemon,
+            StepName::LoseMachine,
+            StepName::Partition,
+            StepName::OneWay,
+            StepName::CutOffHolder,
+            StepName::BadLinks,
+            StepName::BlockedLinks,
+            StepName::FreezeFollower,
+            StepName::DamageLog,
+        ],
+        ..THREE
+    },
+    GROWING,
+    MACHINES,
+    FIVE,
+    FLOODS,
+];
+
+/// A lab to create and the faults to inject in it.
+pub(super) struct Job {
+    pub(super) seed: u64,
+    pub(super) testbed: &'static Testbed,
+    pub(super) directors: u8,
+    pub(super) faults: Vec<StepName>,
+}
+
+/// Returns the jobs that inject `faults` with each of the `seeds`. An empty `faults` selects all faults.
+pub(super) fn jobs(
+    is_lan: bool,
+    size: Option<u8>,
+    faults: &[StepName],
+    seeds: impl Iterator<Item = u64> + Clone,
+) -> Result<Vec<Job>> {
+    let mut all = Vec::new();
+    faults.iter().try_for_each(|fault| fault.check_topology("--faults", is_lan))?;
+    let testbeds: &'static [Testbed] = if is_lan { &LAN_TESTBEDS } else { &TESTBEDS };
+    for testbed in testbeds {
+        let wanted = |f: &&StepName| faults.is_empty() || faults.contains(f);
+        let chosen: Vec<StepName> = testbed.faults.iter().filter(wanted).copied().collect();
+        let left_out = testbed.faults.iter().take_while(|f| !wanted(f));
+        // Directors that the skipped steps would have added are present from the start. A fault then chooses its
+        // targets among the same directors as in the full matrix, and so hits the same ones.
+        let directors = testbed.initial_directors(size)
+            + left_out.map(|f| f.added_directors() as u8).sum::<u8>();
+        if !chosen.is_empty() {
+            steps::check("--faults", &chosen, directors.into())?;
+            all.push((testbed, directors, chosen));
+        }
+    }
+    if let Some(fault) = faults.iter().find(|f| f.changes_release()) {
+        let name = fault.name();
+        bail!(
+            "--faults: {name} is a step of `holdfast-chaos demo --older-bin-dir DIR --steps {name}`"
+        );
+    }
+    let jobs = seeds.flat_map(|seed| {
+        all.iter().map(move |(testbed, directors, faults)| Job {
+            seed,
+            testbed,
+            directors: *directors,
+            faults: faults.clone(),
+        })
+    });
+    Ok(jobs.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::ValueEnum;
+
+    use super::*;
+
+    #[test]
+    fn every_fault_has_a_lab() {
+        for fault in StepName::value_variants() {
+            let found = TESTBEDS.iter().filter(|b| b.faults.contains(fault)).count();
+            let applies =
+                |is_lan| !fault.changes_release() && fault.check_topology("", is_lan).is_ok();
+            assert_eq!(found, usize::from(applies(false)), "{}", fault.name());
+            let on_lan =
+                jobs(true, None, &[], 1..=1).unwrap().iter().any(|job| job.faults.contains(fault));
+            assert_eq!(on_lan, applies(true), "{}", fault.name());
+        }
+        let all = jobs(false, None, &[], 1..=2).unwrap();
+        assert_eq!(all.len(), 2 * TESTBEDS.len());
+        let most = TESTBEDS.iter().map(|b| {
+            usize::from(b.directors) + b.faults.iter().map(|f| f.added_directors()).sum::<usize>()
+        });
+        assert_eq!(most.max(), Some(6));
+    }
+
+    #[test]
+    fn labs_are_enlarged_but_never_shrunk() {
+        let sizes = |size| {
+            Vec::from_iter(
+                jobs(false, Some(size), &[], 1..=1).unwrap().iter().map(|job| job.directors),
+            )
+        };
+        assert_eq!(sizes(6), [6, 4, 6, 6, 6]);
+        assert_eq!(sizes(3), [3, 2, 3, 5, 3]);
+    }
+
+    #[test]
+    fn only_labs_for_requested_faults_are_created() {
+        let some = jobs(false, None, &[StepName::OneWay, StepName::KillDaemon], std::iter::once(7))
+            .unwrap();
+        assert_eq!(some.len(), 1);
+        assert_eq!(
+            some[0].faults,
+            [StepName::KillDaemon, StepName::OneWay],
+            "the faults run in the lab's order"
+        );
+        let two = jobs(false, None, &[StepName::DrainTwo], std::iter::once(7)).unwrap();
+        assert_eq!(
+            two[0].directors, 6,
+            "in the full matrix, four more directors have joined before this fault"
+        );
+        let error = jobs(false, None, &[StepName::UndrainNode], std::iter::once(7)).err().unwrap();
+        assert!(error.to_string().contains("--faults: at step 1"), "{error}");
+    }
+
+    /// A fault that runs alone needs the same number of directors as in the full matrix, so that it hits the same
+    /// director (see `draws.rs`).
+    #[test]
+    fn single_fault_runs_with_as_many_directors_as_in_full_matrix() {
+        for testbed in &TESTBEDS {
+            let mut directors = testbed.directors;
+            for fault in testbed.faults {
+                // An undrain cannot run alone, because it needs the preceding drain step.
+                if *fault != StepName::UndrainNode {
+                    let alone = jobs(false, None, &[*fault], std::iter::once(7)).unwrap();
+                    assert_eq!(alone.len(), 1);
+                    assert_eq!(alone[0].directors, directors, "{}", fault.name());
+                }
+                directors += fault.added_directors() as u8;
+            }
+        }
+    }
+}
