@@ -140,7 +140,7 @@ fn flow_keeps_its_session_during_a_flood_of_datagrams() {
 }
 
 #[test]
-fn timeouts_of_fetches_shed_a_flood_but_not_a_flow_that_sends_again() {
+fn fetch_timeouts_shed_only_the_flood() {
     let (mut lab, real) = (outsider(), replicated(true));
     lab.table.set_shards_with_quorum(ShardSet::ALL);
     let flood = |lab: &mut Lab, batches: std::ops::Range<u32>, answer_ms| {

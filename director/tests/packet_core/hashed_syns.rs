@@ -203,6 +203,16 @@ fn any_director_restores_the_vip_of_a_dnat_reply() {
 }
 
 #[test]
+fn dnat_reply_is_restored_after_a_timeout() {
+    let mut director = Director::new(Dnat, false);
+    let reply = director.reply((ACK, 901, 101), b"220");
+    assert_eq!(director.0.lab.process_one(&reply).0, Verdict::Parked);
+    director.0.lab.advance_ms(20);
+    let verdicts = Vec::from_iter(director.0.lab.poll().into_iter().map(|(verdict, _)| verdict));
+    assert_eq!(verdicts, [Verdict::Transmit]);
+}
+
+#[test]
 fn ack_without_a_syn_opens_a_session_only_with_progress() {
     for mode in [Dnat, DsrL2] {
         let mut director = Director::new(mode, false);

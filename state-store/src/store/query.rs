@@ -177,7 +177,7 @@ impl Store {
         let mut is_repeat = false;
         loop {
             // While many queries are in progress, QUIC detects a lost packet by the batches that follow it. Repetitions
-            // would only multiply the load of directors that are slow to reply.
+            // would multiply the load of slow directors, so a batch that a congested link has dropped is not repeated either.
             let is_busy = ticket.is_some() && (!delay.is_zero() || batches.is_busy());
             for to in query.poll_recipients(now_us()) {
                 if ticket.is_none() || to == member.me {

@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn evicted_session_may_be_lost_only_if_its_backend_never_accepted_it() {
+    fn eviction_permits_only_unaccepted_losses() {
         let mut tracker = LossTracker::default();
         tracker.evicted.insert(7);
         tracker.accepted.insert(7);

@@ -1,10 +1,12 @@
 //! Records the segments that a director drops because a SYN flood has evicted their half-open session.
 
+use holdfast_schema::flow::{FlowKey, Protocol};
+
 use super::World;
 use super::oracle::{Fingerprint, fingerprint};
 use super::trace::FlowId;
+use crate::director::frame;
 use crate::endpoint::packet::{Packet, TCP};
-use crate::endpoint::segment::Flags;
 
 impl World {
     /// Records that a director dropped a client's packet because the other directors could not say whether the packet's
@@ -16,14 +18,17 @@ impl World {
         }
     }
 
-    /// Records that director `id` rejected a backend's packet. If a flooded director rejects a SYN-ACK, it has
-    /// evicted the session. The client may notice that much later.
+    /// Records that director `id` rejected a backend's packet. If the director has evicted the packet's session, it resets
+    /// the backend, and the client may notice that much later.
     pub(super) fn note_rejected_reply(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
-        let is_syn_ack = matches!(fingerprint(packet), Fingerprint::Segment(_, _, flags, _)
-            if Flags(flags).has(Flags::SYN));
-        if is_syn_ack
-            && self.may_be_evicted(flow, packet)
-            && self.process(id).is_some_and(|process| process.table.is_flooded())
+        let (Some((src, dst, _)), Fingerprint::Segment(_, ack, ..)) =
+            (frame::sockets(packet), fingerprint(packet))
+        else {
+            return;
+        };
+        let reply = FlowKey::new(Protocol::Tcp, src, dst);
+        if self.may_be_evicted(flow, packet)
+            && self.process(id).is_some_and(|process| process.table.was_evicted(&reply, ack))
         {
             self.losses.evicted.insert(flow);
         }

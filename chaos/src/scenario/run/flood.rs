@@ -63,8 +63,8 @@ pub async fn send(run: &str, step: StepName) -> Result<()> {
 }
 
 /// The nice values of scheduling groups during a flood on a crowded machine. This process gets the share of the other lab
-/// processes, so that the fault is on time. The daemons and the flood's sender get twice as much, because real ones do not
-/// wait for the CPUs of clients and backends.
+/// processes, so that the fault is on time. The daemons and the flood's sender get twice as much, because real directors do
+/// not wait for the CPUs of clients and backends.
 const HARNESS_NICE: &str = "-10";
 const DAEMON_NICE: &str = "-13";
 

@@ -347,6 +347,11 @@ impl Core {
                         self.release(&ctx, &flow.key, true, release);
                     }
                 } else if timed_out {
+                    // A replica's query can outlast its packet, so a timeout counts as an inconclusive answer.
+                    let is_flow = !flow.is_fetch && !flow.key.is_fragment();
+                    if is_flow && !retry && flow.wait_for == WaitFor::Answer {
+                        self.release_unfound(&ctx, &flow.key, release);
+                    }
                     let reason = match flow.wait_for {
                         WaitFor::Answer => timeout_reason(&flow.key),
                         WaitFor::Lock | WaitFor::Capacity(_) => DropReason::Contended,

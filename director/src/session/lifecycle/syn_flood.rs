@@ -211,10 +211,15 @@ impl SessionTable {
         true
     }
 
+    /// Whether a backend's SYN-ACK, which acknowledges `ack`, belongs to an evicted session.
+    pub fn was_evicted(&self, reply: &FlowKey, ack: u32) -> bool {
+        self.evicted.contains(&(*reply, ack))
+    }
+
     /// Resets a backend connection if its SYN-ACK, which acknowledges `ack`, belongs to an evicted session. Returns
     /// whether it belongs to one.
     pub(crate) fn reset_if_evicted(&self, reply: &FlowKey, ack: u32) -> bool {
-        let is_evicted = self.evicted.contains(&(*reply, ack));
+        let is_evicted = self.was_evicted(reply, ack);
         if is_evicted && self.has_room_for_optional_reset() {
             self.reset_backend(HalfOpenReset {
                 reply: *reply,

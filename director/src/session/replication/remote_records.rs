@@ -363,14 +363,14 @@ impl SessionTable {
 /// Whether a record's backend side describes a real packet, as opposed to a placeholder with the creation time. The
 /// difference matters because the backend's sequence numbers decide which session a client's ACK belongs to.
 ///
-/// The store merges flags separately from numbers, so its half-open record can have the flag of one director and the
-/// placeholder of another. Zeros are real numbers only if the client's SYN ends at 0.
+/// The store merges flags separately from sequence numbers, so its half-open record can have the flag of one director
+/// and the placeholder of another. Zeros are real sequence numbers only if the client's SYN ends at 0.
 fn backend_was_seen(remote: &SessionRecord) -> bool {
-    let lacks_numbers = remote.key.protocol == Protocol::Tcp
+    let is_placeholder = remote.key.protocol == Protocol::Tcp
         && !remote.flags.is_verified()
         && (remote.backend_seen.seq, remote.backend_seen.ack) == (0, 0)
         && remote.incarnation.isn != u32::MAX;
-    remote.flags.has(SessionFlags::BACKEND_ANSWERED) && !lacks_numbers || remote.flags.closing()
+    remote.flags.has(SessionFlags::BACKEND_ANSWERED) && !is_placeholder || remote.flags.closing()
 }
 
 /// Whether a remote record may take a reply key from the local session that holds the key. If exactly one of the two

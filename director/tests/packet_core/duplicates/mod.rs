@@ -528,11 +528,9 @@ fn third_director_queries_again_with_the_ack_number() {
     assert!(second.record().flags.established());
 }
 
-/// Three directors each opened a session. This director knows of one duplicate, whose backend has sent no SYN-ACK. The
-/// client chose the third session, which only a query can find.
-/// The client's ACK may reach a third director, which needs the backend's number from the witnesses.
+/// The client's ACK may reach a third director, which needs the backend's sequence number from the witnesses.
 #[test]
-fn director_that_receives_the_syn_ack_for_a_dead_owner_registers_it() {
+fn non_owner_registers_the_syn_ack() {
     let (mut first, mut lab) = (half_open(40_000), Lab::new());
     (first.record.incarnation.creator, first.record.owner) = (OTHER, OTHER);
     let now_ms = lab.now_ns / MS;
@@ -565,6 +563,8 @@ fn placeholder_from_the_store_does_not_hide_the_backend_isn() {
     assert_eq!(lab.answer(MissAnswer::Found { id, record }), [(Verdict::Transmit, forwarded)]);
 }
 
+/// Three directors each opened a session. This director knows of one duplicate, whose backend has sent no SYN-ACK. The
+/// client chose the third session, which only a query can find.
 #[test]
 fn unanswered_duplicate_is_not_selected_during_query() {
     let mut second = SecondDirector::answered(46_031);

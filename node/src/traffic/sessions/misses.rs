@@ -48,7 +48,7 @@ pub struct MissHandler {
     permits: Arc<Semaphore>,
     fetch_permits: Arc<Semaphore>,
     /// The queries in progress, which are tracked so that duplicates can be dropped. A worker repeats its query after
-    /// 5 ms. The repetition is unnecessary, because the store already retries the query at the same interval.
+    /// 5 ms. The repetition is unnecessary, because the store decides when to repeat a query.
     in_progress: Arc<Mutex<HashSet<(WorkerId, u64)>>>,
 }
 

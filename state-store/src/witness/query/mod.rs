@@ -31,7 +31,7 @@ pub const REVALIDATION_WAIT_US: u64 = 8_000;
 /// A query for an unknown session waits this long for the shard's replicas, if only some directors have the shard.
 pub const FETCH_TIMEOUT_US: u64 = 500_000;
 
-/// A slow denial extends a query up to this duration, at which the packet still waits for the verdict.
+/// A slow denial extends a query up to this duration, at which a fetch's packet still waits for the verdict.
 const MAX_EXTENDED_US: u64 = 200_000;
 
 /// The interval at which a query is repeated during that wait.
@@ -229,8 +229,8 @@ impl Query {
         self.queried.iter().filter(silent).map(|a| a.id).collect()
     }
 
-    /// Ends the repetitions of a query for an unknown session. A revalidation keeps its one repetition, which also limits
-    /// its wait for silent directors.
+    /// Ends the repetitions of a query for an unknown session. A revalidation keeps the time of its repetition, which also
+    /// limits its wait for silent directors.
     pub fn cancel_repeats(&mut self) {
         self.repeat_us = self.repeat_us.filter(|_| self.stale.is_some());
     }
@@ -264,7 +264,10 @@ impl Query {
             Answer::Found(record) => {
                 let incarnation = record.incarnation;
                 if unacknowledged {
-                    self.deadline_us = self.deadline_us.min(now_us + REVALIDATION_WAIT_US);
+                    // The requester's own session does not show that the other directors are responsive.
+                    if self.requester != Some(from) {
+                        self.deadline_us = self.deadline_us.min(now_us + REVALIDATION_WAIT_US);
+                    }
                 } else if first || self.ack.is_some() {
                     self.deadline_us = self.deadline_us.min(now_us + GRACE_US);
                 } else if self.stale == Some(incarnation) {
@@ -281,7 +284,7 @@ impl Query {
                 AnswerState::Found(incarnation)
             }
         };
-        // The first replica to answer may not be a witness of a young session. If it was slow, the others probably are too.
+        // The first replica to answer may not be a witness of a young session. If it was slow, so are probably its peers.
         if awaited_replicas && self.best.is_none() && !self.awaits_replicas() {
             let extended_us = (2 * (now_us - self.started_us)).min(MAX_EXTENDED_US);
             self.deadline_us = self.deadline_us.max(self.started_us + extended_us);

@@ -299,6 +299,14 @@ fn answer_combines_witness_store_and_session_table() {
 }
 
 #[test]
+fn own_session_does_not_shorten_query_with_ack() {
+    let mut query =
+        Query::start(0, TIMEOUT_US, recipients()).revalidating(A, None).with_ack(Some(200));
+    query.on_answer(10, A, found(&answered(1, 100)));
+    assert_eq!(query.verdict(TIMEOUT_US - 1), None);
+}
+
+#[test]
 fn query_with_ack_waits_for_the_acknowledged_duplicate() {
     let (older, newer) = (answered(1, 100), answered(2, 200));
     let start = || {
@@ -406,7 +414,7 @@ fn unanswered_fetch_is_repeated() {
 }
 
 #[test]
-fn slow_denial_of_one_replica_extends_the_wait_for_the_others() {
+fn slow_denial_extends_the_deadline() {
     let young = record(1, 5, 0);
     for (requester, denier) in [(D, A), (A, B)] {
         let mut query = Query::start(0, TIMEOUT_US, placed()).revalidating(requester, None);
