@@ -62,6 +62,7 @@ failures! {
     AmbiguousPath = "ambiguous_path": BAD_REQUEST, Some(BadRequest), false, "The path is ambiguous. Send it in normalized form.";
     Unauthenticated = "unauthenticated": UNAUTHORIZED, Some(Unauthenticated), false, "The request needs a valid user and password.";
     Denied = "denied": FORBIDDEN, Some(Denied), false, "The client's address is not allowed.";
+    BadDestination = "bad_destination": FORBIDDEN, Some(Denied), false, "The URL in Destination or If is outside this part of the site.";
     BodyTooLarge = "body_too_large": PAYLOAD_TOO_LARGE, Some(BodyTooLarge), false, "The request body is too large.";
     RateLimited = "rate_limited": TOO_MANY_REQUESTS, Some(RateLimited), false, "The client has sent too many requests.";
     AuthUnavailable = "auth_unavailable": SERVICE_UNAVAILABLE, Some(AuthUnavailable), false, "Authentication is unavailable.";
