@@ -19,7 +19,7 @@ static SECTIONS: [&Section; 8] =
     [&LISTENER, &RULE, &SPLIT, &GROUP, &HEALTH, &STEP, &BACKEND, &DISCOVERY];
 
 /// The keys of a cluster file whose values are free text, but cannot be secret.
-const PUBLIC_TEXT_KEYS: [&str; 26] = [
+const PUBLIC_TEXT_KEYS: [&str; 27] = [
     "alpn",
     "backend-server-name",
     "ca-file",
@@ -42,6 +42,7 @@ const PUBLIC_TEXT_KEYS: [&str; 26] = [
     "remove-request-headers",
     "remove-response-headers",
     "resolvers",
+    "rewrite-corrects",
     "service",
     "track",
     "trusted-header",

@@ -5,7 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::keys::{Kind, Only, Section};
 use super::settings::{nested_table, section, settings};
 use super::value::keywords;
-use super::{Fields, RequestOptions, Setting, Settings, Template, ValueError, http_rules, limits};
+use super::{
+    Fields, RequestOptions, Setting, Settings, Template, Value, ValueError, http_rules, limits,
+};
 use crate::prefix::PrefixList;
 
 /// The default of `idle-timeout` for the listeners that proxies serve, in milliseconds.
@@ -232,9 +234,16 @@ settings! {
         "deny" deny: PrefixList => Kind::Prefixes, absent("no client is denied");
         /// Whether the rule is exempt from the listener's `basic-auth` and `forward-auth`.
         "public" public: bool => Kind::Bool;
-        /// The text that replaces the matched prefix of the path. `"/"` removes the prefix. Redirects and cookie paths
-        /// in the response are changed back.
+        /// The text that replaces the matched prefix of the path. `"/"` removes the prefix. URLs in headers are
+        /// corrected to match.
         "rewrite" rewrite: Option<String> => Kind::Text, only(FORWARDS), absent("the path is not changed");
+    }
+    since 7 {
+        /// The headers that `rewrite` corrects. `"redirects"`: the URLs in a response's header. `"backend-urls"`: only
+        /// those that name the backend. `"cookies"`: the paths of cookies. `"destination"`: the URLs in a WebDAV
+        /// request's header. `[]` corrects nothing.
+        "rewrite-corrects" rewrite_corrects: Option<Corrections> => Kind::Texts, or_single(),
+            only(&[Only::With("rewrite")]), absent("all of them");
     }
     nested {
         /// The keys that override those of the listener.
@@ -279,6 +288,11 @@ impl RuleSpec {
             || lists.iter().any(|list| !list.is_empty())
     }
 
+    /// Whether the effective `rewrite-corrects` has this keyword.
+    pub fn corrects(&self, word: &str) -> bool {
+        self.rewrite_corrects.as_ref().is_none_or(|list| list.0.iter().any(|item| item == word))
+    }
+
     /// Whether the rule has an action. Otherwise its requests go to the listener's group.
     pub fn has_action(&self) -> bool {
         self.groups().next().is_some() || self.redirect.is_some() || self.status.is_some()
@@ -286,6 +300,27 @@ impl RuleSpec {
 }
 
 nested_table!(RuleSpec);
+
+/// The value of `rewrite-corrects`. Unlike other lists, it is set even if it is empty.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Corrections(Vec<String>);
+
+impl<'a> FromIterator<&'a str> for Corrections {
+    fn from_iter<I: IntoIterator<Item = &'a str>>(words: I) -> Corrections {
+        Corrections(words.into_iter().map(str::to_owned).collect())
+    }
+}
+
+impl Setting for Corrections {
+    fn to_value(&self) -> Option<Value> {
+        Some(Value::List(self.0.iter().map(Value::text).collect()))
+    }
+
+    fn from_value(value: &Value) -> Option<Corrections> {
+        Vec::<String>::from_value(value).map(Corrections)
+    }
+}
 
 settings! {
     /// A group and its share of a rule's requests.

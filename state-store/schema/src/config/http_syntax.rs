@@ -40,6 +40,7 @@ pub(super) fn check(settings: &impl Keys, key: &str) -> Option<ValueError> {
         "path" | "path-prefix" | "path-start" => path,
         "redirect" | "forward-auth-login" => redirect,
         "rewrite" => rewrite,
+        "rewrite-corrects" => correction,
         "forward-auth-path" => authentication_path,
         "path-regex" => {
             |text| text.is_empty().then_some(("is empty", super::values::EMPTY_CONDITION_HINT))
@@ -227,6 +228,13 @@ fn rewrite(text: &str) -> Option<Fault> {
     } else {
         return path(&literal);
     })
+}
+
+fn correction(text: &str) -> Option<Fault> {
+    (!matches!(text, "redirects" | "backend-urls" | "cookies" | "destination")).then_some((
+        "is not a correction",
+        "list \"redirects\", \"backend-urls\", \"cookies\" or \"destination\"; [] corrects nothing",
+    ))
 }
 
 fn authentication_path(text: &str) -> Option<Fault> {

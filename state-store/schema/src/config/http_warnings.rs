@@ -2,9 +2,12 @@
 
 use std::collections::{HashMap, HashSet};
 
+use super::http_owned::assignments;
 use super::http_rules::rule_text;
 use super::validate::{Location, Validator};
-use super::{Keys, ListenerProtocol, ListenerSpec, RuleSpec, Variable, limits};
+use super::{
+    FieldCondition, HttpOptions, Keys, ListenerProtocol, ListenerSpec, RuleSpec, Variable, limits,
+};
 
 /// The paths that a rule matches.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -81,6 +84,7 @@ impl Validator<'_> {
             if listener.protocol.is_proxied() {
                 self.warn_about_shadowed_rules(index, listener);
                 self.warn_about_variables(index, listener);
+                self.warn_about_owned_headers(index, listener);
                 self.warn_about_trusted_proxies(index, listener);
             }
             if matches!(listener.protocol, ListenerProtocol::Http | ListenerProtocol::Https) {
@@ -142,6 +146,50 @@ impl Validator<'_> {
                     let hint = "variables have the form {client}, and need header-variables = true on the listener";
                     self.add(location.with_key(key), message, hint);
                 }
+            }
+        }
+    }
+
+    /// Warns about the settings that read a header which the proxy has removed. They are not errors, because stored
+    /// configurations may have them.
+    fn warn_about_owned_headers(&mut self, index: usize, listener: &ListenerSpec) {
+        let (http, owned) = (&listener.options.http, listener.owned_headers());
+        let trusts_headers = !http.trusted_proxies.is_empty() && !http.trusts_proxy_protocol();
+        let mut check = |location: Location,
+                         key: &'static str,
+                         item: &str,
+                         name: &str,
+                         set: &[String]| {
+            let canonical = HttpOptions::canonical_header(name);
+            let is_owned =
+                owned.contains(&canonical) || assignments(set).any(|(own, _)| own == canonical);
+            let hint = if is_owned && key == "header" {
+                "rules are chosen before logins and header edits; let the authentication server or the backend test it"
+            } else if is_owned {
+                "omit it; these requests count for the client's address"
+            } else if HttpOptions::is_forwarding_header(&canonical) && !trusts_headers {
+                "it is accepted only from `trusted-proxies` that name the client in an HTTP header"
+            } else {
+                return;
+            };
+            let name = name.escape_debug();
+            let message = format!(
+                "`{key}` of {item} never finds {name}, because clients cannot send that header"
+            );
+            self.add(location.with_key(key), message, hint);
+        };
+        if let Some(name) = &http.request.rate_header {
+            let item = format!("listener \"{}\"", listener.name);
+            check(Location::Listener(index, ""), "rate-header", &item, name, &[]);
+        }
+        for (position, rule) in http.rules.iter().enumerate() {
+            let (location, item) =
+                (|| Location::Rule(index, position, ""), rule_text(listener, position));
+            for text in &rule.headers {
+                check(location(), "header", &item, FieldCondition::parse(text, ':').name, &[]);
+            }
+            if let Some(name) = &rule.request.rate_header {
+                check(location(), "rate-header", &item, name, &rule.set_request_headers);
             }
         }
     }

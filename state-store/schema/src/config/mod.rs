@@ -22,6 +22,7 @@ mod health_rules;
 mod http;
 mod http_condition;
 mod http_dependencies;
+mod http_owned;
 mod http_request;
 mod http_rules;
 mod http_syntax;
@@ -60,7 +61,7 @@ pub use health::{
     CheckProxyHeader, CheckStep, CheckType, HealthCheck, HealthSpec, implied_check_port,
 };
 pub use http::{
-    AccessLog, BackendProtocol, BackendSni, CookieMode, HttpOptions, LogFormat,
+    AccessLog, BackendProtocol, BackendSni, CookieMode, Corrections, HttpOptions, LogFormat,
     PROXIED_IDLE_TIMEOUT_MS, RuleSpec, SameSite, SplitSpec,
 };
 pub use http_condition::{FieldCondition, FieldTest};

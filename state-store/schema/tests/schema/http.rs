@@ -398,6 +398,8 @@ fn invalid_restrictions_get_line_cause_and_remedy() {
         ("path-regex = '^/(?!a)'", "look-around"),
         ("path-regex = '(a{1000}){1000}'", "too large"),
         ("rewrite = ''", "does not begin"),
+        ("rewrite-corrects = []", "without `rewrite`"),
+        ("rewrite-corrects = 'none'\nrewrite = '/'", "is not a correction"),
         ("rewrite = '/$1'", "not a path prefix"),
         ("rewrite = '/'\npath-start = '/a'", "part of a segment"),
         ("deny = ['10.0.0.1']\nallow = ['10.0.0.1']", "also in `allow`"),
@@ -443,5 +445,45 @@ fn new_uses_of_older_keys_need_the_new_level() {
         assert_eq!(!spec.keys_above(5).is_empty(), is_new, "{keys}");
         assert_eq!(parse_cluster(&spec.to_toml(), "c.toml").unwrap(), spec);
         assert_eq!(serde_json::from_value::<ClusterSpec>(serde_json::json!(spec)).unwrap(), spec);
+    }
+}
+
+#[test]
+fn empty_corrections_differ_from_the_default() {
+    for (key, expected) in [
+        ("", [true, true]),
+        ("rewrite-corrects = []", [false, false]),
+        ("rewrite-corrects = 'cookies'", [false, true]),
+    ] {
+        let keys = format!("group = 'web'\n[[listener.rule]]\nrewrite = '/a'\n{key}");
+        let spec = parse_cluster(&file("http", &keys), "c.toml").unwrap();
+        let rule = &spec.listeners[0].options.http.rules[0];
+        assert_eq!(["redirects", "cookies"].map(|word| rule.corrects(word)), expected);
+        assert_eq!(spec.keys_above(6).is_empty(), key.is_empty());
+        assert_eq!(parse_cluster(&spec.to_toml(), "c.toml").unwrap(), spec);
+        assert_eq!(serde_json::from_value::<ClusterSpec>(serde_json::json!(spec)).unwrap(), spec);
+        let config = bincode::config::standard();
+        let bytes = bincode::encode_to_vec(&spec, config).unwrap();
+        assert_eq!(bincode::decode_from_slice::<ClusterSpec, _>(&bytes, config).unwrap().0, spec);
+    }
+}
+
+#[test]
+fn reading_an_owned_header_gets_a_warning() {
+    for (keys, rule, count) in [
+        ("forward-auth = 'web'\nforward-auth-headers = 'A-B'", "header = 'a_b ~ c'", 1),
+        ("set-request-headers = ['A: b']", "header = '!A'", 1),
+        ("requests-per-second = 1\nrate-header = 'X-Real-IP'", "", 1),
+        ("", "requests-per-second = 1\nrate-header = 'A'\nset-request-headers = ['A: b']", 1),
+        ("", "header = '!X-Forwarded-Proto: https'", 1),
+        ("trusted-proxies = ['::1']", "header = '!X-Forwarded-Proto: https'", 0),
+        ("set-request-headers = ['Origin: b']", "header = 'Origin: a'", 0),
+        ("remove-request-headers = ['A']", "header = 'A'", 0),
+        ("", "header = '!A'\nset-request-headers = ['A: b']", 0),
+    ] {
+        let text = file("http", &format!("group = 'web'\n{keys}\n[[listener.rule]]\n{rule}"));
+        let warnings = check_cluster(&text, "c.toml").unwrap().warnings;
+        assert_eq!(warnings.len(), count, "{text}");
+        assert!(warnings.iter().all(|warning| warning.message.contains("never finds")));
     }
 }

@@ -1,0 +1,109 @@
+//! Decides which request headers the proxy owns. It removes a client's values of them when a request arrives.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{HttpOptions, ListenerSpec, RuleSpec, Template, Variable, split_header};
+
+impl HttpOptions {
+    /// A header's name in lower case, with `-` for other punctuation. CGI and similar interfaces map all these
+    /// spellings to one variable. The other functions that classify headers expect this form.
+    pub fn canonical_header(name: &str) -> String {
+        name.chars()
+            .map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' })
+            .collect()
+    }
+
+    /// Whether servers commonly assume that their proxy has set this header.
+    #[inline]
+    pub fn is_forwarding_header(name: &str) -> bool {
+        name.starts_with("x-forwarded")
+            || matches!(
+                name,
+                "forwarded"
+                    | "forwarded-for"
+                    | "x-original-forwarded-for"
+                    | "x-real-ip"
+                    | "client-ip"
+                    | "x-client-ip"
+                    | "x-cluster-client-ip"
+                    | "true-client-ip"
+                    | "x-scheme"
+                    | "x-url-scheme"
+                    | "front-end-https"
+                    // CGI turns this field into the variable HTTP_PROXY, which redirects the server's own requests.
+                    | "proxy"
+            )
+    }
+
+    /// Whether HTTP defines this header as the client's own statement. Setting it changes only the backend's request.
+    pub fn is_client_header(name: &str) -> bool {
+        ["accept-", "content-", "if-", "sec-"].iter().any(|start| name.starts_with(start))
+            || matches!(
+                name,
+                "accept"
+                    | "authorization"
+                    | "cache-control"
+                    | "cookie"
+                    | "host"
+                    | "origin"
+                    | "proxy-authorization"
+                    | "range"
+                    | "referer"
+                    | "user-agent"
+            )
+    }
+}
+
+/// The canonical names and the values in `set-request-headers`, without the client's own headers.
+pub(super) fn assignments(lines: &[String]) -> impl Iterator<Item = (String, &str)> {
+    let pairs = lines.iter().filter_map(|line| split_header(line));
+    pairs
+        .map(|(name, value)| (HttpOptions::canonical_header(name), value))
+        .filter(|(name, _)| !HttpOptions::is_client_header(name))
+}
+
+fn describes_client(value: &str) -> bool {
+    use Variable::{Host, Path, Port, Query, RequestId, Url};
+    let template = Template::parse(value).unwrap_or_default();
+    template.variables().any(|v| !matches!(v, Host | Port | Path | Query | Url | RequestId))
+}
+
+impl ListenerSpec {
+    /// The canonical names of the headers that this listener's settings reserve for the proxy, in all its requests.
+    ///
+    /// A header that only a rule sets is among them if it vouches for the client. Otherwise the other rules, which may
+    /// serve unrelated sites, still pass the client's value.
+    pub fn owned_headers(&self) -> BTreeSet<String> {
+        let http = &self.options.http;
+        let mut uses = BTreeMap::from([(self.group.as_str(), 1)]);
+        for group in http.rules.iter().flat_map(RuleSpec::groups) {
+            *uses.entry(group).or_insert(0) += 1;
+        }
+        let has_public_rule = http.rules.iter().any(|rule| rule.public);
+        let mut owned: BTreeSet<String> =
+            assignments(&http.set_request_headers).map(|(name, _)| name).collect();
+        for rule in &http.rules {
+            let is_restricted = rule.request.basic_auth.is_some()
+                || rule.request.forward_auth.is_some()
+                || has_public_rule && !rule.public
+                || !(rule.clients.is_empty() && rule.allow.is_empty() && rule.deny.is_empty());
+            let shares_group = !rule.has_action() || rule.groups().any(|group| uses[group] > 1);
+            for (name, value) in assignments(&rule.set_request_headers) {
+                if is_restricted && shares_group || http.header_variables && describes_client(value)
+                {
+                    owned.insert(name);
+                }
+            }
+        }
+        // Trusted proxies may send these, and they are removed from the requests of all other peers anyway.
+        let relayed = ["x-forwarded-for", "x-forwarded-proto", "x-forwarded-host"];
+        for name in relayed.into_iter().chain(http.trusted_header.as_deref()) {
+            owned.remove(&HttpOptions::canonical_header(name));
+        }
+        let approved = http.request_options().flat_map(|options| &options.forward_auth_headers);
+        let approved = approved.map(|name| HttpOptions::canonical_header(name));
+        // Authentication servers and public rules need the client's own credentials.
+        owned.extend(approved.filter(|name| name != "authorization" && name != "cookie"));
+        owned
+    }
+}
