@@ -25,8 +25,9 @@ pub(super) async fn accept(
     };
     let handshake = Box::pin(tls.accept(stream, &listener.default.report.listener));
     let stream = timeout_at(deadline, handshake).await;
+    let stream = stream.inspect_err(|_| client.refused(Refusal::HeaderTimeout)).ok()?;
     let stream =
-        Box::new(stream.inspect_err(|_| client.refused(Refusal::HeaderTimeout)).ok()?.ok()?);
+        Box::new(stream.inspect_err(|error| tls.report_failure(client.address.ip(), error)).ok()?);
     let (_, session) = stream.get_ref();
     let certificate = session.peer_certificates().and_then(<[_]>::first);
     client.tls = Some(TlsSession {

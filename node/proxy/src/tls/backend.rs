@@ -18,6 +18,7 @@ use tokio_rustls::client::TlsStream;
 
 use super::PROVIDER;
 use super::certificates::Authority;
+use super::refusals::is_version_1;
 
 /// The size of a backend's session cache. rustls divides it by 8 to get a number of servers, which must exceed 1.
 const SESSIONS: usize = 32;
@@ -88,13 +89,16 @@ impl BackendTls {
     }
 }
 
-/// Removes the list of the certificate's names from an error, because `holdfast status` shows the error on one line.
+/// Rewords long or obscure certificate errors, because `holdfast status` shows the error on one line.
 fn shorten(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
             expected,
             ..
         })) => io::Error::other(format!("the certificate is not valid for {}", expected.to_str())),
+        Some(rustls::Error::InvalidCertificate(cause)) if is_version_1(cause) => io::Error::other(
+            "the certificate is not X.509 version 3; issue one with a subjectAltName",
+        ),
         _ => error,
     }
 }

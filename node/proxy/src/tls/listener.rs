@@ -1,6 +1,7 @@
 //! Terminates TLS for an `https` or `tls` listener.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use holdfast_schema::config::{ListenerProtocol, ListenerSpec};
@@ -13,6 +14,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::PROVIDER;
 use super::certificates::{Authority, Certificate};
+use super::refusals::RefusalLog;
 use super::selection::Selection;
 use super::tickets::Tickets;
 use crate::metrics::{Handshake, ListenerMetrics};
@@ -28,6 +30,7 @@ pub struct ListenerTls {
     policy: ClientPolicy,
     certificates: Vec<Arc<Certificate>>,
     secret: String,
+    refusals: RefusalLog,
 }
 
 impl ListenerTls {
@@ -78,7 +81,8 @@ impl ListenerTls {
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.ticketer = Arc::new(Tickets::new(secret, &spec.name, policy.0));
         let (config, secret) = (Arc::new(config), secret.to_owned());
-        Ok(Arc::new(ListenerTls { config, selection, policy, certificates, secret }))
+        let refusals = RefusalLog::new(&spec.name);
+        Ok(Arc::new(ListenerTls { config, selection, policy, certificates, secret, refusals }))
     }
 
     /// Performs the handshake with a client, and counts its result. The caller applies the timeout.
@@ -96,6 +100,11 @@ impl ListenerTls {
             },
         );
         result
+    }
+
+    /// Logs the cause of a failed handshake and its remedy, at a limited rate.
+    pub(crate) fn report_failure(&self, client: IpAddr, error: &io::Error) {
+        self.refusals.report(client, error);
     }
 
     /// The policy that the clients of this configuration have met.

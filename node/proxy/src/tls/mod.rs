@@ -5,6 +5,7 @@ mod certificates;
 mod client;
 mod hello;
 mod listener;
+mod refusals;
 mod selection;
 #[cfg(test)]
 mod tests;
