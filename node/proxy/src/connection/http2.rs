@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::scan::Scanner;
 use super::socket::Socket;
 use super::{Client, stream};
-use crate::http2::Pace;
+use crate::http2::{FRAME_BUDGET, Pace};
 use crate::limits::{CLIENT_BUFFER, HEADER_BYTES, STREAM_WINDOW, STREAMS};
 use crate::metrics::Refusal;
 use crate::request::{Exchange, Failure};
@@ -48,7 +48,7 @@ async fn serve_streams(client: &Rc<Client>, socket: &mut Socket) -> Result<(), h
             // The connection window covers all stream windows, so that stalled uploads cannot block other streams.
             .initial_connection_window_size(2 * STREAMS * STREAM_WINDOW)
             .max_send_buffer_size(CLIENT_BUFFER)
-            .data_frame_budget(pace.frame_budget())
+            .data_frame_budget(FRAME_BUDGET)
             .handshake(pace.limit(socket));
         poll_fn(|cx| match Pin::new(&mut handshake).poll(cx) {
             Poll::Pending => watch.poll(cx, &mut timer).map(|_| None),

@@ -9,8 +9,8 @@ use std::time::SystemTime;
 use futures_util::FutureExt;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
-use http::header::{CONTENT_LENGTH, DATE, EXPECT};
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, DATE, EXPECT};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::Body;
 use pin_project_lite::pin_project;
 use tokio::time::timeout;
@@ -29,11 +29,12 @@ pub(super) fn spawn(client: &Rc<Client>, request: Request<RecvStream>, reply: Re
     let (parts, stream) = request.into_parts();
     let body = Inbound::http2(stream, &parts.headers);
     let awaits_continue = !body.is_end_stream() && parts.headers.contains_key(EXPECT);
+    let is_call = parts.method == Method::POST && request::is_grpc(&parts.headers);
     let (exchange, response) =
         request::handle(client, Request::from_parts(parts, body), Head::default());
     // Use a named future, because an async block would store the large future twice.
     let waiting = Waiting { response, reply: Some(reply), awaits_continue };
-    tokio::task::spawn_local(waiting.then(|answer| respond(answer, exchange)));
+    tokio::task::spawn_local(waiting.then(move |answer| respond(answer, exchange, is_call)));
 }
 
 pin_project! {
@@ -65,11 +66,22 @@ impl<F: Future> Future for Waiting<F> {
     }
 }
 
-async fn respond(answer: Option<(Response<Download>, Reply)>, exchange: Rc<Exchange>) {
+async fn respond(
+    answer: Option<(Response<Download>, Reply)>,
+    exchange: Rc<Exchange>,
+    is_call: bool,
+) {
     let Some((response, mut reply)) = answer else { return };
     let (mut head, mut body) = response.into_parts();
     let is_grpc = request::is_grpc(&head.headers);
-    let is_empty = body.is_end_stream();
+    let mut is_empty = body.is_end_stream();
+    if is_call && let Some(status) = local_status(&exchange) {
+        // gRPC clients read the status only from a response with status 200. Logs and metrics keep the HTTP status.
+        (head.status, is_empty) = (StatusCode::OK, true);
+        head.headers.remove(CONTENT_LENGTH);
+        head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        head.headers.extend(status);
+    }
     if let Some(length) = body.size_hint().exact().filter(|_| !is_empty) {
         head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
     }
@@ -101,7 +113,10 @@ async fn respond(answer: Option<(Response<Download>, Reply)>, exchange: Rc<Excha
     };
     let reason = match failure {
         // Send a gRPC status, because the client would report a reset as its own cancellation or an internal error.
-        Some(None) if is_grpc => sender.send_trailers(unavailable()).err().map(|_| Reason::CANCEL),
+        Some(None) if is_grpc => {
+            let status = local_status(&exchange).unwrap_or_else(unavailable);
+            sender.send_trailers(status).err().map(|_| Reason::CANCEL)
+        }
         failure => failure.map(|reason| reason.unwrap_or(Reason::INTERNAL_ERROR)),
     };
     // Flush the backend's data to the client first, because a reset discards the queued frames.
@@ -152,9 +167,18 @@ fn reset_reason(error: &BoxError) -> Option<Reason> {
 
 /// The trailers of a gRPC call that has failed with the status `UNAVAILABLE`.
 fn unavailable() -> HeaderMap {
-    let message = "the backend has failed, or the stream was idle for too long";
-    let fields = [("grpc-status", "14"), ("grpc-message", message)].into_iter();
-    fields
-        .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)))
-        .collect()
+    grpc_status(14, "the backend has failed, or the stream was idle for too long")
+}
+
+/// The trailers of a gRPC call that the proxy has ended, unless the HTTP status already expresses the cause.
+fn local_status(exchange: &Exchange) -> Option<HeaderMap> {
+    let failure = exchange.failure()?;
+    Some(grpc_status(failure.grpc_status()?, failure.message().trim_end()))
+}
+
+fn grpc_status(code: u16, message: &'static str) -> HeaderMap {
+    HeaderMap::from_iter([
+        (HeaderName::from_static("grpc-status"), code.into()),
+        (HeaderName::from_static("grpc-message"), HeaderValue::from_static(message)),
+    ])
 }

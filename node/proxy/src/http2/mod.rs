@@ -3,10 +3,16 @@
 //! Flow control limits the bytes that a stream holds, but every DATA frame also costs a few hundred bytes of memory,
 //! however small it is. The modules here therefore limit the number of frames too, without ending the connection.
 
+mod empty_frames;
 mod paced;
 mod receiver;
 mod sender;
 
+pub(crate) use self::empty_frames::WithoutEmptyFrames;
 pub(crate) use self::paced::Pace;
 pub(crate) use self::receiver::Receiver;
 pub(crate) use self::sender::{Fragment, Sender, Unsent};
+
+/// Disables h2's own limit on small DATA frames. h2 never refunds the frames that arrive after a stream's reset, so
+/// any finite budget eventually closes a healthy connection.
+pub(crate) const FRAME_BUDGET: usize = usize::MAX;

@@ -1,6 +1,6 @@
 //! Limits how much a connection's task reads before it yields to the tasks of its streams.
 //!
-//! h2 queues all frames that it can read, and closes the connection if too many small frames are queued.
+//! h2 queues all frames that it can read, so this limit bounds the memory of small frames.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
@@ -11,13 +11,6 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::delegate::delegate_writes;
-
-/// The maximum number of bytes that h2 reads in one call.
-const READ_BYTES: usize = 64 << 10;
-/// The size of a DATA frame with one byte.
-const SMALLEST_FRAME: usize = 10;
-/// The amount that h2 deducts from its DATA frame budget for such a frame.
-const FRAME_COST: usize = 256;
 
 /// The number of bytes that a connection may read in one *turn*, which is one poll of its task.
 pub(crate) struct Pace {
@@ -42,11 +35,6 @@ impl Pace {
     /// The connection's task calls this each time that it is polled.
     pub fn begin_turn(&self) {
         self.left.set(self.bytes);
-    }
-
-    /// Returns a DATA frame budget for h2 that is large enough for one turn of the smallest frames.
-    pub fn frame_budget(&self) -> usize {
-        (self.bytes + READ_BYTES) / SMALLEST_FRAME * FRAME_COST
     }
 }
 

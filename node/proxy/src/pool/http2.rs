@@ -1,4 +1,8 @@
 //! Opens an HTTP/2 connection to a backend, and sends requests on it.
+//!
+//! Clients share the connection, so no count over its lifetime may close it. h2 has four such counts. The limits on
+//! small frames and on stream errors are disabled, and empty frames are hidden. When the stream IDs run out, the
+//! connection counts as closed, and its open streams continue.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -14,7 +18,7 @@ use tokio::task::AbortHandle;
 
 use super::Destination;
 use super::connect::{self, Unopened};
-use crate::http2::{Fragment, Pace, Sender, Unsent};
+use crate::http2::{FRAME_BUDGET, Fragment, Pace, Sender, Unsent, WithoutEmptyFrames};
 use crate::limits::{BACKEND_BUFFER, HEADER_BYTES, STREAMS};
 use crate::request::Upload;
 
@@ -42,11 +46,11 @@ impl Open {
             .initial_window_size(BACKEND_BUFFER as u32)
             // The connection window covers all stream windows, so that slow clients cannot block other streams.
             .initial_connection_window_size(2 * STREAMS * BACKEND_BUFFER as u32)
-            .data_frame_budget(pace.frame_budget())
+            .data_frame_budget(FRAME_BUDGET)
             // Disable the limit on stream errors. h2 counts late frames of cancelled streams as errors, so one client
             // could otherwise close the shared connection.
             .max_local_error_reset_streams(None)
-            .handshake(pace.limit(connect::stream(to).await?));
+            .handshake(pace.limit(WithoutEmptyFrames::new(connect::stream(to).await?)));
         let (sender, mut connection) = handshake.await.map_err(Unopened::because)?;
         let mut drive = move |cx: &mut Context<'_>| {
             pace.begin_turn();

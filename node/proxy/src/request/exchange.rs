@@ -56,6 +56,7 @@ pub(crate) struct Exchange {
     /// The first failure, and its details for the access log.
     error: OnceCell<&'static str>,
     detail: Cell<Box<[u8]>>,
+    failure: Cell<Option<Failure>>,
 }
 
 /// The parts of a request that the access log shows. They are copies, which do not keep the connection's buffer alive.
@@ -126,6 +127,7 @@ impl Exchange {
             is_complete: Cell::new(false),
             error: OnceCell::new(),
             detail: Cell::default(),
+            failure: Cell::new(None),
         })
     }
 
@@ -226,6 +228,19 @@ impl Exchange {
 
     pub fn fail(&self, failure: Failure) {
         self.status.set(Some(failure.status().as_u16()));
+        self.interrupt(failure);
+    }
+
+    /// The error with which the proxy itself has ended the request.
+    pub fn failure(&self) -> Option<Failure> {
+        self.failure.get()
+    }
+
+    /// Records a failure without changing the status, which the client may have received already.
+    pub(super) fn interrupt(&self, failure: Failure) {
+        if self.failure.replace(Some(failure)) == Some(failure) {
+            return;
+        }
         let _ = self.error.set(failure.label());
         if let Some(refusal) = failure.refusal() {
             self.report.listener.refused(refusal);

@@ -88,6 +88,21 @@ failures! {
     BackendTimeout = "backend_timeout": GATEWAY_TIMEOUT, None, false, "The backend did not respond in time.";
 }
 
+impl Failure {
+    /// The gRPC status code, for an HTTP status that gRPC clients would report as `UNKNOWN`.
+    pub fn grpc_status(self) -> Option<u16> {
+        const RESOURCE_EXHAUSTED: u16 = 8;
+        const UNIMPLEMENTED: u16 = 12;
+        const UNAVAILABLE: u16 = 14;
+        match self.status().as_u16() {
+            400 | 401 | 403 | 404 | 429 | 502..=504 => None,
+            413 | 431 => Some(RESOURCE_EXHAUSTED),
+            417 | 501 => Some(UNIMPLEMENTED),
+            _ => Some(UNAVAILABLE),
+        }
+    }
+}
+
 holdfast_schema::labels! {
     /// The reasons why an exchange ends before the client has received the whole response.
     pub(crate) enum Abort {

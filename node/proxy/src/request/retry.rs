@@ -8,9 +8,9 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use holdfast_schema::config::BackendProtocol;
-use http::header::{EXPECT, HOST, TRANSFER_ENCODING};
+use http::header::{CONTENT_LENGTH, EXPECT, HOST, TRANSFER_ENCODING};
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, StatusCode, Version};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use hyper::body::Body;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -193,7 +193,14 @@ fn copy(original: &Parts, valid: &Valid, exchange: &Rc<Exchange>) -> Request<Upl
     *request.uri_mut() = original.uri.clone();
     *request.version_mut() = original.version;
     *request.headers_mut() = original.headers.clone();
-    if original.version == Version::HTTP_2 || request.body().is_end_stream() {
+    if original.version == Version::HTTP_2 {
+        return request;
+    }
+    if request.body().is_end_stream() {
+        // Some servers answer these methods with status 411 unless they state a length (RFC 9110 section 8.6).
+        if matches!(original.method, Method::POST | Method::PUT | Method::PATCH) {
+            request.headers_mut().entry(CONTENT_LENGTH).or_insert(HeaderValue::from_static("0"));
+        }
         return request;
     }
     // Without this field, hyper omits the body of a GET request.

@@ -214,7 +214,12 @@ impl Body for Upload {
                     exchange.count_received(frame.data_ref().map_or(0, Bytes::len));
                     frame
                 }
-                Some(Err(())) => return cancelled(),
+                Some(Err(())) => {
+                    if source.exceeds_limit() {
+                        exchange.interrupt(Failure::BodyTooLarge);
+                    }
+                    return cancelled();
+                }
                 None => {
                     exchange.touch();
                     self.done = true;

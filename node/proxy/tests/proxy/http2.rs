@@ -413,3 +413,84 @@ async fn slow_but_steady_reader_is_not_stalled() {
     }
     assert_eq!(proxy.refusals("stalled"), 0);
 }
+
+fn frame(kind: u8, flags: u8, stream: &[u8], payload: &[u8]) -> Vec<u8> {
+    [&[0, 0, payload.len() as u8, kind, flags], stream, payload].concat()
+}
+
+/// Skips to the next frame of this type, and returns its stream ID.
+async fn next_frame(server: &mut Wire, kind: u8) -> Vec<u8> {
+    loop {
+        let header = server.bytes(9).await;
+        let payload = server.bytes(header[2].into()).await;
+        assert_ne!(header[3], 7, "GOAWAY: {}", payload.escape_ascii());
+        if header[3] == kind {
+            return header[5..].to_vec();
+        }
+    }
+}
+
+#[tokio::test]
+async fn late_frames_of_cancelled_streams_spare_other_clients() {
+    for (payload, count) in [(&b""[..], 200), (b"x", 50_000)] {
+        let backend = Scripted::start().await;
+        let mut config = config([backend.spec()]);
+        config.app().protocol = BackendProtocol::Http2;
+        let proxy = Proxy::start(config);
+        let (other, cancelling) = (proxy.http2().await, proxy.http2().await);
+        let (response, _up) = other.open("POST", "http://a/", &[], true).await;
+        let mut server = backend.accept().await;
+        server.send(frame(4, 0, &[0; 4], b"")).await;
+        server.bytes(24).await;
+        let waiting = next_frame(&mut server, 1).await;
+
+        let (_response, mut up) = cancelling.open("GET", "http://a/", &[], true).await;
+        next_frame(&mut server, 1).await;
+        up.send_reset(Reason::CANCEL);
+        let cancelled = next_frame(&mut server, 3).await;
+        let status_200 = [0x88];
+        server.send(frame(1, 4, &cancelled, &status_200)).await;
+        server.send(frame(0, 0, &cancelled, payload).repeat(count)).await;
+        server.send(frame(1, 5, &waiting, &status_200)).await;
+        assert_eq!(Http2::finish(response).await.status(), 200, "{payload:?}");
+    }
+}
+
+#[tokio::test]
+async fn oversized_grpc_call_ends_as_resource_exhausted() {
+    let (mut proxy, mut calls) = with_http2_backend(100).await;
+    proxy.change(|config| config.listeners = site([], "max-body = '1KiB'").listeners);
+    let client = proxy.http2().await;
+    let grpc = [("content-type", "application/grpc")];
+    for has_begun in [false, true] {
+        let (response, mut up) = client.open("POST", "http://a/", &grpc, false).await;
+        let (_request, mut respond) = soon(calls.recv()).await.unwrap();
+        let fields = if has_begun {
+            let head = Response::builder().header(grpc[0].0, grpc[0].1).body(()).unwrap();
+            let _down = respond.send_response(head, false).unwrap();
+            let mut body = soon(response).await.unwrap().into_body();
+            up.send_data(vec![0; 2000].into(), false).unwrap();
+            soon(body.trailers()).await.unwrap().unwrap()
+        } else {
+            up.send_data(vec![0; 2000].into(), true).unwrap();
+            let response = soon(response).await.unwrap();
+            assert!(response.status() == 200 && response.body().is_end_stream());
+            response.headers().clone()
+        };
+        assert_eq!(fields["grpc-status"], "8");
+        assert_eq!(fields["grpc-message"], "The request body is too large.");
+    }
+    assert_eq!(proxy.refusals("body_too_large"), 2);
+}
+
+#[tokio::test]
+async fn empty_post_has_a_length_for_http1_backends() {
+    let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
+    let client = proxy.http2().await;
+    for (method, length) in
+        [("POST", Some("0")), ("PUT", Some("0")), ("PATCH", Some("0")), ("GET", None)]
+    {
+        let (response, _) = client.open(method, "http://a/", &[], true).await;
+        assert_eq!(Http2::finish(response).await.echoed().field("content-length"), length);
+    }
+}
