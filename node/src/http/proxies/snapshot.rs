@@ -66,7 +66,7 @@ pub async fn publish(proxies: &Arc<Proxies>, to: &watch::Sender<Option<Arc<Snaps
 /// The backends' health, or `None` if this director has only just started. A configuration that is based on
 /// some of the results would then replace a correct one.
 fn known_health(proxies: &Proxies, cluster: &ClusterState) -> Option<Arc<HealthVersion>> {
-    let health = proxies.health.view(!proxies.node.has_leader());
+    let health = proxies.health.view_for(!proxies.node.has_leader());
     let groups = config::group_names(&cluster.spec).into_iter();
     let mut backends =
         groups.filter_map(|g| cluster.groups.get(g)).flat_map(|g| g.backends.values());

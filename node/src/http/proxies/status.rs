@@ -17,7 +17,7 @@ pub fn all(proxies: &Proxies, cluster: &ClusterState) -> Vec<ProxyStatus> {
     if cluster.proxies.is_empty() {
         return Vec::new();
     }
-    let health = proxies.health.view(!proxies.node.has_leader());
+    let health = proxies.health.view_for(!proxies.node.has_leader());
     let local = proxies.health.runner.local();
     let busy = proxies.reports.busy_backends();
     let mut names = HashMap::new();
