@@ -289,6 +289,7 @@ impl Bench {
             address: (Ipv4Addr::LOCALHOST, self.backend_port).into(),
             weight: 100,
             keeps_clients: true,
+            reserve: None,
             max_requests: None,
         };
         let group = ProxyGroup {

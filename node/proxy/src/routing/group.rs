@@ -11,6 +11,7 @@ use holdfast_schema::proxy::ProxyBackend;
 use parking_lot::Mutex;
 
 use super::usability::Usability;
+use crate::limits::BACKENDS_TRIED;
 use crate::metrics::{BackendFailure, BackendMetrics};
 use crate::tls::BackendTls;
 
@@ -109,6 +110,16 @@ impl Backend {
         }
     }
 
+    /// The position of the backend's tier in the order of attempts. The serving tier has rank 0.
+    fn rank(&self) -> u32 {
+        self.spec.reserve.map_or(0, |reserve| reserve.rank)
+    }
+
+    /// The backend's share within its tier.
+    fn weight(&self) -> u32 {
+        self.spec.reserve.map_or(self.spec.weight, |reserve| reserve.weight)
+    }
+
     fn requests(&self) -> u32 {
         self.state.requests.load(Relaxed)
     }
@@ -124,6 +135,19 @@ impl Group {
         self.backends.iter().any(|backend| backend.spec.weight > 0)
     }
 
+    /// The rank of the tier for the next attempt. The serving tier and the reserves each have [`BACKENDS_TRIED`]
+    /// attempts, so that a large tier cannot use up those of its backups.
+    fn next_rank(&self, tried: &[BackendId]) -> Option<u32> {
+        if tried.is_empty() {
+            return Some(0);
+        }
+        let was_tried = |backend: &Backend| tried.contains(&backend.spec.id);
+        let reserves = self.backends.iter().filter(|b| b.rank() > 0 && was_tried(b)).count();
+        let attempts = |rank| if rank == 0 { tried.len() - reserves } else { reserves };
+        let untried = self.backends.iter().filter(|b| b.weight() > 0 && !was_tried(b));
+        untried.map(|b| b.rank()).filter(|rank| attempts(*rank) < BACKENDS_TRIED).min()
+    }
+
     /// Selects a backend that is not in `tried`. The hashing schedulers use `hash`.
     pub(super) fn schedule(
         &self,
@@ -131,8 +155,9 @@ impl Group {
         hash: u64,
         tried: &[BackendId],
     ) -> Result<Lease, Unavailable> {
+        let rank = self.next_rank(tried).ok_or(Unavailable::NoBackend)?;
         let mut usable = (self.backends.iter())
-            .filter(|backend| backend.spec.weight > 0 && !tried.contains(&backend.spec.id));
+            .filter(|b| b.rank() == rank && b.weight() > 0 && !tried.contains(&b.spec.id));
         // The loop repeats only if another thread has just filled the chosen backend to its limit.
         loop {
             let mut candidates = usable.clone().filter(|backend| backend.has_room());
@@ -176,7 +201,7 @@ impl Group {
         let _turn = self.turn.lock();
         let mut total = 0;
         let credited = candidates.map(|backend| {
-            let weight = i64::from(backend.spec.weight);
+            let weight = i64::from(backend.weight());
             total += weight;
             (backend.state.credit.fetch_add(weight, Relaxed) + weight, backend)
         });
@@ -190,9 +215,8 @@ impl Group {
         &self,
         candidates: impl Iterator<Item = &'a Arc<Backend>> + Clone,
     ) -> Option<&'a Arc<Backend>> {
-        let load = |backend: &Backend| {
-            (u64::from(backend.requests()) << 32) / u64::from(backend.spec.weight)
-        };
+        let load =
+            |backend: &Backend| (u64::from(backend.requests()) << 32) / u64::from(backend.weight());
         let loads = candidates.map(|backend| (load(backend), backend));
         let (least, first) = loads.clone().min_by_key(|(load, _)| *load)?;
         let tied = loads.filter(|(load, _)| *load <= least).map(|(_, backend)| backend);
@@ -210,7 +234,7 @@ fn by_hash<'a>(
     for backend in candidates {
         let draw =
             ((mix(hash ^ u64::from_be_bytes(backend.tag)) >> 11) + 1) as f64 / (1u64 << 53) as f64;
-        let weight = f64::from(backend.spec.weight);
+        let weight = f64::from(backend.weight());
         // `1 - draw` is a lower bound of `-ln(draw)`, and saves the logarithm for most backends.
         if 1.0 - draw < best_score * weight {
             let score = -draw.ln() / weight;

@@ -11,7 +11,6 @@ use holdfast_schema::config::Scheduler;
 use siphasher::sip::SipHasher13;
 
 use super::{Backend, Group, Lease, Listener, Presented, Unavailable};
-use crate::limits::BACKENDS_TRIED;
 
 /// 2^64 divided by the golden ratio. Even a few consecutive multiples are spread evenly over the 64-bit range.
 const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -148,9 +147,6 @@ impl Target {
 impl Selection<'_> {
     /// Selects the next backend to try, and counts the request as in flight there.
     pub fn lease(&self) -> Result<Lease, Unavailable> {
-        if self.tried.len() >= BACKENDS_TRIED {
-            return Err(Unavailable::NoBackend);
-        }
         match self.named {
             Some(backend) => Ok(Lease::beyond_limit(backend)),
             None => self.group.schedule(self.scheduler, self.hash, &self.tried),

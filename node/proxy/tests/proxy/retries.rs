@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use holdfast_schema::config::{BackendProtocol, Scheduler};
+use holdfast_schema::proxy::{ProxyBackend, Reserve};
 
 use crate::support::*;
 
@@ -217,4 +218,41 @@ async fn listed_status_retries_only_idempotent_requests() {
         assert_eq!(client.message().await.text(), statuses.last().unwrap().to_string());
     }
     assert_eq!(proxy.metric("retries_total", "web"), 2);
+}
+
+fn reserve(backend: ProxyBackend, rank: u32) -> ProxyBackend {
+    let reserve = Some(Reserve { rank, weight: backend.weight });
+    ProxyBackend { weight: 0, keeps_clients: false, reserve, ..backend }
+}
+
+#[tokio::test]
+async fn retries_reach_the_tiers_in_order() {
+    let (primary, next, last) =
+        (Echo::start("primary").await, Echo::start("next").await, Echo::start("last").await);
+    let dead = [(); 5].map(|()| Unreachable::reserve());
+    let reserves = [reserve(last.spec(), 3), reserve(next.spec(), 2), reserve(dead[4].spec(), 1)];
+    for scheduler in [Scheduler::RoundRobin, Scheduler::LeastConnections, Scheduler::Maglev] {
+        for (failing, working, expected) in
+            [(2, Some(primary.spec()), "primary"), (1, None, "next"), (4, None, "next")]
+        {
+            let serving = dead[..failing].iter().map(Unreachable::spec).chain(working);
+            let mut config = config(reserves.iter().cloned().chain(serving));
+            config.web().options.scheduler = scheduler;
+            assert_eq!(Proxy::start(config).ask(POST).await.field("x-backend"), Some(expected));
+        }
+    }
+}
+
+#[tokio::test]
+async fn backup_serves_a_listed_status_but_no_overflow() {
+    let (primary, backup) = (Scripted::start().await, Echo::start("backup").await);
+    let limited = ProxyBackend { max_requests: Some(1), ..primary.spec() };
+    let proxy = Proxy::start(site([limited, reserve(backup.spec(), 1)], "retry-status = '503'"));
+    let mut client = proxy.connect().await;
+    client.send_get("/", &[]).await;
+    let mut server = primary.accept().await;
+    server.head().await;
+    assert_eq!(proxy.get("/", &[]).await.status(), 503);
+    server.send("HTTP/1.0 503 X\r\n\r\n").await;
+    assert_eq!(client.message().await.field("x-backend"), Some("backup"));
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use holdfast_schema::availability::RAMP_STEPS;
 use holdfast_schema::cluster::{Backend, BackendId, ClusterState, Group, PROXY_GROUP};
 use holdfast_schema::config::{ClusterSpec, GroupSpec, ListenerSpec, UsedKey};
-use holdfast_schema::proxy::{ProxyBackend, ProxyConfig, ProxyGroup};
+use holdfast_schema::proxy::{ProxyBackend, ProxyConfig, ProxyGroup, Reserve};
 
 use crate::backends::health::aggregate::HealthVersion;
 
@@ -91,18 +91,27 @@ pub fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup 
     let ramp = &health.transitions.ramp;
     let tier = group.serving_tier(&healthy, &health.transitions);
     let has_ramp = group.backends.values().any(|backend| ramp.contains_key(&backend.id));
+    // Retries try the later tiers first, and then those that `min-healthy` or `failback-delay` holds back.
+    let place = |backend: &Backend| {
+        let own = backend.tier(&health.transitions);
+        (own != tier && backend.is_available(&healthy)).then_some((own < tier, own))
+    };
+    let places: BTreeSet<_> = group.backends.values().filter_map(place).collect();
     let backend = |backend: &Backend| {
         let Backend { id, spec } = backend;
         let serves = healthy(*id) && !spec.draining && backend.tier(&health.transitions) == tier;
         let step = ramp.get(id).map_or(RAMP_STEPS, |step| (*step).clamp(1, RAMP_STEPS));
         let factor = if has_ramp { u32::from(step) } else { 1 };
+        let weight = u32::from(spec.weight) * factor;
         ProxyBackend {
             id: *id,
             name: spec.name.clone(),
             address: spec.address,
-            weight: if serves { u32::from(spec.weight) * factor } else { 0 },
+            weight: if serves { weight } else { 0 },
             keeps_clients: serves,
             max_requests: spec.max_connections.map(|limit| (limit / proxies).max(1)),
+            reserve: place(backend)
+                .map(|own| Reserve { rank: places.range(..=own).count() as u32, weight }),
         }
     };
     ProxyGroup {
@@ -150,6 +159,21 @@ pub(crate) mod tests {
         assert_eq!(shares(&health, "web"), [(0, false), (0, false), (0, false), (100, true)]);
         health.transitions.ramp.insert(id(&cluster, "api", "b"), 3);
         assert_eq!(shares(&health, "api"), [(1_000, true), (300, true)]);
+    }
+
+    #[test]
+    fn available_backends_of_other_tiers_are_reserves() {
+        let cluster = cluster();
+        let reserves = |health: &HealthVersion| -> Vec<_> {
+            derive(&cluster, health).groups["web"].backends.iter().map(|b| b.reserve).collect()
+        };
+        let next = Some(Reserve { rank: 1, weight: 100 });
+        let mut health = all_healthy(&cluster);
+        assert_eq!(reserves(&health), [None, None, None, next]);
+        health.transitions.on_backup.insert(cluster.groups["web"].id);
+        assert_eq!(reserves(&health), [next, None, None, None]);
+        health.healthy.insert(id(&cluster, "web", "a"), false);
+        assert_eq!(reserves(&health), [None; 4]);
     }
 
     #[test]

@@ -82,6 +82,18 @@ pub struct ProxyBackend {
     /// This proxy's share of the backend's `max-connections`, as a number of concurrent requests.
     #[serde(default)]
     pub max_requests: Option<u32>,
+    /// Present if the backend is available, but not in the serving tier. Its `weight` is then 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reserve: Option<Reserve>,
+}
+
+/// The place of a backend that receives only the requests that the serving tier has failed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Reserve {
+    /// The position of the backend's tier in the order of retries, from 1.
+    pub rank: u32,
+    /// The backend's share within that tier.
+    pub weight: u32,
 }
 
 /// A certificate with its private key.

@@ -150,6 +150,7 @@ impl Setup<'_> {
                 address: backend,
                 weight: 100,
                 keeps_clients: true,
+                reserve: None,
                 max_requests: None,
             }]);
             (group.tls, group.keep_alive_ms) = (route.backend.tls, Some(60_000));

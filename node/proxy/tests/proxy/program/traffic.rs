@@ -34,6 +34,7 @@ pub fn config(revision: u64, backend: Option<&Backend>) -> ProxyConfig {
         address: backend.0.local_addr().unwrap(),
         weight: 100,
         keeps_clients: true,
+        reserve: None,
         max_requests: None,
     });
     let group = ProxyGroup { backends: Vec::from_iter(backends), ..ProxyGroup::default() };

@@ -29,6 +29,7 @@ fn spec(name: &str, address: SocketAddr) -> ProxyBackend {
         address,
         weight: 100,
         keeps_clients: true,
+        reserve: None,
         max_requests: None,
     }
 }
