@@ -1,5 +1,9 @@
-//! Describes the differences between two cluster configurations. The order of listeners, groups and backends is
-//! ignored. The order of rules is not.
+//! Describes the differences between two cluster configurations. A difference is complete: it omits only the
+//! order of listeners, groups and owners, which has no effect.
+
+#[cfg(test)]
+mod completeness;
+mod values;
 
 use std::collections::BTreeMap;
 
@@ -9,6 +13,7 @@ use holdfast_schema::config::{
     OwnerSpec, RuleSpec, Settings, endpoint_text, format_millis,
 };
 use serde::Serialize;
+use values::{key_change, list_change, shown};
 
 /// The kind of a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
@@ -38,13 +43,9 @@ pub struct Change {
 /// Lists the changes that turn `old` into `new`.
 pub fn changes(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
     let mut found = Vec::new();
-    let mut pool_changes = Vec::new();
-    for prefix in new.lip_pool.iter().filter(|p| !old.lip_pool.contains(p)) {
-        pool_changes.push(format!("+{prefix}"));
-    }
-    for prefix in old.lip_pool.iter().filter(|p| !new.lip_pool.contains(p)) {
-        pool_changes.push(format!("-{prefix}"));
-    }
+    let [old_pool, new_pool] =
+        [old, new].map(|spec| Vec::from_iter(spec.lip_pool.iter().map(ToString::to_string)));
+    let pool_changes = list_change(&old_pool, &new_pool, true);
     if !pool_changes.is_empty() {
         found.push(changed("lip-pool", "", pool_changes));
     }
@@ -62,13 +63,16 @@ pub fn changes(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
         (by_name(&old.groups, |g| &g.name), by_name(&new.groups, |g| &g.name));
     compare(&mut found, "group", &old_items, &new_items, group, |old, new| {
         let mut details = differences(old, new);
-        push_if_changed(&mut details, "health", health(&old.health), health(&new.health));
+        push_if_changed(
+            &mut details,
+            "health",
+            whole_health(&old.health),
+            whole_health(&new.health),
+        );
         details
     });
-    let (old_items, new_items) = (members(old, |g| &g.backends), members(new, |g| &g.backends));
-    compare(&mut found, "backend", &old_items, &new_items, backend, differences);
-    let (old_items, new_items) = (members(old, |g| &g.discovery), members(new, |g| &g.discovery));
-    compare(&mut found, "discovery", &old_items, &new_items, source, differences);
+    compare_members(&mut found, "backend", [old, new], |g| &g.backends, backend);
+    compare_members(&mut found, "discovery", [old, new], |g| &g.discovery, source);
     let (old_items, new_items) =
         (by_name(&old.listeners, |l| &l.name), by_name(&new.listeners, |l| &l.name));
     compare(&mut found, "listener", &old_items, &new_items, listener, differences);
@@ -158,35 +162,66 @@ fn by_name<T>(all: &[T], name: impl Fn(&T) -> &String) -> BTreeMap<String, &T> {
     all.iter().map(|item| (name(item).clone(), item)).collect()
 }
 
-/// The backends or the discovery sources of all groups, by their full names.
-fn members<T: Keys>(spec: &ClusterSpec, of: fn(&GroupSpec) -> &Vec<T>) -> BTreeMap<String, &T> {
-    let full_name = |group: &GroupSpec, item: &T| {
-        let name = item.get("name");
-        format!(
-            "{}/{}",
-            group.name,
-            name.as_ref().and_then(|name| name.as_text()).unwrap_or_default()
-        )
-    };
-    spec.groups
-        .iter()
-        .flat_map(|g| of(g).iter().map(move |item| (full_name(g, item), item)))
-        .collect()
-}
-
-fn compare<T>(
+/// Lists the changes of the backends or the discovery sources of all groups. Their order has an effect, so an item's
+/// position is shown unless the old items keep their order and the new items follow them in the order of their names.
+fn compare_members<'s, T: Settings + 's>(
     found: &mut Vec<Change>,
     kind: &'static str,
-    old_items: &BTreeMap<String, &T>,
-    new_items: &BTreeMap<String, &T>,
-    describe: impl Fn(&T) -> String,
-    differences: impl Fn(&T, &T) -> Vec<String>,
+    specs: [&'s ClusterSpec; 2],
+    of: fn(&GroupSpec) -> &Vec<T>,
+    describe: fn(&T) -> String,
+) {
+    let members = |group: &'s GroupSpec| {
+        Vec::from_iter(of(group).iter().zip(1..).map(|(item, position)| {
+            let name = item.get("name");
+            let name = name.as_ref().and_then(|name| name.as_text()).unwrap_or_default();
+            (format!("{}/{name}", group.name), Member { item, position, is_moved: false })
+        }))
+    };
+    let old: BTreeMap<_, _> = specs[0].groups.iter().flat_map(members).collect();
+    let mut new = BTreeMap::new();
+    for mut list in specs[1].groups.iter().map(members) {
+        let previous = |name: &String| old.get(name).map(|member| member.position);
+        let is_reordered = !list.iter().filter_map(|(name, _)| previous(name)).is_sorted();
+        list.sort_by_cached_key(|(name, _)| (previous(name).is_none(), name.clone()));
+        for ((name, member), implied) in list.into_iter().zip(1..) {
+            let is_moved = previous(&name).map_or(member.position != implied, |_| is_reordered);
+            new.insert(name, Member { is_moved, ..member });
+        }
+    }
+    let whole = |member: Member<&T>| match member.is_moved {
+        true => format!("{}, position {}", describe(member.item), member.position),
+        false => describe(member.item),
+    };
+    compare(found, kind, &old, &new, whole, |old, new| {
+        let mut details = differences(old.item, new.item);
+        if new.is_moved {
+            push_if_changed(&mut details, "position", old.position, new.position);
+        }
+        details
+    });
+}
+
+#[derive(Clone, Copy)]
+struct Member<T> {
+    item: T,
+    position: usize,
+    is_moved: bool,
+}
+
+fn compare<T: Copy>(
+    found: &mut Vec<Change>,
+    kind: &'static str,
+    old_items: &BTreeMap<String, T>,
+    new_items: &BTreeMap<String, T>,
+    describe: impl Fn(T) -> String,
+    differences: impl Fn(T, T) -> Vec<String>,
 ) {
     let whole_item = |change, name: &String, item: &T| Change {
         change,
         what: kind,
         name: name.clone(),
-        details: vec![describe(item)],
+        details: vec![describe(*item)],
     };
     for (name, old) in old_items.iter().filter(|(name, _)| !new_items.contains_key(*name)) {
         found.push(whole_item(ChangeKind::Removed, name, old));
@@ -195,7 +230,7 @@ fn compare<T>(
         match old_items.get(name) {
             None => found.push(whole_item(ChangeKind::Added, name, new)),
             Some(old) => {
-                let details = differences(old, new);
+                let details = differences(*old, *new);
                 if !details.is_empty() {
                     found.push(changed(kind, name, details));
                 }
@@ -223,28 +258,46 @@ pub fn variant_name<T: Serialize>(value: &T) -> String {
 /// Describes each key whose value differs, except nested tables.
 fn differences<T: Settings>(old: &T, new: &T) -> Vec<String> {
     let changed = T::section().keys().filter(|key| !key.is_nested() && !old.same(new, key.name));
-    let shown = |key: &Key, settings: &T| key.display(settings.get(key.name).as_ref());
-    changed.map(|key| format!("{}: {} -> {}", key.name, shown(key, old), shown(key, new))).collect()
+    changed.map(|key| key_change(key, old.get(key.name), new.get(key.name))).collect()
 }
 
 /// Lists the keys that differ from their defaults, each after a comma. `described` selects the keys to omit.
 fn other_keys<T: Settings>(settings: &T, described: impl Fn(&Key) -> bool) -> String {
-    let defaults = T::default();
+    keys_unlike(settings, &T::default(), described)
+}
+
+fn keys_unlike<T: Settings>(
+    settings: &T,
+    defaults: &T,
+    described: impl Fn(&Key) -> bool,
+) -> String {
     let keys = T::section().keys().filter(|key| !key.is_nested() && !described(key));
-    let changed = keys.filter(|key| !settings.same(&defaults, key.name));
-    changed
-        .map(|key| format!(", {} {}", key.name, key.display(settings.get(key.name).as_ref())))
-        .collect()
+    let changed = keys.filter(|key| !settings.same(defaults, key.name));
+    changed.map(|key| format!(", {} {}", key.name, shown(key, settings.get(key.name)))).collect()
 }
 
 fn listener(l: &ListenerSpec) -> String {
-    let others = other_keys(l, |key| key.since < 4 || key.name == "ports");
+    let mut defaults = ListenerSpec { protocol: l.protocol, ..Default::default() };
+    defaults.complete(&|key| key == "protocol");
+    let others = keys_unlike(l, &defaults, |key| {
+        matches!(key.name, "name" | "vip" | "port" | "ports" | "group")
+    });
     let group = l.default_group().map(|group| format!(" to group {group}")).unwrap_or_default();
     format!("{} {}{group}{others}", l.protocol, l.front())
 }
 
 fn group(g: &GroupSpec) -> String {
-    format!("health {}{}", health(&g.health), other_keys(g, |key| key.name == "name"))
+    format!("health {}{}", whole_health(&g.health), other_keys(g, |key| key.name == "name"))
+}
+
+/// Adds the keys that the check's own type does not use, because a backend with another type inherits them.
+fn whole_health(spec: &HealthSpec) -> String {
+    let is_summarised = |key: &Key| match (&spec.check.track, spec.check.kind) {
+        (Some(_), _) => key.name == "track",
+        (None, CheckType::None) => key.name == "type",
+        _ => key.name != "path" || spec.objection(key).is_none(),
+    };
+    health(spec) + &other_keys(spec, is_summarised)
 }
 
 /// Summarises a health check, for example as `http :8080 /healthz every 2s within 1s, rise 2 fall 3`.
@@ -305,10 +358,11 @@ mod tests {
     }
 
     #[test]
-    fn reordering_items_yields_no_changes() {
+    fn reordered_backends_show_their_positions() {
         let mut other = example();
         other.groups[0].backends.reverse();
-        assert_eq!(changes(&example(), &other), []);
+        let text = print(&changes(&example(), &other));
+        assert!(text.starts_with("~ backend web/web-1  position: 1 -> 2\n"), "{text}");
     }
 
     #[test]
@@ -352,7 +406,7 @@ mod tests {
 ~ group web           health: http :8080 /healthz every 2s within 1s, rise 2 fall 3 -> tcp every 2s within 1s, rise 2 fall 3
 - backend web/web-1   10.0.0.11:443 weight 100
 ~ backend web/web-2   weight: 50 -> 7, drain: false -> true
-+ backend web/web-9   10.0.0.11:443 weight 100
++ backend web/web-9   10.0.0.11:443 weight 100, position 1
 ~ listener web        port: 443 -> 444, replicate-after: 3s -> never
 1 to add, 5 to change, 1 to remove
 ";

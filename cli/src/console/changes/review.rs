@@ -11,13 +11,23 @@ use crate::console::problem::Problem;
 use crate::console::visit::Visit;
 use crate::diff::{Change, ChangeKind};
 
-/// Further changes are only counted.
+/// Further changes are folded away.
 const MAX_CHANGES: usize = 200;
 
 pub fn differences(changes: &[Change]) -> Markup {
+    let (first, further) = changes.split_at(changes.len().min(MAX_CHANGES));
+    html! {
+        (list(first))
+        @if !further.is_empty() {
+            details { summary { (count(further.len(), "further change")) } (list(further)) }
+        }
+    }
+}
+
+fn list(changes: &[Change]) -> Markup {
     html! {
         ul.diff {
-            @for change in changes.iter().take(MAX_CHANGES) {
+            @for change in changes {
                 @let (tone, verb) = match change.change {
                     ChangeKind::Added => (Tone::Good, "add"),
                     ChangeKind::Changed => (Tone::Warn, "change"),
@@ -30,9 +40,6 @@ pub fn differences(changes: &[Change]) -> Markup {
                         @for detail in &change.details { p { code.plain { (detail) } } }
                     }
                 }
-            }
-            @if changes.len() > MAX_CHANGES {
-                li.idle { "and " (count(changes.len() - MAX_CHANGES, "further change")) }
             }
         }
     }

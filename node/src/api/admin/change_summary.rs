@@ -35,6 +35,14 @@ pub fn summarise(old: &ClusterSpec, new: &ClusterSpec) -> String {
     compare("group", groups, &mut found);
     compare("backend", sides.map(|s| members(s, |g| &g.backends, |b| &b.name)), &mut found);
     compare("discovery", sides.map(|s| members(s, |g| &g.discovery, |d| &d.name)), &mut found);
+    for (old, new) in changed(&old.groups, &new.groups, |g| &g.name) {
+        let Some(old) = old else { continue };
+        if is_reordered(&old.backends, &new.backends, |b| &b.name)
+            || is_reordered(&old.discovery, &new.discovery, |d| &d.name)
+        {
+            found.push(format!("changed the order in group {}", new.name));
+        }
+    }
     if old.lip_pool != new.lip_pool {
         found.push("changed lip-pool".to_owned());
     }
@@ -53,6 +61,12 @@ pub fn summarise(old: &ClusterSpec, new: &ClusterSpec) -> String {
         0 => named,
         more => format!("{named} and {more} more"),
     }
+}
+
+/// Whether the items that both lists have are in another order.
+fn is_reordered<T>(old: &[T], new: &[T], name: fn(&T) -> &String) -> bool {
+    let positions: BTreeMap<&String, usize> = old.iter().map(name).zip(0..).collect();
+    !new.iter().filter_map(|item| positions.get(name(item))).is_sorted()
 }
 
 /// The backends or the discovery sources of some groups, by `group/name`.
@@ -104,6 +118,9 @@ mod tests {
         assert_eq!(summarise(&old, &new), "changed no setting");
         let three = ClusterSpec { session_copies: SessionCopies::Three, ..old.clone() };
         assert_eq!(summarise(&old, &three), "changed session-copies");
+        let mut reversed = old.clone();
+        reversed.groups[0].backends.reverse();
+        assert_eq!(summarise(&old, &reversed), "changed the order in group web");
         new.groups[0].backends[0].draining = true;
         assert_eq!(summarise(&old, &new), "changed backend web/web-1 (drain)");
         new.groups[0].health.check.path = "/?token=secret".to_owned();
