@@ -14,7 +14,7 @@ const MAX_BACKEND_WARNINGS: usize = 5;
 /// The warning for a cluster without a leader. In such a cluster, a backend that fails is not removed from the
 /// forwarding tables.
 pub const STALE_HEALTH_MESSAGE: &str =
-    "backend health is not being updated: the control group has no leader";
+    "each director follows its own health checks: the control group has no leader";
 
 /// Lists the reasons why the responding director is not ready, and why its cluster has not settled. A cluster has
 /// settled when all directors are up and serving, and no change is in progress.

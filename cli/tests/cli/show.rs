@@ -190,7 +190,7 @@ fn service_check_requires_announced_vips_but_not_leader() {
     let cluster = status.cluster.as_mut().unwrap();
     (cluster.leader, cluster.outages) = (None, Some(Vec::new()));
     let out = with_status(status.clone()).run(&["status", "--check-services"]).ok();
-    assert!(out.contains("warning: backend health is not being updated"), "{out}");
+    assert!(out.contains("warning: each director follows its own health checks"), "{out}");
     status.cluster.as_mut().unwrap().nodes[0].announcement =
         Some(holdfast_schema::admin::Announcement::Withdrawn);
     let result = with_status(status).run(&["status", "--check-services"]);

@@ -157,7 +157,7 @@ fn syn_defence(syns: &SynStatus) -> Markup {
     html! {
         @if syns.flood_rate.is_some() { (notice(Tone::Warn, &format!("SYN flood: {}", syns.defence.description()))) }
         @if let Some(reason) = &syns.failure {
-            (notice(Tone::Warn, &format!("most connections are reset after their SYN cookie (`{reason}`)")))
+            (notice(Tone::Warn, &format!("most connections are refused after their SYN cookie (`{reason}`)")))
         }
         (card("SYN defence", html! {}, table(&headings, row)))
     }
