@@ -163,7 +163,7 @@ def change_machines():
 def refuse(viewer):
     """Sends requests that must be refused, and that have no effect."""
     for name, operation in OPERATIONS.items():
-        path = {p["name"]: "1" for p in operation.get("parameters", []) if p["in"] == "path"}
+        path = {p["name"]: "1" for p in operation.get("parameters", []) if p.get("in") == "path"}
         for token in [None, "wrong"]:
             call(name, token=token, status=401, **path)
         if operation["x-role"] != "viewer":

@@ -1,4 +1,4 @@
-//! Describes the client that sent an admin request, and checks the rights that depend on the request's content.
+//! Describes the client that sent an admin request, and checks its right to use a route.
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
@@ -8,7 +8,7 @@ use axum::extract::FromRequestParts;
 use axum::extract::connect_info::Connected;
 use axum::http::request::Parts;
 use axum::serve::IncomingStream;
-use holdfast_schema::admin::{ErrorCode, Identity, Role};
+use holdfast_schema::admin::{ErrorCode, Identity, Role, Route};
 use holdfast_schema::cluster::{Author, check_message};
 use nix::unistd::{Uid, User};
 use tokio::net::UnixListener;
@@ -60,6 +60,8 @@ pub struct Caller {
     pub origin: Origin,
     /// The client's rights.
     pub identity: Identity,
+    /// Whether the request must change nothing.
+    pub dry_run: bool,
     /// Receives the revision that the request creates, for the audit log.
     pub created_revision: Arc<OnceLock<u64>>,
 }
@@ -115,6 +117,22 @@ impl Caller {
         ))
     }
 
+    /// Fails unless the caller may use a route, with the owner or the group that its path names.
+    pub fn permit<'p>(
+        &self,
+        route: Route,
+        mut parameters: impl Iterator<Item = (&'p str, &'p str)>,
+    ) -> Result<(), ApiError> {
+        if !self.identity.may(route) {
+            self.require(route.role(), &format!("{} {}", route.method(), route.path()))?;
+        }
+        parameters.try_for_each(|parameter| match parameter {
+            ("owner", owner) => self.permit_owner(owner),
+            ("group", group) if route.role() > Role::Viewer => self.permit_deployment(group),
+            _ => Ok(()),
+        })
+    }
+
     /// Fails if the caller's token belongs to another owner.
     pub fn permit_owner(&self, owner: &str) -> Result<(), ApiError> {
         let Identity { role, token, owner: own, .. } = &self.identity;
@@ -127,7 +145,7 @@ impl Caller {
     }
 
     /// Fails unless the caller may drain the backends of a group and change their weights.
-    pub fn permit_deployment(&self, group: &str) -> Result<(), ApiError> {
+    fn permit_deployment(&self, group: &str) -> Result<(), ApiError> {
         if self.identity.may_deploy(group) {
             return Ok(());
         }

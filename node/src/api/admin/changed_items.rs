@@ -1,29 +1,21 @@
-//! Checks the listeners and groups that a change creates or alters against the caller's rights.
+//! Finds the listeners and groups that a change creates or alters, and refuses those with redacted values.
 
 use std::collections::HashMap;
 
-use holdfast_schema::admin::{ErrorCode, Role};
+use holdfast_schema::admin::ErrorCode;
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::redact::REDACTED;
 use serde::Serialize;
 
-use super::caller::Caller;
 use super::error::ApiError;
-use super::exposure::{self, Recipients};
 
-/// Fails if the caller may not make one of the changes, or if a change writes a redacted value back.
-pub fn permit(caller: &Caller, old: &ClusterSpec, new: &ClusterSpec) -> Result<(), ApiError> {
-    let is_limited = caller.identity.role < Role::Admin;
-    let needs_admin =
-        |change: Option<String>| change.map_or(Ok(()), |c| caller.require(Role::Admin, &c));
-    let recipients = is_limited.then(|| Recipients::of(&new.groups));
+/// Fails if a change writes a redacted value back.
+pub fn require_unredacted(old: &ClusterSpec, new: &ClusterSpec) -> Result<(), ApiError> {
     for (old, new) in changed(&old.listeners, &new.listeners, |listener| &listener.name) {
         refuse_redacted("listener", &new.name, old, new)?;
-        needs_admin(recipients.as_ref().and_then(|recipients| recipients.diverted(old, new)))?;
     }
     for (old, new) in changed(&old.groups, &new.groups, |group| &group.name) {
         refuse_redacted("group", &new.name, old, new)?;
-        needs_admin(is_limited.then(|| exposure::added(old, new)).flatten())?;
     }
     Ok(())
 }

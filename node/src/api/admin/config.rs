@@ -16,21 +16,19 @@ use holdfast_schema::admin::{
 };
 use holdfast_schema::cluster::{
     Author, CONFIRM_WITHIN_MS, Cause, ClusterState, ControlCommand, NewRevision, PROXY_GROUP,
-    RequestId, RevisionCommand, check_message, is_owned, source_of,
+    RevisionCommand, check_message, is_owned, source_of,
 };
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{ClusterSpec, ListenerSpec, SpecError, validate};
 use holdfast_schema::format::Format;
 use holdfast_schema::session::ForwardingMode;
-use holdfast_state_store::codec::disk::ControlRecord;
-use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
 use holdfast_state_store::{StoreError, control};
 
 use super::caller::Caller;
+use super::change::make;
 use super::change_summary::summarise;
 use super::changed_items;
-use super::cluster::COMMAND_TIMEOUT;
-use super::error::{ApiError, into_revision};
+use super::error::ApiError;
 use super::history;
 use super::key_support;
 use super::omitted_keys::SubmittedChange;
@@ -43,9 +41,6 @@ use crate::cluster::format;
 use crate::traffic::lan::report::config_problems;
 use crate::traffic::sessions::gather;
 use crate::traffic::sessions::messages::ResourceSet;
-
-/// The message of a successful dry run.
-pub(super) const ACCEPTED: &str = "the cluster would accept this change";
 
 /// The time for which a request waits until this director has applied the changes made through other directors.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,34 +56,32 @@ pub async fn read(State(api): State<Api>) -> Result<Json<ConfigDocument>, ApiErr
     }))
 }
 
-/// `PUT /v1/config`
+/// `PUT /v1/config`, and `POST /v1/config/check`, which is always a dry run.
 pub async fn change(
     State(api): State<Api>,
     caller: Caller,
     request: Result<Bytes, BytesRejection>,
 ) -> Result<Json<EditResponse>, ApiError> {
-    let (_, prepared) = prepare_submitted(&api, &caller, request, false).await?;
-    let revision = commit(&api, &caller, prepared.command).await?;
-    Ok(Json(response(revision, format!("revision {revision}"), None)))
-}
-
-/// `POST /v1/config/check`: a dry run that validates a change without applying it.
-pub async fn check(
-    State(api): State<Api>,
-    caller: Caller,
-    request: Result<Bytes, BytesRejection>,
-) -> Result<Json<EditResponse>, ApiError> {
-    let (cluster, prepared) = prepare_submitted(&api, &caller, request, true).await?;
-    let revision = dry_run(&api.node.store.with_current_subnets(&cluster), prepared.command)?;
-    Ok(Json(response(revision, ACCEPTED.to_owned(), prepared.ended_sessions)))
+    let submitted = SubmittedChange::read(request)?;
+    let cluster = latest(&api).await?;
+    let change = submitted.complete(&cluster)?;
+    // A change of an earlier revision is reported as a conflict.
+    if change.expected_revision == cluster.revision {
+        control::revisions::require_none_pending(&cluster)?;
+    }
+    replace(&api, &caller, &cluster, change, Cause::Change).await.map(Json)
 }
 
 /// The response to a change that creates a revision, or to its dry run.
 pub(super) fn response(
+    caller: &Caller,
     revision: u64,
-    message: String,
     ended_sessions: Option<SessionCount>,
 ) -> EditResponse {
+    let message = match caller.dry_run {
+        true => "the cluster would accept this change".to_owned(),
+        false => format!("revision {revision}"),
+    };
     EditResponse { revision, message, unchanged: false, ended_sessions, notes: Vec::new() }
 }
 
@@ -99,23 +92,6 @@ pub(super) async fn latest(api: &Api) -> Result<Arc<ClusterState>, ApiError> {
     Ok(api.node.cluster().ok_or(StoreError::NotMember)?)
 }
 
-/// Proposes a command, and waits until this director has applied it. Returns the new revision, and records it for the
-/// audit log.
-pub(super) async fn commit(
-    api: &Api,
-    caller: &Caller,
-    command: ControlCommand,
-) -> Result<u64, ApiError> {
-    let node = &api.node;
-    let revision = into_revision(node.store.control(command, COMMAND_TIMEOUT).await?)?;
-    // This precedes the wait, during which the client may disconnect.
-    caller.created_revision.set(revision).ok();
-    let is_applied = || node.cluster().is_some_and(|cluster| cluster.revision >= revision);
-    // The change is committed, so it has succeeded even if this director stays behind.
-    node.wait_until(COMMAND_TIMEOUT, is_applied).await;
-    Ok(revision)
-}
-
 /// Describes each tunnel from this director to a backend whose MTU is too small.
 pub fn tunnel_mtu_problems(api: &Api, spec: &ClusterSpec) -> Vec<String> {
     let Some(forwarder) = api.forwarder.get() else { return Vec::new() };
@@ -123,31 +99,6 @@ pub fn tunnel_mtu_problems(api: &Api, spec: &ClusterSpec) -> Vec<String> {
     let spec =
         api.node.cluster().map_or(Cow::Borrowed(spec), |cluster| with_discovered(&cluster, spec));
     tunnel_mtu::problems(&spec, |to| tables.next_hop(&to.into()).map(|hop| hop.mtu))
-}
-
-/// A validated change.
-pub(super) struct Prepared {
-    pub command: ControlCommand,
-    /// The sessions that the change would end, if it is a dry run that removes listeners or backends.
-    pub ended_sessions: Option<SessionCount>,
-}
-
-/// Completes and validates a client's change. Also returns the cluster state that was used for the validation.
-async fn prepare_submitted(
-    api: &Api,
-    caller: &Caller,
-    request: Result<Bytes, BytesRejection>,
-    dry_run: bool,
-) -> Result<(Arc<ClusterState>, Prepared), ApiError> {
-    let submitted = SubmittedChange::read(request)?;
-    let cluster = latest(api).await?;
-    let change = submitted.complete(&cluster)?;
-    // A change of an earlier revision is reported as a conflict.
-    if change.expected_revision == cluster.revision {
-        control::revisions::require_none_pending(&cluster)?;
-    }
-    let prepared = prepare(api, caller, &cluster, change, (Cause::Change, dry_run)).await?;
-    Ok((cluster, prepared))
 }
 
 fn bad_request(message: String) -> ApiError {
@@ -164,14 +115,14 @@ pub(super) async fn describe(
     Ok((caller.author(&api.node, sudo_user).await?, message))
 }
 
-/// Validates a change of the whole configuration.
-pub(super) async fn prepare(
+/// Validates and makes a change of the whole configuration.
+pub(super) async fn replace(
     api: &Api,
     caller: &Caller,
     cluster: &ClusterState,
     change: ConfigChange,
-    (cause, dry_run): (Cause, bool),
-) -> Result<Prepared, ApiError> {
+    cause: Cause,
+) -> Result<EditResponse, ApiError> {
     let ConfigChange { expected_revision: expected, spec, force, note, confirm_within_ms, .. } =
         change;
     let (author, message) = describe(api, caller, note.unwrap_or_default()).await?;
@@ -182,13 +133,14 @@ pub(super) async fn prepare(
         }
         history::require_format(api, cluster, "--confirm-within")?;
     }
-    changed_items::permit(caller, &cluster.spec, &spec)?;
-    let ended_sessions = validate_change(api, cluster, &spec, (force.is_some(), dry_run)).await?;
+    let ended_sessions =
+        validate_change(api, cluster, &spec, (force.is_some(), caller.dry_run)).await?;
     // The checks of rights and sessions hold only for this revision, so the command must not name a later one.
     control::require_revision(cluster, expected)?;
     let message = message.unwrap_or_else(|| summarise(&cluster.spec, &spec));
     let new = NewRevision { expected, spec, cause, author, message, force, confirm_within_ms };
-    Ok(Prepared { command: whole_command(cluster, new), ended_sessions })
+    let made = make(api, caller, cluster, whole_command(cluster, new)).await?;
+    Ok(response(caller, made.revision, ended_sessions))
 }
 
 /// The command that replaces the whole configuration in the cluster's format.
@@ -215,6 +167,7 @@ pub(super) async fn validate_change(
     spec: &ClusterSpec,
     (forced, dry_run): (bool, bool),
 ) -> Result<Option<SessionCount>, ApiError> {
+    changed_items::require_unredacted(&cluster.spec, spec)?;
     require_valid(&validate(spec))?;
     // A tunnel whose MTU is already too small must not block unrelated changes.
     let mut mtu_problems = tunnel_mtu_problems(api, spec);
@@ -282,23 +235,6 @@ pub(super) fn format_too_old_error(
         some => format!("upgrade the directors that block the switch: {}", some.join("; ")),
     };
     ApiError::new(ErrorCode::Precondition, message, hint)
-}
-
-/// Predicts the cluster's response to a command, by running the Raft leader's checks and then applying the command to a
-/// copy of the state.
-pub(super) fn dry_run(
-    cluster: &ClusterState,
-    mut command: ControlCommand,
-) -> Result<u64, ApiError> {
-    control::edits::checks::stamp(cluster, &mut command);
-    if let Some(refusal) = control::objection(cluster, &command) {
-        return Err(refusal.into());
-    }
-    let request = RequestId(0);
-    let proposal = Proposal { request, command, incarnation: 0 };
-    let cluster = ClusterState { requests: Vec::new(), ..cluster.clone() };
-    let mut copy = ControlRecord { cluster, shards: Vec::new(), forced: Vec::new() };
-    into_revision(control::apply(&mut copy, &ControlEntry::Command(Box::new(proposal))).outcome)
 }
 
 /// Returns the reason why changing a listener in place would break its open sessions, or `None` if the sessions would
@@ -574,7 +510,8 @@ mod tests {
         );
         let attempt = |cluster: &ClusterState, expected, spec: &ClusterSpec| {
             let spec = Box::new(spec.clone());
-            dry_run(cluster, ControlCommand::Configure { expected, spec, force: None })
+            let command = ControlCommand::Configure { expected, spec, force: None };
+            super::super::change::predict(cluster, command).map(|new| new.revision)
         };
         let before = cluster.clone();
         assert_eq!(attempt(&cluster, 1, &spec).unwrap(), 2);

@@ -1,15 +1,62 @@
-//! Finds the changes of a group or a listener that could reveal a secret of the directors' machines. This module does no I/O.
+//! Finds the changes of the cluster's state that could reveal a secret of the directors' machines. This module does no I/O.
 //!
 //! A health check sends its `password-file` to the backends, a check program may do anything, and a discovery source
 //! reports the lines of its file and logs in to etcd with its key. A user who chooses these files, their arguments or their
 //! recipients can therefore obtain the secrets.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 
+use holdfast_schema::admin::Role;
+use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::{
-    DiscoverySpec, EtcdEndpoint, GroupSpec, HealthCheck, ListenerSpec, parse_endpoint,
+    ClusterSpec, DiscoverySpec, EtcdEndpoint, GroupSpec, HealthCheck, ListenerSpec,
+    implied_check_port, parse_endpoint,
 };
+use holdfast_schema::flow::Protocol;
+
+use super::changed_items::changed;
+use crate::backends::discovery::report::with_discovered;
+
+const CHECK: &str = "the check with `password-file` or `program` of group";
+
+/// Describes a difference between two states that needs an admin. The checks of `restorable` are protected like those
+/// of the new state.
+pub fn find(
+    old: &ClusterState,
+    new: &ClusterState,
+    restorable: &[GroupSpec],
+    role: Role,
+) -> Option<String> {
+    let mut groups = changed(&old.spec.groups, &new.spec.groups, |group| &group.name);
+    groups.find_map(|(old, new)| added(old, new)).or_else(|| {
+        new.spec.groups.iter().chain(restorable).find(|group| has_secret_check(group))?;
+        let (before, after) = (served(old), served(new));
+        let recipients = Recipients::of(&after, restorable);
+        recipients
+            .diverted(&before, &after, role)
+            .or_else(|| recipients.other_port(&before, &after))
+            .or_else(|| recipients.pooled(&before, &after))
+            .or_else(|| recipients.allocatable(old, new))
+    })
+}
+
+/// The configuration with the discovered backends, and with the listeners and groups of the services.
+fn served(cluster: &ClusterState) -> ClusterSpec {
+    let mut all = with_discovered(cluster, &cluster.spec).into_owned();
+    for (name, service) in cluster.services.live() {
+        let (listeners, groups) = service.spec.running(name, &service.vips);
+        all.listeners.extend(listeners);
+        all.groups.extend(groups);
+    }
+    all
+}
+
+fn has_secret_check(group: &GroupSpec) -> bool {
+    let mut overriding = group.backends.iter().filter(|backend| !backend.health.is_empty());
+    file_key(&group.health.check).is_some()
+        || overriding.any(|backend| file_key(&group.health_of(backend).check).is_some())
+}
 
 /// The key with which a check uses a file of the director, if any.
 fn file_key(check: &HealthCheck) -> Option<&'static str> {
@@ -42,11 +89,15 @@ fn origin(source: &DiscoverySpec) -> DiscoverySpec {
 }
 
 /// Describes a use of the directors' files that `new` has and `old` lacks.
-pub fn added(old: Option<&GroupSpec>, new: &GroupSpec) -> Option<String> {
+fn added(old: Option<&GroupSpec>, new: &GroupSpec) -> Option<String> {
     let (empty, group) = (GroupSpec::default(), &new.name);
     let old = old.unwrap_or(&empty);
-    let known: HashMap<_, _> = old.backends.iter().map(|b| (b.name.as_str(), b)).collect();
-    for backend in &new.backends {
+    let [before, after] = match has_secret_check(new) {
+        true => [&old.backends[..], &new.backends[..]],
+        false => Default::default(),
+    };
+    let known: HashMap<_, _> = before.iter().map(|b| (b.name.as_str(), b)).collect();
+    for backend in after {
         let check = new.health_of(backend).check;
         let Some(key) = file_key(&check) else { continue };
         let before = known.get(backend.name.as_str()).filter(|b| b.address == backend.address);
@@ -73,21 +124,30 @@ pub fn added(old: Option<&GroupSpec>, new: &GroupSpec) -> Option<String> {
     })
 }
 
-/// The addresses and ports on which the checks that use the directors' files depend.
+/// The name servers and etcd servers that select the backends of a source.
+fn servers_of(source: &DiscoverySpec) -> impl Iterator<Item = IpAddr> {
+    let resolvers = source.resolvers.iter().filter_map(|r| Some(parse_endpoint(r).ok()?.ip()));
+    let etcd =
+        source.endpoints.iter().filter_map(|url| EtcdEndpoint::parse(url)?.host.parse().ok());
+    resolvers.chain(etcd)
+}
+
+/// The addresses, ports and groups on which the checks that use the directors' files depend.
 #[derive(Default)]
-pub struct Recipients<'s> {
-    /// The servers that receive these checks or select their backends, each with a group. A listener could take over
-    /// such an address.
-    addresses: HashMap<IpAddr, &'s str>,
+struct Recipients<'s> {
+    /// The servers that receive these checks or select their backends, each with the check's group. A listener could
+    /// take over such an address.
+    addresses: BTreeMap<IpAddr, &'s str>,
+    /// The groups of the listeners that already have one of these addresses, each with the check's group.
+    serving: HashMap<&'s str, &'s str>,
     /// The groups whose checks take their port from the group's listeners.
     implied_ports: Vec<&'s str>,
 }
 
 impl<'s> Recipients<'s> {
-    /// Collects the recipients of all groups.
-    pub fn of(groups: &'s [GroupSpec]) -> Recipients<'s> {
+    fn of(spec: &'s ClusterSpec, restorable: &'s [GroupSpec]) -> Recipients<'s> {
         let mut all = Recipients::default();
-        for group in groups {
+        for group in spec.groups.iter().chain(restorable).filter(|group| has_secret_check(group)) {
             let mut add = |check: &HealthCheck, servers: &[IpAddr], has_port: bool| {
                 if file_key(check).is_some() {
                     let servers = servers.iter().chain(&check.address);
@@ -97,42 +157,99 @@ impl<'s> Recipients<'s> {
                 }
             };
             for backend in &group.backends {
-                add(
-                    &group.health_of(backend).check,
-                    &[backend.address.ip()],
-                    backend.address.port() != 0,
-                );
+                let address = backend.address;
+                add(&group.health_of(backend).check, &[address.ip()], address.port() != 0);
             }
             for source in &group.discovery {
-                let resolvers =
-                    source.resolvers.iter().filter_map(|r| Some(parse_endpoint(r).ok()?.ip()));
-                let etcd = source
-                    .endpoints
-                    .iter()
-                    .filter_map(|url| EtcdEndpoint::parse(url)?.host.parse().ok());
                 add(
                     &group.health.check,
-                    &Vec::from_iter(resolvers.chain(etcd)),
+                    &Vec::from_iter(servers_of(source)),
                     source.port.is_some(),
                 );
             }
         }
+        all.implied_ports.dedup();
+        while let Some((name, checked)) = spec.listeners.iter().find_map(|listener| {
+            let checked = *all.addresses.get(&listener.vip.to_canonical())?;
+            Some((listener.groups().into_iter().find(|g| !all.serving.contains_key(g))?, checked))
+        }) {
+            all.serving.insert(name, checked);
+            let sources = spec.groups.iter().filter(|g| g.name == name).flat_map(|g| &g.discovery);
+            all.addresses
+                .extend(sources.flat_map(servers_of).map(|ip| (ip.to_canonical(), checked)));
+        }
         all
     }
 
-    /// Describes how a new or changed listener could divert one of the checks.
-    pub fn diverted(&self, old: Option<&ListenerSpec>, new: &ListenerSpec) -> Option<String> {
-        const CHECK: &str = "the check with `password-file` or `program` of group";
-        if let Some(group) = self.addresses.get(&new.vip.to_canonical()) {
-            return Some(format!("a listener on {}, on which {CHECK} {group} depends,", new.vip));
+    /// Describes a listener or a backend that could receive the traffic for one of the addresses. An owner's token may
+    /// maintain a service that already has such an address, because its backends change all the time.
+    fn diverted(&self, old: &ClusterSpec, new: &ClusterSpec, role: Role) -> Option<String> {
+        let is_owner = role == Role::Owner;
+        let front = |l: &ListenerSpec| (l.vip, l.ports(), l.transport());
+        for (old, new) in changed(&old.listeners, &new.listeners, |listener| &listener.name) {
+            let Some(group) = self.addresses.get(&new.vip.to_canonical()) else { continue };
+            if !is_owner || old.map(front) != Some(front(new)) {
+                return Some(format!(
+                    "a listener on {}, on which {CHECK} {group} depends,",
+                    new.vip
+                ));
+            }
         }
-        let ports = |l: &ListenerSpec| (l.ports(), l.options.backend_port, l.transport());
-        let had = |group| {
-            old.is_some_and(|old| ports(old) == ports(new) && old.groups().contains(&group))
-        };
-        let group =
-            new.groups().into_iter().find(|g| self.implied_ports.contains(g) && !had(*g))?;
-        Some(format!("a listener that determines the port for {CHECK} {group}"))
+        changed(&old.groups, &new.groups, |group| &group.name).find_map(|(old, new)| {
+            let (name, empty) = (new.name.as_str(), GroupSpec::default());
+            let (group, old) =
+                (self.serving.get(name).filter(|_| !is_owner)?, old.unwrap_or(&empty));
+            let addresses: HashSet<_> = old.backends.iter().map(|b| b.address).collect();
+            let sources: Vec<_> = old.discovery.iter().map(origin).collect();
+            let has_new = new.backends.iter().any(|b| !addresses.contains(&b.address))
+                || new.discovery.iter().any(|source| !sources.contains(&origin(source)));
+            has_new
+                .then(|| format!("a new server in group {name}, on which {CHECK} {group} depends,"))
+        })
+    }
+
+    fn other_port(&self, old: &ClusterSpec, new: &ClusterSpec) -> Option<String> {
+        let group = self.implied_ports.iter().find(|group| {
+            let [old, new] = [old, new].map(|spec| {
+                let users =
+                    Vec::from_iter(spec.listeners.iter().filter(|l| l.groups().contains(group)));
+                [Protocol::Tcp, Protocol::Udp].map(|protocol| implied_check_port(&users, protocol))
+            });
+            new != old && new != [None, None]
+        })?;
+        Some(format!("a change of the listener that determines the port for {CHECK} {group}"))
+    }
+
+    /// Describes a pool that gains one of the addresses.
+    fn pooled(&self, old: &ClusterSpec, new: &ClusterSpec) -> Option<String> {
+        fn holder(spec: &ClusterSpec, ip: IpAddr) -> Option<&str> {
+            let owner = spec.owners.iter().find(|owner| owner.grants(ip));
+            let is_lip = spec.lip_pool.iter().any(|prefix| prefix.contains(ip));
+            owner.map(|owner| owner.name.as_str()).or(is_lip.then_some(""))
+        }
+        if (&old.owners, &old.lip_pool) == (&new.owners, &new.lip_pool) {
+            return None;
+        }
+        let is_gained = |ip| holder(new, ip).is_some_and(|new| holder(old, ip) != Some(new));
+        let (ip, group) = self.addresses.iter().find(|(ip, _)| is_gained(**ip))?;
+        Some(format!("a pool with {ip}, on which {CHECK} {group} depends,"))
+    }
+
+    /// Describes an allocation of a VIP from a pool in which one of the addresses is free. The predicted VIP does not
+    /// settle this, because a concurrent request may take that VIP first.
+    fn allocatable(&self, old: &ClusterState, new: &ClusterState) -> Option<String> {
+        new.services.live().find_map(|(name, service)| {
+            let is_kept = old.services.get(name).is_some_and(|old| old.vips == service.vips);
+            if is_kept || !service.spec.listeners.iter().any(|l| l.vip.is_unspecified()) {
+                return None;
+            }
+            let (grant, used) = (new.spec.owner(&name.owner)?, old.vips());
+            let (ip, group) =
+                self.addresses.iter().find(|(ip, _)| grant.grants(**ip) && !used.contains(ip))?;
+            Some(format!(
+                "an allocation from the pool with {ip}, on which {CHECK} {group} depends,"
+            ))
+        })
     }
 }
 
@@ -202,8 +319,12 @@ mod tests {
             let mut groups = [group(password_file)];
             groups[0].discovery[0].resolvers = vec!["10.0.0.53:53".to_owned()];
             groups[0].health.check.address = Some([10, 0, 0, 9].into());
-            let (recipients, old) =
-                (Recipients::of(&groups), listener([192, 0, 2, 1], 6_379, "db"));
+            let with = |listener| ClusterSpec {
+                listeners: vec![listener].into(),
+                groups: groups.to_vec(),
+                ..Default::default()
+            };
+            let old = with(listener([192, 0, 2, 1], 6_379, "db"));
             for (vip, port, group, diverts) in [
                 ([10, 0, 0, 53], 53, "other", true),
                 ([10, 0, 0, 9], 6_379, "other", true),
@@ -211,7 +332,9 @@ mod tests {
                 ([192, 0, 2, 2], 6_379, "db", false),
                 ([192, 0, 2, 1], 9_001, "other", false),
             ] {
-                let found = recipients.diverted(Some(&old), &listener(vip, port, group));
+                let [old, new] = [old.clone(), with(listener(vip, port, group))]
+                    .map(|spec| ClusterState { spec, ..crate::cluster::fixture::cluster() });
+                let found = find(&old, &new, &[], Role::Editor);
                 assert_eq!(found.is_some(), diverts && password_file.is_some(), "{vip:?}:{port}");
             }
         }

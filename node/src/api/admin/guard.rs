@@ -1,25 +1,29 @@
 //! Admits a request to its handler: authenticates the client, checks the route's role, limits the number and duration
-//! of requests, and removes secrets from the response. All of this precedes the reading of the request's body.
+//! of requests, checks the input, and removes secrets from the response. The body of a request is read only after
+//! its client has been admitted.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use axum::RequestExt;
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Request, State};
-use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
+use axum::extract::{ConnectInfo, RawPathParams, Request, State};
+use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, WARNING};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use holdfast_schema::access_token::{AccessToken, STALE_HEADER};
-use holdfast_schema::admin::{ErrorCode, Identity, Role, Route};
+use holdfast_schema::admin::{DryRun, ErrorCode, Identity, Role, Route};
 use holdfast_schema::cluster::Grant;
 use holdfast_schema::redact;
+use serde_json::Value;
 
 use super::audit::Record;
 use super::caller::{Caller, Origin};
 use super::error::ApiError;
-use super::quorum;
+use super::input::Input;
+use super::{backup, quorum};
 use crate::api::features::Api;
 use crate::os::clock::unix_ms;
 
@@ -28,6 +32,12 @@ pub const DEADLINE: Duration = Duration::from_secs(60);
 
 /// The time for which a request waits for contact with the cluster. It covers an election.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum size of a request body. A configuration with ten thousand backends fits easily.
+const MAX_BODY_BYTES: usize = 8 << 20;
+
+/// No `GET` request needs a body, but some clients send an empty object.
+const MAX_GET_BODY_BYTES: usize = 4 << 10;
 
 /// The middleware of one route. `route` is `None` for a request that matches no route.
 pub async fn admit(
@@ -42,8 +52,9 @@ pub async fn admit(
         let token = bearer_token(request.headers())?;
         record.token = token.as_ref().map(|token| token.name.clone());
         let identity = authenticate(&api, &origin, token.as_ref())?;
-        let caller = Caller { origin, identity, created_revision: record.revision.clone() };
-        serve(&api, route, caller, request, next).await
+        let created_revision = record.revision.clone();
+        let caller = Caller { origin, identity, dry_run: false, created_revision };
+        serve(&api, route, caller, &mut record, request, next).await
     };
     let mut response = response.await.into_response();
     if record.token.is_some() && !quorum::is_current(&api.node) {
@@ -117,11 +128,13 @@ async fn serve(
     api: &Api,
     route: Option<Route>,
     caller: Caller,
+    record: &mut Record,
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    if let Some(route) = route.filter(|route| !caller.identity.may(*route)) {
-        caller.require(route.role(), &format!("{} {}", route.method(), route.path()))?;
+    if let Some(route) = route {
+        let parameters = request.extract_parts::<RawPathParams>().await.map_err(bad_request)?;
+        caller.permit(route, parameters.iter())?;
     }
     let _permit = api
         .requests
@@ -133,17 +146,78 @@ async fn serve(
         }
         None => true,
     };
-    request.extensions_mut().insert(caller);
+    let run = async {
+        match route {
+            Some(route) => run(route, caller, record, request, next).await.into_response(),
+            None => next.run(request).await,
+        }
+    };
     let late = |_| {
         let message = format!("the request did not finish within {} s", DEADLINE.as_secs());
         ApiError::new(ErrorCode::Unavailable, message, "see `holdfast status`").into_response()
     };
-    let mut response = tokio::time::timeout(DEADLINE, next.run(request)).await.unwrap_or_else(late);
+    let mut response = tokio::time::timeout(DEADLINE, run).await.unwrap_or_else(late);
     if !reads_secrets && route != Some(Route::OpenApi) {
-        response = without_secrets(response).await.into_response();
+        response = edit_json(response, redact::json).await.into_response();
     }
     response.extensions_mut().insert(Executed);
     Ok(response)
+}
+
+fn bad_request(cause: impl ToString) -> ApiError {
+    ApiError::new(ErrorCode::BadRequest, cause.to_string(), "nothing was changed")
+}
+
+fn internal(cause: impl ToString) -> ApiError {
+    ApiError::new(ErrorCode::Internal, cause.to_string(), "")
+}
+
+/// Checks the request's input, runs the handler, and reports a dry run and the ignored fields in the response.
+async fn run(
+    route: Route,
+    caller: Caller,
+    record: &mut Record,
+    request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    let (mut parts, body) = request.into_parts();
+    let limit = match route {
+        Route::Restore => backup::MAX_RESTORE_BYTES,
+        _ if route.method() == "GET" => MAX_GET_BODY_BYTES,
+        _ => MAX_BODY_BYTES,
+    };
+    let body = axum::body::to_bytes(body, limit).await;
+    let body = body.map_err(|e| bad_request(format!("cannot read the body: {e}")))?;
+    let query = parts.uri.query().unwrap_or_default().to_owned();
+    let input = tokio::task::spawn_blocking(move || Input::read(route, &query, body));
+    let Input { query, body, dry_run, warnings } = input.await.map_err(internal)??;
+    (record.dry_run, record.ignored_fields) = (dry_run.then(|| route.dry_run()), warnings.len());
+    if record.dry_run == Some(DryRun::Refused) {
+        let (method, path) = (route.method(), route.path());
+        return Err(bad_request(format!("{method} {path} does not support `dry_run`")));
+    }
+    parts.uri = format!("{}?{query}", parts.uri.path()).parse().map_err(bad_request)?;
+    let changes_nothing = dry_run || route.dry_run() == DryRun::ReadOnly;
+    parts.extensions.insert(Caller { dry_run: changes_nothing, ..caller });
+    let mut response = next.run(Request::from_parts(parts, body.into())).await;
+    if let Some(first) = warnings.first() {
+        let value = format!("299 - {first:?}").try_into().map_err(internal)?;
+        response.headers_mut().insert(WARNING, value);
+    }
+    let mut added = Vec::new();
+    added.extend((!warnings.is_empty()).then(|| ("request_warnings".to_owned(), warnings.into())));
+    if record.dry_run == Some(DryRun::Honoured) && response.status().is_success() {
+        added.push(("dry_run".to_owned(), Value::Bool(true)));
+    }
+    if added.is_empty() || route == Route::OpenApi {
+        return Ok(response);
+    }
+    edit_json(response, |json| {
+        if let Value::Object(fields) = json {
+            fields.extend(added);
+        }
+    })
+    .await
 }
 
 /// A director without contact to the cluster does not learn that a token was removed, so it grants every token only the
@@ -183,23 +257,24 @@ async fn limit_if_stale(
     }
 }
 
-async fn without_secrets(response: Response) -> Result<Response, ApiError> {
+async fn edit_json(
+    response: Response,
+    edit: impl FnOnce(&mut Value) + Send + 'static,
+) -> Result<Response, ApiError> {
     let (mut parts, body) = response.into_parts();
     // The metrics are the only other kind of content, and contain only names and addresses.
     if parts.headers.get(CONTENT_TYPE).is_none_or(|kind| kind != "application/json") {
         return Ok(Response::from_parts(parts, body));
     }
-    let internal = |cause: String| ApiError::new(ErrorCode::Internal, cause, "");
-    let bytes =
-        axum::body::to_bytes(body, usize::MAX).await.map_err(|e| internal(e.to_string()))?;
-    let redacted = tokio::task::spawn_blocking(move || {
+    let bytes = axum::body::to_bytes(body, usize::MAX).await.map_err(internal)?;
+    let edited = tokio::task::spawn_blocking(move || {
         let mut json = serde_json::from_slice(&bytes)?;
-        redact::json(&mut json);
+        edit(&mut json);
         serde_json::to_vec(&json)
     });
-    let redacted = redacted.await.map_err(|e| internal(e.to_string()))?;
+    let edited = edited.await.map_err(internal)?;
     parts.headers.remove(CONTENT_LENGTH);
-    Ok(Response::from_parts(parts, Body::from(redacted.map_err(|e| internal(e.to_string()))?)))
+    Ok(Response::from_parts(parts, Body::from(edited.map_err(internal)?)))
 }
 
 #[cfg(test)]

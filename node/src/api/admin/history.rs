@@ -50,7 +50,8 @@ fn history(api: &Api) -> Result<History, ApiError> {
     })
 }
 
-async fn spec_of(api: &Api, revision: u64) -> Result<ClusterSpec, ApiError> {
+/// The configuration of a revision.
+pub async fn spec_of(api: &Api, revision: u64) -> Result<ClusterSpec, ApiError> {
     let history = history(api)?;
     let newest = history.infos().next().map_or(0, |info| info.revision);
     let oldest = history.infos().next_back().map_or(0, |info| info.revision);
@@ -93,7 +94,7 @@ pub async fn roll_back(
     caller: Caller,
     request: Result<Json<RollbackRequest>, JsonRejection>,
 ) -> Result<Json<EditResponse>, ApiError> {
-    let RollbackRequest { revision: to, expected_revision, dry_run, force, note } = body(request)?;
+    let RollbackRequest { revision: to, expected_revision, force, note, .. } = body(request)?;
     let change = ConfigChange {
         expected_revision,
         spec: spec_of(&api, to).await?,
@@ -103,23 +104,13 @@ pub async fn roll_back(
         confirm_within_ms: None,
     };
     let cluster = config::latest(&api).await?;
-    let submit = async {
-        let purpose = (Cause::Rollback { to }, dry_run);
-        let prepared = config::prepare(&api, &caller, &cluster, change, purpose).await?;
-        let revision = match dry_run {
-            true => {
-                config::dry_run(&api.node.store.with_current_subnets(&cluster), prepared.command)
-            }
-            false => config::commit(&api, &caller, prepared.command).await,
-        };
-        revision.map(|revision| (revision, prepared.ended_sessions))
-    };
-    let (revision, ended_sessions) = submit.await.map_err(|error| explain_refusal(error, to))?;
-    let message = match dry_run {
+    let response = config::replace(&api, &caller, &cluster, change, Cause::Rollback { to }).await;
+    let response = response.map_err(|error| explain_refusal(error, to))?;
+    let message = match caller.dry_run {
         true => "the cluster would accept this rollback".to_owned(),
-        false => format!("rolled back to revision {to} (revision {revision})"),
+        false => format!("rolled back to revision {to} (revision {})", response.revision),
     };
-    Ok(Json(config::response(revision, message, ended_sessions)))
+    Ok(Json(EditResponse { message, ..response }))
 }
 
 /// Rewords the refusal of a configuration that was valid when it was current.

@@ -11,7 +11,7 @@ use holdfast_schema::admin::{
     ServiceRemoval,
 };
 use holdfast_schema::cluster::{
-    ClusterState, ControlCommand, ControlOutcome, Service, ServiceCommand, ServiceName,
+    ClusterState, ControlCommand, Service, ServiceCommand, ServiceName,
 };
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::prefix::Prefix;
@@ -19,11 +19,12 @@ use holdfast_state_store::StoreError;
 use holdfast_state_store::control::services::{self, checks};
 
 use super::caller::Caller;
-use super::cluster::{COMMAND_TIMEOUT, body};
+use super::change::make;
+use super::cluster::body;
 use super::config::{latest, tunnel_mtu_problems};
 use super::error::ApiError;
 use super::omitted_keys::{read_bytes, unmap_prefixes};
-use super::{key_support, quorum};
+use super::{changed_items, key_support, quorum};
 use crate::api::features::Api;
 
 /// `status` warns this long before an owner's last token expires.
@@ -64,10 +65,8 @@ pub async fn list(State(api): State<Api>, caller: Caller) -> Result<Json<OwnerLi
 /// `GET /v1/owners/OWNER`
 pub async fn read(
     State(api): State<Api>,
-    caller: Caller,
     Path(owner): Path<String>,
 ) -> Result<Json<OwnerDocument>, ApiError> {
-    caller.permit_owner(&owner)?;
     // A controller must not act on the outdated list of a director that has no leader.
     quorum::require(&api.node).await?;
     let cluster = latest(&api).await?;
@@ -84,21 +83,23 @@ pub async fn put_service(
     Path((owner, name)): Path<(String, String)>,
     request: Result<Json<ServiceChange>, JsonRejection>,
 ) -> Result<Json<ServiceDocument>, ApiError> {
-    caller.permit_owner(&owner)?;
     let (name, mut change) = (ServiceName { owner, name }, body(request)?);
     change.spec.listeners.iter_mut().for_each(unmap_prefixes);
     let mut cluster = latest(&api).await?;
     services::require_generation(&cluster, &name, change.expected_generation)?;
     if cluster.services.get(&name).is_none_or(|old| old.spec != change.spec) {
+        let scope = checks::scope(&cluster.spec, &change.spec, &[]);
+        let old = cluster.services.get(&name).map(|s| checks::scope(&cluster.spec, &s.spec, &[]));
+        changed_items::require_unredacted(&old.unwrap_or_default(), &scope)?;
         // This check needs a grant, so the cluster's format can encode the command.
         checks::check_service(&api.node.store.with_current_subnets(&cluster), &name, &change)?;
-        let scope = checks::scope(&cluster.spec, &change.spec, &[]);
         key_support::require(&api.node, &cluster, &scope)?;
         if let Some(problem) = tunnel_mtu_problems(&api, &scope).pop() {
             return Err(ApiError::new(ErrorCode::Invalid, problem, "nothing was changed"));
         }
-        commit(&api, ServiceCommand::Put(name.clone(), Box::new(change))).await?;
-        cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
+        quorum::require(&api.node).await?;
+        let command = ServiceCommand::Put(name.clone(), Box::new(change));
+        cluster = make(&api, &caller, &cluster, ControlCommand::Service(command)).await?.cluster;
     }
     let service = cluster.services.get(&name).ok_or_else(|| services::unknown(&name))?;
     Ok(Json(service_document(&name, service)))
@@ -111,7 +112,6 @@ pub async fn remove_service(
     Path((owner, name)): Path<(String, String)>,
     request: Result<Bytes, BytesRejection>,
 ) -> Result<Json<ChangeResponse>, ApiError> {
-    caller.permit_owner(&owner)?;
     let (name, bytes) = (ServiceName { owner, name }, read_bytes(request)?);
     let removal: ServiceRemoval =
         if bytes.is_empty() { Default::default() } else { body(Json::from_bytes(&bytes))? };
@@ -119,25 +119,13 @@ pub async fn remove_service(
     quorum::require(&api.node).await?;
     let cluster = latest(&api).await?;
     cluster.services.get(&name).ok_or_else(|| services::unknown(&name))?;
-    let message = format!("removed service {name}; its connections drain");
-    commit(&api, ServiceCommand::Delete(name, removal.expected_generation)).await?;
-    Ok(Json(ChangeResponse { revision: cluster.revision, message }))
-}
-
-/// Proposes a command, and waits until this director has applied it.
-async fn commit(api: &Api, command: ServiceCommand) -> Result<(), ApiError> {
-    let node = &api.node;
-    quorum::require(node).await?;
-    let version =
-        match node.store.control(ControlCommand::Service(command), COMMAND_TIMEOUT).await? {
-            ControlOutcome::Done { number, .. } => number,
-            ControlOutcome::Refused(refusal) => return Err(refusal.into()),
-        };
-    let is_applied = || node.cluster().map(|cluster| cluster.services.version) >= version;
-    node.wait_until(COMMAND_TIMEOUT, is_applied).await.then_some(()).ok_or_else(|| {
-        let message = "the change is committed, but this director has not applied it";
-        ApiError::new(ErrorCode::Unavailable, message, "read the service from another director")
-    })
+    let message = match caller.dry_run {
+        true => format!("the cluster would remove service {name}"),
+        false => format!("removed service {name}; its connections drain"),
+    };
+    let command = ServiceCommand::Delete(name, removal.expected_generation);
+    let made = make(&api, &caller, &cluster, ControlCommand::Service(command)).await?;
+    Ok(Json(ChangeResponse { revision: made.revision, message }))
 }
 
 /// The first of some descriptions of services, with the number of the others.

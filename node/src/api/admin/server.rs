@@ -17,12 +17,10 @@ use super::caller::Origin;
 use super::error::ApiError;
 use super::{
     backup, certificates, cluster, config, directors, discovery, explain_request, guard, history,
-    inspect, items, machines, owners, persistence, proxies, recovery, sessions, status, tokens,
+    input, inspect, items, machines, owners, persistence, proxies, recovery, sessions, status,
+    tokens,
 };
 use crate::api::features::Api;
-
-/// Maximum size of a request body. A configuration with ten thousand backends fits easily.
-const MAX_BODY_BYTES: usize = 8 << 20;
 
 fn handler(route: Route) -> MethodRouter<Api> {
     let method = route.method().parse::<http::Method>().ok().and_then(|m| m.try_into().ok());
@@ -38,7 +36,7 @@ fn handler(route: Route) -> MethodRouter<Api> {
         Route::Discovery => on(method, discovery::list),
         Route::Config => on(method, config::read),
         Route::PutConfig => on(method, config::change),
-        Route::CheckConfig => on(method, config::check),
+        Route::CheckConfig => on(method, config::change),
         Route::History => on(method, history::list),
         Route::Revision => on(method, history::read),
         Route::Rollback => on(method, history::roll_back),
@@ -100,10 +98,9 @@ pub(super) fn router(api: Api) -> Router {
     let guard = |route| from_fn_with_state((api.clone(), route), guard::admit);
     let mut router = Router::new();
     for &route in Route::ALL {
-        let limit =
-            if route == Route::Restore { backup::MAX_RESTORE_BYTES } else { MAX_BODY_BYTES };
-        let limited: MethodRouter<Api> = handler(route).route_layer(DefaultBodyLimit::max(limit));
-        router = router.route(route.path(), limited.route_layer(guard(Some(route))));
+        // The guard limits the body.
+        let handler: MethodRouter<Api> = handler(route).route_layer(DefaultBodyLimit::disable());
+        router = router.route(route.path(), handler.route_layer(guard(Some(route))));
     }
     router
         .fallback(not_found.layer(guard(None)))
@@ -111,10 +108,9 @@ pub(super) fn router(api: Api) -> Router {
         .with_state(api)
 }
 
-/// `GET /v1/openapi.json`. A test of the crate `holdfast-schema` generates the file from the API's types.
+/// `GET /v1/openapi.json`
 async fn open_api() -> impl IntoResponse {
-    let description = include_str!("../../../../docs/openapi.json");
-    ([(http::header::CONTENT_TYPE, "application/json")], description)
+    ([(http::header::CONTENT_TYPE, "application/json")], input::DESCRIPTION)
 }
 
 async fn not_found(uri: http::Uri) -> ApiError {

@@ -1,6 +1,9 @@
 //! Tests holdfastd as a real process. Each test runs a single director in a network namespace and controls it through
 //! the admin socket. The tests need root.
 
+mod requests;
+mod rights;
+
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
@@ -8,6 +11,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use holdfast_schema::config::GroupSpec;
 use holdfast_test_support::netns::Namespace;
 use holdfast_test_support::poll::retry;
 use holdfast_test_support::privileged;
@@ -74,6 +78,14 @@ impl Machine {
         daemon.wait_until("the admin socket", |d| d.try_get("/v1/status").is_some());
         daemon
     }
+
+    fn start_cluster(&self) -> Daemon<'_> {
+        let daemon = self.start();
+        let (code, done) = daemon.request("POST", "/v1/cluster/init", &json!({"shards": 2}));
+        assert_eq!(code, 200, "{done}");
+        daemon.wait_until_settled();
+        daemon
+    }
 }
 
 struct Daemon<'m> {
@@ -82,16 +94,29 @@ struct Daemon<'m> {
 }
 
 impl Daemon<'_> {
-    fn try_request(&self, method: &str, path: &str, body: &str) -> Option<(u16, Value)> {
+    /// Returns the text of the response, with its head.
+    fn exchange(
+        &self,
+        token: Option<&str>,
+        method: &str,
+        path: &str,
+        body: &str,
+    ) -> Option<String> {
+        let token = token.map(|t| format!("Authorization: Bearer {t}\r\n")).unwrap_or_default();
         let mut stream = UnixStream::connect(self.machine.path("admin.sock")).ok()?;
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Type: application/json\r\n\
-             Content-Length: {}\r\n\r\n{body}",
+             {token}Content-Length: {}\r\n\r\n{body}",
             body.len()
         );
         stream.write_all(request.as_bytes()).ok()?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).ok()?;
+        Some(answer)
+    }
+
+    fn try_request(&self, method: &str, path: &str, body: &str) -> Option<(u16, Value)> {
+        let answer = self.exchange(None, method, path, body)?;
         let (head, body) = answer.split_once("\r\n\r\n")?;
         let status = head.split_whitespace().nth(1)?.parse().ok()?;
         Some((status, serde_json::from_str(body).ok()?))
@@ -99,6 +124,16 @@ impl Daemon<'_> {
 
     fn request(&self, method: &str, path: &str, body: &Value) -> (u16, Value) {
         self.try_request(method, path, &body.to_string()).expect("the admin API responds")
+    }
+
+    /// Replaces the configuration, and returns the new revision.
+    fn configure(&self, spec: &Value) -> Value {
+        let current = self.try_get("/v1/config").unwrap();
+        let (revision, level) = (&current["revision"], &current["key_level"]);
+        let change = json!({"expected_revision": revision, "spec": spec, "key_level": level});
+        let (code, mut done) = self.request("PUT", "/v1/config", &change);
+        assert_eq!(code, 200, "{done}");
+        done["revision"].take()
     }
 
     fn try_get(&self, path: &str) -> Option<Value> {
@@ -145,6 +180,16 @@ fn spec(backend: &str) -> Value {
             "interval_ms": 500, "timeout_ms": 300, "rise": 2, "fall": 2},
             "backends": [{"name": "b1", "address": backend, "weight": 100, "draining": false}]}],
     })
+}
+
+fn owners(pool: &str) -> Value {
+    json!([{"name": "team", "vip_pool": [pool], "max_listeners": 10, "drain_deadline_ms": 0}])
+}
+
+fn service(vip: &str, backend: &str) -> Value {
+    let mut spec = spec(backend);
+    spec["listeners"][0]["vip"] = vip.into();
+    json!({"spec": {"listeners": spec["listeners"], "groups": spec["groups"]}})
 }
 
 #[test]
@@ -272,10 +317,7 @@ fn audit_line_names_only_a_created_revision() {
         return;
     }
     let machine = Machine::new("audit");
-    let daemon = machine.start();
-    let (code, done) = daemon.request("POST", "/v1/cluster/init", &json!({"shards": 2}));
-    assert_eq!(code, 200, "{done}");
-    daemon.wait_until_settled();
+    let daemon = machine.start_cluster();
     let first = daemon.try_get("/v1/config").unwrap()["revision"].as_u64().unwrap();
     let whole = json!({"expected_revision": first, "spec": spec("10.78.0.1:80")});
     let weight = |dry_run: bool| json!({"backends": {"b1": {"weight": 50}}, "dry_run": dry_run});

@@ -1,7 +1,7 @@
 //! Generates the admin API's OpenAPI 3.1 description (docs/openapi.json) from the table of routes, the serde types and
 //! the key table, and the reference page (docs/admin-api-reference.md) from that description.
 //!
-//! Only tests compile this module. The daemon serves the generated file.
+//! Only tests compile this module. The daemon serves the generated file, and takes the known fields of requests from it.
 
 mod keys;
 mod page;
@@ -12,7 +12,7 @@ mod values;
 pub(crate) use schemas::Schemas;
 use serde_json::{Map, Value, json};
 
-use crate::admin::{ErrorBody, ErrorCode, Route};
+use crate::admin::{DryRun, ErrorBody, ErrorCode, Route};
 
 const INTRODUCTION: &str = "\
 Every director serves this API on its Unix socket, and over TLS at its `admin-address` if it has one. An operation's \
@@ -42,15 +42,13 @@ impl Operation {
             "tags": [self.topic],
             "summary": summary,
             "x-role": self.route.role(),
+            "x-dry-run": self.route.dry_run().name(),
+            "parameters": self.parameters(),
             "security": [{ "token": [] }],
             "responses": self.responses(),
         });
         if summary != text {
             operation["description"] = text[summary.len()..].trim().into();
-        }
-        let parameters = self.parameters();
-        if !parameters.is_empty() {
-            operation["parameters"] = parameters.into();
         }
         if let Some(body) = &self.body {
             let schema = schemas::without_null(body);
@@ -86,7 +84,11 @@ impl Operation {
                 })
             })
         });
-        in_path.chain(in_query).collect()
+        let dry_run = (self.route.dry_run() == DryRun::Honoured).then_some("DryRun");
+        let common = dry_run.into_iter().chain(["Strict"]);
+        let common =
+            common.map(|name| json!({ "$ref": format!("#/components/parameters/{name}") }));
+        in_path.chain(in_query).chain(common).collect()
     }
 
     fn responses(&self) -> Value {
@@ -116,7 +118,7 @@ impl Operation {
             matches!(route, Route::Confirm | Route::PutService | Route::RemoveService)
                 || self.response == schemas::reference("EditResponse");
         let errors = [
-            (BadRequest, has_input),
+            (BadRequest, true),
             (Unauthenticated, true),
             (NotAllowed, route != Route::Identity),
             (NotFound, has_input),
@@ -151,6 +153,10 @@ fn description() -> Value {
             (format!("{code:?}"), response)
         })
         .collect();
+    let switch = |name: &str, text: &str| json!({ "name": name, "in": "query", "description": text, "schema": { "type": "boolean" } });
+    let dry_run =
+        "Validates the change without making it. Releases before 0.5.0 ignore this parameter.";
+    let strict = "Refuses unknown fields and parameters, instead of listing them in the response's `request_warnings`.";
     json!({
         "openapi": "3.1.0",
         "info": { "title": "Holdfast admin API", "version": "1", "description": INTRODUCTION },
@@ -158,6 +164,7 @@ fn description() -> Value {
         "paths": paths,
         "components": {
             "schemas": schemas,
+            "parameters": { "DryRun": switch("dry_run", dry_run), "Strict": switch("strict", strict) },
             "responses": responses,
             "securitySchemes": {
                 "token": {

@@ -31,7 +31,9 @@ pub(super) fn markdown(description: &Value) -> String {
 
 fn write_routes(out: &mut String, paths: &Value, topic: &str) {
     let _ = writeln!(out, "\n### {topic}\n");
-    out.push_str("| route | role | body | response | description |\n|---|---|---|---|---|\n");
+    out.push_str(
+        "| route | role | dry run | body | response | description |\n|---|---|---|---|---|---|\n",
+    );
     // Each table of query parameters, with the routes that have it.
     let mut queries: Vec<(String, Vec<String>)> = Vec::new();
     for (path, methods) in entries(paths) {
@@ -46,8 +48,9 @@ fn write_routes(out: &mut String, paths: &Value, topic: &str) {
                 format!("{} {}", text(&operation["summary"]), text(&operation["description"]));
             let _ = writeln!(
                 out,
-                "| {route} | `{}` | {}{mark} | {status}{} | {} |",
+                "| {route} | `{}` | {} | {}{mark} | {status}{} | {} |",
                 text(&operation["x-role"]),
+                text(&operation["x-dry-run"]),
                 content_type(body),
                 content_type(response),
                 prose(&about),

@@ -155,7 +155,6 @@ pub async fn adjust_backends(
     Path(group): Path<String>,
     request: Result<Json<BackendAdjustments>, JsonRejection>,
 ) -> Edited {
-    caller.permit_deployment(&group)?;
     let BackendAdjustments { backends, options } = body(request)?;
     // An adjustment removes nothing, so it must not appear among the forced changes.
     let options = EditOptions { force: None, ..options };

@@ -17,7 +17,7 @@ use crate::api::admin::caller::Caller;
 use crate::api::admin::change_summary::summarise;
 use crate::api::admin::cluster::COMMAND_TIMEOUT;
 use crate::api::admin::error::ApiError;
-use crate::api::admin::{changed_items, config};
+use crate::api::admin::{change, config};
 use crate::api::features::Api;
 
 /// The longest pause before another attempt, in milliseconds. Pauses are random, so that competing requests separate.
@@ -38,9 +38,9 @@ pub async fn submit(
         let scope = Scope::of(&cluster, &edit)?;
         require_version(&cluster, &edit, options.expected_version.as_deref())?;
         if scope.new == *scope.old {
-            let unchanged =
-                config::response(cluster.revision, "nothing to change".to_owned(), None);
-            return Ok(Json(EditResponse { unchanged: true, ..unchanged }));
+            let (message, same) =
+                ("nothing to change".to_owned(), config::response(caller, cluster.revision, None));
+            return Ok(Json(EditResponse { unchanged: true, message, ..same }));
         }
         let ended_sessions = check(api, caller, &cluster, (&edit, &scope), options).await?;
         let notes = notes(&cluster, &scope, message.is_some());
@@ -54,16 +54,9 @@ pub async fn submit(
             message: message.clone().unwrap_or_else(|| summarise(&scope.old, &scope.new)),
             force: options.force.clone(),
         };
-        let command = command(&cluster, new)?;
-        if options.dry_run {
-            let revision =
-                config::dry_run(&api.node.store.with_current_subnets(&cluster), command)?;
-            let accepted = config::response(revision, config::ACCEPTED.to_owned(), ended_sessions);
-            return Ok(Json(EditResponse { notes, ..accepted }));
-        }
-        match config::commit(api, caller, command).await {
-            Ok(revision) => {
-                let done = config::response(revision, format!("revision {revision}"), None);
+        match change::make(api, caller, &cluster, command(&cluster, new)?).await {
+            Ok(made) => {
+                let done = config::response(caller, made.revision, ended_sessions);
                 return Ok(Json(EditResponse { notes, ..done }));
             }
             Err(error)
@@ -106,8 +99,7 @@ async fn check(
         config::require_valid(&scope.introduced(validate))?;
         return config::require_support(api, cluster, &scope.new).await.map(|()| None);
     }
-    changed_items::permit(caller, &scope.old, &scope.new)?;
-    let (forced, dry_run) = (options.force.is_some(), options.dry_run);
+    let (forced, dry_run) = (options.force.is_some(), caller.dry_run);
     config::validate_change(api, cluster, &scope.new, (forced, dry_run)).await
 }
 

@@ -1,0 +1,99 @@
+//! Makes a change of the configuration or of a service. Every route for such a change ends in [`make`], so that no
+//! route can omit the check of the caller's rights or ignore `dry_run`.
+
+use std::sync::Arc;
+
+use holdfast_schema::admin::{ErrorCode, Role};
+use holdfast_schema::cluster::{ClusterState, ControlCommand, ControlOutcome, RequestId};
+use holdfast_state_store::codec::disk::ControlRecord;
+use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
+use holdfast_state_store::{StoreError, control};
+
+use super::caller::Caller;
+use super::cluster::COMMAND_TIMEOUT;
+use super::error::{ApiError, into_revision};
+use super::{exposure, history};
+use crate::api::features::Api;
+
+/// The result of a change, or the predicted result of a dry run.
+pub struct Made {
+    /// The configuration's revision after the change.
+    pub revision: u64,
+    /// The cluster's state. It may already include later changes.
+    pub cluster: Arc<ClusterState>,
+}
+
+/// Checks the state that a command would produce from `cluster` against the caller's rights. Unless the request is a
+/// dry run, it then proposes the command, and waits until this director has applied it.
+pub async fn make(
+    api: &Api,
+    caller: &Caller,
+    cluster: &ClusterState,
+    command: ControlCommand,
+) -> Result<Made, ApiError> {
+    let role = caller.identity.role;
+    if role < Role::Admin || caller.dry_run {
+        let new = predict(&api.node.store.with_current_subnets(cluster), command.clone())?;
+        if role < Role::Admin {
+            // Services outlive an automatic rollback, which may restore checks without an admin.
+            let restorable = match (&cluster.pending, &command) {
+                (Some(pending), ControlCommand::Service(_)) => {
+                    history::spec_of(api, pending.previous()).await?.groups
+                }
+                _ => Vec::new(),
+            };
+            if let Some(change) = exposure::find(cluster, &new, &restorable, role) {
+                caller.require(Role::Admin, &change)?;
+            }
+        }
+        if caller.dry_run {
+            return Ok(Made { revision: new.revision, cluster: Arc::new(new) });
+        }
+    }
+    let revision = commit(api, caller, command).await?;
+    Ok(Made { revision, cluster: api.node.cluster().ok_or(StoreError::NotMember)? })
+}
+
+/// Predicts the state after a command, by running the Raft leader's checks and then applying the command to a copy.
+pub fn predict(
+    cluster: &ClusterState,
+    mut command: ControlCommand,
+) -> Result<ClusterState, ApiError> {
+    control::edits::checks::stamp(cluster, &mut command);
+    if let Some(refusal) = control::objection(cluster, &command) {
+        return Err(refusal.into());
+    }
+    let proposal = Proposal { request: RequestId(0), command, incarnation: 0 };
+    let cluster = ClusterState { requests: Vec::new(), ..cluster.clone() };
+    let mut copy = ControlRecord { cluster, shards: Vec::new(), forced: Vec::new() };
+    into_revision(control::apply(&mut copy, &ControlEntry::Command(Box::new(proposal))).outcome)?;
+    Ok(copy.cluster)
+}
+
+async fn commit(api: &Api, caller: &Caller, command: ControlCommand) -> Result<u64, ApiError> {
+    let (node, is_service) = (&api.node, matches!(command, ControlCommand::Service(_)));
+    match node.store.control(command, COMMAND_TIMEOUT).await? {
+        ControlOutcome::Refused(refusal) => Err(refusal.into()),
+        ControlOutcome::Done { revision, number, .. } if is_service => {
+            let is_applied = || node.cluster().map(|cluster| cluster.services.version) >= number;
+            node.wait_until(COMMAND_TIMEOUT, is_applied).await.then_some(revision).ok_or_else(
+                || {
+                    let message = "the change is committed, but this director has not applied it";
+                    ApiError::new(
+                        ErrorCode::Unavailable,
+                        message,
+                        "read the service from another director",
+                    )
+                },
+            )
+        }
+        ControlOutcome::Done { revision, .. } => {
+            // This precedes the wait, during which the client may disconnect.
+            caller.created_revision.set(revision).ok();
+            let is_applied = || node.cluster().is_some_and(|cluster| cluster.revision >= revision);
+            // The change is committed, so it has succeeded even if this director stays behind.
+            node.wait_until(COMMAND_TIMEOUT, is_applied).await;
+            Ok(revision)
+        }
+    }
+}
