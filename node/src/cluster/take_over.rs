@@ -30,9 +30,10 @@ pub async fn respond(node: &Node, Request::Archive(lost): Request) -> Result<(),
 
 /// Runs until the daemon stops.
 pub async fn run(node: Arc<Node>) {
-    let (mut changes, mut lost) = (node.changes(), Vec::new());
+    let mut changes = node.changes();
     loop {
-        lost.extend(node.store.take_superseded());
+        let is_pair = node.cluster().is_some_and(|cluster| cluster.members.len() == 2);
+        let lost = if is_pair { node.store.superseded() } else { Vec::new() };
         let leader = node.store.groups().first().and_then(|control| control.leader);
         let Some(leader) = leader.filter(|_| !lost.is_empty()) else {
             changes.wait(None).await;
@@ -45,7 +46,7 @@ pub async fn run(node: Arc<Node>) {
                     ?revisions,
                     "a take-over has superseded these revisions; the history keeps them"
                 );
-                lost.clear();
+                node.store.forget_superseded(&lost);
             }
             Err(error) => {
                 tracing::warn!(?revisions, %error, "cannot add superseded revisions to the history; retrying");

@@ -83,7 +83,7 @@ pub struct Member {
     pub last_change: Mutex<Instant>,
     /// Tasks that live as long as the member.
     pub tasks: Mutex<Vec<JoinHandle<()>>>,
-    /// This director's revisions that a take-over has superseded, until the daemon takes them.
+    /// This director's revisions that a take-over has superseded, until the leader has archived them.
     pub superseded: Mutex<Vec<Superseded>>,
     /// The generation of the local control replica when this start was recorded.
     announced_in: AtomicU32,
@@ -92,7 +92,7 @@ pub struct Member {
     /// The expiry time of the certificate in Unix seconds, or 0 if it is unknown.
     certificate_expiry_s: AtomicI64,
     control_db: Database,
-    deps: Dependencies,
+    pub(super) deps: Dependencies,
 }
 
 /// The dependencies from which a member is built.
@@ -182,7 +182,7 @@ impl Member {
             announced: AtomicU64::new(0),
             last_change: Mutex::new(Instant::now()),
             tasks: Mutex::new(Vec::new()),
-            superseded: Mutex::default(),
+            superseded: super::pair::read_superseded(&deps.config.data_dir).into(),
             announced_in: AtomicU32::new(0),
             restart_reason: OnceLock::new(),
             certificate_expiry_s: AtomicI64::new(expiry_s(&identity)),

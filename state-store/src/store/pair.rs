@@ -1,5 +1,6 @@
 //! Makes the two directors of a pair equals, although only one of them votes: see [`crate::control::take_over`].
 
+use std::path::Path;
 use std::time::Duration;
 
 use holdfast_schema::cluster::{DirectorId, MemberState};
@@ -22,6 +23,24 @@ const HEARTBEAT_DELAY: Duration = Duration::from_millis(300);
 
 /// The time limit for moving the votes at a shutdown.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The file that keeps superseded revisions until they are archived. A take-over can itself force a restart.
+const SUPERSEDED_FILE: &str = "superseded.json";
+
+pub(super) fn read_superseded(data_dir: &Path) -> Vec<Superseded> {
+    let Ok(json) = std::fs::read(data_dir.join(SUPERSEDED_FILE)) else { return Vec::new() };
+    serde_json::from_slice(&json)
+        .inspect_err(|error| tracing::warn!(%error, "cannot parse {SUPERSEDED_FILE}"))
+        .unwrap_or_default()
+}
+
+fn write_superseded(data_dir: &Path, lost: &[Superseded]) -> std::io::Result<()> {
+    let path = data_dir.join(SUPERSEDED_FILE);
+    match lost.is_empty() {
+        true => std::fs::remove_file(path),
+        false => holdfast_common::file::replace(&path, 0o600, &serde_json::to_vec(lost)?),
+    }
+}
 
 /// Computes the generation in which `me` has taken over.
 pub fn taking_over(me: DirectorId, now_s: u64) -> Rebuild {
@@ -57,9 +76,16 @@ impl Store {
         self.recreate_control_group(&member, taking_over(member.me, unix_time().as_secs())).await
     }
 
-    /// Removes and returns this director's revisions that the other director's take-over has superseded.
-    pub fn take_superseded(&self) -> Vec<Superseded> {
-        self.shared.member().map(|m| std::mem::take(&mut *m.superseded.lock())).unwrap_or_default()
+    /// This director's revisions that the other director's take-over has superseded.
+    pub fn superseded(&self) -> Vec<Superseded> {
+        self.shared.member().map(|m| m.superseded.lock().clone()).unwrap_or_default()
+    }
+
+    /// Discards superseded revisions that the leader has archived.
+    pub fn forget_superseded(&self, archived: &[Superseded]) {
+        if let Some(member) = self.shared.member() {
+            member.change_superseded(|all| all.retain(|lost| !archived.contains(lost)));
+        }
     }
 
     /// Adds the other director's superseded revisions to the history. Fails unless this director leads a pair.
@@ -111,9 +137,20 @@ impl Member {
         }
     }
 
+    fn change_superseded(&self, change: impl FnOnce(&mut Vec<Superseded>)) {
+        let mut all = self.superseded.lock();
+        let before = all.len();
+        change(&mut all);
+        if all.len() != before
+            && let Err(error) = write_superseded(&self.deps.config.data_dir, &all)
+        {
+            tracing::warn!(%error, "cannot update {SUPERSEDED_FILE}");
+        }
+    }
+
     /// Handles the first state of a generation that another director began.
     pub(super) fn follow_take_over(&self, old: &View, new: &View) {
-        self.superseded.lock().extend(take_over::superseded(&old.history, &new.history));
+        self.change_superseded(|all| all.extend(take_over::superseded(&old.history, &new.history)));
         let Some(known) = new.cluster.members.get(&self.me) else { return };
         if known.incarnation < self.incarnation
             && self.was_announced_before(new.cluster.control.generation)

@@ -88,7 +88,7 @@ async fn directors_take_over_in_turn_and_rejoin_after_a_restart() {
         lab.until("the change", || lab.nodes.iter().all(|node| has_mark(node, mark))).await;
         lab.settled().await;
         assert_eq!(lab.nodes[1].store.failure(), None);
-        assert_eq!(lab.nodes[1].store.take_superseded(), []);
+        assert_eq!(lab.nodes[1].store.superseded(), []);
         lab.until("sessions", || lab.nodes.iter().all(|n| n.sessions() == usize::from(mark) * 10))
             .await;
     }
@@ -111,7 +111,11 @@ async fn history_keeps_superseded_revisions_and_both_sides_keep_their_sessions()
     lab.settled().await;
     lab.until("all sessions", || lab.nodes.iter().all(|node| node.sessions() == 30)).await;
 
-    let lost = lab.nodes[0].store.take_superseded();
+    let node = lab.nodes.remove(0);
+    let node = restart(&lab, node).await;
+    lab.nodes.insert(0, node);
+    lab.settled().await;
+    let lost = lab.nodes[0].store.superseded();
     // The response to a request can be lost, so a repeated request must add nothing.
     for _ in 0..2 {
         lab.until("a leader", || lab.nodes[1].leads_control()).await;
@@ -119,6 +123,7 @@ async fn history_keeps_superseded_revisions_and_both_sides_keep_their_sessions()
     }
     let archived = |node: &Node| last_archived(&node.store.history()) == Some(3..=5);
     lab.until("the history", || lab.nodes.iter().all(archived)).await;
+    lab.nodes[0].store.forget_superseded(&lost);
     let node = lab.nodes.remove(0);
     let node = restart(&lab, node).await;
     lab.nodes.push(node);
@@ -128,7 +133,7 @@ async fn history_keeps_superseded_revisions_and_both_sides_keep_their_sessions()
         let marks =
             (2..=6).map(|revision| history.spec(revision).unwrap().unwrap().lips_per_director);
         assert_eq!(marks.collect::<Vec<_>>(), [3, 4, 5, 6, 3]);
-        assert!(has_mark(node, 3));
+        assert!(has_mark(node, 3) && node.store.superseded().is_empty());
     }
     change(&lab.nodes[0].store, 7).await;
     assert_eq!(last_archived(&lab.nodes[0].store.history()), None);
