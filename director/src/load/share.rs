@@ -147,20 +147,33 @@ fn replace(all: &mut BTreeMap<u64, [u32; 2]>, (code, counts): ShareLine) -> [u32
 
 /// The counts of another director's share.
 #[derive(Default)]
-pub struct ReceivedShare(BTreeMap<u64, [u32; 2]>);
+pub struct ReceivedShare {
+    counts: BTreeMap<u64, [u32; 2]>,
+    /// Reports have repeated all client cells below this code.
+    known_until: u64,
+}
 
 impl ReceivedShare {
+    /// Whether the reports have covered all cells.
+    pub fn is_complete(&self) -> bool {
+        self.known_until >= CLIENT_CODES.end
+    }
+
     /// Applies a report. A listener, a backend or a client cell in `repeated` has no sessions unless it has a line.
     pub fn apply(&mut self, load: &Load, lines: &[ShareLine], repeated: &Range<u64>) {
-        let clients = self.0.range(repeated.start..).take_while(|(code, _)| **code < repeated.end);
-        let replaced = self.0.range(..CLIENT_CODES.start).chain(clients);
+        if repeated.start <= self.known_until.max(CLIENT_CODES.start) {
+            self.known_until = self.known_until.max(repeated.end);
+        }
+        let clients =
+            self.counts.range(repeated.start..).take_while(|(code, _)| **code < repeated.end);
+        let replaced = self.counts.range(..CLIENT_CODES.start).chain(clients);
         let mut new: BTreeMap<_, _> = replaced.map(|(code, _)| (*code, [0, 0])).collect();
         new.extend(lines.iter().copied());
         for (code, counts) in new {
             let Some(cell) = Subject::decode(code).and_then(|subject| load.cell(subject)) else {
                 continue;
             };
-            let before = replace(&mut self.0, (code, counts));
+            let before = replace(&mut self.counts, (code, counts));
             for (kind, gauge) in cell.gauges.iter().enumerate() {
                 let change = counts[kind].wrapping_sub(before[kind]).cast_signed();
                 gauge.other_shares.fetch_add(change, Relaxed);

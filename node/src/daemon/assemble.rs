@@ -121,10 +121,12 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
         health: health.clone(),
         proxies: proxies.reports.clone(),
     });
+    let load = Arc::new(Load::new(forwarder.clone()));
     let readiness = Arc::new(Readiness {
         node: node.clone(),
         forwarder: forwarder.clone(),
         persistence: persistence.clone(),
+        load: load.clone(),
         lan: lan.clone(),
         health: health.clone(),
         rule_problems: Default::default(),
@@ -140,7 +142,6 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
         syn_cookies: syn_cookies.clone(),
     });
     let outages = Outages::new(node.clone(), forwarder.clone(), lan.clone(), health.clone(), bird);
-    let load = Arc::new(Load::new(forwarder.clone()));
     let api = Arc::new(Features {
         confirmation: Default::default(),
         sessions: Arc::new(Sessions::new(node.clone(), forwarder.clone())),

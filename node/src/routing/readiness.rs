@@ -12,6 +12,7 @@ use crate::os::netlink::Netlink;
 use crate::os::netlink::rules::{Rules, blackhole_prefixes};
 use crate::traffic::forward::ForwarderCell;
 use crate::traffic::lan::{self, Lan};
+use crate::traffic::load::Load;
 use crate::traffic::persistence::service::Persistence;
 
 /// The features whose state determines whether this director is ready.
@@ -19,6 +20,7 @@ pub struct Readiness {
     pub(crate) node: Arc<Node>,
     pub(crate) forwarder: ForwarderCell,
     pub(crate) persistence: Arc<Persistence>,
+    pub(crate) load: Arc<Load>,
     pub(crate) lan: Option<Arc<Lan>>,
     pub(crate) health: Arc<Health>,
     /// Descriptions of the routing rules and blackhole routes that are missing. `None` until they have been read.
@@ -57,6 +59,9 @@ impl Readiness {
         }
         if self.persistence.is_copying() {
             problems.push("the persistence entries of the other directors are being copied".into());
+        }
+        if cluster.is_placed() && self.load.is_copying() {
+            problems.push("the session counts of the other directors are being copied".into());
         }
         match self.health.runner.unchecked() {
             0 => {}

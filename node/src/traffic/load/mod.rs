@@ -44,6 +44,11 @@ impl Load {
         Load { forwarder, exchange: Mutex::default(), shares: Mutex::default() }
     }
 
+    /// Whether this director has started, and its counts are still too low.
+    pub fn is_copying(&self) -> bool {
+        self.shares.lock().is_copying()
+    }
+
     /// Broadcasts this director's counts. The forwarder must have started.
     pub async fn run(self: Arc<Self>, node: Arc<Node>) {
         let Some(forwarder) = self.forwarder.get() else { return };
@@ -57,10 +62,14 @@ impl Load {
             drop(exchange);
             let (table, cluster, mut shares) =
                 (forwarder.sessions(), node.cluster()?, self.shares.lock());
+            let was_copying = shares.is_copying();
             let has_caught_up = || node.store.caught_up().is_ok();
             if let Some(report) = shares.turn((table, &tables), &cluster, has_caught_up, mono_ms())
             {
                 broadcast::send(&node, &Message::Share(report));
+            }
+            if was_copying != shares.is_copying() {
+                node.notify();
             }
             (is_busy || !shares.is_idle(table, &tables)).then_some(REPORT_INTERVAL)
         };

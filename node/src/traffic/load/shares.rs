@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 const REPEAT_MS: u64 = 900;
 /// A director counts as silent after this time without a report.
 const SILENT_MS: u64 = 3_000;
+/// A starting director waits at most this long for the shares of the others.
+const COPY_MS: u64 = 10_000;
 /// The number of session records that one turn recounts.
 const RECOUNT_BUDGET: u32 = 1 << 18;
 /// The second pass corrects the sessions that another thread was changing while the rule changed.
@@ -64,6 +66,8 @@ pub struct ShareExchange {
     repeated_ms: u64,
     /// The last report without its client cells.
     sent: Option<ShareReport>,
+    first_turn_ms: Option<u64>,
+    has_copied: bool,
 }
 
 fn is_live(cluster: &ClusterState, id: DirectorId) -> bool {
@@ -71,11 +75,16 @@ fn is_live(cluster: &ClusterState, id: DirectorId) -> bool {
 }
 
 impl ShareExchange {
+    /// Whether this director has started, and still lacks shares of other directors. Its counts are then too low.
+    pub fn is_copying(&self) -> bool {
+        !self.has_copied
+    }
+
     /// Whether the next turn may wait for a second.
     pub fn is_idle(&self, table: &SessionTable, tables: &ForwardingTables) -> bool {
         let (listeners, backends) = tables.counted();
         let counts = !self.rule.owners.is_empty() && listeners.len() + backends.len() > 0;
-        self.passes_left == 0 && !(counts && table.sessions() > 0)
+        self.has_copied && self.passes_left == 0 && !(counts && table.sessions() > 0)
     }
 
     /// Updates this director's share, and returns the report to broadcast, if one is due.
@@ -88,6 +97,12 @@ impl ShareExchange {
         has_caught_up: impl FnOnce() -> bool,
         now_ms: u64,
     ) -> Option<ShareReport> {
+        let (listeners, backends) = tables.counted();
+        let mut others = cluster.members.values().filter(|m| !m.down && m.id != table.me());
+        self.has_copied |= !cluster.is_placed()
+            || listeners.len() + backends.len() == 0
+            || now_ms >= *self.first_turn_ms.get_or_insert(now_ms) + COPY_MS
+            || others.all(|m| self.peers.get(&m.id).is_some_and(|peer| peer.share.is_complete()));
         let stored = table.stored_shards();
         let lacking = || (0..cluster.shard_count).map(ShardId).filter(|s| !stored.contains(*s));
         if cluster.is_placed() || now_ms < self.until_ms && lacking().next().is_some() {

@@ -181,3 +181,18 @@ fn exchange_ends_when_all_directors_store_everything() {
     assert_eq!(lab.run(100), (SESSIONS, 0));
     assert_eq!(lab.directors[0].table.load().backend_share(lab.backend), None);
 }
+
+#[test]
+fn restarted_director_waits_for_the_other_shares() {
+    let mut lab = Lab::new();
+    lab.run(5);
+    lab.directors.pop();
+    lab.start(6);
+    for _ in 0..20 {
+        lab.run(1);
+        let Director { table, exchange, .. } = &lab.directors[5];
+        let count = table.load().backend_sessions(lab.backend, Counted::Open);
+        assert!(exchange.is_copying() || count == SESSIONS - 4, "{count}");
+    }
+    assert!(!lab.directors[5].exchange.is_copying());
+}
