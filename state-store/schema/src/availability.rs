@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Backend, BackendId, Group, GroupId};
+use crate::cluster::{Backend, BackendId, Choices, Group, GroupId};
 
 /// The number of steps in which slow start raises a backend's weight. The last step is the full weight.
 pub const RAMP_STEPS: u8 = 10;
@@ -34,9 +34,40 @@ pub struct Transitions {
     /// The backend that the leader has selected for each group with `single-active`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub active: BTreeMap<GroupId, BackendId>,
+    /// The groups that keep their stored choice after a restart, although its backends have not passed a check yet.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub resuming: BTreeSet<GroupId>,
 }
 
 impl Transitions {
+    /// The transitions with which a restarted director continues.
+    pub fn resumed(stored: &Choices) -> Transitions {
+        let Choices { version: _, active, on_backup, on_priority, srv_ranks } = stored.clone();
+        let resuming = active.keys().chain(&on_backup).chain(on_priority.keys()).copied().collect();
+        Transitions { on_backup, on_priority, srv_ranks, active, resuming, ..Default::default() }
+    }
+
+    /// The part that must survive a restart, as a replacement for the stored choices with this version.
+    pub fn choices(&self, version: u64) -> Choices {
+        // A new field must be stored, or be ignored here because a restart may lose it.
+        let Transitions {
+            on_backup,
+            on_priority,
+            srv_ranks,
+            active,
+            ramp: _,
+            stopping: _,
+            resuming: _,
+        } = self;
+        Choices {
+            version,
+            active: active.clone(),
+            on_backup: on_backup.clone(),
+            on_priority: on_priority.clone(),
+            srv_ranks: srv_ranks.clone(),
+        }
+    }
+
     /// The tier on which a group stays until its `failback-delay` has passed, or else the lowest possible tier.
     pub fn held_tier(&self, group: GroupId) -> Tier {
         let priority = self.on_priority.get(&group).copied().unwrap_or(0);

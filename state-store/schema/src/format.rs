@@ -38,8 +38,10 @@ impl Format {
     pub const EIGHTH: Format = Format(8);
     /// Adds sessions that began with a SYN cookie, the placement of shards, and the messages of directors outside a shard.
     pub const NINTH: Format = Format(9);
+    /// Adds state and commands that are encoded by name, such as the active backends and the time left for drains.
+    pub const TENTH: Format = Format(10);
     /// The newest format that this release reads and writes.
-    pub const NEWEST: Format = Format::NINTH;
+    pub const NEWEST: Format = Format::TENTH;
 }
 
 impl Default for Format {

@@ -14,6 +14,7 @@ mod certificates;
 mod configure;
 mod discovery;
 pub mod edits;
+mod extensions;
 pub mod format;
 mod lan;
 mod lips;
@@ -156,6 +157,9 @@ pub fn apply(record: &mut ControlRecord, entry: &ControlEntry) -> Applied {
                 return Applied { request: Some(proposal.request), outcome, repeated: true };
             }
             let result = command(record, proposal);
+            if result.is_ok() && record.cluster.format >= Format::TENTH {
+                extensions::update_drains(&mut record.cluster);
+            }
             let outcome = outcome(&record.cluster, result);
             remember(&mut record.cluster, proposal.request, outcome.clone());
             Applied { request: Some(proposal.request), outcome, repeated: false }
@@ -203,6 +207,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
         ControlCommand::Access(command) => access::apply(cluster, command),
         ControlCommand::Service(command) => services::apply(cluster, command),
         ControlCommand::Placement(command) => placement::apply(cluster, command),
+        ControlCommand::Extension(command) => extensions::apply(cluster, command),
         ControlCommand::Proxy(command) => proxies::apply(record, command),
         ControlCommand::Certificates(change) => {
             certificates::change(&mut cluster.certificates, change)

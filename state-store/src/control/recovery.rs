@@ -304,6 +304,7 @@ pub fn restore_with_founder(record: &mut ControlRecord, founder: Member) {
     cluster.control.first = cluster.control.replica(founder.id);
     cluster.membership_epoch += 1;
     cluster.format = Format::NEWEST;
+    super::extensions::update_drains(cluster);
     let act = format!("the cluster began again with director {}", founder.name);
     cluster.members.insert(founder.id, founder);
     lips::assign(cluster);

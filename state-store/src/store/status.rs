@@ -176,6 +176,11 @@ impl Store {
         states.any(|state| !state.is_sink_synced() && state.halted().is_none())
     }
 
+    /// Whether the cluster state includes everything that was committed before this director started.
+    pub fn has_current_cluster(&self) -> bool {
+        self.shared.member().is_some_and(|member| member.control.states[0].caught_up())
+    }
+
     /// Checks that this director has caught up with every group since it started. If not, the error gives the reason.
     pub fn caught_up(&self) -> Result<(), String> {
         let Some(member) = self.shared.member() else {

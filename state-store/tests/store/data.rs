@@ -3,6 +3,8 @@
 //!
 //! `tests/data/1.tar.gz` was written by the `write` test in this file, using the store of release 9c75bef. To add the
 //! archive of a new format, run that test with `HOLDFAST_WRITE_DATA=1`. Existing archives are never overwritten.
+//!
+//! `tests/data/871dc8b1.tar.gz` has the whole data directory of a daemon of release 0.4.0, and a backup of its cluster.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_schema::cluster::{
-    ClusterState, ControlCommand, DirectorId, Edit, MemberState, PlannedKind,
+    BackendId, Choices, ClusterState, ControlCommand, DirectorId, Edit, ExtensionCommand, GroupId,
+    MemberState, PlannedKind,
 };
 use holdfast_schema::config::{
     BackendSpec, ClientAddress, ClusterSpec, GroupSpec, HealthSpec, ListenerOptions, ListenerSpec,
@@ -157,6 +160,26 @@ async fn old_cluster_restarts_and_restores_wiped_replica() {
     assert_eq!(published_state(&lab.nodes[0]).unwrap().0.members, cluster.members);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn directory_and_backup_of_release_0_4_0_agree() {
+    let dir = Arc::new(tempfile::tempdir().unwrap());
+    tar(&["-xzf", &folder().join("871dc8b1.tar.gz").display().to_string()], dir.path());
+    let file = std::fs::read(dir.path().join("backup")).unwrap();
+    let backup = holdfast_state_store::backup::open(&file, "passphrase").unwrap();
+    let mut lab = empty_lab();
+    open(&mut lab, &dir, 1).await;
+    lab.until("the session is back", || lab.nodes[0].sessions() > 0).await;
+    let (store, saved) = (&lab.nodes[0].store, &backup.record.cluster);
+    let cluster = published_state(&lab.nodes[0]).unwrap().0;
+    assert_eq!((cluster.format, cluster.revision), (Format::NINTH, 5));
+    assert_eq!((&cluster.spec, &cluster.groups), (&saved.spec, &saved.groups));
+    assert_eq!(cluster.groups["db"].backends["s2"].spec.drain_deadline_ms, Some(3_600_000));
+    assert!(cluster.access.contains_key("ci") && cluster.extensions.is_empty());
+    assert_eq!(store.history().spec(2).unwrap().unwrap(), backup.history.spec(2).unwrap().unwrap());
+    assert_eq!(store.keyring().ids(), [backup.storage_keys[0].id()]);
+    shut_down(lab).await;
+}
+
 fn spec(lips_per_director: u16) -> ClusterSpec {
     ClusterSpec {
         lip_pool: vec!["10.99.0.0/28".parse().unwrap()],
@@ -208,8 +231,15 @@ async fn write() {
     commit(configure(1, 2, None)).await;
     // With one local IP address per director instead of two, half of the assigned addresses are quarantined.
     commit(configure(2, 1, Some("the addresses are needed elsewhere"))).await;
-    let backend = Box::new(BackendSpec::new("b2", "10.9.0.2:80".parse().unwrap()));
+    let backend = Box::new(BackendSpec {
+        draining: true,
+        drain_deadline_ms: Some(60_000),
+        ..BackendSpec::new("b2", "10.9.0.2:80".parse().unwrap())
+    });
     commit(crate::edits::command(Edit::PutBackend { group: "web".into(), backend })).await;
+    let choices = Choices { active: [(GroupId(1), BackendId(1))].into(), ..Default::default() };
+    commit(ControlCommand::Extension(ExtensionCommand::Choose(choices))).await;
+    commit(ControlCommand::Extension(ExtensionCommand::CountDown([(1, 45_000)].into()))).await;
     lab.nodes[0].store.issue_token("d9", Duration::from_secs(1 << 32)).await.unwrap();
     for state in [MemberState::Draining, MemberState::Drained] {
         commit(ControlCommand::SetState { director: DirectorId(3), state, force: None }).await;

@@ -6,8 +6,8 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AccessCommand, CertificateChange, DirectorId, JoinSlot, MemberState, PlacementCommand,
-    PlannedKind, ProxyCommand, RevisionCommand, ServiceCommand, SourceUpdate,
+    AccessCommand, CertificateChange, DirectorId, ExtensionCommand, JoinSlot, MemberState,
+    PlacementCommand, PlannedKind, ProxyCommand, RevisionCommand, ServiceCommand, SourceUpdate,
 };
 use crate::config::ClusterSpec;
 use crate::format::Format;
@@ -167,6 +167,8 @@ pub enum ControlCommand {
     Service(ServiceCommand),
     /// Changes the placement of the shards.
     Placement(PlacementCommand),
+    /// A command that is encoded by name, from format 10. All new commands belong here.
+    Extension(ExtensionCommand),
 }
 
 impl ControlCommand {
@@ -186,6 +188,7 @@ impl ControlCommand {
             }
             ControlCommand::Revision(_) => Format::SIXTH,
             ControlCommand::Placement(_) => Format::NINTH,
+            ControlCommand::Extension(_) => Format::TENTH,
             ControlCommand::Service(_) => Format::EIGHTH,
             ControlCommand::Access(AccessCommand::Add { grant, .. }) if grant.owner.is_some() => {
                 Format::EIGHTH

@@ -15,6 +15,9 @@ use crate::layout;
 impl ClusterState {
     /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
+        if !self.extensions.is_empty() {
+            return Format::TENTH;
+        }
         if self.placement.version > 0 || !self.spec.session_copies.is_default() {
             return Format::NINTH;
         }
@@ -82,6 +85,9 @@ impl Encode for ClusterState {
         if layout >= Format::NINTH {
             self.placement.encode(to)?;
         }
+        if layout >= Format::TENTH {
+            self.extensions.encode(to)?;
+        }
         Ok(())
     }
 }
@@ -90,7 +96,7 @@ bincode::impl_borrow_decode!(ClusterState);
 
 impl<Context> Decode<Context> for ClusterState {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (layout, cluster_id) = layout::read_header(Format::NINTH, "the cluster's state", from)?;
+        let (layout, cluster_id) = layout::read_header(Format::TENTH, "the cluster's state", from)?;
         let mut cluster = ClusterState {
             cluster_id,
             bucket_key: Decode::decode(from)?,
@@ -118,6 +124,7 @@ impl<Context> Decode<Context> for ClusterState {
             access: Default::default(),
             services: Default::default(),
             placement: Default::default(),
+            extensions: Default::default(),
         };
         if layout > Format::FIRST {
             cluster.format = Decode::decode(from)?;
@@ -141,6 +148,9 @@ impl<Context> Decode<Context> for ClusterState {
         }
         if layout >= Format::NINTH {
             cluster.placement = Decode::decode(from)?;
+        }
+        if layout >= Format::TENTH {
+            cluster.extensions = Decode::decode(from)?;
         }
         Ok(cluster)
     }

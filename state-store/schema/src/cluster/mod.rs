@@ -9,6 +9,7 @@ mod command;
 mod coverage;
 mod discovery;
 mod edits;
+mod extensions;
 mod layout;
 mod placement;
 mod proxies;
@@ -25,6 +26,7 @@ pub use command::*;
 pub use coverage::*;
 pub use discovery::*;
 pub use edits::*;
+pub use extensions::*;
 pub use placement::*;
 pub use proxies::*;
 pub use revisions::*;
@@ -144,6 +146,9 @@ pub struct ClusterState {
     /// The directors that store each shard.
     #[serde(skip)]
     pub placement: Placement,
+    /// The state that is encoded by name. All new state belongs here.
+    #[serde(default, skip_serializing_if = "Extensions::is_empty")]
+    pub extensions: Extensions,
 }
 
 /// Records how the control group was last created, and which of its replicas have been replaced.
@@ -372,6 +377,7 @@ impl ClusterState {
             access: BTreeMap::new(),
             services: Services::default(),
             placement: Placement::default(),
+            extensions: Extensions::default(),
         }
     }
 

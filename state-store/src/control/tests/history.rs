@@ -320,6 +320,7 @@ fn draw(name: &str, rng: &mut SplitMix64, cluster: &ClusterState) -> ControlComm
                 replicas: vec![vec![director]],
             },
         }),
+        "Extension" => super::extensions::draw(rng, cluster),
         "Service" => super::services::draw(rng, cluster),
         "Access" => {
             ControlCommand::Access(rng.pick(&Samples(cluster.format.0).access_commands()).1)
@@ -385,6 +386,15 @@ fn commands_have_same_effect_in_every_release() {
                 // The final state alone might contain no lowered listener.
                 let derived = (&record.cluster.listeners, &record.cluster.groups);
                 sum.add(&bincode::encode_to_vec(derived, bincode::config::standard()).unwrap());
+            }
+            if format >= Format::TENTH.0 {
+                sum.add(
+                    &bincode::encode_to_vec(
+                        &record.cluster.extensions,
+                        bincode::config::standard(),
+                    )
+                    .unwrap(),
+                );
             }
             if name == "Certificates" {
                 let stored = &record.cluster.certificates;

@@ -4,6 +4,7 @@ mod certificates;
 mod config;
 mod discovery;
 pub(crate) mod edits;
+mod extensions;
 mod format;
 mod history;
 mod lan;

@@ -255,6 +255,7 @@ impl Samples {
             access: self.access(),
             services: self.services(),
             placement: self.placement(),
+            extensions: self.extensions(),
         }
     }
 

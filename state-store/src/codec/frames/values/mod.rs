@@ -61,6 +61,7 @@ fn socket(n: u8) -> SocketAddr {
 mod access;
 pub(crate) mod certificates;
 mod cluster;
+mod extensions;
 mod placement;
 mod revisions;
 mod services;
@@ -325,6 +326,14 @@ impl Samples {
             let proposal = self.proposal(ControlCommand::Access(command));
             entries.push((name, ControlEntry::Command(Box::new(proposal))));
         }
+        for (name, command) in self.placement_commands() {
+            let proposal = self.proposal(ControlCommand::Placement(command));
+            entries.push((name, ControlEntry::Command(Box::new(proposal))));
+        }
+        for (name, command) in self.extension_commands() {
+            let proposal = self.proposal(ControlCommand::Extension(command));
+            entries.push((name, ControlEntry::Command(Box::new(proposal))));
+        }
         for (name, command) in self.service_commands() {
             let proposal = self.proposal(ControlCommand::Service(command));
             entries.push((name, ControlEntry::Command(Box::new(proposal))));
@@ -402,6 +411,7 @@ impl Samples {
             9 ControlCommand::Placement(_) => {
                 ControlCommand::Placement(PlacementCommand::Assign { expected: 23, replicas: self.placement().replicas })
             },
+            10 ControlCommand::Extension(_) => ControlCommand::Extension(ExtensionCommand::CountDown([].into())),
         })
     }
 

@@ -1,6 +1,6 @@
 //! Builds the sample values for the placement of shards and for subscriptions.
 
-use holdfast_schema::cluster::{DirectorId, Placement};
+use holdfast_schema::cluster::{DirectorId, Placement, PlacementCommand};
 use holdfast_schema::session::SessionChange;
 
 use super::{Samples, name, nth_wrapping, values};
@@ -13,6 +13,15 @@ impl Samples {
         }
         let domains = [(DirectorId(4), "rack".into())].into();
         Placement { version: 1, replicas: vec![vec![DirectorId(2), DirectorId(3)]], domains }
+    }
+
+    pub(super) fn placement_commands(&self) -> Vec<(&'static str, PlacementCommand)> {
+        each!(self.0, PlacementCommand {
+            9 PlacementCommand::Assign { .. } => PlacementCommand::Assign { expected: 1, replicas: Vec::new() },
+            9 PlacementCommand::SetDomain { .. } => {
+                PlacementCommand::SetDomain { director: DirectorId(2), domain: Some("rack".into()) }
+            },
+        })
     }
 
     pub(super) fn subscriptions(&self) -> Subscriptions {

@@ -1,0 +1,108 @@
+//! Defines the state and the commands of format 10. They are encoded as JSON inside their frames, so a new field or
+//! variant leaves the encoding of existing values unchanged.
+//!
+//! A new field must be omitted while it has its default. Use no hash maps or floating-point numbers, because all
+//! replicas must produce the same bytes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use super::{BackendId, GroupId};
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// The parts of the cluster state that are encoded by name.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Extensions {
+    /// The backends and tiers that groups use.
+    #[serde(skip_serializing_if = "is_default")]
+    pub choices: Choices,
+    /// The drains that have a deadline.
+    #[serde(skip_serializing_if = "is_default")]
+    pub drains: Drains,
+}
+
+impl Extensions {
+    /// Whether an older layout can represent the state.
+    pub fn is_empty(&self) -> bool {
+        is_default(self)
+    }
+}
+
+/// The part of [`Transitions`](crate::availability::Transitions) that new health checks cannot restore.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Choices {
+    /// A counter that increases with every change.
+    pub version: u64,
+    /// The active backend of each group with `single-active`.
+    pub active: BTreeMap<GroupId, BackendId>,
+    /// The groups that stay on their backup tier until their `failback-delay` has passed.
+    pub on_backup: BTreeSet<GroupId>,
+    /// The priority, if above 0, on which each group stays until its `failback-delay` has passed.
+    pub on_priority: BTreeMap<GroupId, u16>,
+    /// The amounts that SRV records add to the priorities of discovered backends.
+    pub srv_ranks: BTreeMap<BackendId, u16>,
+}
+
+/// The drains that have a deadline.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Drains {
+    /// The serial number of the latest drain.
+    pub last_serial: u64,
+    /// The drain of each draining backend with a `drain-deadline`.
+    pub backends: BTreeMap<BackendId, Drain>,
+}
+
+/// The countdown of a `drain-deadline`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Drain {
+    /// Distinguishes successive drains of one backend.
+    pub serial: u64,
+    /// The configured duration.
+    pub duration_ms: u32,
+    /// The time that was left when a director last recorded it.
+    pub remaining_ms: u32,
+}
+
+/// The commands that are encoded by name.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum ExtensionCommand {
+    /// Replaces the stored choices if they still have the same version as these.
+    Choose(Choices),
+    /// Lowers the remaining times of drains, which are given by serial number.
+    CountDown(BTreeMap<u64, u32>),
+}
+
+macro_rules! encoded_by_name {
+    ($($type:ident)*) => { $(
+        impl Encode for $type {
+            fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
+                let json = serde_json::to_vec(self);
+                json.map_err(|error| EncodeError::OtherString(error.to_string()))?.encode(to)
+            }
+        }
+
+        impl<Context> Decode<Context> for $type {
+            fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
+                serde_json::from_slice(&Vec::<u8>::decode(from)?)
+                    .map_err(|error| DecodeError::OtherString(error.to_string()))
+            }
+        }
+
+        bincode::impl_borrow_decode!($type);
+    )* };
+}
+
+encoded_by_name! { Extensions ExtensionCommand }
