@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::exchange::{Echo, Exchange};
 use holdfast_tests::load::median;
-use holdfast_tests::{Director, Lab, binary, eventually, previous_release};
+use holdfast_tests::{Director, Lab, binary, eventually};
 use serde_json::Value;
 
 const LISTENERS: u16 = 1_000;
@@ -138,11 +138,13 @@ fn largest_configuration_is_applied_and_forwards() -> Result<()> {
     lab.down()
 }
 
-/// Compares the programs in `HOLDFAST_BIN_DIR` with those of release 0.3.0 in `HOLDFAST_PREVIOUS_BIN`.
+/// Compares the programs in `HOLDFAST_BIN_DIR` with those of release 0.3.0 in `HOLDFAST_BASELINE_BIN`.
 #[test]
 #[ignore = "a benchmark"]
 fn changed_weight_is_faster_than_in_release_0_3_0() -> Result<()> {
-    let (older, current) = (previous_release()?, binary("holdfast"));
+    let older = std::env::var("HOLDFAST_BASELINE_BIN")
+        .context("HOLDFAST_BASELINE_BIN must name the programs of release 0.3.0")?;
+    let current = binary("holdfast");
     let current = current.parent().context("the binary's path has no parent")?;
     let mut ratios = Vec::new();
     for groups in [LISTENERS, 1] {

@@ -2,6 +2,9 @@
 //!
 //! `tests/messages/9c75bef.txt` holds the messages as commit `9c75bef` (release 0.1.0) serialized them, one per line.
 //! The code of that commit generated the file from the values that this module defines.
+//!
+//! `tests/messages/871dc8b1.txt` holds the messages and fields that were added up to release 0.4.0. Each line begins with
+//! the name of its type.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -21,8 +24,11 @@ use serde_json::Value;
 use super::*;
 use crate::backends::health::aggregate::{HealthReport, HealthVersion};
 use crate::backends::health::service::Message;
+use crate::backends::single_active;
+use crate::cluster::node::Call;
 use crate::cluster::summary::Summary;
 use crate::traffic::sessions::messages::{HeldCount, HeldSessions, Request, ResourceSet, Response};
+use crate::traffic::syn_cookies;
 
 fn record() -> SessionRecord {
     let (client, vip) = ("192.0.2.1:40000".parse().unwrap(), "203.0.113.10:80".parse().unwrap());
@@ -197,6 +203,50 @@ fn messages_are_compatible_with_older_and_newer_releases() {
     assert!(serde_json::from_str::<Message>(r#"{"from-a-later-release":{}}"#).is_err());
 }
 
+fn assert_preserved<T: Serialize + DeserializeOwned>(json: &str) {
+    let new = serde_json::to_value(serde_json::from_str::<T>(json).expect(json)).unwrap();
+    assert!(contains_all_fields(&serde_json::from_str(json).unwrap(), &new), "{json}\n{new}");
+}
+
+#[test]
+fn messages_of_release_0_4_0_keep_all_fields() {
+    fn call<R: Call>(direction: &str) -> fn(&str) {
+        if direction == "request" { assert_preserved::<R> } else { assert_preserved::<R::Response> }
+    }
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/messages/871dc8b1.txt");
+    for line in std::fs::read_to_string(file).unwrap().lines() {
+        let (name, json) = line.split_once(' ').unwrap();
+        let check: fn(&str) = match name.split_once('-').unwrap_or((name, "")) {
+            ("health", "") => assert_preserved::<Message>,
+            ("summary", "") => assert_preserved::<summary::Message>,
+            ("outages", "") => assert_preserved::<outages::Message>,
+            ("load", "") => assert_preserved::<crate::traffic::load::Message>,
+            ("persistence", "") => assert_preserved::<persistence::Message>,
+            ("persistence", direction) => call::<persistence::Request>(direction),
+            ("sessions", direction) => call::<Request>(direction),
+            ("cookies", direction) => call::<syn_cookies::Request>(direction),
+            ("leases", direction) => call::<single_active::Request>(direction),
+            ("discovery", direction) => call::<discovery::sessions::Request>(direction),
+            ("keys", direction) => call::<keys::Request>(direction),
+            ("inspect", direction) => call::<inspect::Request>(direction),
+            ("recovery", direction) => call::<recovery::Request>(direction),
+            ("archive", direction) => call::<take_over::Request>(direction),
+            ("admin", direction) => call::<peers::Request>(direction),
+            _ => panic!("unknown type {name}"),
+        };
+        check(json);
+    }
+}
+
+#[test]
+fn files_of_release_0_4_0_are_read() {
+    let dir = crate::cluster::fixture::released_data();
+    let data_dir = dir.path().join("d1");
+    assert!(crate::cluster::format::FormatHold::read(&data_dir).is_held());
+    let cluster = crate::cluster::saved::read(&data_dir).unwrap();
+    assert!(cluster.revision == 5 && cluster.groups["db"].spec.single_active);
+}
+
 /// The JSON names of an enum's variants, which the error for an unknown variant lists.
 fn names<T: DeserializeOwned + Debug>() -> Vec<String> {
     let error = serde_json::from_str::<T>(r#""?""#).unwrap_err().to_string();
@@ -230,10 +280,12 @@ fn each_name_of_a_released_message_belongs_to_one_feature() {
         names::<recovery::Request>(),
         names::<crate::cluster::take_over::Request>(),
         names::<peers::Request>(),
+        names::<single_active::Request>(),
+        names::<syn_cookies::Request>(),
     ];
     assert_eq!(
         sorted(&requests),
-        "archive bindings claim clear-bindings count drain flush idle-backends inspect live machine sessions standing \
-         status storage-keys store-storage-key traffic"
+        "active-backends archive bindings claim claim-cookie clear-bindings count drain flush idle-backends inspect live \
+         machine sessions standing status storage-keys store-storage-key traffic"
     );
 }

@@ -152,4 +152,15 @@ mod tests {
             [Some(5_000), None, None]
         );
     }
+
+    #[test]
+    fn bindings_of_release_0_4_0_are_read() {
+        let dir = crate::cluster::fixture::released_data();
+        let json = std::fs::read(file(&dir.path().join("d1"))).unwrap();
+        let binding = serde_json::from_slice::<Saved>(&json).unwrap().bindings[0];
+        assert_eq!(
+            (binding.key.client, binding.backend),
+            ("10.72.1.2/32".parse().unwrap(), BackendId(9))
+        );
+    }
 }

@@ -180,11 +180,6 @@ fn upgrade_and_new_copies_lose_no_session() -> Result<()> {
     let traffic = Traffic::open(&lab, &cluster)?;
     traffic.survives(&mut cluster, "upgrade", |cluster| {
         for director in lab.directors()? {
-            ensure!(
-                set_copies(cluster, "3").is_err(),
-                "{} cannot read the setting yet",
-                director.id
-            );
             let stopped = cluster.stop(&director.id)?;
             cluster.restart(stopped)?;
         }

@@ -62,33 +62,15 @@ fn check_flood_limits(lab: &Lab, vip: SocketAddr) -> Result<()> {
     Ok(())
 }
 
-/// A director of the previous release could neither accept a cookie nor take over its session.
 #[test]
-fn cookies_begin_after_the_last_director_is_upgraded() -> Result<()> {
+fn cookies_work_beside_the_previous_release() -> Result<()> {
     let lab = Lab::up_with(2, 1, 1, &["--older-bin-dir", &previous_release()?])?;
     let mut bed = Testbed::new(&lab)?;
     let service = bed.add(IPV4, "")?;
     let listener = bed.listen(&service)?;
-    let upgrade = |bed: &mut Testbed<'_>, name| {
-        let director = bed.cluster.stop(name)?;
-        bed.cluster.restart(director)?;
-        bed.cluster.wait_until_routed(&service.vip.ip().to_string())
-    };
-    let label = format!("listener=\"{}\"", service.name);
-
-    upgrade(&mut bed, "d2")?;
-    let flood = Background::start(&mut syn_flood(&lab, service.vip, RATE, 60))?;
-    let sent = eventually("the upgraded director forwards the flood", TIMEOUT, || {
-        let metrics = bed.cluster.metrics(&bed.cluster.live()[1])?;
-        let syns = metrics.sum("holdfast_listener_packets_total", &[&label, "from=\"client\""])?;
-        ensure!(syns > RATE.into(), "{syns} SYNs");
-        metrics.sum("holdfast_syn_cookies_total", &[&label, "result=\"sent\""])
-    })?;
-    ensure!(sent == 0.0, "{sent} cookies were issued before the format had switched");
-    drop(flood);
-
-    upgrade(&mut bed, "d1")?;
-    bed.cluster.wait_for_newest_format()?;
+    let director = bed.cluster.stop("d2")?;
+    bed.cluster.restart(director)?;
+    bed.cluster.wait_until_routed(&service.vip.ip().to_string())?;
     let flood = Background::start(&mut syn_flood(&lab, service.vip, RATE, 60))?;
     eventually("both directors issue cookies", TIMEOUT, || {
         let sent = bed.cookies(&service.name, "sent")?;
