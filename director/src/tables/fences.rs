@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use holdfast_schema::cluster::{BackendId, ClusterState, GroupId, ListenerId};
+use holdfast_schema::cluster::{BackendId, ClusterState, Drain, GroupId, ListenerId};
 
 use super::forwarding::ForwardingTables;
 
@@ -52,6 +52,8 @@ pub(crate) enum Fence {
 /// A `drain-deadline`.
 struct Deadline {
     duration_ms: u32,
+    /// The stored countdown, from format 10.
+    stored: Option<Drain>,
     at_ms: u64,
 }
 
@@ -66,7 +68,11 @@ impl Fences {
         let single = cluster.groups.values().filter(|group| group.spec.single_active);
         let backends = cluster.groups.values().flat_map(|group| group.backends.values());
         let deadlines = backends.filter(|b| b.spec.draining).filter_map(|b| {
-            Some((b.id, Deadline { duration_ms: b.spec.drain_deadline_ms?, at_ms: u64::MAX }))
+            let stored = cluster.extensions.drains.backends.get(&b.id).copied();
+            Some((
+                b.id,
+                Deadline { duration_ms: b.spec.drain_deadline_ms?, stored, at_ms: u64::MAX },
+            ))
         });
         Fences {
             leases: single.map(|group| (group.id, leases.get(&group.id).cloned())).collect(),
@@ -74,12 +80,18 @@ impl Fences {
         }
     }
 
-    /// Starts the deadlines that are new or have another duration than in `previous`.
+    /// Converts the remaining times to deadlines. A stored time was measured in the past, so the result is never early,
+    /// and an earlier deadline for the same drain in `previous` is more accurate.
     pub(super) fn start_deadlines(&mut self, now_ms: u64, previous: Option<&Fences>) {
         for (id, new) in &mut self.deadlines {
             let old = previous.and_then(|previous| previous.deadlines.get(id));
-            let running = old.filter(|old| old.duration_ms == new.duration_ms);
-            new.at_ms = running.map_or(now_ms + u64::from(new.duration_ms), |old| old.at_ms);
+            let running = old.filter(|old| {
+                old.duration_ms == new.duration_ms
+                    && old.stored.zip(new.stored).is_none_or(|(a, b)| a.serial == b.serial)
+            });
+            let latest_ms =
+                now_ms + u64::from(new.stored.map_or(new.duration_ms, |d| d.remaining_ms));
+            new.at_ms = running.map_or(latest_ms, |old| old.at_ms.min(latest_ms));
         }
     }
 
@@ -94,6 +106,14 @@ impl Fences {
 }
 
 impl ForwardingTables {
+    /// The stored countdown of each drain, and its deadline on this director's clock.
+    pub fn drain_deadlines(&self) -> impl Iterator<Item = (Drain, u64)> + Clone {
+        self.fences
+            .deadlines
+            .values()
+            .filter_map(|deadline| Some((deadline.stored?, deadline.at_ms)))
+    }
+
     /// Whether any session can be fenced.
     #[inline]
     pub(crate) fn has_fences(&self) -> bool {

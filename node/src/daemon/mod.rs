@@ -237,6 +237,8 @@ impl Tasks {
         self.essential("the leases for active backends")
             .spawn(api.single_active.clone().run(api.forwarder.clone()));
         self.essential("the forwarding table builder").spawn(tables);
+        self.essential("the countdown of drains")
+            .spawn(tables::drains::run(node(), api.forwarder.clone()));
         self.essential("the exchange of session counts").spawn(features.load.clone().run(node()));
         self.essential("the persistence task").spawn(api.persistence.clone().run());
         self.essential("the SYN cookie task")

@@ -9,6 +9,7 @@ use crate::api::features::Api;
 use crate::cluster::Shutdown;
 use crate::os::clock::mono_ms;
 use crate::os::heartbeat::Heartbeat;
+use crate::routing::tables::drains;
 use crate::traffic::persistence::saved;
 
 /// How long in-flight packets are still forwarded after the routes are withdrawn.
@@ -111,7 +112,7 @@ pub async fn stop(api: &Api, running: Running, clean: bool) {
             forwarder.sessions().mark_clean_shutdown();
         }
     }
-    saved::save(&api.persistence).await;
+    tokio::join!(saved::save(&api.persistence), drains::record(node, &api.forwarder));
     node.begin(Shutdown::Stopping);
     // The XDP program is detached last, when the process exits.
     node.store.clone().shutdown().await;

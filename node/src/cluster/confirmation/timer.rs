@@ -11,6 +11,11 @@ const RECORDS: u32 = 20;
 const MIN_RECORD_INTERVAL_MS: u32 = 1_000;
 const MAX_RECORD_INTERVAL_MS: u32 = 60_000;
 
+/// The time between two records of a countdown with this duration.
+pub fn record_interval_ms(duration_ms: u32) -> u32 {
+    (duration_ms / RECORDS).clamp(MIN_RECORD_INTERVAL_MS, MAX_RECORD_INTERVAL_MS)
+}
+
 /// The action that the leader must take.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
@@ -43,8 +48,7 @@ impl Timer {
         let Ok(left_ms @ 1..) = u32::try_from(self.left_ms(pending, now_ms)) else {
             return Some(Action::RollBack);
         };
-        let interval_ms =
-            (pending.within_ms / RECORDS).clamp(MIN_RECORD_INTERVAL_MS, MAX_RECORD_INTERVAL_MS);
+        let interval_ms = record_interval_ms(pending.within_ms);
         (pending.remaining_ms - left_ms >= interval_ms).then_some(Action::Record(left_ms))
     }
 }

@@ -1,5 +1,6 @@
 //! Rebuilds the forwarding tables whenever the configuration, the backends' health or the next hops change.
 
+pub mod drains;
 #[cfg(test)]
 mod model;
 #[cfg(test)]
@@ -32,8 +33,7 @@ const REBUILD_DELAY: Duration = Duration::from_millis(2);
 /// The interval between two steps without a leader, and the delay after a failed installation.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// After this many milliseconds without a leader, the results of this director's own health checks are used for the
-/// backends that the health version does not cover.
+/// After this many milliseconds without a leader, the results of this director's own health checks are used.
 const LEADERLESS_MS: u64 = 2_500;
 
 /// The inputs from which the tables were built.
