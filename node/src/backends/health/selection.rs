@@ -1,5 +1,5 @@
-//! Selects the active backend of each group with `single-active`. The leader publishes the result in the health
-//! version. This module does no I/O, and the leases make any selection safe.
+//! Selects the active backend of each group with `single-active`. The leader stores the result in the control
+//! group. This module does no I/O, and the leases make any selection safe.
 
 use std::collections::BTreeMap;
 

@@ -10,9 +10,15 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use holdfast_schema::availability::Transitions;
-use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, Group, GroupId};
+use holdfast_schema::cluster::{
+    BackendId, Choices, ClusterState, ControlCommand, DirectorId, ExtensionCommand, Group, GroupId,
+    PROXY_GROUP,
+};
+use holdfast_schema::config::CheckType;
+use holdfast_schema::format::Format;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use super::aggregate::{Aggregator, HealthReport, HealthVersion};
 use super::repeats::LastReceived;
@@ -34,7 +40,7 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// The time after its start in which a leader learns the active backends from the other directors' claims, and makes no
-/// first selection.
+/// first selection. From format 10, the active backends are stored instead.
 const LEARN_ACTIVE_MS: u64 = 3_000;
 
 /// The key level from which directors apply the ranks of SRV targets.
@@ -156,7 +162,10 @@ impl Health {
     pub fn view(&self, leaderless: bool) -> Arc<HealthVersion> {
         let mut version = self.current();
         if leaderless || version.healthy.is_empty() {
-            let healthy = &mut Arc::make_mut(&mut version).healthy;
+            let HealthVersion { version, healthy, transitions } = Arc::make_mut(&mut version);
+            if let Some(cluster) = self.node.cluster().filter(|_| *version == 0) {
+                *transitions = Transitions::resumed(&cluster.extensions.choices);
+            }
             for (id, local) in self.runner.local() {
                 if let Some(is_healthy) = local.healthy {
                     healthy.entry(id).or_insert(is_healthy);
@@ -166,14 +175,28 @@ impl Health {
         version
     }
 
-    /// Like [`Health::view`]. In LAN mode without a leader, this director's own results also replace those of the
+    /// Like [`Health::view`]. Without a leader, this director's own results also replace those of the
     /// version, because a cluster of two has no leader for as long as its voter is down.
     pub fn view_for(&self, leaderless: bool) -> Arc<HealthVersion> {
         let mut version = self.view(leaderless);
-        if leaderless && self.lan.as_ref().is_some_and(|lan| !lan.was_detached()) {
+        if leaderless && !self.may_be_cut_off() {
             Arc::make_mut(&mut version).healthy.extend(&self.runner.report().healthy);
         }
         version
+    }
+
+    /// Whether this director's checks may be failing because it has lost its network. Acting on them would end the
+    /// sessions of healthy backends when the network returns.
+    fn may_be_cut_off(&self) -> bool {
+        if let Some(lan) = &self.lan {
+            return lan.was_detached();
+        }
+        let (cluster, report) = (self.node.cluster(), self.runner.report());
+        let groups = cluster.iter().flat_map(|cluster| cluster.groups.values());
+        // A proxy may run on this machine.
+        let remote = groups
+            .filter(|g| g.spec.health.check.kind != CheckType::None && g.spec.name != PROXY_GROUP);
+        !remote.flat_map(|g| g.backends.values()).any(|b| report.healthy.get(&b.id) == Some(&true))
     }
 
     /// The VIPs that have a healthy backend according to this director's own checks.
@@ -221,20 +244,42 @@ impl Health {
             let current = self.current();
             (node.control_term()? <= current.version >> 32).then_some(current)
         };
+        let (choices, unstored) = watch::channel(None);
         tokio::join!(
             report_results,
-            self.follow_cluster(&proxies),
+            self.follow_cluster(&proxies, choices),
+            self.store_choices(unstored),
             broadcast::publish(node, report, |report| Message::HealthReport(report.clone())),
             broadcast::publish(node, version, |version| Message::HealthVersion(version.clone())),
         );
     }
 
+    /// Proposes the leader's choices. The leader's next step repeats them until they are stored.
+    async fn store_choices(&self, mut unstored: watch::Receiver<Option<Choices>>) {
+        while unstored.changed().await.is_ok() {
+            let Some(choices) = unstored.borrow_and_update().clone() else { continue };
+            let command = ControlCommand::Extension(ExtensionCommand::Choose(choices));
+            if let Err(error) = self.node.store.control(command, TICK).await {
+                tracing::warn!(%error, "cannot store the choice of backends; retrying");
+            }
+            tokio::time::sleep(BATCH_DELAY).await;
+        }
+    }
+
+    /// The choices of this term's version, if they differ from those in `state`, from which they were derived.
+    fn unstored_choices(&self, term: u64, state: &ClusterState) -> Option<Choices> {
+        let (current, stored) = (self.current(), &state.extensions.choices);
+        let may_store = state.format >= Format::TENTH && current.version >> 32 == term;
+        Some(current.transitions.choices(stored.version)).filter(|new| may_store && new != stored)
+    }
+
     /// Configures the checks after each change of the cluster state, and runs the leader's steps.
-    async fn follow_cluster(&self, proxies: &Registry) {
+    async fn follow_cluster(&self, proxies: &Registry, choices: watch::Sender<Option<Choices>>) {
         let (mut changes, mut timers) = (self.node.changes(), Timers::default());
         let mut configured: Option<Arc<ClusterState>> = None;
         loop {
-            let mut pause = None;
+            let (mut pause, mut unstored) = (None, None);
+            let is_current = self.node.store.has_current_cluster();
             if let Some(state) = self.node.cluster() {
                 let old = configured.replace(state.clone());
                 let is_new = old.as_ref().is_none_or(|old| !Arc::ptr_eq(old, &state));
@@ -250,14 +295,16 @@ impl Health {
                     self.last_versions.lock().retain(|id| state.members.contains_key(&id));
                     self.node.notify();
                 }
-                if let Some(term) = self.node.control_term() {
+                if let Some(term) = self.node.control_term().filter(|_| is_current) {
                     let stopping = proxies.stopping(&state, mono_ms());
                     let is_busy = !stopping.is_empty()
                         | self.lead(term, (&state, is_new), &mut timers, stopping);
+                    unstored = self.unstored_choices(term, &state);
                     // An idle leader still has to notice that a report has expired.
                     pause = Some(until_next_tick(if is_busy { BUSY_INTERVAL } else { TICK }));
                 }
             }
+            choices.send_replace(unstored);
             changes.wait(pause).await;
         }
     }
@@ -290,10 +337,13 @@ impl Health {
     ) -> BTreeMap<GroupId, BackendId> {
         let next = |group: &Group| {
             let claimed = self.claimed.lock().get(&group.id).copied();
-            let active = current.transitions.active.get(&group.id).copied().or(claimed);
+            let stored = state.extensions.choices.active.get(&group.id);
+            let active = stored.or(current.transitions.active.get(&group.id)).copied().or(claimed);
             let stays = match active {
+                Some(_) if transitions.resuming.contains(&group.id) => true,
                 // One director of a pair can keep its lease, but could not obtain another.
                 Some(_) => self.is_split_pair(state),
+                None if state.format >= Format::TENTH => false,
                 None => state.members.len() > 1 && mono_ms() < self.started_ms + LEARN_ACTIVE_MS,
             };
             if stays { active } else { select(group, active, healthy, transitions) }
@@ -310,7 +360,11 @@ impl Health {
         timers: &mut Timers,
         stopping: BTreeSet<BackendId>,
     ) -> bool {
-        let current = self.current();
+        let mut current = self.current();
+        if current.version == 0 {
+            Arc::make_mut(&mut current).transitions =
+                Transitions::resumed(&state.extensions.choices);
+        }
         let new_leader = current.version >> 32 < term;
         if new_leader {
             *timers = Timers::default();

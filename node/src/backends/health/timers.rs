@@ -18,12 +18,14 @@ pub struct Timers {
     recovered: BTreeMap<GroupId, (Tier, u64)>,
     /// For each backend in slow start, a time and the step that the backend had at that time.
     ramping: BTreeMap<BackendId, (u64, u8)>,
+    /// For each group that waits for its stored choice after a restart, the time since which it has an alternative.
+    resuming: BTreeMap<GroupId, u64>,
 }
 
 impl Timers {
     /// Whether the passage of time alone can change the result of [`Timers::advance`].
     pub fn is_running(&self) -> bool {
-        !self.recovered.is_empty() || !self.ramping.is_empty()
+        !self.recovered.is_empty() || !self.ramping.is_empty() || !self.resuming.is_empty()
     }
 
     /// Returns the transitions for the version that follows `current` and has the health states `healthy`.
@@ -36,7 +38,13 @@ impl Timers {
     ) -> Transitions {
         let (before, mut next) = (std::mem::take(self), Transitions::default());
         for group in cluster.groups.values() {
-            if let Some(tier) = self.held_tier(&before, group, current, healthy, now_ms) {
+            let held = if self.is_resuming(&before, group, &current.transitions, healthy, now_ms) {
+                next.resuming.insert(group.id);
+                Some(current.transitions.held_tier(group.id))
+            } else {
+                self.held_tier(&before, group, current, healthy, now_ms)
+            };
+            if let Some(tier) = held {
                 next.on_backup.extend(tier.backup.then_some(group.id));
                 next.on_priority.extend((tier.priority > 0).then_some((group.id, tier.priority)));
             }
@@ -65,6 +73,46 @@ impl Timers {
         next
     }
 
+    /// Whether a group still keeps its stored choice after a restart. The first results arrive in any order, and ignore
+    /// `fall`. The chosen backends therefore get the time of `fall` checks after another backend has passed.
+    fn is_resuming(
+        &mut self,
+        before: &Timers,
+        group: &Group,
+        transitions: &Transitions,
+        healthy: &BTreeMap<BackendId, bool>,
+        now_ms: u64,
+    ) -> bool {
+        if !transitions.resuming.contains(&group.id) {
+            return false;
+        }
+        let can_serve =
+            |healthy: &dyn Fn(BackendId) -> bool| match transitions.active.get(&group.id) {
+                Some(id) => group.backends.values().any(|b| b.id == *id && b.is_available(healthy)),
+                None => {
+                    let held = transitions.held_tier(group.id);
+                    let needed = group.spec.min_healthy.filter(|_| !held.backup).unwrap_or(1);
+                    let tier = group.backends.values().filter(|b| b.tier(transitions) == held);
+                    tier.filter(|b| b.is_available(healthy)).count() >= needed.into()
+                }
+            };
+        let has_passed = |id| healthy.get(&id) == Some(&true);
+        if can_serve(&has_passed) || !can_serve(&|_| true) {
+            return false;
+        }
+        if group.backends.values().any(|backend| backend.is_available(&has_passed)) {
+            let (since_ms, check) =
+                (before.resuming.get(&group.id).map_or(now_ms, |ms| *ms), &group.spec.health);
+            let wait_ms =
+                u64::from(check.fall) * u64::from(check.interval_ms) + u64::from(check.timeout_ms);
+            if now_ms >= since_ms + wait_ms {
+                return false;
+            }
+            self.resuming.insert(group.id, since_ms);
+        }
+        true
+    }
+
     /// The tier that the group must not leave before its `failback-delay` has passed.
     fn held_tier(
         &mut self,
@@ -83,11 +131,12 @@ impl Timers {
         let (serving, _) = sizes.serving(min_healthy, held)?;
         let (best, _) = sizes.serving(min_healthy, Tier::default())?;
         if serving == best {
-            // A backend that has not been checked yet has not failed, so no delay applies to it.
+            // A backend that has not been added or checked yet has not failed, so no delay applies to it.
             let lower = group.backends.values().filter(|b| b.tier(transitions) < serving);
+            let is_withdrawn = lower.clone().any(|backend| !backend.is_available(&|_| true));
             let mut results = lower.map(|backend| healthy.get(&backend.id));
-            let has_failed =
-                results.clone().any(|r| r == Some(&false)) || results.all(|r| r.is_some());
+            let has_failed = results.clone().any(|r| r == Some(&false))
+                || is_withdrawn && results.all(|r| r.is_some());
             return (held == serving || has_failed).then_some(serving);
         }
         let running = before.recovered.get(&group.id).filter(|(tier, _)| *tier == best);
@@ -206,5 +255,59 @@ mod tests {
         let steps = [7_000, 7_400, 7_500, 9_000].map(|now_ms| leader.at(now_ms, "+++").1);
         assert_eq!(steps, [Some(5), Some(9), None, None]);
         assert!(!leader.timers.is_running());
+    }
+
+    #[test]
+    fn primaries_added_after_the_backup_serve_at_once() {
+        let spec =
+            GroupSpec { failback_delay_ms: 1_000, min_healthy: Some(2), ..Default::default() };
+        let mut leader = Leader::new(spec);
+        let all = std::mem::take(&mut leader.cluster.groups.get_mut("g").unwrap().backends);
+        for (name, states, on_backup) in
+            [("3", "??+", true), ("1", "+?+", true), ("2", "+++", false)]
+        {
+            leader
+                .cluster
+                .groups
+                .get_mut("g")
+                .unwrap()
+                .backends
+                .insert(name.into(), all[name].clone());
+            assert_eq!(leader.at(0, states).0, on_backup, "with backend {name}");
+        }
+    }
+
+    #[test]
+    fn restart_does_not_skip_failback_delay() {
+        for first_results in ["???", "+??", "??+", "---", "++-"] {
+            let mut leader =
+                Leader::new(GroupSpec { failback_delay_ms: 1_000, ..Default::default() });
+            leader.at(0, "--+");
+            let transitions = Transitions::resumed(&leader.version.transitions.choices(0));
+            (leader.timers, leader.version) =
+                (Timers::default(), HealthVersion { transitions, ..Default::default() });
+            leader.at(0, first_results);
+            let on_backup = [1, 1_000, 1_001].map(|now_ms| leader.at(now_ms, "+++").0);
+            assert_eq!(on_backup, [true, true, false], "after {first_results}");
+        }
+    }
+
+    #[test]
+    fn stored_active_backend_gets_time_for_its_checks() {
+        let mut spec = GroupSpec::default();
+        (spec.health.fall, spec.health.interval_ms, spec.health.timeout_ms) = (3, 100, 50);
+        for last in [(9_349, "++-", false), (9_349, "+--", true), (9_350, "+--", false)] {
+            let mut leader = Leader::new(spec.clone());
+            leader.version.transitions.resuming.insert(GroupId(1));
+            for (now_ms, states, waits) in [(0, "---", true), (9_000, "+--", true), last] {
+                leader.version.transitions.active.insert(GroupId(1), BackendId(2));
+                leader.at(now_ms, states);
+                assert_eq!(
+                    leader.version.transitions.resuming.len(),
+                    usize::from(waits),
+                    "{states} at {now_ms} ms"
+                );
+            }
+        }
     }
 }

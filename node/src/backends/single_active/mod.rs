@@ -1,6 +1,8 @@
 //! Ensures that no two directors forward to different backends of a group with `single-active`.
 //!
-//! The leader *selects* a backend. Each director *claims* that backend from all directors, itself included, and holds a
+//! The leader *selects* a backend, and stores the selection in the control group.
+//!
+//! Each director *claims* that backend from all directors, itself included, and holds a
 //! *lease* while a majority has *granted* the claim. A director grants a claim only after all its grants for other
 //! backends of the group have expired or were released. Any two majorities share a director, so all valid leases of a
 //! group name the same backend, whatever the leaders select.

@@ -8,6 +8,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use holdfast_director::tables::Leases;
 use holdfast_schema::cluster::{Backend, BackendId, ClusterState, DirectorId, Group, GroupId};
+use holdfast_schema::format::Format;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -139,10 +140,11 @@ impl SingleActive {
         let (mut responses, mut sent_ms) = (FuturesUnordered::new(), 0);
         loop {
             let (now_ms, mut pause) = (mono_ms(), None);
+            let is_current = node.store.has_current_cluster();
             if let Some(cluster) = node.cluster() {
                 let State { view, holder, .. } = &mut *self.state.lock();
                 let version = holder.version;
-                *view = self.next_view(&cluster, view);
+                *view = self.next_view(&cluster, is_current, view);
                 holder.step(view, now_ms);
                 if let Some(fast_lane) = forwarder.get().and_then(|f| f.sessions().fast_lane()) {
                     fast_lane.set_limit(holder.fast_lane_limit_ms());
@@ -170,9 +172,15 @@ impl SingleActive {
         }
     }
 
-    /// A group keeps its selected backend while a new leader has selected none.
-    fn next_view(&self, cluster: &ClusterState, old: &View) -> View {
-        let active = &self.health.current().transitions.active;
+    /// A group keeps its selected backend while a new leader has selected none. From format 10, only a stored selection
+    /// counts. A restarted director first catches up, because its own disk may still name a former backend.
+    fn next_view(&self, cluster: &ClusterState, is_current: bool, old: &View) -> View {
+        let version = self.health.current();
+        let active = match cluster.format >= Format::TENTH {
+            _ if !is_current => &old.selected,
+            true => &cluster.extensions.choices.active,
+            false => &version.transitions.active,
+        };
         let groups = cluster.groups.values().filter(|group| group.spec.single_active);
         let selected =
             groups.filter_map(|g| Some((g.id, *active.get(&g.id).or(old.selected.get(&g.id))?)));

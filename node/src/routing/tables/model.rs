@@ -58,10 +58,11 @@ impl Model {
             server.available_since_ms = server.is_available().then_some(since_ms);
         }
         let has_primary = |state| self.servers.iter().any(|s| !s.backup && s.healthy == state);
-        let only_awaits_checks = has_primary(None) && !has_primary(Some(false));
+        let is_withdrawn = self.servers.iter().any(|s| !s.backup && (s.draining || s.weight == 0));
+        let has_failed = has_primary(Some(false)) || is_withdrawn && !has_primary(None);
         if self.lacks_primaries() {
             self.recovered_ms = None;
-            self.awaits_failback |= !only_awaits_checks;
+            self.awaits_failback |= has_failed;
         } else {
             let recovered_ms = *self.recovered_ms.get_or_insert(now_ms);
             self.awaits_failback &= now_ms < recovered_ms + self.failback_delay_ms;

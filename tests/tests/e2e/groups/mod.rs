@@ -2,6 +2,7 @@
 
 mod ordering;
 mod quic;
+mod restarts;
 mod single_active;
 
 use std::net::SocketAddr;

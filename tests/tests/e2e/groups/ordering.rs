@@ -9,12 +9,12 @@ use holdfast_tests::{Background, Lab, eventually};
 
 use super::{NO_CHECKS, apply, backend, backends, filter, front, service};
 
-fn servers(lab: &Lab, port: u16) -> Result<Vec<Server>> {
+pub fn servers(lab: &Lab, port: u16) -> Result<Vec<Server>> {
     (1..=3).map(|number| Server::start(lab, number, port)).collect()
 }
 
 /// Waits for a reset without sending anything.
-fn ensure_reset(connection: Connection) -> Result<()> {
+pub fn ensure_reset(connection: Connection) -> Result<()> {
     let Connection::Tcp(mut stream) = connection else { bail!("{connection:?} is not TCP") };
     let result = stream.read(&mut [0]).map_err(|error| error.kind());
     ensure!(result == Err(ErrorKind::ConnectionReset), "{result:?}");
