@@ -67,15 +67,19 @@ fn restart_neither_skips_nor_restarts_a_drain_deadline() -> Result<()> {
     ensure_reset(early)?;
     let director = cluster.kill("d1")?;
     let restarted = Instant::now();
+    let client = std::thread::spawn(move || {
+        eventually("the connection is reset", TIMEOUT, || {
+            ensure!(
+                late.backend()
+                    .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionReset)
+            );
+            Ok(Instant::now())
+        })
+    });
     cluster.restart(director)?;
-    eventually("the connection is reset", TIMEOUT, || {
-        ensure!(
-            late.backend().is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionReset)
-        );
-        Ok(())
-    })?;
-    ensure!(drained.elapsed() >= DEADLINE, "the deadline was skipped");
-    ensure!(restarted.elapsed() < DEADLINE, "the countdown began again");
+    let reset = client.join().expect("the client has panicked")?;
+    ensure!(reset - drained >= DEADLINE, "the deadline was skipped");
+    ensure!(reset - restarted < DEADLINE, "the countdown began again");
     lab.down()
 }
 
