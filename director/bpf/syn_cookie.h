@@ -11,7 +11,6 @@
 #define NO_SCALE 15
 #define SACK_PERMITTED 0x40
 #define WINDOW_SCALE 7
-#define FIRST_WINDOW 14600
 #define REPLY_TTL 64
 #define REPLY_TCP_LEN 32
 #define PADDING 0x01010101
@@ -95,7 +94,7 @@ static __always_inline __u32 padded_len(struct xdp_md *ctx, __u32 length)
 	}
 
 /* Turns a SYN, whose frame has the reply's length, into the SYN-ACK. */
-static __always_inline void write_reply(struct link_fields *link, __u32 cookie, __u32 mss, const int is_v6)
+static __always_inline void write_reply(struct link_fields *link, __u32 cookie, __u32 offer, const int is_v6)
 {
 	void *ip = link + 1;
 	struct tcp_fields *tcp = ip + IP_LEN(is_v6);
@@ -117,13 +116,21 @@ static __always_inline void write_reply(struct link_fields *link, __u32 cookie, 
 	SWAP_FIELDS(__u16, tcp->ports, 1);
 	WORD32(tcp->ack) = hf_htonl(hf_htonl(WORD32(tcp->seq)) + 1);
 	WORD32(tcp->seq) = hf_htonl(cookie);
-	WORD32(&tcp->offset) = hf_htonl(REPLY_TCP_LEN / 4U << 28 | (SYN | ACK) << 16 | FIRST_WINDOW);
+	WORD32(&tcp->offset) = hf_htonl(REPLY_TCP_LEN / 4U << 28 | (SYN | ACK) << 16 | offer >> 16);
 	WORD32(&tcp->checksum) = 0;
-	options[0] = hf_htonl(0x02040000 | mss);
+	options[0] = hf_htonl(0x02040000 | (offer & 0xffff));
 	options[1] = cookie & SACK_PERMITTED ? hf_htonl(0x01010402) : PADDING;
 	options[2] = (cookie & 15) != NO_SCALE ? hf_htonl(0x01030300 | WINDOW_SCALE) : PADDING;
 	barrier(); /* the sum reads the ports through another type */
 	tcp->checksum = ~fold_checksum(pseudo_header_sum(ip, REPLY_TCP_LEN, is_v6) + sum_words(tcp, REPLY_TCP_LEN / 4));
+}
+
+/* Whether the source has credits from completed handshakes (director/src/core/cookies/evidence.rs). */
+static __always_inline int is_known_client(const struct syn *syn, void *ip, const int is_v6)
+{
+	__u64 hash = maglev_hash(syn->plan->hash_key, ip, 0, is_v6), *cell = note_cell(hash);
+
+	return cell && ONCE(*cell) >> 32 == (__u32)hash;
 }
 
 /* Answers a SYN, or returns -1 and leaves the frame unchanged. */
@@ -132,23 +139,23 @@ static __always_inline int answer_syn(struct xdp_md *ctx, const struct syn *syn,
 	void *ip = frame_data(ctx) + LINK_LEN, *end = frame_end(ctx), *link;
 	const int reply_len = IP_LEN(is_v6) + REPLY_TCP_LEN;
 	struct tcp_fields *tcp = ip + IP_LEN(is_v6);
-	__u32 cookie, length, mss;
+	__u32 cookie, length, offer;
 	int options;
 
-	if ((void *)(tcp + 1) > end)
+	if ((void *)(tcp + 1) > end || is_known_client(syn, ip, is_v6) || has_flow_entry(ip, is_v6))
 		return -1;
 	options = pack_options(tcp, end, is_v6);
 	if (options < 0)
 		return -1;
 	cookie = compute_cookie(syn->plan->cookie_key, ip, options | syn->plan->key_bit, is_v6);
-	mss = syn->listener->mss;
+	offer = syn->listener->offer;
 	length = padded_len(ctx, packet_len(ip, is_v6));
 	if (!length || !is_plan_unchanged(syn) || bpf_xdp_adjust_tail(ctx, reply_len - length))
 		return -1;
 	link = frame_data(ctx);
 	if (link + LINK_LEN + reply_len > frame_end(ctx))
 		return XDP_ABORTED;
-	write_reply(link, cookie, mss, is_v6);
+	write_reply(link, cookie, offer, is_v6);
 	syn->cpu_stats->cookies++;
 	syn->cpu_stats->cookie_bytes += LINK_LEN + length;
 	return finish_syn(ctx, syn, 0);

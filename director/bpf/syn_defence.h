@@ -7,6 +7,7 @@
 #define HOLDFAST_SYN_DEFENCE_H
 
 #include "fast_lane.h"
+#include "siphash.h"
 
 /* These definitions are mirrored by director/src/steering/syn_plan.rs. */
 #define SYN_LISTENERS 1024
@@ -18,7 +19,7 @@
 
 struct syn_listener {
 	__u32 id;
-	__u32 mss;        /* for cookies */
+	__u32 offer;      /* for cookies: the window (high half) and the MSS */
 	__u32 slots;      /* the size of the Maglev table; 0: the listener issues cookies */
 	__u32 first_slot;
 	__u32 first_target;
@@ -186,6 +187,44 @@ static __always_inline int recognize_syn(struct xdp_md *ctx, struct syn *syn, co
 		return 0;
 	syn->control_block = bpf_map_lookup_elem(&control, &zero);
 	return syn->control_block && cached_now_ms(syn->cpu_stats) < ONCE(syn->control_block->lease);
+}
+
+#define NOTES_PER_GROUP 4
+
+/* Forwarded SYNs and known clients (director/src/fast_lane/syns.rs). Resized with the flow table. */
+SHARED(syn_notes, NOTES_PER_GROUP, __u64);
+
+/* `Maglev::hash` in director/src/tables/maglev.rs. */
+static __always_inline __u64 maglev_hash(const __u64 *key, void *ip, __u64 port, const int is_v6)
+{
+	__u64 first = address_half(ip, 0, 0, is_v6), second = address_half(ip, 0, 1, is_v6);
+	struct siphash hash = sip_start(key);
+
+	sip_add(&hash, first << 8 | 1, 1);
+	sip_add(&hash, second << 8 | first >> 56, 1);
+	sip_add(&hash, 21ULL << 56 | port << 16 | TCP << 8 | second >> 56, 1);
+	return sip_finish(&hash, 3);
+}
+
+static __always_inline __u64 *note_cell(__u64 fingerprint)
+{
+	__u32 index = fingerprint >> 32 & ((setup.mask + 1) * NOTES_PER_GROUP - 1);
+
+	return bpf_map_lookup_elem(&syn_notes, &index);
+}
+
+/* Whether the fast lane has a session with a SYN's addresses and ports. Only a worker can replace that session. */
+static __always_inline int has_flow_entry(void *ip, const int is_v6)
+{
+	void *l4 = ip + IP_LEN(is_v6);
+	struct flow_key key = { .source = WORD32(is_v6 ? ip + 20 : ip + 12),
+				.destination = WORD32(l4 - 4),
+				.ports = WORD32(l4),
+				.kind = LIVE | (is_v6 ? IS_V6 : 0) };
+	__u32 hash = flow_hash(is_v6 ? hash_prefixes(ip) : 0, &key, TCP), index = hash >> 4 & setup.mask;
+	struct group *group = bpf_map_lookup_elem(&lines, &index);
+
+	return group && find_entry(group, hash, &key) < GROUP;
 }
 
 /* Whether everything that was read from the plan belongs to one version. */

@@ -6,26 +6,9 @@
 #ifndef HOLDFAST_SYN_HASH_H
 #define HOLDFAST_SYN_HASH_H
 
-#include "siphash.h"
 #include "syn_defence.h"
 
 #define GUE_PORT 6080
-#define NOTES_PER_GROUP 4
-
-/* The fingerprints and backends of forwarded SYNs (director/src/fast_lane/syns.rs). Resized with the flow table. */
-SHARED(syn_notes, NOTES_PER_GROUP, __u64);
-
-/* `Maglev::hash` in director/src/tables/maglev.rs. */
-static __always_inline __u64 maglev_hash(const __u64 *key, void *ip, __u64 port, const int is_v6)
-{
-	__u64 first = address_half(ip, 0, 0, is_v6), second = address_half(ip, 0, 1, is_v6);
-	struct siphash hash = sip_start(key);
-
-	sip_add(&hash, first << 8 | 1, 1);
-	sip_add(&hash, second << 8 | first >> 56, 1);
-	sip_add(&hash, 21ULL << 56 | port << 16 | TCP << 8 | second >> 56, 1);
-	return sip_finish(&hash, 3);
-}
 
 /* `source_port` in director/src/rewrite/tunnel.rs. */
 static __always_inline __u16 tunnel_port(void *ip, struct tcp_fields *tcp, const int is_v6)
@@ -89,20 +72,6 @@ static __always_inline void compile_rewrite(struct rewrite *r, const struct syn_
 	}
 }
 
-/* Whether the fast lane has a session with a SYN's addresses and ports. That session may have another backend. */
-static __always_inline int has_flow_entry(void *ip, const int is_v6)
-{
-	void *l4 = ip + IP_LEN(is_v6);
-	struct flow_key key = { .source = WORD32(is_v6 ? ip + 20 : ip + 12),
-				.destination = WORD32(l4 - 4),
-				.ports = WORD32(l4),
-				.kind = LIVE | (is_v6 ? IS_V6 : 0) };
-	__u32 hash = flow_hash(is_v6 ? hash_prefixes(ip) : 0, &key, TCP), index = hash >> 4 & setup.mask;
-	struct group *group = bpf_map_lookup_elem(&lines, &index);
-
-	return group && find_entry(group, hash, &key) < GROUP;
-}
-
 /* Forwards a SYN, or returns -1 and leaves the frame unchanged. */
 static __always_inline int forward_syn(struct xdp_md *ctx, const struct syn *syn, const int is_v6)
 {
@@ -131,8 +100,7 @@ static __always_inline int forward_syn(struct xdp_md *ctx, const struct syn *syn
 
 	hash = mix_hash(mix_hash(hash ^ __builtin_bswap64(WORD64(tcp))) ^ listener->id);
 	note = hash << 32 | target->backend;
-	index = hash >> 32 & ((setup.mask + 1) * NOTES_PER_GROUP - 1);
-	cell = bpf_map_lookup_elem(&syn_notes, &index);
+	cell = note_cell(hash);
 	if (!cell)
 		return -1;
 	hop = target->hop;

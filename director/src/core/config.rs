@@ -15,6 +15,8 @@ pub struct CoreConfig {
     /// The maximum size of a waiting packet, in bytes. The director may overwrite the packet with a reset or an ICMP
     /// error, so this size must also suffice for those.
     pub waiting_bytes: u32,
+    /// The maximum number of remembered SYN cookies that have no session yet.
+    pub pending_cookies: u32,
     /// The maximum time that a packet may wait, in nanoseconds.
     pub wait_ns: u64,
     /// The maximum time that a client's first packet may wait for its persistence claim, in nanoseconds. It is longer
@@ -76,6 +78,7 @@ impl CoreConfig {
             waiting_flows: share(2048, 256),
             waiting_packets_per_flow: 32,
             waiting_bytes: 2048,
+            pending_cookies: share(max_sessions.min(49_152), 1024),
             wait_ns: 20_000_000,
             claim_wait_ns: 100_000_000,
             repeat_ns: 5_000_000,

@@ -36,6 +36,8 @@ holdfast_schema::labels! {
              backend and sets `no-backend = \"reject\"`, or because they were refused after a SYN cookie.";
         AnsweredCookie "answered_cookie" "SYNs answered with a SYN cookie.";
         CookieSyns "cookie_syns" "SYNs generated for the backends of sessions that began with a SYN cookie.";
+        CookiesUntracked "cookies_untracked" "Steps of handshakes with a SYN cookie that a worker had no room to remember.";
+        CookiesTimedOut "cookies_timed_out" "Clients that were reset because their listener refused their SYN cookie for a minute.";
         CookiesRepeated "cookies_repeated" "Valid SYN cookies that opened no session, because they had opened one before.";
         AnsweredTooBig "answered_too_big" "Packets answered with ICMP fragmentation needed.";
         AnsweredTtl "answered_ttl" "Packets answered with ICMP time exceeded.";
@@ -52,7 +54,7 @@ holdfast_schema::labels! {
         ReachChecks "reach_checks"
             "Health checks sent over the client path to backends that use direct server return (not counted as \
              answered).";
-        ProbesToClient "probes_to_client" "Probes sent to clients whose session expired.";
+        ProbesToClient "probes_to_client" "Probes sent to clients whose session expired, or whose handshake with a SYN cookie is incomplete.";
         ProbesToBackend "probes_to_backend" "Probes sent to backends whose session expired.";
         ExpiriesRefuted "expiries_refuted" "Packets that showed an expired session to be still in use.";
         IdleKept "idle_kept" "Idle sessions that were kept because both endpoints answered a probe.";
@@ -70,8 +72,8 @@ holdfast_schema::labels! {
             "First fragments whose flow could not be recorded, or whose record evicted one from the last 20 ms. The \
              later fragments of one of these packets may be dropped.";
         PacketsDivided "packets_divided"
-            "IPv4 packets split because they exceeded the next hop's MTU. Each split produces one more packet than \
-             was received.";
+            "IPv4 packets split because they exceeded the next hop's MTU, and segments split because they exceeded the \
+             backend's MSS after a SYN cookie. Each split produces one more packet than was received.";
         SessionsOpenedTcp "sessions_opened_tcp" "TCP sessions opened on this director.";
         SessionsOpenedUdp "sessions_opened_udp" "UDP sessions opened on this director.";
         SessionsReplaced "sessions_replaced"

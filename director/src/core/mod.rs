@@ -54,7 +54,7 @@ use crate::rate_limit::{PrefixBudget, Rate, TokenBucket, UdpQueryBudget};
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};
 use crate::tables::ForwardingTables;
 use admission::placement::Placed;
-use cookies::Claim;
+use cookies::{Claim, PendingCookies};
 use hop_cache::HopCache;
 use packet::packet_meta::{Class, Meta};
 use recovery::futile_queries::FutileQueries;
@@ -111,6 +111,7 @@ pub struct Core {
     reconfigured_until_ms: u64,
     batch: Batch,
     room: WaitingRoom,
+    pending: PendingCookies,
     waiting_keys: Vec<recovery::waiting_room::WaitingFlow>,
     next_check_ns: u64,
     /// No event brings the next check of the waiting flows forward beyond this time.
@@ -194,6 +195,7 @@ impl Core {
                 found: vec![None; BATCH],
             },
             room: WaitingRoom::new(size, hasher(1)),
+            pending: PendingCookies::new(config.pending_cookies as usize, hasher(9)),
             waiting_keys: Vec::with_capacity(config.waiting_flows as usize),
             next_check_ns: 0,
             earliest_check_ns: 0,
@@ -375,14 +377,16 @@ impl Core {
         }
         let (flags, may_be_stale) =
             (self.table.session(found.0).flags(), self.may_be_stale(ctx.now_ms, found));
-        if (may_be_stale || !flags.established())
-            && found.1 == Side::Client
-            && meta.is_midstream()
-            && let Some(verdict) = self
-                .accept_cookie_over(ctx, frame, (key, meta), found.0)
-                .or_else(|| self.accept_hashed_over(ctx, frame, (key, meta), (found.0, history)))
-        {
-            return verdict;
+        if found.1 == Side::Client && meta.is_midstream() {
+            if let Some(verdict) = self.accept_cookie_over(ctx, frame, (key, meta), found.0) {
+                return verdict;
+            }
+            if (may_be_stale || !flags.established())
+                && let Some(verdict) =
+                    self.accept_hashed_over(ctx, frame, (key, meta), (found.0, history))
+            {
+                return verdict;
+            }
         }
         let (spliced, translated);
         let meta = if flags.has(SessionFlags::SYN_COOKIE) {
@@ -482,9 +486,9 @@ impl Core {
     }
 
     /// Prepares for a long sleep, so that the reuse of session memory does not wait for this worker. Returns false if
-    /// resets are queued. Otherwise the next call must be [`Core::resume`].
+    /// resets or probes are queued. Otherwise the next call must be [`Core::resume`].
     pub fn suspend(&mut self) -> bool {
-        if self.table.has_resets() {
+        if self.table.has_resets() || !self.pending.is_empty() {
             return false;
         }
         self.end_batch();

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use super::FastLane;
 use super::layout::CPU_STATS_WORDS;
 
-/// The number of notes for each group of flow entries. Must match `bpf/syn_hash.h`.
+/// The number of notes for each group of flow entries. Must match `bpf/syn_defence.h`.
 pub(crate) const NOTES_PER_GROUP: usize = 4;
 
 /// The index of the per-CPU counter of SYNs that were answered with a cookie. The counter of their bytes follows.

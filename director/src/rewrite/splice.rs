@@ -20,10 +20,11 @@ impl Splice {
         Splice { delta: cookie.delta, window_shift: cookie.window_shift(from_backend) }
     }
 
-    /// Converts a window. The result is rounded down, so that no sender exceeds its receiver's window.
+    /// Converts a window. The result is rounded down, so that no sender exceeds its receiver's window, but an open
+    /// window stays open.
     fn window(self, window: u16) -> u16 {
         let scaled = u64::from(window) << (8 + self.window_shift) >> 8;
-        u16::try_from(scaled).unwrap_or(u16::MAX)
+        u16::try_from(scaled).unwrap_or(u16::MAX).max(window.min(1))
     }
 
     /// Edits a segment. A SYN opens another connection, and stays as it is. Returns `None` if the options are malformed.

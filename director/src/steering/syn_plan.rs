@@ -53,6 +53,11 @@ fn page_key(vip: &Addr, port: u16) -> PageKey {
     key
 }
 
+/// Encodes the window and the MSS of a listener's cookies.
+fn offer(tables: &ForwardingTables, listener: &ListenerEntry) -> u32 {
+    u32::from(listener.flood.offer.window()) << 16 | u32::from(tables.cookie_mss(listener))
+}
+
 /// Encodes `struct syn_target`, unless the backend's next hop is unresolved.
 fn target(
     tables: &ForwardingTables,
@@ -92,7 +97,7 @@ impl Plan {
             let listener = &tables.listeners()[*position];
             let entry = match listener.mode {
                 ForwardingMode::FullNat => {
-                    Some([listener.id.0, tables.cookie_mss(listener).into(), 0, 0, 0, 0])
+                    Some([listener.id.0, offer(tables, listener), 0, 0, 0, 0])
                 }
                 _ => plan.add_backends(tables, counters, listener),
             };
@@ -115,12 +120,11 @@ impl Plan {
         plan
     }
 
-    /// Whether the plan still has each listener's MSS, which can fall without a change of the tables.
-    pub(super) fn has_current_mss(&self, tables: &ForwardingTables, defended: &[usize]) -> bool {
+    /// Whether the plan still has each listener's offer, which can change without a change of the tables.
+    pub(super) fn has_current_offers(&self, tables: &ForwardingTables, defended: &[usize]) -> bool {
         let listeners = defended.iter().map(|position| &tables.listeners()[*position]);
-        listeners.zip(&self.listeners).all(|(listener, [_, mss, ..])| {
-            listener.mode != ForwardingMode::FullNat
-                || *mss == u32::from(tables.cookie_mss(listener))
+        listeners.zip(&self.listeners).all(|(listener, [_, planned, ..])| {
+            listener.mode != ForwardingMode::FullNat || *planned == offer(tables, listener)
         })
     }
 

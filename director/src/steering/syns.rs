@@ -65,13 +65,13 @@ impl SynMaps {
         counter_slots: &CounterSlots,
     ) -> Result<(), XdpError> {
         let listeners = tables.listeners();
-        let is_defended = |at: &usize| keys.is_some() && listeners[*at].has_stateless_syns();
+        let is_defended = |at: &usize| keys.is_some() && listeners[*at].has_syns_in_xdp();
         let defended: Vec<_> =
             (0..listeners.len()).filter(is_defended).take(SYN_LISTENERS).collect();
         let is_same = |old: &(_, _)| Arc::ptr_eq(&old.0, &tables) && old.1 == defended;
         if self.keys == keys
             && self.source.as_ref().is_some_and(is_same)
-            && self.plan.has_current_mss(&tables, &defended)
+            && self.plan.has_current_offers(&tables, &defended)
         {
             return Ok(());
         }

@@ -1,22 +1,30 @@
-//! Detects a SYN flood on one listener by comparing its SYNs with its completed handshakes.
+//! Detects a SYN flood on one listener by comparing its begun handshakes with its completed ones.
 //!
-//! The worker whose SYN exceeds the limit starts the defence at once. The daemon reviews the counts every second, raises
+//! With full NAT, a handshake begins with its SYN-ACK, because a SYN that no backend answers says nothing about its
+//! sender. In the other modes the SYN-ACK may bypass the director, so the SYN counts instead.
+//!
+//! The worker that exceeds the limit starts the defence at once. The daemon reviews the counts every second, raises
 //! the limit, and ends the defence.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 
 use parking_lot::Mutex;
+
+use super::offer::Offer;
 
 /// The number of incomplete handshakes within a second that starts the defence. The handshakes that were completed in the
 /// previous second are added, because a busy listener with distant clients has that many in progress.
 const START_THRESHOLD: i64 = 512;
 
+/// The same number for a *heavy* flood, whose cookies are too many to remember. It ends at half of this rate.
+const HEAVY_THRESHOLD: i64 = 8_192;
+
 /// A flood continues while this many handshakes a second stay incomplete, and these are a fifth of all handshakes.
 const CONTINUE_RATE: u64 = 100;
 
-/// While a rate limit refuses SYNs, the defence also starts if this many admitted handshakes a second stay incomplete, and
-/// these are the majority. Forged SYNs would otherwise use up a limit that is below [`START_THRESHOLD`].
+/// A rate limit or a backend's full SYN queue can keep the SYN-ACKs below [`START_THRESHOLD`]. The defence then starts if
+/// this many a second stay unanswered, and these are the majority.
 const LIMITED_RATE: u64 = 5;
 
 /// The number of reviews that must find a flood before it is reported. A burst of real connections lasts for only one.
@@ -47,9 +55,8 @@ pub struct SynCounts {
 #[derive(Debug, Default)]
 struct Review {
     at_ms: u64,
-    syns: u64,
+    begun: u64,
     completed: u64,
-    limited: u64,
     /// The number of reviews that have found the current flood.
     findings: u32,
     rate: u64,
@@ -59,15 +66,18 @@ struct Review {
 /// The state of one listener, which the workers and the daemon share.
 #[derive(Debug, Default)]
 pub struct FloodWatch {
-    syns: AtomicU64,
+    begun: AtomicU64,
     completed: AtomicU64,
-    /// The SYNs that the listener's rate limit has refused.
+    /// Since the last review: the full-NAT SYNs that got no cookie, those of them that the rate limit refused, and the
+    /// unanswered SYN-ACKs that backends repeated.
+    syns: AtomicU64,
     limited: AtomicU64,
-    /// The difference between `u16::MAX` and the smallest MSS that a backend has announced.
-    mss_shortfall: AtomicU16,
-    /// The part of `syns - completed` that does not count towards the threshold.
+    repeated: AtomicU64,
+    pub(crate) offer: Offer,
+    /// The part of `begun - completed` that does not count towards the threshold.
     tolerated: AtomicI64,
     flooded: AtomicBool,
+    heavy: AtomicBool,
     expected_until_ms: AtomicU64,
     stateless: AtomicU64,
     accepted: AtomicU64,
@@ -92,36 +102,38 @@ impl FloodWatch {
         self.expected_until_ms.store(until_ms, Relaxed);
     }
 
-    /// Counts a SYN that would open a session. Returns whether a flood begins with it.
-    pub(crate) fn count_syn(&self) -> bool {
-        let incomplete = self.syns.fetch_add(1, Relaxed).wrapping_sub(self.completed.load(Relaxed));
-        incomplete.cast_signed() >= self.tolerated.load(Relaxed) + START_THRESHOLD
-            && !self.is_flooded()
-            && !self.flooded.swap(true, Relaxed)
+    /// Whether the flood is so heavy that the XDP program issues the cookies, and nothing remembers them.
+    pub fn is_heavy(&self) -> bool {
+        self.heavy.load(Relaxed)
     }
 
-    /// Counts SYNs that were handled without a session.
-    pub(crate) fn count_stateless(&self, syns: u64) {
-        self.syns.fetch_add(syns, Relaxed);
+    /// Counts handshakes that now wait for their clients. Returns whether a flood begins or becomes heavy.
+    pub fn count_begun(&self, count: u64) -> bool {
+        let begun = self.begun.fetch_add(count, Relaxed) + count;
+        let incomplete = begun.wrapping_sub(self.completed.load(Relaxed)).cast_signed();
+        let excess = incomplete - self.tolerated.load(Relaxed);
+        let starts = |state: &AtomicBool, threshold| {
+            excess > threshold && !state.load(Relaxed) && !state.swap(true, Relaxed)
+        };
+        starts(&self.flooded, START_THRESHOLD) | starts(&self.heavy, HEAVY_THRESHOLD)
+    }
+
+    /// Like `count_begun`, for SYNs that were handled without a session.
+    pub(crate) fn count_stateless(&self, syns: u64) -> bool {
         self.stateless.fetch_add(syns, Relaxed);
+        self.count_begun(syns)
+    }
+
+    pub(crate) fn count_syn(&self) {
+        self.syns.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn count_repeated(&self) {
+        self.repeated.fetch_add(1, Relaxed);
     }
 
     pub(crate) fn count_limited(&self) {
         self.limited.fetch_add(1, Relaxed);
-    }
-
-    /// The smallest MSS that a backend has announced, or `u16::MAX`.
-    pub(crate) fn backend_mss(&self) -> u16 {
-        u16::MAX - self.mss_shortfall.load(Relaxed)
-    }
-
-    /// Returns whether this is the smallest MSS so far.
-    pub(crate) fn note_backend_mss(&self, mss: u16) -> bool {
-        let is_smaller = mss < self.backend_mss();
-        if is_smaller {
-            self.mss_shortfall.fetch_max(u16::MAX - mss, Relaxed);
-        }
-        is_smaller
     }
 
     pub(crate) fn count_completed(&self) {
@@ -129,12 +141,6 @@ impl FloodWatch {
     }
 
     pub(crate) fn count_accepted(&self) {
-        self.count_completed();
-        self.accepted.fetch_add(1, Relaxed);
-    }
-
-    /// Counts a hashed handshake that has opened a session. The session counts the completion.
-    pub(crate) fn count_opened(&self) {
         self.accepted.fetch_add(1, Relaxed);
     }
 
@@ -149,20 +155,25 @@ impl FloodWatch {
         if elapsed_ms < MIN_REVIEW_MS {
             return;
         }
-        let (syns, completed) = (self.syns.load(Relaxed), self.completed.load(Relaxed));
+        let (begun, completed) = (self.begun.load(Relaxed), self.completed.load(Relaxed));
         let per_second = |count: u64| count * 1_000 / elapsed_ms;
         let real = per_second(completed - last.completed);
-        let rate = per_second(syns - last.syns).saturating_sub(real);
-        let all_limited = self.limited.load(Relaxed);
-        let limited = per_second(all_limited - std::mem::replace(&mut last.limited, all_limited));
-        let wastes_limit = limited > 0 && rate.saturating_sub(limited) >= real.max(LIMITED_RATE);
-        (last.at_ms, last.syns, last.completed, last.rate) = (now_ms, syns, completed, rate);
-        self.tolerated.store((syns + real).wrapping_sub(completed).cast_signed(), Relaxed);
+        let rate = per_second(begun - last.begun).saturating_sub(real);
+        let [syns, limited, repeated] =
+            [&self.syns, &self.limited, &self.repeated].map(|n| per_second(n.swap(0, Relaxed)));
+        let (start, majority) = (START_THRESHOLD.cast_unsigned() + real, real.max(LIMITED_RATE));
+        let is_throttled =
+            limited > 0 && rate >= majority || syns >= start + real && repeated >= majority;
+        (last.at_ms, last.begun, last.completed, last.rate) = (now_ms, begun, completed, rate);
+        self.tolerated.store((begun + real).wrapping_sub(completed).cast_signed(), Relaxed);
+        if rate < HEAVY_THRESHOLD.cast_unsigned() / 2 {
+            self.heavy.store(false, Relaxed);
+        }
         let calm_ms =
             if last.findings < CONFIRMING_REVIEWS { UNCONFIRMED_CALM_MS } else { CALM_MS };
-        if !self.is_flooded() && rate < START_THRESHOLD.cast_unsigned() + real && !wastes_limit {
+        if !self.is_flooded() && rate < start && !is_throttled {
             last.calm_since_ms = now_ms;
-        } else if wastes_limit || rate >= CONTINUE_RATE.max(real / 4) {
+        } else if is_throttled || rate >= CONTINUE_RATE.max(real / 4) {
             self.flooded.store(true, Relaxed);
             last.findings = last.findings.saturating_add(1);
             last.calm_since_ms = now_ms;
@@ -196,7 +207,7 @@ mod tests {
         let watch = FloodWatch::default();
         watch.review(1_000);
         let second = |(&(syns, completed), now_s): (&(u32, u32), u64)| {
-            (0..syns).for_each(|_| _ = watch.count_syn());
+            watch.count_begun(syns.into());
             (0..completed).for_each(|_| watch.count_completed());
             watch.review(now_s * 1_000);
             match (watch.is_flooded(), watch.counts().flood_rate) {
@@ -211,7 +222,7 @@ mod tests {
     #[test]
     fn defence_starts_with_the_syn_that_exceeds_the_threshold() {
         let watch = FloodWatch::default();
-        assert_eq!((0..2_000).filter(|_| watch.count_syn()).collect::<Vec<_>>(), [512]);
+        assert_eq!((0..9_000).filter(|_| watch.count_begun(1)).collect::<Vec<_>>(), [512, 8_192]);
     }
 
     #[test]
@@ -225,11 +236,23 @@ mod tests {
         for (limited, completed, is_flooded) in [(0, 3, false), (330, 3, true), (330, 70, false)] {
             let watch = FloodWatch::default();
             watch.review(1_000);
-            (0..400).for_each(|_| _ = watch.count_syn());
+            watch.count_begun(400 - limited);
             (0..limited).for_each(|_| watch.count_limited());
             (0..completed).for_each(|_| watch.count_completed());
             watch.review(2_000);
             assert_eq!(watch.is_flooded(), is_flooded, "{limited} {completed}");
+        }
+    }
+
+    #[test]
+    fn silent_backend_starts_the_defence_only_with_unanswered_syn_acks() {
+        for (repeated, is_flooded) in [(0, false), (128, true)] {
+            let watch = FloodWatch::default();
+            watch.review(1_000);
+            (0..5_000).for_each(|_| watch.count_syn());
+            (0..repeated).for_each(|_| watch.count_repeated());
+            watch.review(2_000);
+            assert_eq!(watch.is_flooded(), is_flooded);
         }
     }
 

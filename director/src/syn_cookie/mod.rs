@@ -5,6 +5,7 @@
 
 mod flood;
 mod keys;
+mod offer;
 mod options;
 mod state;
 
@@ -16,6 +17,3 @@ pub use state::Cookie;
 /// The window scale that a cookie's SYN-ACK announces. The backend's windows are converted to it, so they have a
 /// precision of 128 bytes and a maximum of 8 MiB.
 pub(crate) const WINDOW_SCALE: u8 = 7;
-
-/// The window of a cookie's SYN-ACK. The director holds this much data until the backend has answered.
-pub(crate) const FIRST_WINDOW: u16 = 14_600;

@@ -14,8 +14,12 @@ use super::{SynOptions, WINDOW_SCALE};
 const CLIENT_OPTIONS: u32 = 0x7f;
 /// The offset of the four bits that hold the backend's window scale.
 const BACKEND_SCALE_SHIFT: u32 = 8;
-/// The backend has answered. This is the highest bit, as [`SessionRecord::merge`] requires.
+/// The backend has answered. The answer only adds bits, as [`SessionRecord::merge`] requires.
 const ANSWERED: u32 = 1 << 12;
+/// The offset of the 16 bits that hold the [segment limit](Cookie::segment_limit), or 0.
+const LIMIT_SHIFT: u32 = 16;
+/// The smallest segment limit. It leaves room for data after the longest options.
+const MIN_LIMIT: u16 = 64;
 
 /// The relation between the client's handshake with a director and the director's handshake with the backend. It changes
 /// once, when the backend answers.
@@ -28,7 +32,7 @@ pub struct Cookie {
 }
 
 impl Cookie {
-    pub(super) fn new(cookie: u32) -> Cookie {
+    pub(crate) fn new(cookie: u32) -> Cookie {
         Cookie { delta: cookie.wrapping_add(1), options: cookie & CLIENT_OPTIONS }
     }
 
@@ -56,6 +60,16 @@ impl Cookie {
             delta: self.delta.wrapping_sub(1).wrapping_sub(isn),
             options: self.options | scale << BACKEND_SCALE_SHIFT | ANSWERED,
         }
+    }
+
+    pub(crate) fn with_segment_limit(self, limit: Option<u16>) -> Cookie {
+        let limit = limit.map_or(0, |limit| limit.max(MIN_LIMIT));
+        Cookie { options: self.options | u32::from(limit) << LIMIT_SHIFT, ..self }
+    }
+
+    /// The MSS that the backend requires, if the cookie may have announced a larger one.
+    pub(crate) fn segment_limit(self) -> Option<u16> {
+        Some((self.options >> LIMIT_SHIFT) as u16).filter(|limit| *limit >= MIN_LIMIT)
     }
 
     pub(crate) fn client_options(self, is_v6: bool) -> SynOptions {

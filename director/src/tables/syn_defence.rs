@@ -32,6 +32,11 @@ impl ListenerEntry {
         is_enabled && is_possible && self.protocol == Protocol::Tcp && self.has_backend()
     }
 
+    /// Whether the XDP program handles such SYNs. Workers issue cookies for as long as they can remember them.
+    pub fn has_syns_in_xdp(&self) -> bool {
+        self.has_stateless_syns() && (self.mode != ForwardingMode::FullNat || self.flood.is_heavy())
+    }
+
     /// Whether any director handles the listener's SYNs without a session, or did so recently.
     pub(crate) fn expects_stateless_handshakes(&self, now_ms: u64) -> bool {
         self.flood.is_expected(now_ms) || self.has_stateless_syns()
@@ -51,6 +56,9 @@ impl ForwardingTables {
     pub fn review_defences(&self, now_ms: u64, elsewhere: &BTreeSet<ListenerId>, is_current: bool) {
         for listener in &self.listeners {
             if listener.has_stateless_syns() || elsewhere.contains(&listener.id) {
+                if let Some(schedule) = listener.schedule() {
+                    listener.flood.offer.review(schedule.eligible().iter().map(|(id, _)| *id));
+                }
                 let has_cookies = listener.mode == ForwardingMode::FullNat;
                 listener
                     .flood
@@ -62,6 +70,16 @@ impl ForwardingTables {
 
     /// The MSS that a cookie's SYN-ACK announces. It leaves room for everything that a director adds to a segment.
     pub fn cookie_mss(&self, listener: &ListenerEntry) -> u16 {
+        self.cookie_mss_for(listener, listener.flood.offer.mss())
+    }
+
+    /// The MSS that a backend requires of a client, if any director's cookie may have announced a larger one.
+    pub(crate) fn segment_limit(&self, listener: &ListenerEntry, backend_mss: u16) -> Option<u16> {
+        let limit = self.cookie_mss_for(listener, backend_mss);
+        (backend_mss != 0 && limit < self.cookie_mss_for(listener, u16::MAX)).then_some(limit)
+    }
+
+    fn cookie_mss_for(&self, listener: &ListenerEntry, backend_mss: u16) -> u16 {
         let backend = self.hashed_nth(listener, 0, 0).map_or(listener.vip, |backend| backend.addr);
         let mtu = self.resolved_hop(&backend).map_or(MAX_MTU, |hop| hop.mtu.min(MAX_MTU));
         let headers = header_len_of(&backend).max(header_len_of(&listener.vip)) + tcp::HEADER_LEN;
@@ -72,7 +90,7 @@ impl ForwardingTables {
             ClientAddress::ProxyV1 => (56, proxy::MAX_HEADER_LEN as u16),
         };
         let mss = mtu.saturating_sub(headers as u16).min(listener.options.mss.unwrap_or(u16::MAX));
-        let mss = mss.min(listener.flood.backend_mss());
+        let mss = mss.min(backend_mss);
         mss.saturating_sub(if listener.vip.is_v4() { for_v4 } else { for_v6 })
     }
 }

@@ -200,11 +200,13 @@ impl PacketCore for Forwarder {
             let Some(check) = self.shared.checks.pop() else { break };
             self.core.check_reach(tables, now_ns, &check, release);
         }
-        self.core.reset_half_open(tables, now_ns, &mut |frame, _| {
-            observer.released(tables, now_ns, frame.packet(), Verdict::Transmit);
-            // If a reset cannot be sent, the backend's own timer cleans up the connection.
+        // Timers recover from the loss of these resets and probes.
+        let send_once = &mut |frame: &mut Frame<'_>, verdict| {
+            observer.released(tables, now_ns, frame.packet(), verdict);
             let _ = send(frame.packet());
-        });
+        };
+        self.core.reset_half_open(tables, now_ns, send_once);
+        self.core.probe_pending(tables, now_ns, send_once);
         // Only parked packets, probes and checks can have been counted as unsent above.
         if parked > 0 || probes > 0 || checks > 0 {
             self.count_unsent(&unsent);

@@ -37,7 +37,9 @@ fn program_issues_cookies_unless_the_fast_lane_is_disabled() {
             .cookie_keys
             .set(&CookieKeys { keys: [[1, 2], [3, 4]], issues_second: true });
         state.listeners.values_mut().for_each(|l| l.spec.options.syn_cookies = SynCookies::Always);
-        director.install(tables(&state, DIRECTOR_MAC, PEER_MAC)).unwrap();
+        let flooded = tables(&state, DIRECTOR_MAC, PEER_MAC);
+        flooded.listeners().iter().for_each(|listener| _ = listener.flood.count_begun(10_000));
+        director.install(flooded).unwrap();
 
         let mut client = link.peer.run(|| TcpStream::connect(VIP).unwrap());
         client.write_all(b"hello").unwrap();

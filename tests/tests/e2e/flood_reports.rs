@@ -1,6 +1,6 @@
 //! Tests that every director reports a SYN flood, its defence, and clients that fail behind SYN cookies.
 
-use std::net::{SocketAddr, SocketAddrV4};
+use std::net::{SocketAddr, SocketAddrV4, TcpStream};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
@@ -84,8 +84,8 @@ fn flood_and_failures_behind_cookies_are_reported() -> Result<()> {
         ensure!(total(&series)? > 0, "{series} is 0");
     }
     eventually("the refusals are reported", TIMEOUT, || {
-        (0..4).for_each(|_| drop(connect()));
-        all_show("are reset after their SYN cookie (`limit`)")
+        (0..4).for_each(|_| drop(in_netns(&client, || Ok(TcpStream::connect(vip)?))));
+        all_show("are refused after their SYN cookie (`limit`)")
     })?;
     eventually("the flood is no longer reported", TIMEOUT, || {
         ensure!(flooded()? == 0 && !holdfast("status")?.contains(defended), "it still is");

@@ -70,6 +70,7 @@ fn config(workers: u16, unix_ms_at_zero: u64) -> CoreConfig {
         waiting_flows: 32,
         waiting_packets_per_flow: 8,
         waiting_bytes: 2_304,
+        pending_cookies: 4_096,
         unix_ms_at_zero,
         ..CoreConfig::for_workers(MAX_SESSIONS, workers)
     }
@@ -268,6 +269,7 @@ impl PacketPath {
                 on_outcome(generated_outcome(table, frame, verdict))
             };
             worker.core.reset_half_open(tables, now_ns, on_frame);
+            worker.core.probe_pending(tables, now_ns, on_frame);
             if worker.core.parked() > 0 {
                 worker.core.take_queries(now_ns, &mut self.queries);
                 self.queries.drain(..).for_each(|query| send_query(n, query));

@@ -11,11 +11,19 @@ use holdfast_schema::cluster::DirectorId;
 use super::frame::{self, HEADER_LEN};
 use super::packets::{PacketOutcome, PacketPath, key};
 
-/// The empty table and its packet core, which are created for the first SYN.
-#[derive(Default)]
-pub struct StatelessSyns(Option<(Arc<SessionTable>, PacketPath)>);
+/// The program of one director.
+pub struct StatelessSyns {
+    /// The empty table and its packet core, which are created for the first SYN.
+    core: Option<(Arc<SessionTable>, PacketPath)>,
+    assumes_heavy_flood: bool,
+}
 
 impl StatelessSyns {
+    /// With `assumes_heavy_flood`, the program issues all cookies. Simulating such a flood would take too long.
+    pub fn new(assumes_heavy_flood: bool) -> StatelessSyns {
+        StatelessSyns { core: None, assumes_heavy_flood }
+    }
+
     /// Handles a frame if it is a SYN that gets no session. `sessions` supplies only the keys of the cookies.
     pub fn handle(
         &mut self,
@@ -25,8 +33,10 @@ impl StatelessSyns {
     ) -> Option<PacketOutcome> {
         let key = frame.get(HEADER_LEN..).filter(|packet| frame::is_syn(packet)).and_then(key)?;
         let listener = tables.listener(&key.dst, key.dst_port, key.protocol)?;
-        let keys = sessions.cookie_keys.get().filter(|_| listener.has_stateless_syns())?;
-        let (table, path) = self.0.get_or_insert_with(|| {
+        let keys = sessions.cookie_keys.get().filter(|_| {
+            listener.has_syns_in_xdp() || self.assumes_heavy_flood && listener.has_stateless_syns()
+        })?;
+        let (table, path) = self.core.get_or_insert_with(|| {
             let table = Arc::new(SessionTable::seeded(64, 16, DirectorId(1), 1, 0));
             table.set_fast_lane(notes.clone());
             let path = PacketPath::new(&table, 1, 0, 0);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use super::datagram::Datagram;
-use super::dialogue::Ending;
+use super::dialogue::{Ending, GREETING};
 use super::event::{ConnectionId, Event, EventKind, OpenConnection, Stray, Summary};
 use super::history::{ConnectionHistory, Sockets};
 use super::log::Log;
@@ -34,6 +34,8 @@ pub struct BackendConfig {
     pub expects_address: bool,
     /// Whether the client's address must arrive in a PROXY header before the client's data.
     pub expects_header: bool,
+    /// Whether the server speaks first.
+    pub greets: bool,
 }
 
 /// A TCP connection with its service.
@@ -399,6 +401,9 @@ impl Backend {
                 Signal::Connected => {
                     note(EventKind::Connected);
                     summary.connected += 1;
+                    if self.config.greets && !counted {
+                        connection.tcp.write(GREETING);
+                    }
                     None
                 }
                 Signal::PeerClosed => {

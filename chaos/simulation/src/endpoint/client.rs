@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::datagram::Datagram;
-use super::dialogue::Ending;
+use super::dialogue::{Ending, GREETING};
 use super::event::{ConnectionId, Event, EventKind, OpenConnection, Summary};
 use super::exchange::Exchange;
 use super::history::{ConnectionHistory, Sockets};
@@ -233,9 +233,10 @@ impl Client {
             if plan.forges_address {
                 tcp.forge(SocketAddr::new(self.plan.address, plan.dialogue.client.port() ^ 1));
             }
+            let greeting = if self.plan.awaits_greeting { GREETING } else { &[] };
             let half_open = plan.kind == Kind::HalfOpen;
             let connection = Connection {
-                exchange: Exchange::new(plan.dialogue),
+                exchange: Exchange::new(plan.dialogue).expecting(greeting),
                 tcp,
                 request_at_us: None,
                 close_at_us: None,
@@ -296,6 +297,7 @@ impl Client {
         };
         let mut end = None;
         let before = connection.exchange.answered();
+        let was_greeted = connection.exchange.greeting.is_empty();
         let bytes = connection.tcp.read();
         if !bytes.is_empty() {
             connection.deadline_us = now_us + self.plan.stall_timeout_us;
@@ -306,13 +308,15 @@ impl Client {
         }
         let answered = connection.exchange.answered() > before;
         let complete = connection.exchange.complete();
-        let mut next = answered && !complete;
+        let mut next =
+            answered && !complete || !was_greeted && connection.exchange.greeting.is_empty();
         let mut peer_closed = false;
         while let Some(signal) = connection.tcp.signal() {
             match signal {
                 Signal::Connected => {
                     note(EventKind::Connected);
-                    next = true;
+                    next |= was_greeted;
+                    connection.deadline_us = now_us + self.plan.stall_timeout_us;
                 }
                 Signal::PeerClosed => peer_closed = true,
                 Signal::Closed => {

@@ -14,6 +14,9 @@ pub const PREAMBLE_LEN: usize = 48;
 /// The length in bytes of every response's header.
 pub const HEAD_LEN: usize = 16;
 
+/// The first bytes of a server that speaks first.
+pub const GREETING: &[u8] = b"220 ready\r\n";
+
 const MAGIC: [u8; 4] = *b"hfS1";
 
 /// The amount of data in a dialogue.

@@ -8,6 +8,8 @@ use super::payload::{self, Direction};
 #[derive(Clone, Debug)]
 pub(super) struct Exchange {
     pub(super) dialogue: Dialogue,
+    /// The part of the server's greeting that has yet to arrive.
+    pub(super) greeting: &'static [u8],
     /// Number of requests written.
     sent: u32,
     sent_bytes: u64,
@@ -25,6 +27,7 @@ impl Exchange {
     pub(super) fn new(dialogue: Dialogue) -> Exchange {
         Exchange {
             dialogue,
+            greeting: &[],
             sent: 0,
             sent_bytes: 0,
             answered: 0,
@@ -34,6 +37,10 @@ impl Exchange {
             backend: None,
             broken: false,
         }
+    }
+
+    pub(super) fn expecting(self, greeting: &'static [u8]) -> Exchange {
+        Exchange { greeting, ..self }
     }
 
     fn requests(&self) -> u32 {
@@ -72,6 +79,8 @@ impl Exchange {
 
     /// Consumes bytes of the backend's stream. Returns false once the stream is corrupt.
     pub(super) fn consume(&mut self, mut bytes: &[u8], note: &mut dyn FnMut(EventKind)) -> bool {
+        let matching = bytes.iter().zip(self.greeting).take_while(|(a, b)| a == b).count();
+        (bytes, self.greeting) = (&bytes[matching..], &self.greeting[matching..]);
         while !bytes.is_empty() && !self.broken {
             if self.answered == self.sent {
                 self.corrupt(bytes, note); // no request is outstanding

@@ -95,6 +95,8 @@ pub struct PlanParams {
 pub struct ClientPlan {
     /// The host's address.
     pub address: IpAddr,
+    /// Whether a connection sends nothing until it has the server's greeting.
+    pub awaits_greeting: bool,
     /// The host's connections.
     pub connections: Vec<ConnectionPlan>,
     /// TCP timeouts and sizes.
@@ -189,6 +191,7 @@ impl ClientPlan {
         ClientPlan {
             address: params.address,
             connections,
+            awaits_greeting: false,
             tcp: params.tcp,
             stall_timeout_us: params.stall_timeout_us,
         }

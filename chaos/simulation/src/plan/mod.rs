@@ -186,6 +186,8 @@ pub struct Plan {
     pub syn_cookies: SynCookies,
     /// Whether the network delivers late copies of the segments that carry a SYN cookie.
     pub replays: bool,
+    /// Whether the servers speak first, so that a client retransmits nothing after its handshake.
+    pub greetings: bool,
     /// Whether the router uses resilient hashing, which moves only the flows that have to move.
     pub resilient: bool,
     /// Delay, loss and duplication of packets.
@@ -233,7 +235,10 @@ impl Plan {
         // Releases before format 3 support only full NAT over IPv4.
         let forwarding =
             if self.format < Format::THIRD { self.forwarding } else { forwarding::draw(&self) };
-        self.with_forwarding(forwarding).with_drawn_scheduling().with_drawn_cookies()
+        self.with_forwarding(forwarding)
+            .with_drawn_scheduling()
+            .with_drawn_cookies()
+            .with_drawn_greetings()
     }
 
     /// Like `routed`, but with full NAT over IPv4, the default scheduling, and no SYN floods or forged segments.
@@ -327,6 +332,7 @@ impl Plan {
             scheduling: Scheduling::default(),
             syn_cookies: SynCookies::Auto,
             replays: false,
+            greetings: false,
             resilient: rng.chance(1, 2),
             conditions: PacketConditions {
                 min_us,

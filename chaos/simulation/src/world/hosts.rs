@@ -73,6 +73,7 @@ impl Hosts {
             };
             let mut drawn = ClientPlan::draw(&params, rng.draw());
             drawn.connections.retain(|connection| plan.reuses_ports || connection.after.is_none());
+            drawn.awaits_greeting = plan.greetings;
             if plan.huge_transfers {
                 let volume = [Volume::HugeUp, Volume::HugeDown, Volume::HugeBoth][n as usize % 3];
                 let id = ConnectionId(u64::from(1 + plan.connections + n));
@@ -91,6 +92,7 @@ impl Hosts {
                 udp_ports: vec![at.port()],
                 tcp,
                 expects_address: plan.client_address == ClientAddress::Toa,
+                greets: plan.greetings,
                 expects_header: plan.client_address == ClientAddress::ProxyV2,
             };
             Host { host: Backend::new(config, rng.draw()), wake_us: None }

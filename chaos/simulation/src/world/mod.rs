@@ -305,7 +305,7 @@ impl World {
         let (now_us, workers, without) =
             (self.queue.now_us(), self.plan.workers, self.plan.without);
         let seed = Rng::new(self.plan.seed, &format!("director {id}")).draw();
-        let fast_lane = self.plan.fast_lane;
+        let (fast_lane, greetings) = (self.plan.fast_lane, self.plan.greetings);
         let director = self.director(id);
         director.boot_count += 1;
         director.dead = false;
@@ -324,6 +324,7 @@ impl World {
             unclean,
             workers,
             fast_lane,
+            assumes_heavy_flood: !greetings,
             seed: seed.wrapping_add(u64::from(director.boot_count)),
             unix_ms_at_zero: director.clock.unix_ms_at_zero(),
             disks: director.disks.clone(),

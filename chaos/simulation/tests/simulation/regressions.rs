@@ -92,6 +92,21 @@ fn handshakes_survive_the_switch_to_cookies() {
     .reach(&[CoveragePoint::CookieInFlood, CoveragePoint::CookieRefused]);
 }
 
+/// Clients waited for ever after a lost ACK, and after a crowded waiting room had dropped their ACK.
+#[test]
+fn servers_that_speak_first_reach_clients_with_cookies() {
+    schedule_seeds(8, |seed| {
+        let plan = match seed % 2 {
+            0 => Plan::scheduled(seed, 3, 300, 14_000..14_010).with_cookies(),
+            _ => Plan::scheduled(seed, 3, 150, 13_000..16_000)
+                .during(13_000..16_000, Fault::Flood(500)),
+        };
+        let plan = Plan { greetings: true, ..plan };
+        plan.during(13_000..16_000, Loss(50_000)).rehashing(13_000..16_000, 200)
+    })
+    .reach(&[CoveragePoint::CookieInFlood]);
+}
+
 /// Two restarted arbiters outvoted the third, so a replay opened a second backend connection.
 #[test]
 fn one_arbiter_with_the_claim_stops_a_replay() {

@@ -95,6 +95,8 @@ impl Bench {
         let director = self.link.director.run(|| Director::start(config, tables))?;
         let keys = CookieKeys { keys: [[1, 2], [3, 4]], issues_second: false };
         director.sessions().cookie_keys.set(&keys);
+        // The XDP program issues cookies only during a heavy flood.
+        director.tables().listeners().iter().for_each(|l| _ = l.flood.count_begun(10_000));
         director.review_floods(1);
         let rate = self.warm_up_and_measure(|| 0)?;
         ensure!(director.sessions().sessions() == 0, "invalid measurement: SYNs opened sessions");

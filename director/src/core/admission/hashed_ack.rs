@@ -205,7 +205,7 @@ impl Core {
             OpenOutcome::Opened(slot) => {
                 self.note_opened(ctx, frame, request, slot);
                 self.assume_syn_ack(ctx, slot, segment);
-                listener.flood.count_opened();
+                listener.flood.count_accepted();
                 slot
             }
             OpenOutcome::Exists(slot) => slot,

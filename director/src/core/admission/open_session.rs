@@ -266,7 +266,14 @@ impl Core {
                 return self.refuse(ctx, frame, key, request.listener, (reason, backend));
             }
         };
-        if request.cookie.is_some() && meta.is_midstream() {
+        if meta.opens()
+            && request.listener.mode != ForwardingMode::FullNat
+            && request.listener.flood.count_begun(1)
+        {
+            self.table.hooks.flood.call();
+        }
+        if let Some(cookie) = request.cookie.filter(|_| meta.is_midstream()) {
+            self.pending.remove(&(*key, cookie.delta));
             return self.await_backend(ctx, frame, key, slot, true);
         }
         self.process_known(ctx, frame, key, meta, (slot, Side::Client))
@@ -328,16 +335,20 @@ impl Core {
             let counter_slots = self.table.counter_slots();
             counter_slots.count_failure(counter_slots.slot_for(listener.id, backend), failure);
         }
-        // A client that has acknowledged a cookie considers itself connected, and would not repeat its SYN.
-        let is_connected = matches!(self.claim, Some(Claim::Granted(_)));
-        if is_connected {
-            self.record_refusal(ctx, key, reason);
-        } else if reason == DropReason::RateLimit && key.protocol == Protocol::Tcp {
-            listener.flood.count_limited();
-        }
         let rejects =
             reason == DropReason::NoBackend && listener.options.no_backend == NoBackend::Reject;
-        if !is_connected && !rejects {
+        // A client that has acknowledged a cookie does not repeat its SYN. It is reset unless probes make it try again.
+        if let Some(Claim::Granted(cookie)) = self.claim {
+            let id = (*key, cookie.delta);
+            if !rejects && self.pending.granted(&id).is_some() {
+                return self.drop(reason);
+            }
+            self.pending.remove(&id);
+            self.record_refusal(ctx, key, reason);
+        } else if !rejects {
+            if reason == DropReason::RateLimit && key.protocol == Protocol::Tcp {
+                listener.flood.count_limited();
+            }
             return self.drop(reason);
         }
         if key.protocol == Protocol::Udp {

@@ -3,19 +3,23 @@
 //! The client's segments wait while the director sends and retransmits a SYN in the client's place. The backend's SYN-ACK
 //! fixes the session's [`Splice`](crate::rewrite::Splice). The waiting segments then complete the backend's handshake as
 //! in any other session, with a TOA option or a PROXY header if the listener has one.
+//!
+//! A crowded waiting room drops the segments. The sweep then probes the session's client, whose ACK resumes the handshake.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
 
+use super::CONNECT_TIMEOUT_MS;
+use super::segments::exceeded_len;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
 use crate::core::packet::packet_meta::{Class, Content, Meta, Segment, classify};
 use crate::core::packet::tcp_edit::segment_of;
 use crate::core::recovery::duplicate_session::belongs_to_handshake;
 use crate::core::recovery::revalidation::StaleRecord;
-use crate::core::recovery::waiting_room::WaitingFlow;
+use crate::core::recovery::waiting_room::{WaitFor, WaitingFlow};
 use crate::core::{BatchContext, Core, MissKind, Release};
 use crate::counter_slots::Failure;
 use crate::drop_reason::DropReason;
@@ -31,14 +35,11 @@ const SYN_INTERVAL_NS: (u64, u64) = (250_000_000, 2_000_000_000);
 /// The delay before the other directors are queried, one of which may have received the SYN-ACK.
 const FIRST_QUERY_NS: u64 = 10_000_000;
 
-/// The client is reset if its backend has not answered after this time, because the client considers itself connected.
-const CONNECT_TIMEOUT_MS: u64 = 15_000;
+/// Replaces [`CONNECT_TIMEOUT_MS`] while half of the half-open slots are in use, because no session can evict these.
+const CROWDED_TIMEOUT_MS: u64 = 15_000;
 
 /// While the waiting room is half full, segments wait only this long, so that a silent backend cannot block others.
 const CROWDED_WAIT_NS: u64 = 100_000_000;
-
-/// The MSS that every host accepts (RFC 9293 section 3.7.1).
-const MIN_MSS: u16 = 536;
 
 /// The window of the SYN. The client's first segment replaces it.
 const SYN_WINDOW: u16 = 64_240;
@@ -55,6 +56,10 @@ pub(in crate::core) fn write_syn(frame: &mut Frame<'_>, session: &Session<'_>) -
     };
     let options = session.cookie()?.client_options(!key.src.is_v4());
     write_segment(frame, [[0; 6]; 2], &syn, SYN_WINDOW, &options.bytes())
+}
+
+fn window_of(segment: &[u8]) -> Option<u16> {
+    Some(u16::from_be_bytes(*segment.get(WINDOW..)?.first_chunk()?))
 }
 
 impl Core {
@@ -99,18 +104,30 @@ impl Core {
             return Break(match (is_first_flight, flags.closing()) {
                 (true, true) => self.repeat_reset(ctx, frame, key),
                 (true, false) => self.await_backend(ctx, frame, key, slot, false),
+                (false, true) if meta.is_reset() => self.drop(DropReason::CookieHandshake),
                 (false, _) => {
                     self.handle_untranslatable(ctx, frame, (key, meta, segment), (slot, side))
                 }
             });
         }
+        if side == Side::Client && exceeded_len(cookie, frame, meta).is_some() {
+            return Break(self.park(ctx, frame, key, meta, WaitFor::Lock));
+        }
+        let is_lost = flags.has(SessionFlags::RESET) && !flags.established();
+        if is_lost
+            && side == Side::Client
+            && meta.is_midstream()
+            && segment.seq == isn.wrapping_add(1)
+        {
+            return Break(self.repeat_reset(ctx, frame, key));
+        }
         let seq = segment.seq.wrapping_add(if side == Side::Backend { cookie.delta } else { 0 });
         Continue(Meta { content: Content::Transport(Segment { seq, ..*segment }), ..*meta })
     }
 
-    /// Notes the MSS of a backend's SYN-ACK. A cookie must announce an MSS before the backend is chosen.
+    /// Notes the MSS and the window of a backend's SYN-ACK. A cookie must announce both before the backend is chosen.
     #[inline(never)]
-    pub(in crate::core) fn learn_backend_mss(
+    pub(in crate::core) fn learn_offer(
         &self,
         ctx: &BatchContext<'_>,
         frame: &mut Frame<'_>,
@@ -118,11 +135,11 @@ impl Core {
         slot: Slot,
     ) {
         let session = self.table.session(slot);
-        let mss = segment_of(frame, meta).map_or(0, |bytes| SynOptions::parse(bytes).mss);
-        if mss != 0
+        if let Some(bytes) = segment_of(frame, meta)
+            && let Some(window) = window_of(bytes)
             && segment.ack == session.incarnation().isn.wrapping_add(1)
             && let Some(listener) = ctx.tables.listener_by_id(session.listener())
-            && listener.flood.note_backend_mss(mss.max(MIN_MSS))
+            && listener.flood.offer.learn(session.backend(), SynOptions::parse(bytes).mss, window)
         {
             self.table.hooks.flood.call();
         }
@@ -138,11 +155,13 @@ impl Core {
         slot: Slot,
         cookie: Cookie,
     ) -> Option<()> {
-        self.learn_backend_mss(ctx, frame, (meta, segment), slot);
+        self.learn_offer(ctx, frame, (meta, segment), slot);
         let (session, bytes) = (self.table.session(slot), segment_of(frame, meta)?);
-        let window = u16::from_be_bytes(*bytes.get(WINDOW..)?.first_chunk()?);
+        let (window, options) = (window_of(bytes)?, SynOptions::parse(bytes));
         (!session.is_detached()).then_some(())?;
-        session.learn_cookie(cookie.answered(segment.seq, SynOptions::parse(bytes).scale));
+        let listener = ctx.tables.listener_by_id(session.listener());
+        let limit = listener.and_then(|listener| ctx.tables.segment_limit(listener, options.mss));
+        session.learn_cookie(cookie.answered(segment.seq, options.scale).with_segment_limit(limit));
         let (key, is_first) = (session.key(), session.flags().awaits_backend());
         let seq = segment.seq.wrapping_add(session.cookie()?.delta);
         let is_awaited = is_first && session.incarnation().creator == self.table.me();
@@ -162,7 +181,13 @@ impl Core {
         // The window of a SYN-ACK is never scaled.
         let scale = cookie.client_options(!key.src.is_v4()).scale.map_or(0, |_| WINDOW_SCALE);
         let hop = self.hops.get(ctx, &key.src)?;
-        write_segment(frame, [hop.dst_mac, hop.src_mac], &reply, window >> scale, &[])?;
+        write_segment(
+            frame,
+            [hop.dst_mac, hop.src_mac],
+            &reply,
+            (window >> scale).max(window.min(1)),
+            &[],
+        )?;
         self.count_forwarded((slot, Side::Backend), frame.len() as u64, false);
         Some(())
     }
@@ -195,15 +220,21 @@ impl Core {
     }
 
     /// Holds a client's segment until the backend has answered. A new session sends its SYN at once. For any other
-    /// session, the query comes first.
+    /// session, the query comes first. If the segment cannot wait, it is replaced by the SYN.
     pub(in crate::core) fn await_backend(
         &mut self,
         ctx: &BatchContext<'_>,
-        frame: &Frame<'_>,
+        frame: &mut Frame<'_>,
         key: &FlowKey,
         slot: Slot,
         is_new: bool,
     ) -> Verdict {
+        if self.is_room_reserved() {
+            return match self.end_if_overdue(ctx, slot) {
+                true => self.repeat_reset(ctx, frame, key),
+                false => self.send_syn(ctx, frame, slot),
+            };
+        }
         let verdict = self.park_verified(ctx, frame, key, MissKind::Connect);
         self.room.set_replaced(key, self.table.session(slot).incarnation());
         if is_new {
@@ -213,6 +244,32 @@ impl Core {
             self.room.postpone_syn(key, ctx.now_ns + self.config.wait_ns);
         }
         verdict
+    }
+
+    fn send_syn(&mut self, ctx: &BatchContext<'_>, frame: &mut Frame<'_>, slot: Slot) -> Verdict {
+        match write_syn(frame, &self.table.session(slot)).map(|()| classify(frame.packet())) {
+            Some(Ok(Class::Flow(key, meta))) => {
+                self.process_known(ctx, frame, &key, &meta, (slot, Side::Client))
+            }
+            _ => self.drop(DropReason::Internal),
+        }
+    }
+
+    /// Ends a cookie session whose handshake with the backend has taken too long. Returns whether it did.
+    pub(in crate::core) fn end_if_overdue(&self, ctx: &BatchContext<'_>, slot: Slot) -> bool {
+        let session = self.table.session(slot);
+        // Another director's session may be connected, with an answer that has not arrived here.
+        let is_urgent =
+            self.table.is_pool_crowded() && session.incarnation().creator == self.table.me();
+        let timeout_ms = if is_urgent { CROWDED_TIMEOUT_MS } else { CONNECT_TIMEOUT_MS };
+        let is_overdue = session.cookie().is_some() && session.age_ms(ctx.now_ms) >= timeout_ms;
+        if is_overdue {
+            session.set_flags(SessionFlags::RESET);
+            let failure =
+                if session.flags().awaits_backend() { Failure::Unanswered } else { Failure::Limit };
+            self.table.counter_slots().count_failure(self.table.counter_slot(slot), failure);
+        }
+        is_overdue
     }
 
     /// Releases a flow's segments once its backend has answered, and sends the SYN until then.
@@ -235,24 +292,21 @@ impl Core {
             }
         };
         let is_due = ctx.now_ns >= flow.next_syn_ns;
-        let has_timed_out = is_due && session.age_ms(ctx.now_ms) >= CONNECT_TIMEOUT_MS;
-        if has_timed_out && session.incarnation().creator == self.table.me() {
-            session.set_flags(SessionFlags::RESET);
-            let counter_slot = self.table.counter_slot(session.slot());
-            self.table.counter_slots().count_failure(counter_slot, Failure::Unanswered);
-        } else if has_timed_out || waited_ns >= CROWDED_WAIT_NS && self.room.is_fuller_than(1, 2) {
+        if is_due && self.end_if_overdue(ctx, session.slot()) {
+            // The next check releases the segments, which are answered with resets.
+            return;
+        }
+        if !is_due && waited_ns >= CROWDED_WAIT_NS && self.room.is_fuller_than(1, 2) {
             if let Some(chain) = self.room.detach(key) {
                 self.discard_chain(chain, DropReason::CookieHandshake, release);
             }
         } else if is_due {
             let (slot, mut bytes) = (session.slot(), [0; HEADROOM + BARE_FRAME + MAX_OPTIONS]);
             let mut frame = Frame::new(&mut bytes, HEADROOM, 0);
-            let written = write_syn(&mut frame, &session).map(|()| classify(frame.packet()));
-            let Some(Ok(Class::Flow(_, meta))) = written else { return };
             let interval_ns = waited_ns.clamp(SYN_INTERVAL_NS.0, SYN_INTERVAL_NS.1);
             self.room.postpone_syn(key, ctx.now_ns + interval_ns);
             self.counters.add(Count::CookieSyns, 1);
-            match self.process_known(ctx, &mut frame, key, &meta, (slot, Side::Client)) {
+            match self.send_syn(ctx, &mut frame, slot) {
                 Verdict::Parked => {}
                 verdict => release(&mut frame, verdict),
             }

@@ -6,6 +6,7 @@
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::ForwardingMode;
 
+use super::pending::Stage;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::{Content, Meta, Segment};
@@ -16,7 +17,7 @@ use crate::core::recovery::waiting_room::WaitFor;
 use crate::core::{BatchContext, Core, MissKind, Release};
 use crate::drop_reason::DropReason;
 use crate::session::{Side, Slot};
-use crate::syn_cookie::{Cookie, FIRST_WINDOW, SynOptions, write_segment};
+use crate::syn_cookie::{Cookie, SynOptions, write_segment};
 use crate::tables::ListenerEntry;
 use crate::wire::TcpFlags;
 use crate::wire::emit::BareSegment;
@@ -45,9 +46,8 @@ impl Core {
     ) -> Option<Verdict> {
         let issues = listener.has_stateless_syns() && listener.mode == ForwardingMode::FullNat;
         let Some(keys) = issues.then(|| self.table.cookie_keys.get()).flatten() else {
-            let is_new = self.waited_since_ns.is_none() && listener.has_backend();
-            if is_new && listener.flood.count_syn() {
-                self.table.hooks.flood.call();
+            if self.waited_since_ns.is_none() && listener.mode == ForwardingMode::FullNat {
+                listener.flood.count_syn();
             }
             return None;
         };
@@ -59,13 +59,23 @@ impl Core {
             ack: segment.seq.wrapping_add(1),
             flags: TcpFlags(TcpFlags::SYN.0 | TcpFlags::ACK.0),
         };
+        let is_known = self.take_credit(ctx, &key.src);
+        if is_known || !listener.flood.is_heavy() {
+            let stage = if is_known { Stage::Verified } else { Stage::Issued };
+            let id = (*key, reply.seq.wrapping_add(1));
+            self.remember_cookie(ctx.now_ms, frame, (id, reply.ack), stage);
+        }
         // The reply returns to the sending MAC address, so that forged sources start no neighbour resolution.
         let [own, sender] = *frame.packet().as_chunks().0.first_chunk()?;
         let options = options.reply(ctx.tables.cookie_mss(listener)).bytes();
-        if write_segment(frame, [sender, own], &reply, FIRST_WINDOW, &options).is_none() {
+        if write_segment(frame, [sender, own], &reply, listener.flood.offer.window(), &options)
+            .is_none()
+        {
             return Some(self.drop(DropReason::Internal));
         }
-        listener.flood.count_stateless(1);
+        if listener.flood.count_stateless(1) {
+            self.table.hooks.flood.call();
+        }
         self.counters.add(Count::AnsweredCookie, 1);
         Some(Verdict::Transmit)
     }
@@ -85,6 +95,20 @@ impl Core {
         if !accepts || listener.mode != ForwardingMode::FullNat || !meta.is_midstream() {
             return None;
         }
+        let id = (*key, segment.ack);
+        if let Some(first) = self.pending.granted(&id) {
+            let cookie = Cookie::new(segment.ack.wrapping_sub(1));
+            if segment.seq != first || self.claim == Some(Claim::Spent(cookie)) {
+                return Some(self.drop(DropReason::CookieHandshake));
+            }
+            return Some(self.open_granted(
+                ctx,
+                frame,
+                (key, meta, segment),
+                (listener, replaces),
+                cookie,
+            ));
+        }
         let Some(cookie) = self.table.cookie_keys.get()?.verify(key, segment.seq, segment.ack)
         else {
             if replaces.is_none() && self.waited_since_ns.is_none() && listener.has_stateless_syns()
@@ -99,19 +123,39 @@ impl Core {
         if self.claim != Some(Claim::Granted(cookie)) {
             // A segment that cannot open a session must not spend the cookie of its retransmission.
             let refusal = self.check_first_packet(ctx, frame, key, meta);
-            return refusal
-                .or_else(|| Some(self.park_verified(ctx, frame, key, MissKind::Cookie(cookie))));
+            return refusal.or_else(|| {
+                self.remember_cookie(ctx.now_ms, frame, (id, segment.seq), Stage::Verified);
+                Some(self.park_verified(ctx, frame, key, MissKind::Cookie(cookie)))
+            });
         }
+        self.remember_cookie(ctx.now_ms, frame, (id, segment.seq), Stage::Granted);
+        Some(self.open_granted(ctx, frame, (key, meta, segment), (listener, replaces), cookie))
+    }
+
+    /// Tries to open the session of a cookie that was granted to this director.
+    fn open_granted(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        (key, meta, segment): (&FlowKey, &Meta, &Segment),
+        (listener, replaces): (&ListenerEntry, Option<Slot>),
+        cookie: Cookie,
+    ) -> Verdict {
+        self.claim = Some(Claim::Granted(cookie));
         let seq = segment.seq.wrapping_sub(1);
         let syn = Segment { flags: TcpFlags::SYN, seq, ack: 0, len: 1, has_data: false };
         let verdict = self.open(ctx, frame, key, meta, &syn, listener, replaces);
         if verdict != Verdict::Parked || self.room.kind_of(key) == Some(MissKind::Connect) {
             self.claim = Some(Claim::Spent(cookie));
         }
-        Some(verdict)
+        // Only the packets that are being released share a claim.
+        if let Some(claim) = self.claim.take_if(|_| self.waited_since_ns.is_none()) {
+            self.room.set_claim(key, claim);
+        }
+        verdict
     }
 
-    /// Like `accept_cookie`, for a client's segment whose key has a session that is half-open, ending or idle. The SYN was
+    /// Like `accept_cookie`, for a client's segment whose key has a session. The SYN may have been
     /// answered without a lookup, so that session may belong to an earlier connection or to an earlier copy of the SYN.
     pub(in crate::core) fn accept_cookie_over(
         &mut self,
@@ -131,6 +175,9 @@ impl Core {
             return None;
         }
         let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol)?;
+        if listener.mode != ForwardingMode::FullNat {
+            return None;
+        }
         // A guessed cookie would end an open connection, so the number of attempts is limited.
         let is_limited = is_open && self.claim.is_none();
         if is_limited && self.guess_budget.take(Some(&key.src), ctx.now_ns).is_err() {
@@ -139,8 +186,12 @@ impl Core {
         self.accept_cookie(ctx, frame, (key, meta, segment), listener, Some(slot))
     }
 
-    /// Parks a segment whose sender has proved its address. Such a segment needs no query budget, but leaves a quarter of
-    /// the waiting room to takeovers.
+    /// Whether a handshake must not enter the waiting room, a quarter of which is left to takeovers.
+    pub(super) fn is_room_reserved(&self) -> bool {
+        self.waited_since_ns.is_none() && self.room.is_fuller_than(3, 4)
+    }
+
+    /// Parks a segment whose sender has proved its address. Such a segment needs no query budget.
     pub(super) fn park_verified(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -148,7 +199,7 @@ impl Core {
         key: &FlowKey,
         kind: MissKind,
     ) -> Verdict {
-        if self.claim.is_none() && self.room.is_fuller_than(3, 4) {
+        if self.is_room_reserved() {
             return self.drop(DropReason::WaitingRoomFull);
         }
         match self.room.park(key, kind, WaitFor::Answer, ctx.now_ns, frame.packet()) {
@@ -170,7 +221,10 @@ impl Core {
     ) {
         let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol);
         match (claim, listener) {
-            (Claim::Granted(_), Some(listener)) => listener.flood.count_accepted(),
+            (Claim::Granted(_), Some(listener)) => {
+                listener.flood.count_accepted();
+                self.count_completed(ctx, listener, &key.src);
+            }
             (Claim::Granted(_), None) => {}
             (Claim::Spent(_), _) => self.counters.add(Count::CookiesRepeated, 1),
         }

@@ -3,6 +3,13 @@
 
 mod backend;
 mod client;
+mod evidence;
+mod pending;
+mod segments;
 
 pub(super) use backend::write_syn;
 pub(super) use client::Claim;
+pub(super) use pending::PendingCookies;
+
+/// A client that has no backend connection after this time is reset, because it considers itself connected.
+const CONNECT_TIMEOUT_MS: u64 = 60_000;

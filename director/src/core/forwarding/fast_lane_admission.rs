@@ -57,6 +57,10 @@ impl Core {
         if !listener.is_none_or(allows) {
             return;
         }
+        // Only a worker can divide segments.
+        if session.cookie().is_some_and(|cookie| cookie.segment_limit().is_some()) {
+            return;
+        }
         if self.is_captured(ctx, &session) {
             return;
         }

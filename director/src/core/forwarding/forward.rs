@@ -126,7 +126,11 @@ impl Core {
         };
         match (obstacle, segment) {
             (Obstacle::Drop(reason), _) => self.drop(reason),
+            (Obstacle::Limit(_), _) if self.end_if_overdue(ctx, slot) => {
+                self.repeat_reset(ctx, frame, key)
+            }
             (Obstacle::Limit(reason), _) => {
+                segment.inspect(|ack| self.note_limited_ack(ctx, slot, ack));
                 let backend = self.table.session(slot).backend();
                 match self.hold(ctx, frame, key, Some(backend)) {
                     true => Verdict::Parked,
@@ -175,7 +179,8 @@ impl Core {
     ) -> Result<(), Obstacle> {
         let admitted = self.admit(ctx, frame, key, (meta, segment), found)?;
         if segment.flags.has(TcpFlags::SYN) && found.1 == Side::Backend {
-            self.learn_backend_mss(ctx, frame, (meta, segment), found.0);
+            self.count_syn_ack(ctx, found.0);
+            self.learn_offer(ctx, frame, (meta, segment), found.0);
         }
         self.rewrite(ctx, frame, key, (meta, segment), found, &admitted)?;
         self.track(ctx, key, segment, found, &admitted)

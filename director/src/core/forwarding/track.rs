@@ -132,7 +132,7 @@ impl Core {
                 _ => after.established(),
             };
             if completes && let Some(listener) = ctx.tables.listener_by_id(session.listener()) {
-                listener.flood.count_completed();
+                self.count_completed(ctx, listener, &session.key().src);
             }
         }
         session.touch(side, seen_ms, end, ack);

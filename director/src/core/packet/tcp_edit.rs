@@ -163,6 +163,24 @@ pub(in crate::core) fn truncate(
     set_length(frame, meta, total_len, (removed, 0))
 }
 
+/// Removes an even number of bytes from the beginning of the payload.
+pub(in crate::core) fn remove_leading(
+    frame: &mut Frame<'_>,
+    meta: &Meta,
+    len: usize,
+) -> Option<()> {
+    let header = header_len(segment_of(frame, meta)?)?;
+    let meta = splice(frame, meta, (header, len), &[])?;
+    let segment = segment_of(frame, &meta)?;
+    let seq = u32::from_be_bytes(*segment.get(SEQUENCE..)?.first_chunk()?);
+    overwrite(segment, SEQUENCE, &seq.wrapping_add(len as u32).to_be_bytes())?;
+    let pointer = u16::from_be_bytes(*segment.get(URGENT_POINTER..)?.first_chunk()?);
+    match pointer.saturating_sub(len as u16) {
+        0 => clear_flag(segment, URGENT),
+        pointer => overwrite(segment, URGENT_POINTER, &pointer.to_be_bytes()),
+    }
+}
+
 /// Removes the whole payload, and the urgent flag that could refer to it.
 pub(in crate::core) fn remove_payload(frame: &mut Frame<'_>, meta: &Meta) -> Option<Meta> {
     let segment = segment_of(frame, meta)?;

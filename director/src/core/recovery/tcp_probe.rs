@@ -120,6 +120,7 @@ fn build_probe(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<Ba
     };
     let idle = idle_numbers(session, side);
     let flags = session.flags();
+    let unanswered = session.cookie().filter(|cookie| !cookie.is_answered());
     let seq = match (side, flags.has(SessionFlags::PROXY_HEADER)) {
         (Side::Backend, true) if flags.has(SessionFlags::PROXY_HEADER_ACKED) => {
             // Prefer the number that the backend has acknowledged. If client data were lost, the client's last sequence
@@ -130,7 +131,7 @@ fn build_probe(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<Ba
         // Use the SYN's sequence number. If the backend uses SYN cookies, a probe with a later number could open a
         // connection whose stream starts after the PROXY header.
         (Side::Backend, true) => session.incarnation().isn,
-        _ => later(idle.expected)?.wrapping_sub(1),
+        _ => unanswered.map(|cookie| cookie.delta).or(later(idle.expected))?.wrapping_sub(1),
     };
     let cookie = session.cookie().filter(|_| side == Side::Backend);
     if cookie.is_some_and(|cookie| !cookie.is_answered()) {

@@ -418,6 +418,11 @@ impl Core {
         while let Some(mut packet) = self.room.take(&mut chain) {
             self.counters.add(Count::Released, 1);
             let mut frame = Frame::new(&mut packet.data, HEADROOM, packet.len);
+            while !parked_again
+                && let Some(verdict) = self.release_leading(ctx, &mut frame, key, release)
+            {
+                parked_again = verdict == Verdict::Parked;
+            }
             let verdict = match packet_meta::classify(frame.packet()) {
                 // The previous packet was parked again, and this one must not overtake it.
                 Ok(Class::Flow(key, meta)) if parked_again => {

@@ -87,8 +87,8 @@ pub struct Probe {
     pub client: bool,
     /// Whether to probe the backend.
     pub backend: bool,
-    /// Set if the session has not expired, but must be reset because the backend is dead or fenced.
-    dead_backend: bool,
+    /// Set if the session has not expired, but its backend is dead, fenced or not yet connected.
+    is_unexpired: bool,
 }
 
 impl Probe {
@@ -267,7 +267,7 @@ impl SessionTable {
     pub fn session_to_probe(&self, probe: &Probe) -> Option<Session<'_>> {
         let session = self.session(probe.slot);
         let same = session.record.live_version() == Some(probe.version);
-        (same && (session.flags_and_expiring().1 || probe.dead_backend)).then_some(session)
+        (same && (session.flags_and_expiring().1 || probe.is_unexpired)).then_some(session)
     }
 }
 
@@ -364,7 +364,28 @@ impl Step<'_> {
                 version,
                 client: true,
                 backend: false,
-                dead_backend: true,
+                is_unexpired: true,
+            });
+        }
+    }
+
+    /// Probes the client of a cookie session that has no backend connection. The client's ACK resumes the handshake at
+    /// the director that receives it, or is answered with a reset.
+    pub(in crate::session) fn probe_unconnected_client(&mut self, slot: Slot, version: u64) {
+        let session = self.table.session(slot);
+        let is_responsible = session.record.last_local_packet() != 0
+            || session.owner() == self.table.me
+            || self.has_departed(session.owner());
+        if is_responsible
+            && session.local_idle_ms(Side::Client, self.now - TIME_BASE_MS) >= PROBE_INTERVAL_MS / 2
+            && self.probe_budget.take(1)
+        {
+            self.probes.push(Probe {
+                slot,
+                version,
+                client: true,
+                backend: false,
+                is_unexpired: true,
             });
         }
     }
@@ -382,7 +403,7 @@ impl Step<'_> {
         if bits & state::IN_FAST_LANE != 0 {
             self.table.pause_fast_lane(slot);
         }
-        if !self.probe_dead_backends || bits & (state::DETACHED | state::OWNED) != state::OWNED {
+        if !self.is_probing_pass || bits & (state::DETACHED | state::OWNED) != state::OWNED {
             return;
         }
         let flags = session.flags();
@@ -395,7 +416,7 @@ impl Step<'_> {
             if count == 0 || !self.probe_budget.take(count) {
                 return;
             }
-            self.probes.push(Probe { slot, version, client, backend, dead_backend: true });
+            self.probes.push(Probe { slot, version, client, backend, is_unexpired: true });
         }
         if !flags.closing() && (is_late || !is_connection) {
             session.set_flags(SessionFlags::RESET);
@@ -458,7 +479,7 @@ impl Step<'_> {
             return self.now;
         }
         let [client, backend] = needs_reset;
-        self.probes.push(Probe { slot, version, client, backend, dead_backend: false });
+        self.probes.push(Probe { slot, version, client, backend, is_unexpired: false });
         self.table.apply_transition(record, Transition::EndsProbed);
         self.now + PROBE_INTERVAL_MS
     }

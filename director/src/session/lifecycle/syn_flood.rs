@@ -96,6 +96,11 @@ impl SessionTable {
         half_open >= (self.max_half_open / 2).min(FLOOD_THRESHOLD)
     }
 
+    /// Whether half of the pool is in use.
+    pub(crate) fn is_pool_crowded(&self) -> bool {
+        self.counts.half_open.load(Ordering::Relaxed) >= self.max_half_open / 2
+    }
+
     /// Reserves room for a half-open session whose backend replies with the flow key `reply`. Evicts an older half-open
     /// session if necessary.
     pub(in crate::session) fn reserve_half_open(

@@ -157,6 +157,12 @@ pub(in crate::session) mod state {
         bits & HALF_OPEN != 0 && bits & u64::from(super::SessionFlags::SYN_COOKIE.0) == 0
     }
 
+    /// Whether the client has acknowledged a SYN cookie, and the backend's handshake is incomplete or has failed.
+    pub fn is_unconnected_cookie(bits: u64) -> bool {
+        let flags = super::SessionFlags(bits as u16);
+        flags.is_verified() && !flags.established() && bits & DETACHED == 0
+    }
+
     /// Like [`may_be_forged`], but includes the copies of other directors' half-open sessions.
     pub fn is_unverified(bits: u64) -> bool {
         may_be_forged(bits) || !super::SessionFlags(bits as u16).is_verified()

@@ -180,7 +180,7 @@ impl Pair {
         let hops = Arc::new(NextHops::new(routes.collect()));
         let tables =
             Arc::new(ForwardingTables::build(cluster, DirectorId(1), &|_| true, hops, None));
-        tables.listeners().iter().for_each(|listener| while !listener.flood.count_syn() {});
+        tables.listeners().iter().for_each(|listener| _ = listener.flood.count_begun(10_000));
         tables.review_defences(1, &[].into(), true);
         self.steering.set_addresses(tables.vips(), tables.lips()).unwrap();
         let maps = self.steering.access().clone();
@@ -308,6 +308,23 @@ fn program_needs_keys_a_flood_and_a_lease() {
     assert_eq!(answers(&pair), [false, true]);
     pair.steering.fast_lane().renew_lease(0);
     assert_eq!(answers(&pair), [false, false]);
+}
+
+#[test]
+fn known_client_reaches_the_worker_until_its_credits_are_spent() {
+    let Some(mut pair) = Pair::load(4_096) else { return };
+    let rng = &mut SmallRng::seed_from_u64(3);
+    pair.rotate_keys(rng);
+    for is_v6 in [false, true] {
+        pair.install(&cluster(FullNat, Tunnel::Ipip, (is_v6, is_v6)));
+        let (client, tcp) = usual_syn(rng, is_v6, 200);
+        pair.steering.fast_lane().set_note(pair.tables.source_hash(&client.into()), Some(2));
+        let syn = frame(client, tcp, 64, &[]);
+        for _ in 0..2 {
+            assert!(pair.by_program(&syn).is_none() && pair.by_worker(&syn).is_some());
+        }
+        assert!(pair.by_program(&syn).is_some());
+    }
 }
 
 #[test]

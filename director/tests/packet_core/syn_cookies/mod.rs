@@ -2,6 +2,7 @@
 
 mod backend;
 mod client;
+mod recovery;
 
 use std::net::SocketAddr;
 
@@ -73,6 +74,9 @@ impl Rig {
             }
         }
         out.extend(lab.poll());
+        lab.core.probe_pending(&lab.tables, lab.now_ns, &mut |frame, verdict| {
+            out.push((verdict, frame.packet().to_vec()))
+        });
         let sent: Frames =
             out.into_iter().filter(|o| o.0 == Verdict::Transmit).map(|o| o.1).collect();
         let syn = sent.iter().map(|frame| read(frame)).find(|packet| packet.tcp.0 == SYN);

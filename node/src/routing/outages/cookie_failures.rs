@@ -1,5 +1,5 @@
-//! Finds listeners whose connections fail after their SYN cookie was accepted. Such clients are reset, so
-//! [`drops`](super::drops) does not see them. This module does no I/O.
+//! Finds listeners whose connections fail after their SYN cookie was accepted. Such clients may be reset, and
+//! [`drops`](super::drops) then misses them. This module does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -64,7 +64,7 @@ impl CookieFailures {
 /// Reports a failure as an outage if drops for the same reason would be one, and otherwise as a warning.
 pub(super) fn add_to(report: &mut Report, listener: &str, reason: Failure) {
     let message = format!(
-        "most connections through listener {listener} are reset after their SYN cookie (`{}`). {}",
+        "most connections through listener {listener} are refused after their SYN cookie (`{}`). {}",
         reason.label(),
         reason.help().trim_end_matches('.')
     );

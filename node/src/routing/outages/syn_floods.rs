@@ -8,6 +8,7 @@ use holdfast_schema::admin::{SynDefence, SynStatus};
 use holdfast_schema::cluster::{ClusterState, ListenerId};
 use holdfast_schema::config::SynCookies;
 use holdfast_schema::format::Format;
+use holdfast_schema::session::ForwardingMode;
 
 use super::report::Report;
 use crate::cluster::text::{list, printable};
@@ -51,7 +52,13 @@ pub fn warnings(cluster: &ClusterState, syns: &Syns) -> Vec<String> {
         by_defence.entry(defence).or_default().push(name);
     }
     let floods = by_defence.iter().map(|(defence, names)| {
-        format!("SYN flood on listener {}: {}", list(names), defence.description())
+        let counts_syns =
+            |name: &String| cluster.listeners[name].spec.mode != ForwardingMode::FullNat;
+        let caveat = match names.iter().any(counts_syns) {
+            true => " (without full NAT, backends that do not answer look the same)",
+            false => "",
+        };
+        format!("SYN flood on listener {}: {}{caveat}", list(names), defence.description())
     });
     let specs = cluster.listeners.values().map(|listener| &listener.spec);
     let always = specs.filter(|spec| spec.options.syn_cookies == SynCookies::Always);

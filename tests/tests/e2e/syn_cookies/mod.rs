@@ -1,6 +1,7 @@
 //! Tests SYN cookies between Linux clients and servers.
 
 mod addresses;
+mod comparison;
 mod handshakes;
 mod options;
 mod switching;

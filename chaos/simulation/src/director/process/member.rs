@@ -45,7 +45,7 @@ impl Process {
             self.due.heartbeat_us = now_us + HEARTBEAT_INTERVAL_US;
             self.liveness.advance(now_ms);
             // Older releases have no quiescence.
-            let steady = self.max_format == Format::NEWEST && self.liveness.is_steady(now_ms);
+            let steady = self.max_format >= Format::NINTH && self.liveness.is_steady(now_ms);
             self.store.set_steady(now_us, steady);
             self.sequence += 1;
             let (incarnation, sequence) = (self.incarnation, self.sequence);

@@ -120,6 +120,8 @@ pub struct StartParams {
     pub workers: u16,
     /// Whether the fast lane is enabled.
     pub fast_lane: bool,
+    /// Whether the XDP program issues all SYN cookies.
+    pub assumes_heavy_flood: bool,
     /// The seed for all random choices.
     pub seed: u64,
     /// The Unix time at which the monotonic clock was 0, in milliseconds.
@@ -276,7 +278,7 @@ impl Process {
             flushes: Mutex::default(),
             packets,
             stateless_syns: (params.fast_lane && !seed.is_multiple_of(4))
-                .then(StatelessSyns::default),
+                .then(|| StatelessSyns::new(params.assumes_heavy_flood)),
             cookies: Cookies::new(params.unix_ms_at_zero.wrapping_add(now_ms), now_ms),
             store,
             queries: PendingQueries::default(),

@@ -163,6 +163,7 @@ const BACKEND: &str = "198.51.100.1";
 
 fn backend_config(identity: u32, address: &str) -> BackendConfig {
     BackendConfig {
+        greets: false,
         identity,
         address: address.parse().unwrap(),
         tcp_ports: vec![80],
@@ -196,6 +197,7 @@ fn connection(id: u64, requests: u16, ending: Ending) -> ConnectionPlan {
 
 fn client_plan(connections: Vec<ConnectionPlan>) -> ClientPlan {
     ClientPlan {
+        awaits_greeting: false,
         address: CLIENT.parse().unwrap(),
         connections,
         tcp: TcpConfig::default(),

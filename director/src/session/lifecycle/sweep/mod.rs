@@ -107,9 +107,9 @@ pub struct Sweeper {
     share_budget: TokenBucket,
     /// Limits the confirmation of tentative sessions whose clients are silent.
     confirm_budget: TokenBucket,
-    /// The time of the last pass that probed the clients of dead backends. Only one pass per second probes them.
-    last_dead_backend_pass: u64,
-    probe_dead_backends: bool,
+    /// The time of the last pass that probed sessions that have not expired. Only one pass per second probes them.
+    last_probing_pass: u64,
+    is_probing_pass: bool,
 }
 
 pub(in crate::session) struct Step<'s> {
@@ -124,7 +124,7 @@ pub(in crate::session) struct Step<'s> {
     pub(in crate::session) probe_budget: &'s mut ProbeBudget,
     pub(super) share_budget: &'s mut TokenBucket,
     pub(super) confirm_budget: &'s mut TokenBucket,
-    pub(super) probe_dead_backends: bool,
+    pub(super) is_probing_pass: bool,
     pub(super) out: &'s mut Vec<(ShardId, SessionChange)>,
     pub(super) progress: SweepProgress,
     pub(super) flooded: bool,
@@ -144,8 +144,8 @@ impl Sweeper {
             probe_budget: ProbeBudget::default(),
             share_budget: TokenBucket::default(),
             confirm_budget: TokenBucket::default(),
-            last_dead_backend_pass: 0,
-            probe_dead_backends: false,
+            last_probing_pass: 0,
+            is_probing_pass: false,
         }
     }
 
@@ -193,9 +193,9 @@ impl Sweeper {
         self.probes.clear();
         self.probe_budget.refill(now);
         if self.cursor == 0 {
-            self.probe_dead_backends = now >= self.last_dead_backend_pass + REPEAT_MS;
-            self.last_dead_backend_pass =
-                if self.probe_dead_backends { now } else { self.last_dead_backend_pass };
+            self.is_probing_pass = now >= self.last_probing_pass + REPEAT_MS;
+            self.last_probing_pass =
+                if self.is_probing_pass { now } else { self.last_probing_pass };
         }
         let (probes, probe_budget) = (&mut self.probes, &mut self.probe_budget);
         let mut step = Step {
@@ -209,7 +209,7 @@ impl Sweeper {
             probe_budget,
             share_budget: &mut self.share_budget,
             confirm_budget: &mut self.confirm_budget,
-            probe_dead_backends: self.probe_dead_backends,
+            is_probing_pass: self.is_probing_pass,
             out,
             progress,
             flooded: table.is_flooded(),
@@ -251,9 +251,12 @@ impl Step<'_> {
             if bits & state::IN_FAST_LANE != 0 {
                 self.table.pause_if_backend_dead(self.forwarding, slot, self.now - TIME_BASE_MS);
             }
-            if self.probe_dead_backends {
+            if self.is_probing_pass {
                 self.probe_client_of_dead_backend(slot, version, bits);
             }
+        }
+        if self.is_probing_pass && state::is_unconnected_cookie(bits) {
+            self.probe_unconnected_client(slot, version);
         }
         if self.forwarding.has_fences() {
             self.end_if_fenced(slot, version, bits);

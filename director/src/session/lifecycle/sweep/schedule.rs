@@ -99,6 +99,7 @@ impl Step<'_> {
     /// not mark a slot as changed.
     fn is_watched(&self, slot: Slot, bits: u64) -> bool {
         self.awaits_adoption(self.table.record(slot), bits)
+            || state::is_unconnected_cookie(bits)
             || self.forwarding.may_end_sessions(self.table.session(slot).backend())
     }
 }

@@ -1,0 +1,92 @@
+//! Records which handshakes clients complete. The counts [reveal floods](crate::syn_cookie::FloodWatch).
+//!
+//! A *known client* has completed a handshake at this director. During a heavy flood, the XDP program passes its SYNs to
+//! a worker, which [remembers their cookies](super::pending). Its address can be forged too, so each such SYN costs a
+//! credit. The credits are [notes](crate::fast_lane::syns), which `bpf/syn_cookie.h` reads.
+
+use holdfast_schema::config::SynCookies;
+use holdfast_schema::flow::Addr;
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
+
+use crate::core::packet::packet_meta::Segment;
+use crate::core::{BatchContext, Core};
+use crate::session::{Session, Side, Slot};
+use crate::tables::ListenerEntry;
+
+const CREDITS_PER_HANDSHAKE: u32 = 8;
+const MAX_CREDITS: u32 = 1_024;
+
+/// Whether a full-NAT session's client has yet to prove its address.
+fn is_unacknowledged(session: &Session<'_>) -> bool {
+    let numbers = || session.seq_numbers(Side::Client).zip(session.seq_numbers(Side::Backend));
+    session.mode() == ForwardingMode::FullNat
+        && !session.flags().is_verified()
+        && numbers().is_none_or(|((_, ack), (end, _))| ack != end)
+}
+
+impl Core {
+    /// Counts a backend's SYN-ACK before it is forwarded.
+    #[inline(never)]
+    pub(in crate::core) fn count_syn_ack(&self, ctx: &BatchContext<'_>, slot: Slot) {
+        let session = self.table.session(slot);
+        let listener = ctx.tables.listener_by_id(session.listener());
+        let Some(listener) = listener.filter(|_| is_unacknowledged(&session)) else { return };
+        if session.flags().has(SessionFlags::BACKEND_ANSWERED) {
+            listener.flood.count_repeated();
+        } else if listener.flood.count_begun(1) {
+            self.table.hooks.flood.call();
+        }
+    }
+
+    /// Records a client's ACK that a limit keeps from the backend. The client has answered its SYN-ACK nevertheless.
+    pub(in crate::core) fn note_limited_ack(
+        &self,
+        ctx: &BatchContext<'_>,
+        slot: Slot,
+        ack: &Segment,
+    ) {
+        let session = self.table.session(slot);
+        if session.mode() != ForwardingMode::FullNat || session.seq_numbers(Side::Backend).is_none()
+        {
+            return;
+        }
+        if is_unacknowledged(&session)
+            && let Some(listener) = ctx.tables.listener_by_id(session.listener())
+        {
+            listener.flood.count_completed();
+        }
+        if let Some((end, _)) = session.seq_numbers(Side::Client)
+            && (is_unacknowledged(&session) || session.cookie().is_some())
+        {
+            session.touch(Side::Client, ctx.now_ms, end, ack.ack);
+        }
+    }
+
+    /// Counts a handshake that a client has completed, and credits that client.
+    #[inline(never)]
+    pub(in crate::core) fn count_completed(
+        &self,
+        ctx: &BatchContext<'_>,
+        listener: &ListenerEntry,
+        client: &Addr,
+    ) {
+        listener.flood.count_completed();
+        if listener.mode == ForwardingMode::FullNat
+            && listener.options.syn_cookies != SynCookies::Never
+            && let Some(notes) = self.table.fast_lane()
+        {
+            let client = ctx.tables.source_hash(client);
+            let credits = notes.note(client).unwrap_or(0).saturating_add(CREDITS_PER_HANDSHAKE);
+            notes.set_note(client, Some(credits.min(MAX_CREDITS)));
+        }
+    }
+
+    /// Takes one of a client's credits. Returns false if the client is unknown.
+    pub(super) fn take_credit(&self, ctx: &BatchContext<'_>, client: &Addr) -> bool {
+        let Some(notes) = self.table.fast_lane() else { return false };
+        let client = ctx.tables.source_hash(client);
+        let Some(credits) = notes.note(client) else { return false };
+        notes.set_note(client, (credits > 1).then(|| credits - 1));
+        true
+    }
+}
