@@ -6,13 +6,13 @@ use http::HeaderMap;
 use http::header::{AUTHORIZATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use tokio::time::timeout;
 
-use super::{Exchange, Failure};
+use super::{CleanRequest, Exchange, Failure};
 use crate::limits::{CREDENTIAL_BYTES, PASSWORD_QUEUE_TIME};
 use crate::routing::{BasicAuth, Restrictions};
 
 pub(super) fn check_limits(
     restrictions: &Restrictions,
-    headers: &HeaderMap,
+    request: &CleanRequest,
     exchange: &Exchange,
 ) -> Result<(), Failure> {
     let (client, shared) = (exchange.origin.client.ip(), &exchange.client.worker.shared);
@@ -21,7 +21,7 @@ pub(super) fn check_limits(
     }
     if let Some(rate) = &restrictions.rate
         && let Err(wait) = shared.rates.admit(
-            rate.key(client, headers),
+            rate.key(client, &request.head().headers),
             rate.interval,
             rate.burst,
             shared.started.elapsed(),
@@ -36,7 +36,7 @@ pub(super) fn check_limits(
 
 pub(super) async fn check_password(
     auth: &BasicAuth,
-    headers: &HeaderMap,
+    request: &CleanRequest,
     exchange: &Exchange,
 ) -> Result<(), Failure> {
     let unavailable = |cause: &str| {
@@ -49,7 +49,7 @@ pub(super) async fn check_password(
     };
     let passwords =
         auth.file.passwords().ok_or_else(|| unavailable("the password file cannot be read"))?;
-    let (name, password) = credentials(headers).ok_or_else(refused)?;
+    let (name, password) = credentials(&request.head().headers).ok_or_else(refused)?;
     if !passwords.is_remembered(&name, &password) {
         let turn = exchange.client.worker.shared.password_checks.clone().acquire_owned();
         let permit = timeout(PASSWORD_QUEUE_TIME, turn).await;

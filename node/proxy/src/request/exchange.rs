@@ -8,13 +8,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use http::header::{HOST, REFERER, USER_AGENT};
-use http::request::Parts;
 use http::{HeaderName, HeaderValue};
 use hyper::upgrade::Upgraded;
 use tokio::time::Instant;
 
 use super::upload::Source;
-use super::{Abort, Failure, headers};
+use super::{Abort, CleanRequest, Failure, headers};
 use crate::access_log::{self, Entry};
 use crate::connection::Client;
 use crate::metrics::BackendFailure;
@@ -71,7 +70,8 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    pub(super) fn of_request(parts: &Parts) -> Box<Summary> {
+    pub(super) fn of_request(request: &CleanRequest) -> Box<Summary> {
+        let parts = request.head();
         let field = |name| parts.headers.get(name).map_or(&[][..], |value| value.as_bytes());
         let authority = parts.uri.authority().map(|authority| authority.as_str().as_bytes());
         Box::new(Summary {

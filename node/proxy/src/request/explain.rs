@@ -8,10 +8,10 @@ use http::header::{CONTENT_LENGTH, HOST};
 use http::request::Parts;
 use http::{HeaderValue, Request, Uri};
 
-use super::{Failure, forward, headers, validate};
+use super::{CleanRequest, Failure, forward, headers};
 use crate::connection::Head;
 use crate::routing::{
-    Action, Listener, Origin, Presented, Restrictions, Routing, Subject, Target, has_parent_segment,
+    Action, Listener, Origin, Presented, Restrictions, Routing, Target, needs_resolution,
 };
 
 /// The client of a query that names none. The address is reserved, so lists rarely contain it (RFC 7600).
@@ -55,17 +55,19 @@ fn trace(
     query: &RequestQuery,
     out: &mut RequestExplanation,
 ) -> Result<(), Failure> {
-    let mut request = build(query).ok_or(Failure::Unparsable)?;
-    let valid = validate::request(&request, Head::default(), 0, true, front)?;
+    let raw = build(query).ok_or(Failure::Unparsable)?;
     let peer = query
         .client
         .map_or((ANY_CLIENT.into(), 0), |client| (client.address, client.port.unwrap_or(0)));
     let mut origin =
         Origin::new(peer.into(), front.port(), listener.protocol != ListenerProtocol::Http);
-    listener.trust.iter().for_each(|trust| trust.resolve(&mut origin, &request.headers));
+    let mut clean =
+        CleanRequest::new(raw, Head::default(), true, front, Some(listener), &mut origin);
+    clean.check()?;
+    let (request, valid) = (clean.head(), clean.valid());
     let client = origin.client.ip();
     out.client = Some(client);
-    let index = listener.find_rule(&Subject::new(valid.host_name(), client, Some(&request)));
+    let index = listener.find_rule(&clean.subject(client));
     let rule = listener.rule(index.ok_or(Failure::AmbiguousPath)?);
     out.rule = (!std::ptr::eq(rule, &listener.default)).then(|| rule.report.rule.clone());
     if let Some(restrictions) = &rule.restrictions {
@@ -86,7 +88,7 @@ fn trace(
         {
             return Err(Failure::AuthUnavailable);
         }
-        if restrictions.forward.is_some() && has_parent_segment(request.uri.path()) {
+        if restrictions.forward.is_some() && needs_resolution(request.uri.path()) {
             return Err(Failure::AmbiguousPath);
         }
     }
@@ -99,13 +101,12 @@ fn trace(
             out.location = redirect.location(valid.variables(&origin)).as_ref().map(text);
         }
         Action::Forward(target) => {
-            headers::prepare_request(
-                &mut request.headers,
-                &valid,
-                &origin,
-                headers::address(client),
-            );
-            let cookie = forward::edit(listener, rule, &mut request, valid.variables(&origin))?;
+            let destinations = forward::destinations(listener, rule, &clean, &origin)?;
+            let (request, valid) = clean.pass_on(&origin, headers::address(client));
+            let cookie = forward::edit(listener, rule, request, valid.variables(&origin))?;
+            if let Some(destinations) = destinations {
+                destinations.write(&mut request.headers, target.has_only_tls());
+            }
             out.request = (listener.protocol != ListenerProtocol::Tls).then(|| ExplainedRequest {
                 method: request.method.to_string(),
                 target: request.uri.to_string(),

@@ -13,28 +13,25 @@ use hyper::upgrade::OnUpgrade;
 use tokio::time::timeout;
 
 use super::validate::{self, Valid};
-use super::{Download, Exchange, Failure, gzip, headers, retry, upgrade};
+use super::{CleanRequest, Download, Exchange, Failure, gzip, headers, retry, upgrade};
 use crate::inbound::Inbound;
 use crate::metrics::BackendFailure;
 use crate::pool::Link;
-use crate::routing::{Group, Lease, Listener, Presented, Rule, Target, Variables};
+use crate::routing::{
+    Destinations, Group, Lease, Listener, Origin, Presented, Rule, Target, Variables,
+};
 
 pub(super) async fn forward(
     listener: &Listener,
     rule: &Rule,
     target: &Target,
-    request: &mut Parts,
-    valid: &Valid,
+    request: &mut CleanRequest,
     exchange: &Rc<Exchange>,
 ) -> Result<Response<Download>, Failure> {
     let client = &exchange.client;
-    let accepts_gzip = listener.gzip && gzip::is_accepted(&request.headers);
-    headers::prepare_request(
-        &mut request.headers,
-        valid,
-        &exchange.origin,
-        exchange.forwarded_for(),
-    );
+    let accepts_gzip = listener.gzip && gzip::is_accepted(&request.head().headers);
+    let destinations = destinations(listener, rule, request, &exchange.origin)?;
+    let (request, valid) = request.pass_on(&exchange.origin, exchange.forwarded_for());
     let variables = valid.variables(&exchange.origin);
     let cookie = edit(listener, rule, request, variables)?;
     for (name, value) in exchange.request_fields.take() {
@@ -47,6 +44,9 @@ pub(super) async fn forward(
     let selection =
         target.select(listener, exchange.origin.client, &cookie, &client.bound_backends());
     let mut selection = selection.ok_or(Failure::NoBackend)?;
+    if let Some(destinations) = destinations {
+        destinations.write(&mut request.headers, selection.group.tls.is_some());
+    }
     address_to(selection.group, request, valid, client.is_private())?;
 
     let sent = retry::send(
@@ -69,7 +69,9 @@ pub(super) async fn forward(
         let host = retry::host_name(request).unwrap_or_default();
         let (socket, with_port) = (address.to_string(), format!("{host}:{}", address.port()));
         let ip = socket.rsplit_once(':').map_or("", |(ip, _)| ip);
-        rewrite.restore(&mut head.headers, variables, &[&socket, ip, host, &with_port]);
+        let authority = request.uri.authority().map(|authority| authority.as_str());
+        let sent = authority.or_else(|| request.headers.get(HOST)?.to_str().ok()).unwrap_or(host);
+        rewrite.restore(&mut head.headers, variables, &[&socket, ip, host, &with_port, sent]);
     }
     rule.response_edits.apply(&mut head.headers, variables);
     if let Some(settings) = &listener.cookie {
@@ -102,6 +104,29 @@ pub(super) async fn forward(
     });
     let body = Download::from_backend(body, link, reusable, compressor.flatten(), exchange.clone());
     Ok(Response::from_parts(head, body))
+}
+
+/// Translates the URLs in a WebDAV request's header, if the rule corrects them.
+#[inline]
+pub(super) fn destinations(
+    listener: &Listener,
+    rule: &Rule,
+    request: &CleanRequest,
+    origin: &Origin,
+) -> Result<Option<Destinations>, Failure> {
+    if !rule.rewrite.as_ref().is_some_and(|rewrite| rewrite.corrects_destination) {
+        return Ok(None);
+    }
+    let (subject, variables) =
+        (request.subject(origin.client.ip()), request.valid().variables(origin));
+    match Destinations::read(listener, rule, &subject, variables) {
+        // These methods have no destination, so an application may use the names for another purpose.
+        None if matches!(request.head().method, Method::GET | Method::HEAD | Method::POST) => {
+            Ok(None)
+        }
+        None => Err(Failure::BadDestination),
+        found => Ok(found),
+    }
 }
 
 /// Applies the rule's edits and its rewrite, and takes the persistence cookie out of the request.

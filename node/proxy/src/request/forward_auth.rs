@@ -4,35 +4,32 @@ use std::rc::Rc;
 
 use holdfast_schema::config::Variable;
 use http::header::SET_COOKIE;
-use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use tokio::time::{Instant, timeout};
 
 use super::forward::{Reply, address_to};
-use super::validate::Valid;
-use super::{Download, Exchange, Failure, headers, local, retry};
+use super::{CleanRequest, Download, Exchange, Failure, headers, local, retry};
 use crate::inbound::Inbound;
 use crate::limits::{APPROVAL_BODY_TIME, APPROVAL_TIME, REPLAY_BYTES};
 use crate::metrics::BackendFailure;
-use crate::routing::{ForwardAuth, Listener, Presented, Rule, has_parent_segment};
+use crate::routing::{ForwardAuth, Listener, Presented, Rule, canonical, needs_resolution};
 
 /// Returns the response for the client if the server refuses the request.
 pub(super) async fn check(
     auth: &ForwardAuth,
     listener: &Listener,
     rule: &Rule,
-    request: &Parts,
-    valid: &Valid,
+    request: &CleanRequest,
     exchange: &Rc<Exchange>,
 ) -> Result<Option<Response<Download>>, Failure> {
-    if has_parent_segment(request.uri.path()) {
+    if needs_resolution(request.head().uri.path()) {
         return Err(Failure::AmbiguousPath);
     }
     // The client's body stays unread while the exchange carries the subrequest.
     let body = exchange.source.take();
     exchange.source.borrow_mut().attach(Inbound::Empty);
-    let reply = send(auth, listener, rule, request, valid, exchange).await;
+    let reply = send(auth, listener, rule, request, exchange).await;
     exchange.source.replace(body);
     let reply = reply.map_err(|failure| {
         exchange.explain(format!("group {}: {}", auth.group, failure.label()));
@@ -49,7 +46,7 @@ pub(super) async fn check(
         exchange.fail(Failure::Unauthenticated);
         if login.is_none() {
             exchange.hold(lease);
-            let body = match request.method {
+            let body = match request.head().method {
                 Method::HEAD => Download::fixed(Default::default(), exchange.clone()),
                 _ => Download::from_backend(body, link, reusable, None, exchange.clone()),
             };
@@ -69,7 +66,7 @@ pub(super) async fn check(
         exchange.add_response_field(SET_COOKIE, cookie.clone());
     }
     if let Some(login) = login {
-        return local::redirect(login, request, valid, exchange).map(Some);
+        return local::redirect(login, request, exchange).map(Some);
     }
     let copied = head.headers.iter().filter(|(name, _)| auth.copied.contains(name));
     exchange.approve(copied.map(|(name, value)| (name.clone(), value.clone())).collect());
@@ -80,35 +77,28 @@ async fn send(
     auth: &ForwardAuth,
     listener: &Listener,
     rule: &Rule,
-    original: &Parts,
-    valid: &Valid,
+    original: &CleanRequest,
     exchange: &Rc<Exchange>,
 ) -> Result<Reply, Failure> {
+    let (valid, method) = (original.valid(), original.head().method.as_str());
     let (client, variables) = (&exchange.client, valid.variables(&exchange.origin));
     let (mut request, ()) = Request::new(()).into_parts();
-    (request.uri, request.headers) = (auth.path.clone(), original.headers.clone());
+    (request.uri, request.headers) = (auth.path.clone(), original.end_to_end_fields());
     let fields = &mut request.headers;
-    headers::prepare_request(fields, valid, &exchange.origin, exchange.forwarded_for());
     headers::join_cookies(fields);
     // A server would wait for an announced body, and could answer a conditional request with status 304.
-    let starts = [
-        "content-",
-        "if-",
-        "range",
-        "trailer",
-        "x-original",
-        "x_original",
-        "x-auth-request-redirect",
-    ];
+    let starts = ["content-", "if-", "range", "trailer", "x-original", "x-auth-request-redirect"];
     headers::remove_where(fields, |name| {
-        starts.iter().any(|start| name.as_str().starts_with(start))
+        let name = canonical(name);
+        starts.iter().any(|start| name.starts_with(start))
     });
     auth.edits.remove_edited(fields);
     auth.edits.apply(fields, variables);
+    headers::describe_client(fields, valid, &exchange.origin, exchange.forwarded_for());
     let target = variables.path_and_query();
     for (name, value) in [
-        ("x-forwarded-method", original.method.as_str()),
-        ("x-original-method", original.method.as_str()),
+        ("x-forwarded-method", method),
+        ("x-original-method", method),
         ("x-forwarded-uri", &target),
         ("x-original-uri", &target),
         ("x-original-url", &variables.get(Variable::Url)),

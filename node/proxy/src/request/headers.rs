@@ -3,14 +3,15 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use holdfast_schema::config::HttpOptions;
 use http::header::{
-    AUTHORIZATION, CONNECTION, CONTENT_TYPE, COOKIE, EXPECT, HOST, PROXY_AUTHENTICATE,
-    PROXY_AUTHORIZATION, TE, WWW_AUTHENTICATE,
+    AUTHORIZATION, CONNECTION, CONTENT_TYPE, COOKIE, HOST, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION,
+    WWW_AUTHENTICATE,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::validate::Valid;
-use crate::routing::Origin;
+use crate::routing::{Origin, canonical};
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -35,21 +36,13 @@ pub(crate) fn address(address: IpAddr) -> HeaderValue {
         .expect("an IP address consists of visible characters")
 }
 
-/// Rewrites a client's header fields for the backend.
-pub(super) fn prepare_request(
+/// Sets the fields in which a server finds the client, the scheme and the host.
+pub(super) fn describe_client(
     headers: &mut HeaderMap,
     valid: &Valid,
     origin: &Origin,
     client: HeaderValue,
 ) {
-    let accepts_trailers = has_token(headers, &TE, "trailers");
-    remove_connection_options(headers);
-    remove_where(headers, |name| {
-        is_hop_by_hop(name) || is_claim_about_client(name) || *name == EXPECT
-    });
-    if accepts_trailers {
-        headers.insert(TE, HeaderValue::from_static("trailers"));
-    }
     let scheme = match origin.is_secure {
         true => const { HeaderValue::from_static("https") },
         false => const { HeaderValue::from_static("http") },
@@ -63,12 +56,13 @@ pub(super) fn prepare_request(
 /// Removes the fields that a client must not send as trailers, because some servers merge trailers into the header.
 pub(super) fn prepare_request_trailers(trailers: &mut HeaderMap) {
     remove_where(trailers, |name| {
-        is_hop_by_hop(name) || is_claim_about_client(name) || *name == HOST
+        is_hop_by_hop(name) || HttpOptions::is_forwarding_header(&canonical(name)) || *name == HOST
     });
 }
 
 pub(super) fn prepare_response(headers: &mut HeaderMap) {
     remove_connection_options(headers);
+    headers.remove(CONNECTION);
     remove_where(headers, is_hop_by_hop);
 }
 
@@ -116,28 +110,28 @@ pub(super) fn keep_alive_timeout(response: &HeaderMap) -> Option<Duration> {
     })
 }
 
-/// Removes `Connection` and the fields that it names.
-fn remove_connection_options(headers: &mut HeaderMap) {
+/// Removes the fields that `Connection` names, except those that the proxy itself interprets.
+pub(super) fn remove_connection_options(headers: &mut HeaderMap) {
     let named = items(headers, &CONNECTION).filter(|item| {
-        ![&b"keep-alive"[..], b"close", b"content-length"]
+        ![&b"keep-alive"[..], b"close", b"content-length", b"host"]
             .iter()
             .any(|kept| item.eq_ignore_ascii_case(kept))
     });
     let named: Vec<HeaderName> =
         named.filter_map(|item| HeaderName::from_bytes(item).ok()).collect();
-    for name in named.iter().chain([&CONNECTION]) {
+    for name in named.iter().filter(|name| !is_hop_by_hop(name)) {
         headers.remove(name);
     }
 }
 
-pub(super) fn remove_where(headers: &mut HeaderMap, unwanted: impl Fn(&HeaderName) -> bool) {
+pub(super) fn remove_where(headers: &mut HeaderMap, mut unwanted: impl FnMut(&HeaderName) -> bool) {
     let names: Vec<HeaderName> = headers.keys().filter(|name| unwanted(name)).cloned().collect();
     for name in names {
         headers.remove(name);
     }
 }
 
-fn is_hop_by_hop(name: &HeaderName) -> bool {
+pub(super) fn is_hop_by_hop(name: &HeaderName) -> bool {
     matches!(
         name.as_str(),
         "connection"
@@ -148,34 +142,6 @@ fn is_hop_by_hop(name: &HeaderName) -> bool {
             | "upgrade"
             | "http2-settings"
     )
-}
-
-/// Whether servers commonly assume that their proxy has set this field, so that a client could spoof it.
-fn is_claim_about_client(name: &HeaderName) -> bool {
-    let listed = |name: &str| {
-        name.starts_with("x-forwarded")
-            || matches!(
-                name,
-                "forwarded"
-                    | "forwarded-for"
-                    | "x-original-forwarded-for"
-                    | "x-real-ip"
-                    | "client-ip"
-                    | "x-client-ip"
-                    | "x-cluster-client-ip"
-                    | "true-client-ip"
-                    | "x-scheme"
-                    | "x-url-scheme"
-                    | "front-end-https"
-                    // CGI turns this field into the variable HTTP_PROXY, which redirects the server's own requests.
-                    | "proxy"
-            )
-    };
-    // CGI and similar interfaces map `X_Forwarded_For` to the same variable as `X-Forwarded-For`.
-    let name = name.as_str();
-    listed(name)
-        || name.bytes().any(|byte| matches!(byte, b'_' | b'.'))
-            && listed(&name.replace(['_', '.'], "-"))
 }
 
 /// Joins the cookies that HTTP/2 clients send in separate fields (RFC 9113 section 8.2.3).

@@ -4,43 +4,37 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
-use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
 
-use super::validate::Valid;
-use super::{Download, Exchange, Failure};
-use crate::routing::{Redirect, Rule, Variables};
+use super::{CleanRequest, Download, Exchange, Failure};
+use crate::routing::{Redirect, Rule};
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
 pub(super) fn error(
     failure: Failure,
     rule: Option<&Rule>,
-    request: &Parts,
-    valid: Option<&Valid>,
+    request: &CleanRequest,
     exchange: &Rc<Exchange>,
 ) -> Response<Download> {
     exchange.fail(failure);
     let page = rule.and_then(|rule| rule.error_page(failure.status()));
     let (content_type, body) = page.unwrap_or((TEXT, failure.message().into()));
     let mut response = response(failure.status(), content_type, body, request, exchange);
-    let origin = &exchange.origin;
-    let unknown = Variables { origin, host: b"", authority: b"", target: None };
-    let variables = valid.map_or(unknown, |valid| valid.variables(origin));
+    let variables = request.valid().variables(&exchange.origin);
     rule.inspect(|rule| rule.response_edits.apply(response.headers_mut(), variables));
     response
 }
 
 pub(super) fn redirect(
     redirect: &Redirect,
-    request: &Parts,
-    valid: &Valid,
+    request: &CleanRequest,
     exchange: &Rc<Exchange>,
 ) -> Result<Response<Download>, Failure> {
     let location =
-        redirect.location(valid.variables(&exchange.origin)).ok_or(Failure::BadTarget)?;
+        redirect.location(request.valid().variables(&exchange.origin)).ok_or(Failure::BadTarget)?;
     let mut response =
-        response(redirect.status(&request.method), TEXT, Bytes::new(), request, exchange);
+        response(redirect.status(&request.head().method), TEXT, Bytes::new(), request, exchange);
     response.headers_mut().insert(LOCATION, location);
     Ok(response)
 }
@@ -49,12 +43,13 @@ pub(super) fn response(
     status: StatusCode,
     content_type: HeaderValue,
     body: Bytes,
-    request: &Parts,
+    request: &CleanRequest,
     exchange: &Rc<Exchange>,
 ) -> Response<Download> {
     let has_content = !matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
     let length = body.len();
-    let sent = if has_content && request.method != Method::HEAD { body } else { Bytes::new() };
+    let sent =
+        if has_content && request.head().method != Method::HEAD { body } else { Bytes::new() };
     let mut response = Response::new(Download::fixed(sent, exchange.clone()));
     *response.status_mut() = status;
     if has_content {

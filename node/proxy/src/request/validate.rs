@@ -27,6 +27,12 @@ pub(super) struct Valid {
 }
 
 impl Valid {
+    /// The values for an invalid request, which has no host and no target.
+    pub fn empty() -> Valid {
+        let host = HeaderValue::from_static("");
+        Valid { host, name_length: 0, target: None, upgrade: None, awaits_continue: false }
+    }
+
     pub fn variables<'a>(&'a self, origin: &'a Origin) -> Variables<'a> {
         let authority = self.host.as_bytes();
         Variables {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::config::{ErrorPage, HttpOptions, ListenerProtocol, ListenerSpec, RuleSpec};
+use holdfast_schema::config::{ErrorPage, ListenerProtocol, ListenerSpec, RuleSpec};
 use holdfast_schema::proxy::{MAX_UNUSABLE_BACKENDS, ProxyConfig, ProxyGroup};
 use http::{HeaderValue, StatusCode};
 use ring::hmac;
@@ -220,12 +220,21 @@ impl Compiler {
         let metrics = self.metrics.listener(&spec.name);
         let log = self.logs.listener(spec, &metrics);
         let (trust, variables) = (Trust::new(http)?, http.header_variables);
-        let identity = identity_edits(http, trust.as_ref())?;
+        let owned_headers = spec.owned_headers();
+        let address = trust
+            .as_ref()
+            .and_then(Trust::address_header)
+            .map(|name| format!("{name}: {{client}}"));
+        // The removals are for trailers, which arrive after the header was cleaned.
+        let identity = Edits::default().then(
+            &Vec::from_iter(owned_headers.clone()),
+            address.as_slice(),
+            true,
+        )?;
         let inherited = Inherited {
             name: &spec.name,
             options: &http.request,
             list: AccessList::new(&spec.options.allow, &spec.options.deny).map(Arc::new),
-            identity_edits: &identity,
             secret: &common.secret,
             files: &self.files,
             target: &|name| {
@@ -235,13 +244,14 @@ impl Compiler {
             },
         };
         let rule = |rule: &RuleSpec, label: String| -> anyhow::Result<Rule> {
-            let restrictions = Restrictions::new(&inherited, rule, &label)?.map(Box::new);
-            let copied =
-                restrictions.iter().flat_map(|all| &all.forward).flat_map(|auth| &auth.copied);
+            let login = inherited.logins(rule).find(|options| options.forward_auth.is_some());
             let request = (identity.clone())
-                .then(&copied.map(ToString::to_string).collect::<Vec<_>>(), &[], false)?
+                .then(login.map_or(&[], |options| &options.forward_auth_headers), &[], false)?
                 .then(&http.remove_request_headers, &http.set_request_headers, variables)?
                 .then(&rule.remove_request_headers, &rule.set_request_headers, variables)?;
+            let restrictions =
+                Restrictions::new(&inherited, rule, &label, &request.of_owned_headers())?
+                    .map(Box::new);
             let response = Edits::default()
                 .then(&http.remove_response_headers, &http.set_response_headers, variables)?
                 .then(&rule.remove_response_headers, &rule.set_response_headers, variables)?;
@@ -294,6 +304,7 @@ impl Compiler {
             default,
             matcher,
             trust,
+            owned_headers,
             serves_postgresql: http.alpn.iter().any(|name| name == "postgresql"),
             terminates_tls: crate::tls::terminates(spec),
             scheduler: spec.options.scheduler,
@@ -343,18 +354,6 @@ impl Compiler {
         };
         Ok(Action::Forward(Target::new(shares)))
     }
-}
-
-/// The edits that keep clients from forging the headers in which backends expect their user name or address.
-fn identity_edits(http: &HttpOptions, trust: Option<&Trust>) -> anyhow::Result<Edits> {
-    let names = http.request_options().flat_map(|options| &options.forward_auth_headers);
-    let mut names: Vec<String> = names.map(|name| name.to_ascii_lowercase()).collect();
-    // Authentication servers and public rules need the client's own credentials.
-    names.retain(|name| name != "authorization" && name != "cookie");
-    names.sort_unstable();
-    names.dedup();
-    let address = trust.and_then(Trust::address_header).map(|name| format!("{name}: {{client}}"));
-    Edits::default().then(&names, address.as_slice(), true)
 }
 
 fn millis(millis: u32) -> Duration {

@@ -67,7 +67,7 @@ fn pairs(text: &[u8], separator: u8) -> impl Iterator<Item = (&[u8], &[u8])> {
     })
 }
 
-fn unquoted(value: &[u8]) -> &[u8] {
+pub(super) fn unquoted(value: &[u8]) -> &[u8] {
     if let [b'"', inner @ .., b'"'] = value { inner } else { value }
 }
 

@@ -1,9 +1,10 @@
 //! Sets and removes the headers that a listener or a rule names.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use holdfast_schema::config::{Template, split_header};
+use holdfast_schema::config::{HttpOptions, Template, split_header};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::variables::{Variables, template};
@@ -22,6 +23,23 @@ enum Edit {
 enum Value {
     Fixed(HeaderValue),
     Variable(Template),
+}
+
+/// The name that stands for all spellings of a header. See [`HttpOptions::canonical_header`].
+#[inline]
+pub(crate) fn canonical(name: &HeaderName) -> Cow<'_, str> {
+    let name = name.as_str();
+    match name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'-' | b'0'..=b'9')) {
+        true => name.into(),
+        false => HttpOptions::canonical_header(name).into(),
+    }
+}
+
+impl Edit {
+    fn name(&self) -> &HeaderName {
+        let (Edit::Remove(name) | Edit::Set(name, _) | Edit::Append(name, _)) = self;
+        name
+    }
 }
 
 impl Value {
@@ -71,14 +89,26 @@ impl Edits {
         Ok(self)
     }
 
-    /// Removes the client's fields that an edit names. `-`, `_` and `.` count as equal, as they do in CGI.
+    /// The edits of the headers for which the proxy has a value of its own. They also apply to logins and limits.
+    pub(super) fn of_owned_headers(&self) -> Edits {
+        let set = self.0.iter().filter(|edit| matches!(edit, Edit::Set(..))).map(Edit::name);
+        let set: Vec<_> =
+            set.filter(|name| !HttpOptions::is_client_header(&canonical(name))).collect();
+        Edits(Arc::new(self.0.iter().filter(|edit| set.contains(&edit.name())).cloned().collect()))
+    }
+
+    /// Whether an edit names this header, in any spelling.
+    pub(super) fn covers(&self, name: &HeaderName) -> bool {
+        (self.0.iter().map(Edit::name)).any(|edited| {
+            edited.as_str().len() == name.as_str().len() && canonical(edited) == canonical(name)
+        })
+    }
+
+    /// Removes the client's fields that an edit names.
     pub fn remove_edited(&self, headers: &mut HeaderMap) {
-        let fold = |byte: u8| if matches!(byte, b'_' | b'.') { b'-' } else { byte };
-        for Edit::Remove(edited) | Edit::Set(edited, _) | Edit::Append(edited, _) in self.0.iter() {
-            let same = |name: &&HeaderName| {
-                name.as_str().bytes().map(fold).eq(edited.as_str().bytes().map(fold))
-            };
-            for name in headers.keys().filter(same).cloned().collect::<Vec<_>>() {
+        if !self.0.is_empty() {
+            for name in headers.keys().filter(|name| self.covers(name)).cloned().collect::<Vec<_>>()
+            {
                 headers.remove(name);
             }
         }

@@ -1,6 +1,6 @@
 //! Holds a listener's settings and finds the rule for a request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +26,8 @@ pub(crate) struct Listener {
     pub(super) rules: Vec<Rule>,
     pub(super) matcher: Arc<Matcher>,
     pub trust: Option<Trust>,
+    /// The canonical names of the headers that no peer may send.
+    pub owned_headers: BTreeSet<String>,
     /// Applies to the requests that match no rule.
     pub default: Rule,
     pub scheduler: Scheduler,
@@ -101,6 +103,11 @@ impl Listener {
             return Some(RuleIndex::DEFAULT);
         }
         let path = subject.request.map_or("/", |request| request.uri.path());
+        self.find_rule_at(subject, path)
+    }
+
+    /// Finds the rule that a request would have with this path.
+    pub(super) fn find_rule_at(&self, subject: &Subject, path: &str) -> Option<RuleIndex> {
         let find = |path: &[u8]| RuleIndex(self.matcher.first(subject, path));
         let agreed = path::agreed(path.as_bytes(), find, |one, other| {
             let later = RuleIndex(one.0.zip(other.0).map(|(one, other)| one.max(other)));
@@ -147,14 +154,17 @@ impl Listener {
 impl Rule {
     /// Whether both rules send the same request to the same groups.
     fn forwards_like(&self, other: &Rule) -> bool {
+        self.has_access_of(other) && self.rewrite.is_none() && other.rewrite.is_none()
+    }
+
+    /// Whether both rules have the same groups, request headers and restrictions.
+    pub(super) fn has_access_of(&self, other: &Rule) -> bool {
         let (Action::Forward(own), Action::Forward(others)) = (&self.action, &other.action) else {
             return false;
         };
         own.has_groups_of(others)
             && self.request_edits == other.request_edits
             && self.restrictions == other.restrictions
-            && self.rewrite.is_none()
-            && other.rewrite.is_none()
     }
 
     /// The type and the content of the page for a status that the proxy generates.

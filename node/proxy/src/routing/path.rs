@@ -70,15 +70,37 @@ pub(super) fn agreed<T>(
     if count > MAX_READINGS || count * path.len() > MAX_BYTES_READ {
         return None;
     }
-    let first = decide(&read(path, 0));
+    // Some servers keep a final slash only if the client has written it, and serve the file `/a` for `/a/.`.
+    let implies_slash = !matches!(path.rsplit(|byte| *byte == b'/').next(), Some([] | [b';', ..]));
+    let decide_reading = |reading| {
+        let path = read(path, reading);
+        match path.iter().rposition(|byte| *byte != b'/') {
+            Some(last) if implies_slash && last + 1 < path.len() => {
+                merge(decide(&path), decide(&path[..=last]))
+            }
+            _ => Some(decide(&path)),
+        }
+    };
     let mut readings = (1..=relevant).filter(|reading| reading & !relevant == 0);
-    readings.try_fold(first, |merged, reading| merge(merged, decide(&read(path, reading))))
+    readings.try_fold(decide_reading(0)?, |merged, reading| merge(merged, decide_reading(reading)?))
 }
 
 /// Whether any reading of a path has the segment `..`.
-pub(crate) fn has_parent_segment(path: &str) -> bool {
+pub(super) fn has_parent_segment(path: &str) -> bool {
     let decoded: Cow<[u8]> = percent_decode(path.as_bytes()).into();
     decoded.split(|byte| b"/\\;".contains(byte)).any(|segment| segment == b"..")
+}
+
+/// Whether a server that resolves the path as a URL reference can get another path: some reading begins with a host,
+/// or has a dot segment or a backslash as a separator.
+pub(crate) fn needs_resolution(path: &str) -> bool {
+    let decoded: Cow<[u8]> = percent_decode(path.as_bytes()).into();
+    begins_with_host(&decoded)
+        || decoded.strip_prefix(b"/;").is_some_and(|rest| rest.contains(&b'/'))
+        || path.contains('\\')
+        || decoded
+            .split(|byte| b"/\\;".contains(byte))
+            .any(|segment| matches!(segment, b"." | b".."))
 }
 
 /// The bits that can change the reading of a path.
@@ -170,8 +192,14 @@ mod tests {
         ) {
             prop_assume!(1 << relevant_bits(path.as_bytes()).count_ones() <= MAX_READINGS);
             for condition in [PathCondition::new(None, Some("/admin")), PathCondition::new(Some("/a/"), None)] {
-                let results: Vec<bool> =
-                    (0..=u8::MAX).map(|reading| condition.matches(&read(path.as_bytes(), reading))).collect();
+                let mut readings: Vec<_> = (0..=u8::MAX).map(|reading| read(path.as_bytes(), reading)).collect();
+                if !path.ends_with('/') && !path.rsplit('/').next().unwrap().starts_with(';') {
+                    for mut reading in readings.clone() {
+                        while reading.pop_if(|byte| *byte == b'/').is_some() {}
+                        readings.push(reading);
+                    }
+                }
+                let results: Vec<bool> = readings.iter().map(|reading| condition.matches(reading)).collect();
                 let expected = results.iter().all(|result| *result == results[0]).then_some(results[0]);
                 let same = |one, other| (one == other).then_some(one);
                 prop_assert_eq!(agreed(path.as_bytes(), |path| condition.matches(path), same), expected);

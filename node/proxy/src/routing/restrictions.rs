@@ -45,7 +45,7 @@ pub(crate) struct ForwardAuth {
     pub target: Target,
     pub path: Uri,
     pub copied: Vec<HeaderName>,
-    /// Removes the client's own identity headers.
+    /// Sets the headers for which the proxy has a value of its own.
     pub edits: Edits,
     pub login: Option<Redirect>,
 }
@@ -55,10 +55,16 @@ pub(super) struct Inherited<'a> {
     pub name: &'a str,
     pub options: &'a RequestOptions,
     pub list: Option<Arc<AccessList>>,
-    pub identity_edits: &'a Edits,
     pub secret: &'a ring::hmac::Key,
     pub files: &'a Files,
     pub target: &'a dyn Fn(&str) -> Target,
+}
+
+impl Inherited<'_> {
+    /// The options whose logins can apply to a rule, in order of precedence.
+    pub fn logins<'a>(&'a self, rule: &'a RuleSpec) -> impl Iterator<Item = &'a RequestOptions> {
+        [&rule.request].into_iter().chain((!rule.public).then_some(self.options))
+    }
 }
 
 impl Restrictions {
@@ -67,9 +73,10 @@ impl Restrictions {
         listener: &Inherited,
         rule: &RuleSpec,
         label: &str,
+        owned: &Edits,
     ) -> anyhow::Result<Option<Restrictions>> {
         let own = &rule.request;
-        let logins = || [own].into_iter().chain((!rule.public).then_some(listener.options));
+        let logins = || listener.logins(rule);
         let basic = logins().find_map(|options| Some((options.basic_auth.as_ref()?, options)));
         let basic = basic.map(|(name, options)| {
             let realm = options.basic_auth_realm.as_deref().unwrap_or("Restricted");
@@ -88,7 +95,7 @@ impl Restrictions {
                     .iter()
                     .map(|name| name.parse())
                     .collect::<Result<_, _>>()?,
-                edits: listener.identity_edits.clone(),
+                edits: owned.clone(),
                 login: login
                     .map(|target| Redirect::new(target, Some(StatusCode::FOUND), 443))
                     .transpose()?,
@@ -106,7 +113,7 @@ impl Restrictions {
             anyhow::Ok(Rate {
                 interval,
                 burst,
-                header,
+                header: header.filter(|name| !owned.covers(name)),
                 hash_key: leading(&derive(listener.secret, "rate", &[limit.as_bytes()])),
             })
         });

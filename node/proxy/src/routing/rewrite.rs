@@ -1,10 +1,11 @@
 //! Replaces the prefix of a request's path, and changes it back in the response.
 
 use holdfast_schema::config::{RuleSpec, Template, Variable};
-use http::header::{CONTENT_LOCATION, LOCATION, SET_COOKIE};
+use http::header::{CONTENT_LOCATION, LINK, LOCATION, REFRESH, SET_COOKIE};
 use http::{HeaderMap, HeaderValue, Uri};
 
 use super::path::has_parent_segment;
+use super::url::{self, Url, below};
 use super::variables::{Variables, template};
 
 pub(crate) struct Rewrite {
@@ -12,19 +13,19 @@ pub(crate) struct Rewrite {
     public: String,
     is_exact: bool,
     internal: Template,
+    corrects_redirects: bool,
+    corrects_backend_urls: bool,
+    corrects_cookies: bool,
+    pub corrects_destination: bool,
 }
 
 /// The backend's side of a rewrite, for one response.
 struct Internal {
     prefix: String,
+    /// The path that the backend has received.
+    path: String,
     /// Whether a path below the public prefix comes from an application that knows its public URL.
     may_be_public: bool,
-}
-
-/// The rest of a path or URL that begins with the whole segments in `prefix`.
-fn below<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
-    path.strip_prefix(prefix)
-        .filter(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#', ';']))
 }
 
 /// Joins a prefix and the rest of a path. The result has one leading slash, because two would introduce a host.
@@ -43,34 +44,56 @@ impl Rewrite {
             public: public.to_owned(),
             is_exact: rule.path.is_some(),
             internal: template(internal)?,
+            corrects_redirects: rule.corrects("redirects"),
+            corrects_backend_urls: rule.corrects("backend-urls"),
+            corrects_cookies: rule.corrects("cookies"),
+            corrects_destination: rule.corrects("destination"),
         })
     }
 
     /// The target for the backend, or `None` if it could leave the new prefix.
     pub fn target(&self, variables: Variables) -> Option<Uri> {
+        let path = self.internal_path(&variables.get(Variable::Path), variables)?;
+        (path + &variables.get(Variable::Query)).try_into().ok()
+    }
+
+    /// Rewrites a path that the rule matches.
+    pub(super) fn internal_path(&self, path: &str, variables: Variables) -> Option<String> {
         // Count segments instead of bytes, because the client may have percent-encoded the prefix.
-        let path = variables.get(Variable::Path);
         let end = path.match_indices('/').nth(self.public.matches('/').count());
         let path = join(&variables.in_url(&self.internal), end.map_or("", |(at, _)| &path[at..]));
-        if has_parent_segment(&path) {
-            return None;
-        }
-        (path + &variables.get(Variable::Query)).try_into().ok()
+        (!has_parent_segment(&path)).then_some(path)
     }
 
     /// Corrects a response. `backend` has the authorities by which the backend may refer to itself.
     pub fn restore(&self, headers: &mut HeaderMap, variables: Variables, backend: &[&str]) {
         let prefix = variables.in_url(&self.internal);
+        let path =
+            self.internal_path(&variables.get(Variable::Path), variables).unwrap_or_default();
         // After a request for `/wiki/wiki/a`, a path below `/wiki` is the backend's own.
-        let is_nested =
-            self.target(variables).is_some_and(|sent| below(sent.path(), &self.public).is_some());
-        let internal =
-            Internal { may_be_public: self.public.len() > prefix.len() && !is_nested, prefix };
+        let is_nested = below(&path, &self.public).is_some();
+        let internal = Internal {
+            may_be_public: self.public.len() > prefix.len() && !is_nested,
+            prefix,
+            path,
+        };
         for (name, value) in headers.iter_mut() {
             let Ok(text) = std::str::from_utf8(value.as_bytes()) else { continue };
             let restored = match *name {
-                LOCATION | CONTENT_LOCATION => self.public_url(text, &internal, variables, backend),
-                SET_COOKIE => self.public_cookie(text, &internal),
+                LOCATION | CONTENT_LOCATION | REFRESH | LINK
+                    if self.corrects_redirects || self.corrects_backend_urls =>
+                {
+                    let mut restored = text.to_owned();
+                    for range in url::positions(name, text).into_iter().flatten().rev() {
+                        if let Some(url) =
+                            self.public_url(&text[range.clone()], &internal, variables, backend)
+                        {
+                            restored.replace_range(range, &url);
+                        }
+                    }
+                    Some(restored)
+                }
+                SET_COOKIE if self.corrects_cookies => self.public_cookie(text, &internal),
                 _ => None,
             };
             if let Some(Ok(restored)) = restored.map(HeaderValue::try_from) {
@@ -90,31 +113,41 @@ impl Rewrite {
 
     fn public_url(
         &self,
-        url: &str,
+        text: &str,
         internal: &Internal,
         variables: Variables,
         backend: &[&str],
     ) -> Option<String> {
-        let Some(rest) =
-            ["http://", "https://", "//"].iter().find_map(|start| url.strip_prefix(start))
-        else {
-            return self.public_path(url, internal).filter(|_| url.starts_with('/'));
+        let Some(url) = Url::parse(text, variables.origin.is_secure) else {
+            if !self.corrects_redirects {
+                return None;
+            }
+            if text.starts_with('/') {
+                return self.public_path(text, internal);
+            }
+            // A relative path stays if it leads the client to the same place. From `/wiki`, it would leave the prefix.
+            let public = self.public_path(&url::resolve(&internal.path, text)?, internal)?;
+            return (public != url::resolve(&variables.get(Variable::Path), text)?)
+                .then_some(public);
         };
-        let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-        let mut own =
-            backend.iter().map(|name| name.as_bytes()).chain([variables.authority, variables.host]);
-        own.find(|name| name.eq_ignore_ascii_case(authority.as_bytes()))?;
+        let is_corrected = match url.is_at(variables.authority) || url.is_at(variables.host) {
+            true => self.corrects_redirects,
+            false => backend.iter().any(|name| url.is_at(name.as_bytes())),
+        };
+        if !is_corrected {
+            return None;
+        }
         // A redirect from HTTP to HTTPS on the public host would become a loop with the client's scheme.
-        let is_upgrade = url.starts_with("https:")
-            && !variables.origin.is_secure
-            && variables.host.eq_ignore_ascii_case(authority.as_bytes());
-        let site = if is_upgrade { format!("https://{authority}") } else { variables.site() };
-        Some(site + self.public_path(path, internal).as_deref().unwrap_or(path))
+        let site = match url.is_secure && !variables.origin.is_secure && url.is_at(variables.host) {
+            true => format!("https://{}", variables.get(Variable::Host)),
+            false => variables.site(),
+        };
+        Some(site + self.public_path(url.rest, internal).as_deref().unwrap_or(url.rest))
     }
 
     fn public_cookie(&self, cookie: &str, internal: &Internal) -> Option<String> {
         // Browsers reject a `__Host-` cookie whose path is not `/`.
-        if self.is_exact || cookie.starts_with("__Host-") {
+        if self.is_exact || url::after(cookie, "__Host-").is_some() {
             return None;
         }
         let restore = |attribute: &str| {
@@ -123,7 +156,12 @@ impl Rewrite {
                 .filter(|path| path.starts_with('/') && name.trim().eq_ignore_ascii_case("path"))?;
             // `Path=/` becomes `/wiki`, because a cookie for `/wiki/` would not be sent to `/wiki`.
             let path = if path == "/" && internal.prefix.is_empty() { "" } else { path };
-            Some(format!("{name}={}", self.public_path(path, internal)?))
+            // A cookie for a parent of the new prefix must cover the whole public prefix.
+            let covers = |prefix: &str| below(prefix, path.trim_end_matches('/')).is_some();
+            let whole = || {
+                (covers(&internal.prefix) && !covers(&self.public)).then(|| join(&self.public, ""))
+            };
+            Some(format!("{name}={}", self.public_path(path, internal).or_else(whole)?))
         };
         let (pair, attributes) = cookie.split_once(';')?;
         let attributes =

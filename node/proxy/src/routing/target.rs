@@ -41,6 +41,11 @@ impl Target {
         self.shares.iter().map(share).eq(other.shares.iter().map(share))
     }
 
+    /// Whether all groups have `backend-tls`.
+    pub fn has_only_tls(&self) -> bool {
+        self.shares.iter().all(|(group, _)| group.tls.is_some())
+    }
+
     /// Selects the group. Returns `None` if no group has a backend for the request.
     ///
     /// `bound` lists the backends that may have authenticated the client's connection.

@@ -5,10 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use holdfast_schema::admin::Endpoint;
 use holdfast_schema::config::HttpOptions;
 use http::header::FORWARDED;
-use http::{HeaderMap, HeaderName};
+use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::Origin;
 use super::prefixes::Prefixes;
+
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 pub(crate) struct Trust {
     proxies: Prefixes,
@@ -35,47 +38,91 @@ impl Trust {
     }
 
     /// The header in which backends could also look for the client's plain address.
-    pub(super) fn address_header(&self) -> Option<&HeaderName> {
+    pub fn address_header(&self) -> Option<&HeaderName> {
         self.header.as_ref().filter(|name| *name != FORWARDED && *name != "x-forwarded-for")
     }
 
-    /// Replaces a trusted peer by the client that it names.
-    pub fn resolve(&self, origin: &mut Origin, headers: &HeaderMap) {
+    /// Replaces a trusted peer by the client that it names, and removes that client's own items from the lists.
+    /// Returns whether the peer's headers are trusted.
+    pub fn resolve(&self, origin: &mut Origin, headers: &mut HeaderMap) -> bool {
         let Some(name) = self.header.as_ref().filter(|_| self.trusts(origin.client.ip())) else {
-            return;
+            return false;
         };
-        let mut scheme = from_last(headers, &HeaderName::from_static("x-forwarded-proto")).next();
         // Each proxy appends its own peer. Everything before the first untrusted address is that client's own text.
-        for mut item in from_last(headers, name) {
+        for list in [&FORWARDED, &FORWARDED_FOR].into_iter().chain(self.address_header()) {
+            let is_proxy =
+                |item: &&[u8]| address(list, item).is_some_and(|peer| self.trusts(peer.ip()));
+            let proxies = from_last(headers, list).take_while(is_proxy).count();
+            keep_last(headers, list, proxies + 1);
+        }
+        keep_last(headers, &FORWARDED_PROTO, 1);
+        let mut scheme = from_last(headers, &FORWARDED_PROTO).next();
+        for item in from_last(headers, name) {
             if name == FORWARDED {
                 scheme = parameter(item, "proto").or(scheme);
-                item = parameter(item, "for").unwrap_or_default();
             }
-            let Ok(Endpoint { address, port }) = item.parse() else { break };
-            origin.client = SocketAddr::new(address.to_canonical(), port.unwrap_or(0));
-            if !self.trusts(origin.client.ip()) {
+            let Some(client) = address(name, item) else { break };
+            origin.client = client;
+            if !self.trusts(client.ip()) {
                 break;
             }
         }
         if let Some(scheme) = scheme {
             origin.is_secure =
-                ["https", "wss"].iter().any(|name| scheme.eq_ignore_ascii_case(name));
+                scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss");
         }
+        true
     }
 }
 
-/// The items of a list field in reverse order. An item that is not text becomes empty.
+/// The address in an item of the header `name`.
+fn address(name: &HeaderName, item: &[u8]) -> Option<SocketAddr> {
+    let text = if name == FORWARDED { parameter(item, "for")? } else { item };
+    let Endpoint { address, port } = std::str::from_utf8(text).ok()?.parse().ok()?;
+    Some(SocketAddr::new(address.to_canonical(), port.unwrap_or(0)))
+}
+
+/// Shortens a list field to its last items.
+fn keep_last(headers: &mut HeaderMap, name: &HeaderName, count: usize) {
+    if from_last(headers, name).nth(count).is_some() {
+        let mut items: Vec<_> = from_last(headers, name).take(count).collect();
+        items.reverse();
+        match HeaderValue::from_bytes(&items.join(&b", "[..])) {
+            Ok(value) => headers.insert(name, value),
+            Err(_) => headers.remove(name),
+        };
+    }
+}
+
+/// The items of a list field in reverse order.
 fn from_last<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
-) -> impl Iterator<Item = &'a str> + use<'a> {
-    let fields = headers.get_all(name).into_iter().rev();
-    let items = fields.flat_map(|field| field.as_bytes().rsplit(|byte| *byte == b','));
-    items.map(|item| std::str::from_utf8(item.trim_ascii()).unwrap_or_default())
+) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    headers.get_all(name).into_iter().rev().flat_map(|field| split_from_end(field.as_bytes(), b','))
 }
 
-/// A parameter in an item of `Forwarded` (RFC 7239 section 4).
-fn parameter<'a>(item: &'a str, name: &str) -> Option<&'a str> {
-    let mut pairs = item.split(';').filter_map(|pair| pair.trim().split_once('='));
-    pairs.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim_matches('"'))
+/// Splits a text at the separators outside quoted strings. It is read backwards, so that a quotation mark that the
+/// client has left open cannot hide the items that proxies have appended.
+fn split_from_end(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
+    let mut rest = Some(text);
+    std::iter::from_fn(move || {
+        let (text, mut is_quoted) = (rest?, false);
+        let found = (0..text.len()).rfind(|at| {
+            // No backslash precedes an opening mark, and one precedes every mark within the string.
+            is_quoted ^= text[*at] == b'"' && !(is_quoted && text[..*at].ends_with(b"\\"));
+            text[*at] == separator && !is_quoted
+        });
+        rest = found.map(|at| &text[..at]);
+        Some(text[found.map_or(0, |at| at + 1)..].trim_ascii())
+    })
+}
+
+/// The first parameter of this name in an item of `Forwarded` (RFC 7239 section 4).
+fn parameter<'a>(item: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    let values = split_from_end(item, b';').filter_map(|pair| {
+        let (key, value) = pair.split_at_checked(name.len())?;
+        value.strip_prefix(b"=").filter(|_| key.eq_ignore_ascii_case(name.as_bytes()))
+    });
+    values.last().map(super::conditions::unquoted)
 }

@@ -54,3 +54,15 @@ async fn method_and_client_must_both_match() {
         assert_eq!(proxy.connect_from(client).await.ask(&request).await.status(), status);
     }
 }
+
+#[tokio::test]
+async fn implied_final_slash_evades_no_rule() {
+    for condition in ["path = '/a.sql'", r"path-regex = '\.sql$'"] {
+        let proxy = answering(condition);
+        for path in ["/a.sql%2F", "/a.sql/.", "/a.sql/x/..", "/a.sql/%2e", "/a.sql\\", "/a.sql/.;x"]
+        {
+            assert_eq!(proxy.get(path, &[]).await.status(), 400, "{condition}: {path}");
+        }
+    }
+    assert_eq!(answering("path-start = '/a/'").get("/a/;jsessionid=1", &[]).await.status(), 204);
+}

@@ -130,3 +130,18 @@ async fn hanging_server_is_counted_as_failed_and_another_is_tried() {
     assert_eq!(proxy.get("/", &[]).await.backend(), "a");
     assert_eq!((working.requests(), proxy.metric("backend_failures_total", "timeout")), (1, 1));
 }
+
+#[tokio::test]
+async fn path_with_host_or_dot_segment_is_not_submitted() {
+    let auth = Echo::start("auth").await;
+    let (proxy, _) = guarded(auth.spec(), "").await;
+    for path in
+        ["//admin/", "/\\admin/", "/%2Fadmin/", "/./admin", "/a/%2e", "/a\\admin", "/;a/admin"]
+    {
+        assert_eq!(proxy.get(path, &[]).await.status(), 400, "{path}");
+    }
+    assert_eq!(auth.requests(), 0);
+    for path in ["/", "/.well-known/a", "/group%2Fproject", "/fetch/http://a/", "/;jsessionid=1"] {
+        assert_eq!(proxy.get(path, &[]).await.status(), 200, "{path}");
+    }
+}

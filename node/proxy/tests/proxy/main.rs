@@ -15,6 +15,7 @@ mod https;
 mod limits;
 mod logins;
 mod metrics;
+mod owned_headers;
 mod program;
 mod restrictions;
 mod retries;

@@ -81,3 +81,131 @@ async fn header_variables_are_replaced_only_on_request() {
     assert_eq!(response.field("id"), response.echoed().field("id"));
     assert_ne!(response.field("id"), client.get("/", &[]).await.field("id"));
 }
+
+#[tokio::test]
+async fn every_spelling_is_corrected_in_every_response_header() {
+    let proxy = Proxy::start(site([Echo::start("a").await.spec()], RULES));
+    let mut wrong = Vec::new();
+    for (path, sent, received) in [
+        ("/api/a", "/v2/b,c;d?e#f", "/api/b,c;d?e#f"),
+        ("/api/a", "/%762/b%20é", "/api/b%20é"),
+        ("/api/a", "HTTP://EXAMPLE.com/v2/b", "http://example.com/api/b"),
+        ("/api/a", "http://example.com.:80/v2/b", "http://example.com/api/b"),
+        ("/api/a", "https://example.com:443/v2", "https://example.com/api"),
+        ("/api/a", "//example.com/v2/b", "http://example.com/api/b"),
+        ("/api/a", "http://example.com:81/v2/b", "http://example.com:81/v2/b"),
+        ("/api/a", "http://example.com:80@b/v2", "http://example.com:80@b/v2"),
+        ("/api/a", "../v2/b?c/../d", "/api/b?c/../d"),
+        ("/api/a", "b/c", "b/c"),
+        ("/wiki", "login", "/wiki/login"),
+        ("/wiki", "mailto:a@b", "mailto:a@b"),
+        ("/wiki", "http://example.com?a", "http://example.com/wiki?a"),
+    ] {
+        for (name, form) in [
+            ("location", "$"),
+            ("content-location", "$"),
+            ("refresh", "0; url=$"),
+            ("refresh", "1.5,URL = '$'"),
+            ("refresh", "3; $"),
+            ("link", r#"<$>; title="a\", </v2/b>", <$>; rel=next"#),
+        ] {
+            let field = format!("Reply-{name}: {}", form.replace('$', sent));
+            let response = proxy.get(path, &[&field]).await;
+            if response.field(name) != Some(&form.replace('$', received)) {
+                wrong.push(format!("{field} became {:?}", response.field(name)));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[tokio::test]
+async fn cookie_keeps_covering_the_application() {
+    let proxy = Proxy::start(site([Echo::start("a").await.spec()], RULES));
+    for (path, sent, received) in [
+        ("/a", "a=1; Path=/sites/", "a=1; Path=/"),
+        ("/api/a", "a=1; PATH = /%762/b", "a=1; PATH =/api/b"),
+        ("/api/a", "a=1; Path=/other", "a=1; Path=/other"),
+        ("/wiki/a", "__host-a=1; Path=/", "__host-a=1; Path=/"),
+    ] {
+        let response = proxy.get(path, &[&format!("Reply-Set-Cookie: {sent}")]).await;
+        assert_eq!(response.field("set-cookie"), Some(received));
+    }
+}
+
+#[tokio::test]
+async fn webdav_urls_are_rewritten_or_refused() {
+    let rules = "set-request-headers = ['Host: inner:81']\nrule = [
+        { path-prefix = '/dav/locked', rewrite = '/home/a/locked', allow = ['10.0.0.1'] },
+        { path-prefix = '/dav/shared', rewrite = '/shared' },
+        { path-prefix = '/dav', rewrite = '/home/a' },
+    ]";
+    let proxy = Proxy::start(site([Echo::start("a").await.spec()], rules));
+    for (sent, received) in [
+        ("/dav/b%20c?d", Some("/home/a/b%20c?d")),
+        ("/%64av/", Some("/home/a/")),
+        ("/dav/shared/b", Some("/shared/b")),
+        ("HTTP://H:80/dav/b", Some("http://inner:81/home/a/b")),
+        ("https://user@h/dav/b", Some("http://inner:81/home/a/b")),
+        ("//h/dav/b", Some("http://inner:81/home/a/b")),
+        ("http://h/home/b", None),
+        ("http://inner:81/dav/b", None),
+        ("/dav/locked/b", None),
+        ("/dav//locked/b", None),
+        ("/dav/%2e%2e/b", None),
+        ("/dav/b?/../../c", None),
+        ("/dav/b#/../../c", None),
+        ("/dav%2Fb", None),
+        ("dav/b", None),
+    ] {
+        for (name, form) in
+            [("destination", "$"), ("if", r#"<$> (<urn:a> [")<b>\"]) <$> (Not <DAV:no-lock>)"#)]
+        {
+            let field = format!("{name}: {}", form.replace('$', sent));
+            let response =
+                proxy.ask(&format!("MOVE /dav/a HTTP/1.1\r\nHost: h\r\n{field}\r\n\r\n")).await;
+            match received {
+                Some(url) => assert_eq!(response.echoed().all(name), [form.replace('$', url)]),
+                None => assert_eq!(response.status(), 403, "{field}"),
+            }
+        }
+    }
+    let unrelated = proxy.get("/dav/a", &["Destination: Paris"]).await;
+    assert_eq!(unrelated.echoed().field("destination"), Some("Paris"));
+}
+
+#[tokio::test]
+async fn rule_chooses_the_corrections() {
+    let backend = Echo::start("a").await;
+    for list in ["", "'redirects'", "'cookies'", "'destination'", "'cookies', 'redirects'"] {
+        let rule = format!(
+            "rule = [{{ path-prefix = '/a', rewrite = '/', rewrite-corrects = [{list}] }}]"
+        );
+        let fields = ["Reply-Location: /b", "Reply-Set-Cookie: a=1; Path=/", "Destination: /a/b"];
+        let response = Proxy::start(site([backend.spec()], &rule)).get("/a", &fields).await;
+        let changed = [
+            response.field("location") != Some("/b"),
+            response.field("set-cookie") != Some("a=1; Path=/"),
+            response.echoed().field("destination") != Some("/a/b"),
+        ];
+        assert_eq!(
+            changed,
+            ["redirects", "cookies", "destination"].map(|word| list.contains(word))
+        );
+    }
+}
+
+#[tokio::test]
+async fn backend_urls_can_be_corrected_alone() {
+    let keys = "set-request-headers = ['Host: inner:81']
+        rule = [{ path-prefix = '/a', rewrite = '/', rewrite-corrects = 'backend-urls' }]";
+    let proxy = Proxy::start(site([Echo::start("a").await.spec()], keys));
+    for (sent, received) in [
+        ("http://inner:81/b", "http://example.com/a/b"),
+        ("http://example.com/b", "http://example.com/b"),
+        ("/b", "/b"),
+    ] {
+        let response = proxy.get("/a", &[&format!("Reply-Location: {sent}")]).await;
+        assert_eq!(response.field("location"), Some(received));
+    }
+}

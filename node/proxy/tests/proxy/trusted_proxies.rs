@@ -92,3 +92,45 @@ async fn proxy_header_is_required_from_trusted_peers_and_refused_from_others() {
     cdn.send_get("/", &[]).await;
     assert_eq!((cdn.rest().await.as_str(), proxy.refusals("proxy_header")), ("", 1));
 }
+
+#[tokio::test]
+async fn quoted_text_in_forwarded_is_opaque() {
+    let proxy = behind_cdn("trusted-header = 'Forwarded'").await;
+    for value in [
+        r#"for=10.0.0.1;host="a,for=10.6.6.6";proto=http"#,
+        r#"host="a;for=10.6.6.6;proto=https";for=10.0.0.1"#,
+        r#"for=10.0.0.1;host="a\",for=10.6.6.6;b=\"""#,
+        r#"for=10.0.0.1;host="a,for=10.6.6.6;\\""#,
+        r#"for=10.6.6.6;host="open, for="10.0.0.1:80""#,
+        r#"for=10.0.0.1;host="é", for=198.51.100.9;by="a,b""#,
+    ] {
+        let request = proxy.get("/", &[&format!("Forwarded: {value}")]).await.echoed();
+        let seen =
+            ["x-forwarded-for", "x-forwarded-proto"].map(|name| request.field(name).unwrap());
+        assert_eq!(seen, ["10.0.0.1", "http"], "{value}");
+    }
+}
+
+#[tokio::test]
+async fn conditions_see_only_the_items_of_trusted_proxies() {
+    let keys = "set-request-headers = ['X-Forwarded-Proto: https']\nrule = [
+        { header = 'X-Forwarded-For ~ 10.6', status = 201 },
+        { header = 'X-Forwarded-Proto: https', status = 202 },
+        { header = 'X-Forwarded-Port: 1', status = 203 },
+    ]";
+    let proxy = behind_cdn(keys).await;
+    for (fields, status) in [
+        ("X-Forwarded-For: 10.0.0.1, 10.6.6.6, 198.51.100.9", 201),
+        ("X-Forwarded-For: 10.6.6.6, 10.0.0.1", 200),
+        ("X-Forwarded-Proto: https", 202),
+        ("X-Forwarded-Proto: https\r\nX-Forwarded-Proto: http", 200),
+        ("X-Forwarded-Port: 1", 203),
+    ] {
+        assert_eq!(proxy.get("/", &[fields]).await.status(), status, "{fields}");
+        assert_eq!(proxy.connect_from("192.0.2.99").await.get("/", &[fields]).await.status(), 200);
+    }
+    assert_eq!(
+        proxy.get("/", &["X-Forwarded-Port: 2"]).await.echoed().field("x-forwarded-port"),
+        None
+    );
+}

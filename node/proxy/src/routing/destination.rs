@@ -1,0 +1,76 @@
+//! Rewrites the URLs in the header of a WebDAV request (RFC 4918 sections 10.3 and 10.4).
+
+use http::header::HOST;
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+use super::path::has_parent_segment;
+use super::url::{self, Url};
+use super::{Listener, Rule, Subject, Variables};
+
+/// The number of URLs in one request. Each is matched against the rules, and can become longer.
+const MAX_URLS: usize = 256;
+
+/// The fields with the backend's paths. Each value is split at the places of the backend's scheme and host, which are
+/// known only after the group is chosen.
+pub(crate) struct Destinations(Vec<(HeaderName, Vec<String>)>);
+
+impl Destinations {
+    /// Returns `None` if a URL is malformed, or if the request's rule gives no access to it.
+    pub fn read(
+        listener: &Listener,
+        rule: &Rule,
+        subject: &Subject,
+        variables: Variables,
+    ) -> Option<Destinations> {
+        let internal = |reference: &str| {
+            let (path, tail) = url::split_path(reference);
+            // Some servers take a query for a part of the file's name.
+            if !path.starts_with('/') || has_parent_segment(tail) {
+                return None;
+            }
+            let other = listener.rule(listener.find_rule_at(subject, path)?);
+            let rewrite = other.rewrite.as_ref().filter(|_| rule.has_access_of(other))?;
+            Some(rewrite.internal_path(path, variables)? + tail)
+        };
+        let (mut fields, mut allowance) = (Vec::new(), 0..MAX_URLS);
+        for (name, value) in &subject.request?.headers {
+            if !matches!(name.as_str(), "destination" | "if") || rule.request_edits.covers(name) {
+                continue;
+            }
+            let text = std::str::from_utf8(value.as_bytes()).ok()?;
+            let (mut fragments, mut last, mut copied) = (Vec::new(), String::new(), 0);
+            for range in url::positions(name, text)? {
+                allowance.next()?;
+                last += &text[copied..range.start];
+                copied = range.end;
+                let mut reference = &text[range];
+                if let Some(url) = Url::parse(reference, variables.origin.is_secure) {
+                    if !url.is_at(variables.authority) && !url.is_at(variables.host) {
+                        return None;
+                    }
+                    fragments.push(std::mem::take(&mut last));
+                    reference = if url.rest.is_empty() { "/" } else { url.rest };
+                }
+                last += &internal(reference)?;
+            }
+            fragments.push(last + &text[copied..]);
+            fields.push((name.clone(), fragments));
+        }
+        Some(Destinations(fields))
+    }
+
+    /// Replaces the fields in the backend's request. Servers reject a URL whose scheme or host is not the request's.
+    pub fn write(self, headers: &mut HeaderMap, is_tls: bool) {
+        for (name, _) in &self.0 {
+            headers.remove(name);
+        }
+        let scheme = if is_tls { "https" } else { "http" };
+        for (name, fragments) in self.0 {
+            let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+            if let Ok(value) = HeaderValue::try_from(fragments.join(&format!("{scheme}://{host}")))
+            {
+                headers.append(name, value);
+            }
+        }
+    }
+}
