@@ -344,7 +344,10 @@ pub const MONITORING_REASON: &str = "logging and monitoring; Holdfast has metric
     `holdfast status` (docs/monitoring.md)";
 pub const PROCESS_REASON: &str = "concerns the process or its sockets, not the service";
 pub const HTTP_REASON: &str = "has no equivalent in an HTTP listener";
-pub const FORWARDED_REASON: &str = "proxies always set X-Forwarded-For, -Proto and -Host";
+pub const FORWARDED_REASON: &str =
+    "proxies always set X-Forwarded-For, -Proto and -Host, without the client's values";
+pub const COOKIE_REASON: &str =
+    "a listener can only replace a header, which would remove the servers' own cookies";
 pub const CREDENTIAL_REASON: &str = "the cluster file contains this credential, so every user who may read the configuration sees it";
 pub const FORGEABLE_REASON: &str = "a listener cannot compute this value, so it removes the header, which clients could otherwise forge";
 pub const HEADER_REASON: &str =

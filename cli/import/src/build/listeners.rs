@@ -10,7 +10,7 @@ use holdfast_schema::config::{
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 
-use super::{Addresses, Claims, Names, access, check_count, clamp, valid_name};
+use super::{Addresses, Claims, Names, access, check_count, clamp, owned, valid_name};
 use crate::context::Context;
 use crate::model::{Front, Service, TLS_REASON, pool_label};
 use crate::routing::has_header_variables;
@@ -83,6 +83,7 @@ pub(super) fn of_service(
         listener.options = service.options.clone();
         listener.options.ports = ports.only().is_none().then_some(ports);
         apply_settings(context, service, &mut listener)?;
+        owned::check(context, &service.origin, &mut listener);
         listeners.push((front.origin.clone(), listener));
     }
     if listeners.len() > 1

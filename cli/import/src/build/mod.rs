@@ -5,6 +5,7 @@ mod addresses;
 mod claims;
 mod groups;
 mod listeners;
+mod owned;
 mod review;
 mod tracking;
 

@@ -9,7 +9,7 @@ use super::sticking::{period, stick_table, take_table};
 use crate::Class;
 use crate::context::Context;
 use crate::model::RATE_REASON;
-use crate::routing::{Outcome, is_valid};
+use crate::routing::{Counter, Outcome, is_valid};
 use crate::statement::{Statement, is_one_of};
 use crate::values::number;
 
@@ -18,6 +18,8 @@ pub struct Guard<'s> {
     /// The test, with its value for the requests that the key admits.
     pub passing: Assumed<'s>,
     pub options: RequestOptions,
+    /// The table that counts the requests for a rate.
+    pub counter: Option<Counter>,
 }
 
 /// Finds the first such test of a rule that refuses requests.
@@ -40,7 +42,7 @@ pub fn find<'s>(
     });
     tests.find_map(|(statement, start)| {
         let words = statement.words_from(start).take_while(|word| *word != "}");
-        let mut options = RequestOptions::default();
+        let (mut options, mut counter) = (RequestOptions::default(), None);
         match Vec::from_iter(words.take(4))[..] {
             [sample] if is_login => {
                 let list = sample.strip_prefix("http_auth(")?.strip_suffix(')')?;
@@ -56,15 +58,19 @@ pub fn find<'s>(
                     options.max_body = Some(format!("{most}B"));
                     "became `max-body`, which responds with 413 and also limits streamed bodies"
                 } else {
-                    options = rate(sections, tables, sample, most)?;
+                    let (keys, table) = rate(sections, tables, sample, most)?;
+                    (options, counter) = (keys, Some(table));
                     RATE_REASON
                 };
                 context.note(&rule.origin(), Class::Approximated, reason);
             }
             _ => return None,
         }
-        is_valid(&RuleSpec { request: options.clone(), ..Default::default() })
-            .then_some(Guard { passing: Assumed { statement, start, holds: is_login }, options })
+        is_valid(&RuleSpec { request: options.clone(), ..Default::default() }).then_some(Guard {
+            passing: Assumed { statement, start, holds: is_login },
+            options,
+            counter,
+        })
     })
 }
 
@@ -74,7 +80,7 @@ fn rate<'s>(
     tables: &HashMap<&str, &'s Statement>,
     sample: &str,
     most: u32,
-) -> Option<RequestOptions> {
+) -> Option<(RequestOptions, Counter)> {
     let counter = (0..3).find(|n| {
         sample == format!("sc_http_req_rate({n})") || sample == format!("sc{n}_http_req_rate")
     })?;
@@ -91,16 +97,17 @@ fn rate<'s>(
     tracker.take_all();
     take_table(table);
     let is_whole = per_minute.is_multiple_of(60);
-    Some(RequestOptions {
+    let options = RequestOptions {
         requests_per_second: is_whole.then_some(per_minute / 60),
         requests_per_minute: (!is_whole).then_some(per_minute),
         request_burst: Some(most),
         ..Default::default()
-    })
+    };
+    Some((options, std::ptr::from_ref(table)))
 }
 
 /// Adds a guard's keys to an outcome. Returns false if they cannot be combined with the earlier rules.
-pub fn apply(guard: &RequestOptions, outcome: &mut Outcome<'_>) -> bool {
+pub fn apply(guard: &RequestOptions, counter: Option<Counter>, outcome: &mut Outcome<'_>) -> bool {
     let has_password = !outcome.edits("authorization");
     let own = &mut outcome.rule.request;
     let sizes = own.max_body.take().into_iter().chain(guard.max_body.clone());
@@ -108,6 +115,7 @@ pub fn apply(guard: &RequestOptions, outcome: &mut Outcome<'_>) -> bool {
     let per_minute =
         |o: &RequestOptions| o.rate().map_or(u32::MAX, |(n, seconds)| n * 60 / seconds);
     if per_minute(guard) < per_minute(own) {
+        outcome.counter = counter;
         (own.requests_per_second, own.requests_per_minute, own.request_burst) =
             (guard.requests_per_second, guard.requests_per_minute, guard.request_burst);
     }

@@ -119,9 +119,11 @@ pub fn translate<'s>(
     routing::apply(context, service, &cells, |cell| {
         let mut outcome = Outcome { closed_by: Vec::from_iter(closed_by), ..Default::default() };
         if own.request(cell, &mut outcome) {
+            own.after_response(cell, &mut outcome);
             return outcome;
         }
-        match choose(&routes, &restricted, cell, &mut outcome) {
+        let chosen = choose(&routes, &restricted, cell, &mut outcome);
+        match chosen {
             Some(index) if steps[index].request(cell, &mut outcome) => {}
             Some(index) if used[index].1.has_servers || !facts.is_http() => {
                 outcome.forward(used[index].1.pool);
@@ -129,13 +131,15 @@ pub fn translate<'s>(
                 steps[index].response(cell, &mut outcome);
                 own.response(cell, &mut outcome);
             }
-            chosen if facts.is_http() => {
+            _ if facts.is_http() => {
                 outcome.answer(&status(503));
                 outcome.rule.request.error_pages =
                     chosen.map(|index| settings[index].error_pages.clone()).unwrap_or_default();
             }
             _ => {}
         }
+        chosen.inspect(|index| steps[*index].after_response(cell, &mut outcome));
+        own.after_response(cell, &mut outcome);
         if !facts.is_http() && !cell.assumptions.is_some_and(|known| known.are_incomplete()) {
             closers.borrow_mut().extend(outcome.closed_by.drain(..).map(|rule| (rule.place, rule)));
         }

@@ -9,11 +9,11 @@ use super::guards::{self, Guard};
 use super::harmless;
 use crate::context::Context;
 use crate::model::{
-    CREDENTIAL_REASON, FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, REWRITE_REASON,
-    UNKNOWN_CAUSE,
+    COOKIE_REASON, CREDENTIAL_REASON, FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON,
+    REWRITE_REASON, UNKNOWN_CAUSE,
 };
 use crate::routing::patterns::literal_start;
-use crate::routing::{self, Cell, Cells, Edit, Outcome, Rewrite, Test, Truth, status};
+use crate::routing::{self, Cell, Cells, Counter, Edit, Outcome, Rewrite, Test, Truth, status};
 use crate::statement::{Place, Statement, is_one_of};
 use crate::{Class, Error};
 
@@ -43,7 +43,7 @@ enum Action<'s> {
     /// A rewrite, and the test for the paths that it changes.
     Rewrite(Test, Rewrite<'s>),
     /// The keys of a [`Guard`].
-    Guard(Box<RequestOptions>),
+    Guard(Box<RequestOptions>, Option<Counter>),
     Edit(Edit),
 }
 
@@ -57,7 +57,7 @@ impl Step<'_> {
     fn restricts(&self) -> bool {
         match &self.action {
             Action::Answer(_) | Action::Close | Action::Rewrite(..) => true,
-            Action::Guard(options) => options.rate().is_none(),
+            Action::Guard(options, _) => options.rate().is_none(),
             Action::Allow | Action::Edit(_) => false,
         }
     }
@@ -67,6 +67,7 @@ impl Step<'_> {
 pub struct Steps<'s> {
     requests: Vec<Vec<Step<'s>>>,
     responses: Vec<Step<'s>>,
+    after_responses: Vec<Step<'s>>,
 }
 
 impl<'s> Steps<'s> {
@@ -121,10 +122,14 @@ impl<'s> Steps<'s> {
                     }
                     steps.push(Step { statement, test, action });
                     // The guard applies wherever the rule would refuse a request that fails it.
-                    if let Some(Guard { passing, options }) = guard {
+                    if let Some(Guard { passing, options, counter }) = guard {
                         let failing = Assumed { holds: !passing.holds, ..passing };
                         let test = acls.assuming(context, statement, Some(failing))?.test;
-                        steps.push(Step { statement, test, action: Action::Guard(options.into()) });
+                        steps.push(Step {
+                            statement,
+                            test,
+                            action: Action::Guard(options.into(), counter),
+                        });
                     }
                 }
                 let last_restriction = steps.iter().rposition(Step::restricts).unwrap_or(0);
@@ -139,7 +144,11 @@ impl<'s> Steps<'s> {
                 Ok(steps)
             };
         let requests = REQUEST_SETS.into_iter().map(&mut read).collect::<Result<_, _>>()?;
-        Ok(Steps { requests, responses: read((RESPONSE_SET, "*"))? })
+        Ok(Steps {
+            requests,
+            responses: read(("http-response rsp*", "*"))?,
+            after_responses: read(("http-after-response", "*"))?,
+        })
     }
 
     /// Whether the rules may refuse a request or change its path.
@@ -154,6 +163,11 @@ impl<'s> Steps<'s> {
 
     pub fn response(&self, cell: &Cell<'_>, outcome: &mut Outcome<'s>) {
         run(&self.responses, cell, outcome);
+    }
+
+    /// Applies the rules that also cover haproxy's own responses.
+    pub fn after_response(&self, cell: &Cell<'_>, outcome: &mut Outcome<'s>) {
+        run(&self.after_responses, cell, outcome);
     }
 }
 
@@ -214,8 +228,8 @@ fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bo
             Action::Rewrite(_, rewrite) if truth == Truth::Yes => {
                 outcome.rewrite = Some(rewrite.clone())
             }
-            Action::Guard(options) => {
-                let is_applied = truth.holds() && guards::apply(options, outcome);
+            Action::Guard(options, counter) => {
+                let is_applied = truth.holds() && guards::apply(options, *counter, outcome);
                 outcome
                     .closed_by
                     .extend((!is_applied && step.restricts()).then_some(step.statement));
@@ -272,11 +286,7 @@ fn action<'s>(context: &mut Context<'_>, rule: &'s Statement, facts: Facts) -> O
         "auth" => Action::Close,
         "set-path" | "set-pathq" | "set-uri" | "replace-path" | "replace-pathq" | "replace-uri" => {
             let Some((paths, rewrite)) = rewrite(rule) else { return close(REWRITE_REASON) };
-            context.explain(
-                rule,
-                Class::Approximated,
-                "proxies also change the prefix back in redirects and cookies",
-            );
+            rule.take_all();
             Action::Rewrite(paths, rewrite)
         }
         "monitor-uri" => {
@@ -417,6 +427,11 @@ fn edit(
         context.explain(rule, Class::NotNeeded, FORWARDED_REASON);
         return None;
     }
+    let adds = rule.words_from(0).take(2).any(|word| word.contains("add"));
+    if adds && in_response && name.eq_ignore_ascii_case("set-cookie") {
+        context.explain(rule, Class::LeftOut, COOKIE_REASON);
+        return None;
+    }
     let exact = match value.map(|value| template(value, facts)) {
         Some(None) => None,
         value => Edit::new(in_response, name, value.flatten().as_deref()),
@@ -431,7 +446,7 @@ fn edit(
         (Some(_), _) if value.is_some() && name.eq_ignore_ascii_case("authorization") => {
             context.explain(rule, Class::Approximated, CREDENTIAL_REASON);
         }
-        (Some(_), _) if rule.words_from(0).take(2).any(|word| word.contains("add")) => {
+        (Some(_), _) if adds => {
             context.explain(rule, Class::Approximated, "replaces an existing header of this name");
         }
         (Some(_), _) => rule.take_all(),

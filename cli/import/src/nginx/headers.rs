@@ -1,17 +1,19 @@
 //! Translates the directives of nginx's `http` blocks that change headers.
 
-use holdfast_schema::config::{RequestOptions, Template, Variable, split_header};
+use holdfast_schema::config::{HttpOptions, RequestOptions, Template, Variable, split_header};
 
 use super::directives::Levels;
 use crate::Class;
 use crate::context::Context;
-use crate::model::{CREDENTIAL_REASON, FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, Host};
+use crate::model::{
+    COOKIE_REASON, CREDENTIAL_REASON, FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, Host,
+};
 use crate::routing::{Edit, Outcome};
 use crate::statement::Statement;
 use crate::values::split_port;
 
-/// The changes of response headers that `add_header` makes.
-pub fn added_headers(context: &mut Context<'_>, levels: &Levels<'_>) -> Vec<Edit> {
+/// The changes of response headers that `add_header` makes. `forwards` is true if servers send the responses.
+pub fn added_headers(context: &mut Context<'_>, levels: &Levels<'_>, forwards: bool) -> Vec<Edit> {
     let mut edits: Vec<Edit> = Vec::new();
     for statement in levels.all("add_header") {
         let name = statement.word(1);
@@ -19,6 +21,9 @@ pub fn added_headers(context: &mut Context<'_>, levels: &Levels<'_>) -> Vec<Edit
             .template(statement.word(2), &[])
             .and_then(|value| Edit::new(true, name, Some(&value)));
         match edit {
+            Some(_) if forwards && name.eq_ignore_ascii_case("set-cookie") => {
+                context.explain(statement, Class::LeftOut, COOKIE_REASON)
+            }
             Some(_) if edits.iter().any(|other| other.name.eq_ignore_ascii_case(name)) => {
                 context.explain(
                     statement,
@@ -91,6 +96,13 @@ pub fn proxy_headers<'s>(
             {
                 context.explain(statement, Class::Approximated, CREDENTIAL_REASON)
             }
+            (Some(_), _) if edits.iter().any(|other| other.name.eq_ignore_ascii_case(name)) => {
+                context.explain(
+                    statement,
+                    Class::Approximated,
+                    "replaces the earlier value, whereas nginx sends both",
+                )
+            }
             (Some(_), _) => statement.take_first(3),
             (None, Some(_)) => context.explain(statement, Class::LeftOut, FORGEABLE_REASON),
             (None, None) => context.explain(statement, Class::LeftOut, HEADER_REASON),
@@ -123,7 +135,7 @@ pub fn remove_subjects(outcome: &mut Outcome<'_>) {
 /// Whether a directive merely passes on the client's own header, as proxies do anyway. `name` is in lower case.
 fn repeats_client(name: &str, value: &str) -> bool {
     let variable = name.replace('-', "_");
-    !name.starts_with("x-forwarded-")
+    !HttpOptions::is_forwarding_header(&HttpOptions::canonical_header(name))
         && (value.eq_ignore_ascii_case(&format!("$http_{variable}"))
             || (name, value) == ("content-type", "$content_type"))
 }

@@ -13,7 +13,7 @@ use super::sockets::{self, Listen};
 use super::{Scope, access, limits};
 use crate::context::Context;
 use crate::model::{Front, GZIP_REASON, MONITORING_REASON, Model, Rule, Service, UNKNOWN_CAUSE};
-use crate::routing::{self, Cells, Test};
+use crate::routing::{self, Cells, Edit, Test};
 use crate::statement::Statement;
 use crate::values::seconds;
 use crate::{Class, Error};
@@ -170,7 +170,15 @@ fn server<'s>(
     if !locations.iter().any(|location| location.kind != Kind::Exact && location.path == "/") {
         locations.extend(reader.implicit_location(context, &levels, block, rules)?);
     }
-    Ok(Server { block, levels, names, scripts, locations, closed_by: None })
+    let edits = match scripts.iter().any(Script::answers) {
+        true => super::headers::added_headers(context, &levels, false),
+        false => Vec::new(),
+    };
+    let size = edits.iter().map(Edit::size).sum();
+    context.spend(block.place, size)?;
+    reader.cells.edits = reader.cells.edits.max(size);
+    let max_body = limits::max_body(&levels);
+    Ok(Server { block, levels, names, scripts, edits, max_body, locations, closed_by: None })
 }
 
 fn terminate_tls(

@@ -1,12 +1,12 @@
 //! Translates a location's timeouts, limits, retries and error pages.
 
-use holdfast_schema::config::{NumberSet, RuleSpec, parse_size};
+use holdfast_schema::config::{HttpOptions, NumberSet, RuleSpec, parse_size};
 
 use super::directives::Levels;
 use crate::Class;
 use crate::context::Context;
 use crate::model::{RATE_REASON, RETRY_REASON};
-use crate::routing::is_valid;
+use crate::routing::{Counter, Field, Test, header_name, is_valid};
 use crate::statement::Statement;
 use crate::values::{error_statuses, number, seconds};
 
@@ -19,23 +19,39 @@ pub fn keep_alive_ms(levels: &Levels<'_>) -> u32 {
     levels.last("keepalive_timeout").and_then(|s| s.value(1, seconds)).unwrap_or(KEEP_ALIVE_MS)
 }
 
-/// Returns the keys for the requests that `module` (`proxy` or `grpc`) forwards.
-pub fn read(context: &mut Context<'_>, levels: &Levels<'_>, module: &str) -> RuleSpec {
-    let setting = |name: &str| levels.last(&format!("{module}_{name}"));
-    let duration = |name: &str| setting(name)?.value(1, seconds);
-    let mut limits = levels.all("limit_req").into_iter();
-    let mut rule = limits.find_map(|limit| rate(context, levels, limit)).unwrap_or_default();
-    let read = duration("read_timeout").unwrap_or(READ_TIMEOUT_MS);
-    rule.response_timeout_ms = Some(read);
-    rule.idle_timeout_ms = Some(read.max(keep_alive_ms(levels)));
-    rule.connect_timeout_ms = duration("connect_timeout");
+pub fn max_body<'s>(levels: &Levels<'s>) -> &'s str {
     let size = levels.last("client_max_body_size").and_then(|statement| {
         statement.value(1, |size| match (size, parse_size(size)) {
             ("0", _) | (_, Some(0)) => Some("unlimited"),
             (_, bytes) => bytes.map(|_| size),
         })
     });
-    rule.request.max_body = Some(size.unwrap_or(MAX_BODY).to_owned());
+    size.unwrap_or(MAX_BODY)
+}
+
+/// A `limit_req_zone`.
+pub struct Zone {
+    pub counter: Counter,
+    /// The requests whose key is not empty. nginx does not limit the others.
+    pub counts: Test,
+}
+
+/// Returns the keys for the requests that `module` (`proxy` or `grpc`) forwards, and the zone of their rate.
+pub fn read(
+    context: &mut Context<'_>,
+    levels: &Levels<'_>,
+    module: &str,
+) -> (RuleSpec, Option<Zone>) {
+    let setting = |name: &str| levels.last(&format!("{module}_{name}"));
+    let duration = |name: &str| setting(name)?.value(1, seconds);
+    let mut limits = levels.all("limit_req").into_iter();
+    let (rule, zone) = limits.find_map(|limit| rate(context, levels, limit)).unzip();
+    let mut rule = rule.unwrap_or_default();
+    let read = duration("read_timeout").unwrap_or(READ_TIMEOUT_MS);
+    rule.response_timeout_ms = Some(read);
+    rule.idle_timeout_ms = Some(read.max(keep_alive_ms(levels)));
+    rule.connect_timeout_ms = duration("connect_timeout");
+    rule.request.max_body = Some(max_body(levels).to_owned());
     let tries_once = setting("next_upstream_tries").is_some_and(|tries| tries.word(1) == "1");
     if let Some(statement) = setting("next_upstream").filter(|_| !tries_once) {
         let codes = statement.words_from(1).filter_map(|word| word.strip_prefix("http_"));
@@ -47,7 +63,7 @@ pub fn read(context: &mut Context<'_>, levels: &Levels<'_>, module: &str) -> Rul
         let page = error_page(context, levels, statement).filter(|page| !pages.contains(page));
         pages.extend(page);
     }
-    rule
+    (rule, zone)
 }
 
 fn parameter<'s>(statement: &'s Statement, name: &str) -> Option<&'s str> {
@@ -55,7 +71,11 @@ fn parameter<'s>(statement: &'s Statement, name: &str) -> Option<&'s str> {
 }
 
 /// Translates `limit_req zone=NAME [burst=NUMBER]`.
-fn rate(context: &mut Context<'_>, levels: &Levels<'_>, limit: &Statement) -> Option<RuleSpec> {
+fn rate(
+    context: &mut Context<'_>,
+    levels: &Levels<'_>,
+    limit: &Statement,
+) -> Option<(RuleSpec, Zone)> {
     let name = parameter(limit, "zone=").filter(|_| !levels.is_on("limit_req_dry_run"))?;
     let zone = levels.all("limit_req_zone").into_iter().find(|zone| {
         parameter(zone, "zone=").and_then(|value| value.split(':').next()) == Some(name)
@@ -77,7 +97,24 @@ fn rate(context: &mut Context<'_>, levels: &Levels<'_>, limit: &Statement) -> Op
         for statement in levels.last("limit_req_status").into_iter().chain([limit]) {
             context.explain(statement, Class::Approximated, RATE_REASON);
         }
-        rule
+        // A condition could not see these headers, or not all of their spellings.
+        let is_hidden = |name: &str| {
+            HttpOptions::is_forwarding_header(&header_name(name))
+                || levels.last("underscores_in_headers").is_some_and(|s| s.word(1) == "on")
+        };
+        let counts = match &rule.request.rate_header {
+            Some(name) if is_hidden(name) => {
+                context.note(
+                    &zone.origin(),
+                    Class::Approximated,
+                    "a request without this header counts for its address",
+                );
+                true.into()
+            }
+            Some(name) => Field::named(Field::Header, name, Some("(?s).")),
+            None => true.into(),
+        };
+        (rule, Zone { counter: std::ptr::from_ref(zone), counts })
     })
 }
 

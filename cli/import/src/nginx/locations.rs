@@ -4,7 +4,7 @@ use holdfast_schema::config::{BackendProtocol, RuleSpec, Scheduler};
 
 use super::directives::{self, Levels, Script};
 use super::harmless::Module;
-use super::{Scope, access, headers, limits, logins, variables};
+use super::{Scope, access, corrections, headers, limits, logins, variables};
 use crate::build::access::{admitted, dual_lists};
 use crate::certificates::SYSTEM_CA;
 use crate::context::Context;
@@ -41,6 +41,8 @@ pub struct Location<'s> {
     pool: Option<usize>,
     /// The limits, address lists and authentication of the forwarded requests.
     settings: RuleSpec,
+    zone: Option<limits::Zone>,
+    max_body: &'s str,
     /// The clients that `satisfy any` exempts from authentication, and their settings.
     exempt: Option<(Test, RuleSpec)>,
     /// The change of the path that `proxy_pass` makes.
@@ -115,6 +117,8 @@ impl<'s> Reader<'_, 's> {
                 attracts_parent: parent.is_some(),
                 keeps_named_hosts: false,
                 closed_by,
+                zone: None,
+                max_body: limits::max_body(&levels),
                 pool: None,
                 settings: RuleSpec::default(),
                 exempt: None,
@@ -153,6 +157,8 @@ impl<'s> Reader<'_, 's> {
             scripts: Vec::new(),
             rules,
             closed_by: levels.restrictions.clone(),
+            zone: None,
+            max_body: limits::max_body(levels),
             pool: None,
             settings: RuleSpec::default(),
             exempt: None,
@@ -192,7 +198,7 @@ impl<'s> Reader<'_, 's> {
             }
         }
         self.content(context, &levels, named.map_or(block, |(_, named)| named), location)?;
-        location.edits.extend(headers::added_headers(context, &levels));
+        location.edits.extend(headers::added_headers(context, &levels, location.pool.is_some()));
         named.inspect(|(_, named)| Module::Http.explain_rest(context, &named.children));
         let edits =
             location.edits.iter().map(Edit::size).sum::<usize>() + location.rules.len() / 16;
@@ -211,7 +217,8 @@ impl<'s> Reader<'_, 's> {
         let lookups = levels.all("error_page").len() + levels.all("limit_req").len();
         let searched: usize = levels.blocks.iter().map(|block| block.len()).sum();
         context.spend(location.statement.place, lookups * (1 + searched / 16))?;
-        let anonymous = limits::read(context, levels, module);
+        let (anonymous, zone) = limits::read(context, levels, module);
+        location.zone = zone.inspect(|zone| self.cells.add(&zone.counts));
         let Location { settings, closed_by, rules, .. } = location;
         settings.clone_from(&anonymous);
         logins::read(context, self, levels, settings, closed_by)?;
@@ -336,6 +343,20 @@ impl<'s> Reader<'_, 's> {
                 }
             }
         }
+        if module == "proxy" {
+            let scripted = location.scripts.iter_mut().flat_map(|script| &mut script.rewrite);
+            let mut rewrites = Vec::from_iter(scripted.chain(&mut location.rewrite));
+            let statements =
+                levels.all("proxy_redirect").len() + levels.all("proxy_cookie_path").len();
+            context.spend(pass.place, statements * (1 + rewrites.len() / 16))?;
+            corrections::read(
+                context,
+                levels,
+                pass,
+                &format!("{scheme}://{authority}"),
+                &mut rewrites,
+            );
+        }
         self.restrict(context, levels, module, location)?;
         let mut wanted = Pool { origin: pass.origin(), ..Default::default() };
         if module == "grpc" {
@@ -366,8 +387,9 @@ impl<'s> Reader<'_, 's> {
             &mut location.closed_by,
         );
         // nginx does not rewrite redirects by default if `proxy_pass` has variables.
+        let mut rewrites = location.scripts.iter().flat_map(|script| &script.rewrite);
         location.keeps_named_hosts = resolved.is_none()
-            && location.rewrite.is_none()
+            && (location.rewrite.is_none() || rewrites.next().is_some())
             && headers::keeps_named_hosts(context, levels, pass, authority, &location.edits);
         self.forwarding.push((levels.clone(), pass, upstream.scheduler));
         Ok(())
@@ -443,6 +465,10 @@ impl<'s> Location<'s> {
                     outcome
                         .rule
                         .clone_from(exempt.map_or(&self.settings, |(_, settings)| settings));
+                    match self.zone.as_ref().filter(|zone| zone.counts.at(cell) != Truth::No) {
+                        Some(zone) => outcome.counter = Some(zone.counter),
+                        None => outcome.remove_rate(),
+                    }
                     // The rules admit all clients, or have become the listener's lists.
                     if verdict.is_some() {
                         (outcome.rule.allow, outcome.rule.deny) = Default::default();
@@ -454,7 +480,15 @@ impl<'s> Location<'s> {
                 }
             }
         }
-        let keeps_host = is_named && self.keeps_named_hosts;
+        self.finish(is_named, outcome);
+    }
+
+    /// Adds the settings that also apply to the location's redirects and fixed responses.
+    pub fn finish(&self, is_named: bool, outcome: &mut Outcome<'s>) {
+        outcome.rule.request.max_body.get_or_insert_with(|| self.max_body.to_owned());
+        let is_corrected =
+            outcome.rewrite.as_ref().is_some_and(|r| r.corrects.contains("backend-urls"));
+        let keeps_host = is_named && self.keeps_named_hosts && !is_corrected;
         let applies = |edit: &&Edit| match edit.in_response {
             true => !refuses(&outcome.rule),
             false => {

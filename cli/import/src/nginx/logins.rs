@@ -95,7 +95,7 @@ fn forward<'s>(
         page.take_all();
         target
     });
-    let reason = "clients receive the refusals and the cookies of the authentication server";
+    let reason = "clients receive the refusals and the cookies of the authentication server, which also receives the headers that the location sets";
     context.note(&statement.origin(), Class::Approximated, reason);
     Ok(true)
 }

@@ -2,6 +2,7 @@
 
 mod access;
 mod conditions;
+mod corrections;
 mod directives;
 mod harmless;
 mod headers;

@@ -9,7 +9,7 @@ use super::directives::{self, Levels, Script};
 use super::locations::{Kind, Location};
 use crate::Class;
 use crate::context::Context;
-use crate::routing::{self, Cell, Outcome, Test, Truth, status};
+use crate::routing::{self, Cell, Edit, Outcome, Test, Truth, status};
 use crate::statement::Statement;
 
 pub struct Server<'s> {
@@ -17,6 +17,9 @@ pub struct Server<'s> {
     pub levels: Levels<'s>,
     pub names: Names<'s>,
     pub scripts: Vec<Script<'s>>,
+    /// The headers of the responses that `scripts` give.
+    pub edits: Vec<Edit>,
+    pub max_body: &'s str,
     pub locations: Vec<Location<'s>>,
     /// The statement that requires client certificates, if the listener cannot require the same.
     pub closed_by: Option<&'s Statement>,
@@ -95,12 +98,18 @@ pub fn decide<'s>(servers: &[Server<'s>], default: usize, cell: &Cell<'_>) -> Ou
                 location.decide(cell, matches!(name, Some(Test::Host(_))), &mut outcome);
                 selected = Some(location);
             }
-            Choice::AddSlash => {
+            Choice::AddSlash(location) => {
                 let redirect = routing::redirect(301, &format!("{}/{{query}}", cell.path), true);
                 outcome.answer(&redirect.unwrap_or(status(404)));
+                location.finish(false, &mut outcome);
             }
-            Choice::Nothing => outcome.answer(&status(404)),
+            Choice::Nothing => {
+                outcome.answer(&status(404));
+                outcome.rule.request.max_body = Some(server.max_body.to_owned());
+            }
         }
+    } else if !routing::refuses(&outcome.rule) {
+        server.edits.iter().for_each(|edit| outcome.edit(edit));
     }
     let is_alike =
         |rival: &Location<'_>| selected.is_some_and(|location| rival.forwards_like(location, cell));
@@ -132,7 +141,7 @@ pub fn decide<'s>(servers: &[Server<'s>], default: usize, cell: &Cell<'_>) -> Ou
 enum Choice<'l, 's> {
     Location(&'l Location<'s>),
     /// A redirect from `/a` to `/a/`.
-    AddSlash,
+    AddSlash(&'l Location<'s>),
     Nothing,
 }
 
@@ -150,9 +159,10 @@ fn select<'l, 's>(
     }
     if cell.is_exact
         && !literals().any(|location| location.path == cell.path)
-        && literals().any(|l| l.attracts_parent && l.path.strip_suffix('/') == Some(cell.path))
+        && let Some(location) =
+            literals().find(|l| l.attracts_parent && l.path.strip_suffix('/') == Some(cell.path))
     {
-        return (Choice::AddSlash, true);
+        return (Choice::AddSlash(location), true);
     }
     let longest = literals().filter(holds).max_by_key(|location| location.path.len());
     let before = rivals.len();

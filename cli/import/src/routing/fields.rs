@@ -6,7 +6,7 @@
 use std::cell::OnceCell;
 use std::rc::Rc;
 
-use holdfast_schema::config::{FieldCondition, RuleSpec};
+use holdfast_schema::config::{FieldCondition, HttpOptions, RuleSpec};
 use holdfast_schema::pattern::compile;
 use holdfast_schema::prefix::Prefix;
 
@@ -105,6 +105,11 @@ impl Field {
         }
         None
     }
+}
+
+/// The canonical name of the header in a condition or an assignment.
+pub fn header_name(text: &str) -> String {
+    HttpOptions::canonical_header(FieldCondition::parse(text, ':').name)
 }
 
 /// The disjoint prefixes of the addresses that are in both lists.

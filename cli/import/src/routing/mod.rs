@@ -24,9 +24,9 @@ use super::model::Service;
 use super::statement::Statement;
 use super::{Class, Error};
 pub use conditions::{Cell, Cells, Test, Truth};
-pub use fields::Field;
 use fields::{Branch, Division};
-pub use outcome::{Edit, Outcome, redirect, refuses, response, review, status};
+pub use fields::{Field, header_name};
+pub use outcome::{Counter, Edit, Outcome, redirect, refuses, response, review, status};
 pub use rewrite::Rewrite;
 pub use variables::{has_header_variables, template};
 
@@ -48,8 +48,8 @@ struct Entry<'c> {
     is_exact: bool,
     /// The branches, if the rules are also correct for each more specific cell that has the same branches.
     branches: Option<Vec<Branch<'c>>>,
-    /// The rules, without their hosts.
-    rules: Vec<RuleSpec>,
+    /// The rules, without their hosts, and the counters of their rates.
+    rules: Vec<(RuleSpec, Option<Counter>)>,
 }
 
 impl PartialEq for Entry<'_> {
@@ -89,8 +89,8 @@ impl<'c> Entry<'c> {
                 is_general &=
                     rule.rewrite.as_ref().is_some_and(|to| to == "/" || !to.ends_with('/'));
             }
-            rules.extend(is_closed.then(|| review(&rule)));
-            rules.push(rule);
+            rules.extend(is_closed.then(|| (review(&rule), None)));
+            rules.push((rule, outcome.counter));
         }
         Entry {
             path: cell.path,
@@ -180,7 +180,9 @@ pub fn apply<'s>(
     for statement in closers.into_values() {
         context.note(&statement.origin(), Class::LeftOut, CLOSED_REASON);
     }
-    service.options.http.rules = list(tables);
+    let (rules, counters) = list(tables);
+    service.options.http.rules = rules;
+    shared::move_rate(&mut service.options.http, &counters);
     shared::move_to_listener(service);
     Ok(())
 }
@@ -198,7 +200,7 @@ fn paths<'c>(cells: &'c Cells, host: &str) -> Vec<(bool, &'c str)> {
 }
 
 /// Lists the rules from the most to the least specific. Host names with identical tables share one set of rules.
-fn list(tables: Vec<(&str, Vec<Entry<'_>>)>) -> Vec<RuleSpec> {
+fn list(tables: Vec<(&str, Vec<Entry<'_>>)>) -> (Vec<RuleSpec>, Vec<Option<Counter>>) {
     let (names, patterns): (Vec<_>, Vec<_>) =
         tables.into_iter().partition(|(host, _)| !host.is_empty() && !host.starts_with('.'));
     let mut merged: Vec<(Vec<String>, Vec<Entry<'_>>)> = Vec::new();
@@ -217,13 +219,16 @@ fn list(tables: Vec<(&str, Vec<Entry<'_>>)>) -> Vec<RuleSpec> {
             entries,
         ));
     }
-    let mut rules = Vec::new();
+    let (mut rules, mut counters) = (Vec::new(), Vec::new());
     for (hosts, entries) in merged {
         let own = entries.into_iter().rev().flat_map(|entry| entry.rules);
-        rules.extend(own.map(|rule| RuleSpec { hosts: hosts.clone(), ..rule }));
+        for (rule, counter) in own {
+            rules.push(RuleSpec { hosts: hosts.clone(), ..rule });
+            counters.push(counter);
+        }
     }
     number_reviews(&mut rules);
-    rules
+    (rules, counters)
 }
 
 /// Numbers the review rules, which are the only rules with a name.

@@ -6,6 +6,9 @@ use super::{REVIEW_PREFIX, Rewrite, is_valid};
 use crate::model::pool_label;
 use crate::statement::Statement;
 
+/// Identifies a zone or table by its declaration. Several declarations can share a line.
+pub type Counter = *const Statement;
+
 /// The treatment of the requests of one cell.
 #[derive(Clone, Default)]
 pub struct Outcome<'s> {
@@ -14,12 +17,14 @@ pub struct Outcome<'s> {
     /// The untranslatable statements that may refuse some of these requests. They close the cell.
     pub closed_by: Vec<&'s Statement>,
     pub rewrite: Option<Rewrite<'s>>,
+    /// The zone or table that counts the requests for the rule's rate.
+    pub counter: Option<Counter>,
 }
 
 /// Outcomes are equal if they give the same rules.
 impl PartialEq for Outcome<'_> {
     fn eq(&self, other: &Self) -> bool {
-        (&self.rule, &self.rewrite) == (&other.rule, &other.rewrite)
+        (&self.rule, &self.rewrite, self.counter) == (&other.rule, &other.rewrite, other.counter)
             && self.closed_by.is_empty() == other.closed_by.is_empty()
     }
 }
@@ -73,6 +78,11 @@ impl Outcome<'_> {
         let mut lines =
             self.rule.set_request_headers.iter().chain(&self.rule.remove_request_headers);
         lines.any(|line| line.split(':').next().is_some_and(|own| own.eq_ignore_ascii_case(name)))
+    }
+
+    pub fn remove_rate(&mut self) {
+        super::shared::clear(&mut self.rule, &super::shared::RATE);
+        self.counter = None;
     }
 
     pub fn forward(&mut self, pool: usize) {

@@ -1,5 +1,7 @@
 //! Translates the replacement of a path's prefix.
 
+use std::collections::BTreeSet;
+
 use holdfast_schema::config::RuleSpec;
 
 use super::patterns::{escape, literal_start};
@@ -12,11 +14,13 @@ pub struct Rewrite<'s> {
     pub statement: &'s Statement,
     from: String,
     to: String,
+    /// The value of `rewrite-corrects`.
+    pub corrects: BTreeSet<&'static str>,
 }
 
 impl PartialEq for Rewrite<'_> {
     fn eq(&self, other: &Self) -> bool {
-        (&self.from, &self.to) == (&other.from, &other.to)
+        (&self.from, &self.to, &self.corrects) == (&other.from, &other.to, &other.corrects)
     }
 }
 
@@ -30,6 +34,7 @@ impl<'s> Rewrite<'s> {
             statement,
             from: from.to_owned(),
             to: to.to_owned(),
+            corrects: BTreeSet::new(),
         })
     }
 
@@ -54,6 +59,13 @@ impl<'s> Rewrite<'s> {
         Some((Test::Any([rewrite.test()].into_iter().chain(elsewhere).collect()), rewrite))
     }
 
+    /// Whether replacing the prefix `old` with `new` reverses this rewrite, apart from final slashes.
+    pub fn is_undone_by(&self, old: &str, new: &str) -> bool {
+        [(old, &self.to), (new, &self.from)]
+            .iter()
+            .all(|(a, b)| a.trim_end_matches('/') == b.trim_end_matches('/'))
+    }
+
     /// Tests that a path begins with the replaced text.
     pub fn test(&self) -> Test {
         Test::prefix(&self.from).exactly()
@@ -66,22 +78,47 @@ impl<'s> Rewrite<'s> {
 
     /// Adds the rewrite to a cell's rule. Returns false if no rule can make it.
     pub(super) fn apply(&self, cell: &Cell<'_>, rule: &mut RuleSpec) -> bool {
-        // `path-start` cannot be replaced, so replace its whole segments and test the rest with an expression.
-        let start = cell.path.strip_suffix('*').filter(|_| rule.path_regex.is_none());
-        let path =
-            start.and_then(|start| start.rsplit_once('/')).map_or(cell.path, |(parent, _)| parent);
-        let alone = RuleSpec { rewrite: self.at(&Cell { path, ..*cell }), ..Default::default() };
+        let widened = self.widened(cell).filter(|_| rule.path_regex.is_none());
+        let replaced =
+            widened.as_ref().map_or(*cell, |(path, _)| Cell { path, is_exact: false, ..*cell });
+        let path = replaced.path;
+        let alone = RuleSpec { rewrite: self.at(&replaced), ..Default::default() };
         if alone.rewrite.is_none() || !is_valid(&alone) {
             return false;
         }
         rule.rewrite = alone.rewrite;
-        if let Some(start) = start {
-            (rule.path_start, rule.path_regex) = (None, Some(format!("^{}", escape(start))));
+        rule.rewrite_corrects = Some(self.corrects.iter().copied().collect());
+        if let Some((_, pattern)) = &widened {
+            (rule.path, rule.path_start, rule.path_regex) = (None, None, Some(pattern.clone()));
         }
         if rule.path_regex.is_some() {
             rule.path_prefix = Some(if path.is_empty() { "/" } else { path }.to_owned());
         }
         true
+    }
+
+    /// Returns a shorter prefix and an expression for the cell's paths, if the rule must not replace the cell's own path.
+    fn widened<'c>(&self, cell: &Cell<'c>) -> Option<(&'c str, String)> {
+        let start = cell.path.strip_suffix('*');
+        let whole = self.from.trim_end_matches('/');
+        let is_below =
+            cell.path.strip_prefix(whole).is_some_and(|rest| rest.starts_with('/') && rest != "/");
+        let prefix = if is_below
+            && !self.corrects.is_empty()
+            && self.from.ends_with('/') == self.to.ends_with('/')
+        {
+            // A rule corrects only the URLs below its own prefix.
+            &cell.path[..whole.len()]
+        } else {
+            // `path-start` cannot be replaced, so replace its whole segments.
+            start?.rsplit_once('/')?.0
+        };
+        let end = match start {
+            Some(_) => "",
+            None if cell.is_exact => "$",
+            None => "(/|$)",
+        };
+        Some((prefix, format!("^{}{end}", escape(start.unwrap_or(cell.path)))))
     }
 
     /// The value of `rewrite` in a cell's rule. It ends with `/` only if the cell's own path must then end so.

@@ -1,38 +1,92 @@
 //! Moves the settings that a listener's rules share to the listener.
+//!
+//! A listener's limits and response headers also apply to redirects and fixed responses, which must not gain any.
 
-use holdfast_schema::config::{Keys, ListenerProtocol, RuleSpec};
+use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_schema::config::{HttpOptions, Keys, ListenerProtocol, RuleSpec};
+
+use super::{Counter, header_name, refuses};
 use crate::model::Service;
 
-/// The sets of keys in which a rule's values replace the listener's.
-const OVERRIDES: [&[&str]; 6] = [
-    &["idle-timeout"],
-    &["response-timeout"],
-    &["connect-timeout"],
-    &["max-body"],
-    &["retry-status"],
-    &["requests-per-second", "requests-per-minute", "request-burst", "rate-header"],
-];
+/// The keys in which a rule's value replaces the listener's.
+const OVERRIDES: [&str; 5] =
+    ["idle-timeout", "response-timeout", "connect-timeout", "max-body", "retry-status"];
+pub const RATE: [&str; 4] =
+    ["requests-per-second", "requests-per-minute", "request-burst", "rate-header"];
+
+pub fn clear(rule: &mut RuleSpec, keys: &[&str]) {
+    keys.iter().for_each(|key| _ = rule.set(key, None));
+}
+
+/// Gives the listener the rate that the most rules count together, because only the listener's allowance is shared.
+/// `counters` has the zone or table of each rule.
+pub fn move_rate(http: &mut HttpOptions, counters: &[Option<Counter>]) {
+    let limit = |rule: &RuleSpec, counter: &Option<Counter>| {
+        Some(((*counter)?, rule.request.rate()?, rule.request.request_burst))
+    };
+    let mut uses = BTreeMap::new();
+    let limits = http.rules.iter().zip(counters).filter_map(|(rule, at)| limit(rule, at));
+    limits.clone().for_each(|found| *uses.entry(found).or_insert(0) += 1);
+    let Some(shared) = limits.max_by_key(|found| uses[found]) else { return };
+    if uses[&shared] == 1 && http.rules.len() > 1 {
+        return;
+    }
+    let mut values = RATE.map(|_| None);
+    for (rule, counter) in http.rules.iter_mut().zip(counters) {
+        if limit(rule, counter) == Some(shared) {
+            values = RATE.map(|key| rule.get(key));
+            clear(rule, &RATE);
+        } else if rule.request.rate().is_none() {
+            rule.request.requests_per_second = Some(0);
+        }
+    }
+    for (key, value) in RATE.into_iter().zip(values) {
+        http.set(key, value.as_ref());
+    }
+}
+
+/// Removes the items that all affected rules have in a list, and returns them.
+fn take_shared(
+    rules: &mut [RuleSpec],
+    is_affected: fn(&RuleSpec) -> bool,
+    list: fn(&mut RuleSpec) -> &mut Vec<String>,
+    may_move: impl Fn(&String) -> bool,
+) -> Vec<String> {
+    let mut lists = rules.iter_mut().filter(|rule| is_affected(rule)).map(list);
+    let mut shared = lists.next().cloned().unwrap_or_default();
+    shared.retain(may_move);
+    lists.for_each(|list| shared.retain(|item| list.contains(item)));
+    rules.iter_mut().map(list).for_each(|list| list.retain(|item| !shared.contains(item)));
+    shared
+}
 
 /// Moves the settings that all forwarding rules share to the listener. If the last rule only names a group, that
 /// group becomes the listener's group instead.
 pub fn move_to_listener(service: &mut Service) {
     move_overrides(service);
     let http = &mut service.options.http;
-    type List = fn(&mut RuleSpec) -> &mut Vec<String>;
-    let lists: [(&mut Vec<String>, List); 5] = [
-        (&mut http.request.error_pages, |rule| &mut rule.request.error_pages),
-        (&mut http.set_request_headers, |rule| &mut rule.set_request_headers),
-        (&mut http.remove_request_headers, |rule| &mut rule.remove_request_headers),
-        (&mut http.set_response_headers, |rule| &mut rule.set_response_headers),
-        (&mut http.remove_response_headers, |rule| &mut rule.remove_response_headers),
-    ];
-    for (shared, of) in lists {
-        let mut forwarding = http.rules.iter_mut().filter(|rule| rule.group.is_some()).map(of);
-        *shared = forwarding.next().cloned().unwrap_or_default();
-        forwarding.for_each(|list| shared.retain(|item| list.contains(item)));
-        http.rules.iter_mut().map(of).for_each(|list| list.retain(|item| !shared.contains(item)));
-    }
+    // Rules could not read a client's header that the listener sets.
+    let conditions = http.rules.iter().flat_map(|rule| &rule.headers);
+    let keys = http.request_options().flat_map(|options| &options.rate_header);
+    let mut read: BTreeSet<String> = conditions.chain(keys).map(|text| header_name(text)).collect();
+    read.retain(|name| !HttpOptions::is_client_header(name));
+    let forwards = |rule: &RuleSpec| rule.group.is_some();
+    let rules = &mut http.rules;
+    http.request.error_pages =
+        take_shared(rules, forwards, |r| &mut r.request.error_pages, |_| true);
+    http.set_request_headers = take_shared(
+        rules,
+        forwards,
+        |r| &mut r.set_request_headers,
+        |line| !read.contains(&header_name(line)),
+    );
+    http.remove_request_headers =
+        take_shared(rules, forwards, |r| &mut r.remove_request_headers, |_| true);
+    http.set_response_headers =
+        take_shared(rules, |r| !refuses(r), |r| &mut r.set_response_headers, |_| true);
+    http.remove_response_headers =
+        take_shared(rules, forwards, |r| &mut r.remove_response_headers, |_| true);
     let is_plain = |rule: &mut RuleSpec| {
         let mut keys = 0;
         rule.for_each_newer_key(&mut |key, _| keys += usize::from(key != "group"));
@@ -49,18 +103,22 @@ fn move_overrides(service: &mut Service) {
     }
     let Some(last) = http.rules.iter().rfind(|rule| rule.group.is_some()).cloned() else { return };
     let mut shared = last.clone();
-    for keys in OVERRIDES {
-        let clear = |rule: &mut RuleSpec| keys.iter().for_each(|key| _ = rule.set(key, None));
-        let lacks = |rule: &RuleSpec| keys.iter().all(|key| rule.get(key).is_none());
-        if http.rules.iter().any(|rule| rule.group.is_some() && lacks(rule)) {
-            clear(&mut shared);
-        } else {
-            let rules = http.rules.iter_mut();
-            rules.filter(|rule| keys.iter().all(|key| rule.same(&last, key))).for_each(clear);
+    for key in OVERRIDES {
+        if http.rules.iter().any(|rule| rule.group.is_some() && rule.get(key).is_none()) {
+            shared.set(key, None);
+            continue;
+        }
+        for rule in &mut http.rules {
+            if key == "max-body" && rule.name.is_none() {
+                rule.request.max_body.get_or_insert_with(|| "unlimited".to_owned());
+            }
+            if rule.same(&last, key) {
+                rule.set(key, None);
+            }
         }
     }
     service.tcp_idle_ms = shared.idle_timeout_ms.or(service.tcp_idle_ms);
-    for key in OVERRIDES[1..].concat() {
+    for key in &OVERRIDES[1..] {
         http.set(key, shared.get(key).as_ref());
     }
 }

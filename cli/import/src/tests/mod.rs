@@ -4,6 +4,7 @@ mod closures;
 mod differences;
 mod fuzz;
 mod haproxy_http;
+mod messages;
 mod nginx_http;
 mod nginx_restrictions;
 mod nginx_sites;

@@ -12,6 +12,7 @@ const HAPROXY: Program = Program {
     name: "haproxy",
     generate,
     exact: include_str!("haproxy.cfg"),
+    gateway: super::gateways::haproxy,
     command: |file, pid_file| {
         let [file, pid_file] = [file, pid_file].map(|path| path.to_string_lossy());
         ["haproxy", "-D", "-p", &pid_file, "-f", &file].map(String::from).into()

@@ -4,11 +4,14 @@
 //! cluster runs the result of `holdfast import`. Both receive the same probes, and the servers record which probes
 //! reach them. Holdfast may refuse more than the program, if the import has printed a note. One
 //! further file for each program has only translatable settings, so Holdfast must treat every probe in the same way.
+//! [`messages`] compares the contents of requests and responses.
 //!
 //! `HOLDFAST_IMPORT_SEEDS=FIRST..END` selects other seeds than the first few.
 
 mod dice;
+mod gateways;
 mod haproxy;
+mod messages;
 mod nginx;
 mod probes;
 mod servers;
@@ -40,6 +43,8 @@ struct Program {
     generate: fn(&mut Dice, &Addresses) -> Result<String>,
     /// A file that loses nothing in its import. `POOLn` stands for a server, and `DIR` for [`Addresses::dir`].
     exact: &'static str,
+    /// Generates a file for [`messages::compare`], whose listener has the given name.
+    gateway: fn(&mut Dice, &Addresses, &str) -> String,
     /// The command line for a file and a PID file. The command must exit once the program listens, and leave one
     /// process in the background.
     command: fn(file: &Path, pid_file: &Path) -> Vec<String>,
@@ -69,6 +74,7 @@ fn seeds(program: &Program) -> Result<Range<u64>> {
 /// Compares the program with its imported files, for all seeds.
 fn compare(program: &Program) -> Result<()> {
     let site = Site::up()?;
+    messages::compare(&site, program)?;
     compare_exactly(&site, program)?;
     let (mut totals, mut failed) = (Totals::default(), Vec::new());
     let seeds = seeds(program)?;

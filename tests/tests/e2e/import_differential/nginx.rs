@@ -15,6 +15,7 @@ const NGINX: Program = Program {
     name: "nginx",
     generate,
     exact: include_str!("nginx.conf"),
+    gateway: super::gateways::nginx,
     command: |file, pid_file| {
         let globals = format!("master_process off; pid {};", pid_file.display());
         ["nginx", "-e", "stderr", "-g", &globals, "-c", &file.to_string_lossy()]

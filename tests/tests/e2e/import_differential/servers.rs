@@ -19,6 +19,10 @@ pub const MEMBERS: usize = 3;
 /// A probe contains this text, followed by its number in eight digits.
 pub const MARK: &str = "probe-number-";
 
+/// A request with this header is redirected to its value, in which `HOST` stands for the host that the server receives.
+/// The response also has cookies, and repeats each header of the request after `Got-`.
+pub const LINK: &str = "X-Link";
+
 /// The path at which a server acts as an authentication server. It approves the probes that have [`HEADER`].
 const VERIFY: &str = "/verify";
 
@@ -90,6 +94,23 @@ async fn serve(mut stream: tokio::net::TcpStream, pool: usize, arrivals: Arrival
         if let Some(number) = number.filter(|_| target != Some(VERIFY)) {
             let path = target.map(normalize).unwrap_or_default();
             arrivals.lock().unwrap().insert(number, Arrival { pool, path, seen: header("X-Seen") });
+        }
+        if let Some(link) = header(LINK) {
+            let link = link.replace("HOST", &header("Host").unwrap_or_default());
+            let (head, body) = text.split_once("\r\n\r\n").unwrap_or_default();
+            if header("Content-Length").is_some_and(|length| length != body.len().to_string()) {
+                continue;
+            }
+            let echo: String =
+                head.lines().skip(1).flat_map(|line| ["Got-", line, "\r\n"]).collect();
+            let response = format!(
+                "HTTP/1.1 302 Found\r\nX-Pool: {pool}\r\nX-Target: {}\r\n{echo}Location: {link}\r\n\
+                 Set-Cookie: a=1; Path=/\r\nSet-Cookie: b=2; Path=/inner/b; HttpOnly\r\nX-Private: 1\r\n\
+                 Content-Length: 0\r\nConnection: close\r\n\r\n",
+                target.unwrap_or_default()
+            );
+            stream.write_all(response.as_bytes()).await.ok();
+            return;
         }
         let is_refused = target == Some(VERIFY) && header(HEADER.0).is_none();
         let status = if is_refused { "401 Unauthorized" } else { "200 OK" };

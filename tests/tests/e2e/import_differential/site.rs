@@ -5,6 +5,7 @@
 
 use std::fmt::{self, Write};
 use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -199,6 +200,18 @@ impl Site {
             ensure!(!reply.is_silent, "Holdfast does not respond to {probe}");
         }
         Ok(replies)
+    }
+
+    /// Sends a request to the program and then to Holdfast, and returns both responses.
+    pub fn exchange(&self, endpoint: Endpoint, request: &str) -> Result<[String; 2]> {
+        let [theirs, ours] = [&self.original_netns, &self.client_netns].map(|netns| {
+            let mut socket = in_netns(netns, || endpoint.socket())?;
+            socket.connect_timeout(&endpoint.front.into(), TIMEOUT)?;
+            socket.set_read_timeout(Some(TIMEOUT))?;
+            socket.write_all(request.as_bytes())?;
+            anyhow::Ok(io::read_to_string(socket)?)
+        });
+        Ok([theirs?, ours?])
     }
 
     /// Starts a connection for each endpoint, without waiting for it.
