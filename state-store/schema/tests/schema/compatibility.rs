@@ -76,5 +76,5 @@ fn public_names_of_earlier_releases_still_exist() {
         );
         releases += 1;
     }
-    assert!(releases >= 3);
+    assert!(releases >= 4);
 }
