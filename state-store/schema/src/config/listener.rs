@@ -114,7 +114,8 @@ settings! {
             => Kind::OneOf(Tunnel::WORDS), since(3), only(&[Only::Is("mode", &["dsr-tunnel"])]);
         /// How the client's address is passed to backends, which otherwise see only a LIP. `toa`: in TCP option 254,
         /// which `holdfast-backend` reads. `proxy-v1` and `proxy-v2`: in a PROXY protocol header before the client's
-        /// data; the server must expect this header.
+        /// data; the server must expect this header. A client can forge the header unless the backend has
+        /// `net.ipv4.tcp_syncookies=0`.
         "client-address" client_address: ClientAddress = ClientAddress::None
             => Kind::OneOf(ClientAddress::WORDS), since(3), only(&[Only::Is("protocol", &["tcp", "tls"])]);
         /// The largest TCP segment that client and backend may announce to each other, in bytes. With `dsr-l2` and
