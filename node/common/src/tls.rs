@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
@@ -14,7 +14,7 @@ pub fn algorithms() -> WebPkiSupportedAlgorithms {
     rustls::crypto::ring::default_provider().signature_verification_algorithms
 }
 
-/// Accepts a TLS 1.3 server that holds the key of its certificate, if `check` accepts the certificate. `check` also
+/// Accepts a server that holds the key of its certificate, if `check` accepts the certificate. `check` also
 /// receives the intermediate certificates and the time.
 pub fn server_verifier(
     check: impl Fn(&CertificateDer<'_>, &[CertificateDer<'_>], UnixTime) -> Result<(), Error>
@@ -32,7 +32,7 @@ pub fn any_server() -> Arc<dyn ServerCertVerifier> {
     Arc::new(Verifier { check, verifies_signature: false })
 }
 
-/// Accepts a TLS 1.3 client that has no certificate, or that holds the key of its certificate. The caller must identify
+/// Accepts a client that has no certificate, or that holds the key of its certificate. The caller must identify
 /// the client by that key after the handshake, when it can also send the reason for a refusal.
 pub fn any_client() -> Arc<dyn ClientCertVerifier> {
     Arc::new(Verifier { check: (), verifies_signature: true })
@@ -54,12 +54,12 @@ macro_rules! signature_methods {
     () => {
         fn verify_tls12_signature(
             &self,
-            _: &[u8],
-            _: &CertificateDer<'_>,
-            _: &DigitallySignedStruct,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
             match self.verifies_signature {
-                true => Err(Error::General("TLS 1.2 is not supported".to_owned())),
+                true => verify_tls12_signature(message, certificate, signature, &algorithms()),
                 false => Ok(HandshakeSignatureValid::assertion()),
             }
         }

@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_schema::cluster::{Backend, ClusterState, Group};
+use holdfast_schema::cluster::{Backend, CertificateContent, ClusterState, Group};
 use holdfast_schema::config::{
     BackendSpec, CheckProxyHeader, CheckType, HealthSpec, ListenerSpec, implied_check_port,
 };
 use holdfast_schema::flow::Protocol;
 
-use super::check::Dialogue;
+use super::check::{Authority, Dialogue};
 use super::proxy::{self, HeaderPolicy, Version};
 use super::reach::{self, Service, SinglePorts};
 
@@ -31,6 +31,8 @@ pub struct Target {
     pub health: Arc<HealthSpec>,
     /// The compiled form of the requests and conditions in `health`.
     pub dialogue: Dialogue,
+    /// The stored CA that `ca` names.
+    pub authority: Option<Arc<Authority>>,
     /// Whether the check begins with a PROXY header.
     pub header: HeaderPolicy,
     /// The VIPs and ports of the direct-server-return listeners that use the backend.
@@ -47,6 +49,7 @@ impl Target {
             address,
             health: Arc::new(health),
             dialogue: Dialogue::default(),
+            authority: None,
             header: HeaderPolicy::Never,
             services: Arc::default(),
         }
@@ -81,14 +84,16 @@ pub fn have_same_targets(old: &ClusterState, new: &ClusterState) -> bool {
     };
     old.spec.listeners == new.spec.listeners
         && old.listeners == new.listeners
+        && old.certificates.version == new.certificates.version
         && old.groups.len() == new.groups.len()
         && old.groups.values().zip(new.groups.values()).all(is_same)
 }
 
-/// A cluster's listeners, indexed so that deriving all targets takes linear time.
+/// A cluster's listeners and CAs, indexed so that deriving all targets takes linear time.
 pub struct Listeners<'c> {
     by_group: HashMap<&'c str, Vec<&'c ListenerSpec>>,
     single_ports: SinglePorts,
+    authorities: HashMap<&'c str, Arc<Authority>>,
 }
 
 impl<'c> Listeners<'c> {
@@ -104,7 +109,15 @@ impl<'c> Listeners<'c> {
                 by_group.entry(group).or_default().push(spec);
             }
         }
-        Listeners { by_group, single_ports: reach::single_ports(specs()) }
+        let authorities = cluster.certificates.items.iter().filter_map(|(name, stored)| {
+            let CertificateContent::Authority(chain) = &stored.content else { return None };
+            Some((name.as_str(), Arc::new(Authority::new(&chain.pem))))
+        });
+        Listeners {
+            by_group,
+            authorities: authorities.collect(),
+            single_ports: reach::single_ports(specs()),
+        }
     }
 
     /// Prepares to derive the targets of the group with this name.
@@ -116,6 +129,7 @@ impl<'c> Listeners<'c> {
             dialogue: Dialogue::default(),
             listeners: self.by_group.get(name).map_or(&[], Vec::as_slice),
             single_ports: &self.single_ports,
+            authorities: &self.authorities,
             implied_ports: HashMap::new(),
             headers: HashMap::new(),
             services: HashMap::new(),
@@ -131,6 +145,7 @@ pub struct GroupTargets<'g> {
     dialogue: Dialogue,
     listeners: &'g [&'g ListenerSpec],
     single_ports: &'g SinglePorts,
+    authorities: &'g HashMap<&'g str, Arc<Authority>>,
     implied_ports: HashMap<Protocol, u16>,
     headers: HashMap<Option<u16>, Option<Version>>,
     services: HashMap<Option<u16>, Arc<[Service]>>,
@@ -167,6 +182,7 @@ impl GroupTargets<'_> {
             name: backend.name.clone(),
             backend: backend.address,
             address,
+            authority: check.ca.as_deref().and_then(|ca| self.authorities.get(ca).cloned()),
             header,
             services: if check.skip_vip_check { Arc::default() } else { services.clone() },
             health,

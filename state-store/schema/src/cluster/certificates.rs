@@ -1,7 +1,7 @@
 //! Defines the replicated state of the certificates that listeners present, and of the CAs that listeners and groups
 //! trust. Secrets in this state are *sealed*: encrypted with a *storage key*, which is not part of the state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 
@@ -380,6 +380,10 @@ pub fn certificate_uses(spec: &ClusterSpec) -> Vec<CertificateUse<'_>> {
     for group in &spec.groups {
         if let Some(name) = &group.backend_ca {
             add(name, "group", &group.name, "backend-ca");
+        }
+        let overrides = group.backends.iter().filter_map(|b| b.health.get("ca")?.as_text());
+        for name in BTreeSet::from_iter(overrides.chain(group.health.check.ca.as_deref())) {
+            add(name, "group", &group.name, "ca");
         }
     }
     uses

@@ -104,7 +104,7 @@ settings! {
         "expect-hex" expect_hex: Option<String> => Kind::Text, only(&[RAW]), absent("`expect` applies");
         /// The MD5 or SHA-256 digest of the response's body, as hexadecimal digits.
         "digest" digest: Option<String> => Kind::Text, only(&[HTTP]), absent("the digest is not compared");
-        /// Whether the connection begins with a TLS handshake. The backend's certificate is not verified.
+        /// Whether the connection begins with a TLS handshake. The backend's certificate is verified only with `ca`.
         "tls" tls: bool => Kind::Bool, only(&[Only::Is("type", &["tcp", "grpc", "redis", "smtp"])]);
         /// The name of the gRPC service whose health is queried.
         "service" service: Option<String> => Kind::Text, only(&[Only::Is("type", &["grpc"])]),
@@ -132,7 +132,8 @@ settings! {
             absent("`\"postgres\"`");
         /// Whether the server must accept writes, so that a read-only replica fails. The check writes nothing.
         "writable" writable: bool => Kind::Bool, only(&[DATABASES]);
-        /// Whether the check must switch to TLS within the server's protocol. The backend's certificate is not verified.
+        /// Whether the check must switch to TLS within the server's protocol. The backend's certificate is verified only
+        /// with `ca`.
         "starttls" starttls: bool => Kind::Bool, only(&[Only::Is("type", &["mysql", "postgresql", "smtp"])]);
         /// A regular expression that must match in the reply, or in the body of an HTTP response.
         "expect-regex" expect_regex: Option<String> => Kind::Text, only(&[REPLIES]);
@@ -150,6 +151,14 @@ settings! {
         /// The backend, as `GROUP/BACKEND`, whose check replaces this check. The table then has no other keys, not even
         /// `type`.
         "track" track: Option<String> => Kind::Text, absent("the backend has its own check");
+    }
+    since 7 {
+        /// The name of the stored CA that must have signed the backend's certificate. The check then always uses TLS.
+        "ca" ca: Option<String> => Kind::Name, absent("the certificate is not verified"),
+            only(&[Only::Is("type", &["tcp", "https", "grpc", "redis", "mysql", "postgresql", "smtp"])]);
+        /// The name for which the backend's certificate must be valid, or `"*"` for any name.
+        "server-name" server_name: Option<String> => Kind::Text, only(&[Only::With("ca")]),
+            absent("`host`, or the backend's address");
     }
 }
 
@@ -254,6 +263,17 @@ impl HealthCheck {
     /// A check of this type, with defaults for all other settings.
     pub fn new(kind: CheckType) -> HealthCheck {
         HealthCheck { kind, ..Default::default() }
+    }
+
+    /// Whether the connection begins with a TLS handshake.
+    pub fn begins_with_tls(&self) -> bool {
+        let implied = matches!(self.kind, CheckType::Tcp | CheckType::Grpc | CheckType::Redis);
+        self.tls || self.kind == CheckType::Https || implied && self.ca.is_some()
+    }
+
+    /// Whether the check must switch to TLS within the server's protocol.
+    pub fn switches_to_tls(&self) -> bool {
+        self.starttls || self.ca.is_some() && !self.begins_with_tls()
     }
 
     /// Whether a MySQL or PostgreSQL server passes only if it accepts the check's login.

@@ -103,6 +103,31 @@ impl Validator<'_> {
         }
     }
 
+    /// Warns about each group that sends a password to a server without verifying its certificate.
+    pub(super) fn warn_about_unverified_servers(&mut self) {
+        let is_unverified =
+            |check: &HealthCheck| check.password_file.is_some() && check.ca.is_none();
+        for (index, group) in self.spec.groups.iter().enumerate() {
+            let overriding =
+                |b: &BackendSpec| !b.health.is_empty() && is_unverified(&group.health_of(b).check);
+            let inherited = !group.discovery.is_empty()
+                || group.backends.is_empty()
+                || group.backends.iter().any(|backend| backend.health.is_empty());
+            let location = match group.backends.iter().position(overriding) {
+                _ if inherited && is_unverified(&group.health.check) => {
+                    Location::Group(index, "password-file")
+                }
+                Some(position) => Location::Backend(index, position, "health"),
+                None => continue,
+            };
+            let message = format!(
+                "a check of group \"{}\" sends its password without verifying the server's certificate",
+                group.name
+            );
+            self.add(location, message, "set health `ca` to a stored CA, or any host that takes the server's address can obtain the password");
+        }
+    }
+
     /// Warns about checks whose port or address is doubtful. Each group gets at most one warning.
     pub(super) fn warn_about_check_targets(&mut self) {
         let spec = self.spec;
@@ -272,6 +297,7 @@ fn errors(check: &HealthCheck) -> Vec<(&'static str, ValueError)> {
     text("service", &check.service, single_line);
     text("user", &check.user, |user| not_empty(user).or_else(|| single_line(user)));
     text("database", &check.database, |name| not_empty(name).or_else(|| single_line(name)));
+    text("server-name", &check.server_name, server_name);
     if check.kind == CheckType::Grpc {
         text("host", &check.host, host);
     }
@@ -320,6 +346,14 @@ fn host(text: &str) -> Option<ValueError> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-._:[]".contains(c);
     (text.is_empty() || !text.chars().all(allowed)).then_some(())?;
     quoted(text, "is not a host name", "for example \"api.example.com\"")
+}
+
+fn server_name(text: &str) -> Option<ValueError> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    let is_label = |label: &str| (1..64).contains(&label.len()) && label.chars().all(allowed);
+    let is_name = text.strip_suffix('.').unwrap_or(text).split('.').all(is_label);
+    (text != "*" && !is_name && text.parse::<IpAddr>().is_err()).then_some(())?;
+    quoted(text, "is not a host name", "for example \"db.example.com\", or \"*\" for any name")
 }
 
 /// A method is a token (RFC 9110, section 9.1). `CONNECT` takes no path.

@@ -165,6 +165,7 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
         }
     }
     validator.warn_about_check_targets();
+    validator.warn_about_unverified_servers();
     validator.warn_about_proxied_listeners();
     validator.errors
 }

@@ -26,6 +26,8 @@ fn invalid_values_get_line_cause_and_remedy() {
         (r#"type = "tcp", send-hex = "0g""#, "contains 'g', which is not a hexadecimal digit"),
         (r#"type = "udp", expect-hex = "abc""#, "has an odd number of digits"),
         (r#"type = "udp", send-hex = " ""#, "is empty"),
+        (r#"type = "redis", server-name = "db""#, "`ca`"),
+        (r#"type = "redis", ca = "a", server-name = "db:6379""#, "is not a host name"),
         (r#"type = "tcp", expect = """#, "is empty"),
         (r#"type = "http", digest = "abcd""#, "has 4 digits; an MD5 digest has 32"),
         (r#"type = "http", digest = "z1234567890123456789012345678901""#, "contains 'z'"),
@@ -190,4 +192,20 @@ fn chain_of_tracking_has_a_limit() {
     };
     parse_cluster(&chain(9), "c.toml").unwrap();
     assert!(only_error(&chain(10)).message.contains("more than 8 backends"));
+}
+
+#[test]
+fn password_without_ca_causes_a_warning() {
+    for (health, backend, warns) in [
+        ("", "", false),
+        (", password-file = 'a'", "", true),
+        (", password-file = 'a', starttls = true", "", true),
+        (", password-file = 'a', ca = 'db'", "", false),
+        (", password-file = 'a'", "health.ca = 'db'", false),
+        ("", "health.password-file = 'a'", true),
+    ] {
+        let text = file("port = 3306", &format!("type = 'mysql'{health}"), backend);
+        let result = format!("{:?}", check_cluster(&text, "c.toml").unwrap());
+        assert_eq!(result.contains("without verifying"), warns, "{text}");
+    }
 }

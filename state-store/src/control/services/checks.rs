@@ -133,6 +133,7 @@ fn reserved_key(group: &GroupSpec) -> Option<&'static str> {
         first(&[
             ("program", check.kind == CheckType::Program),
             ("password-file", check.password_file.is_some()),
+            ("ca", check.ca.is_some()),
             ("health.address", check.address.is_some()),
             ("track", check.track.is_some()),
         ])

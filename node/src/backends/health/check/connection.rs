@@ -98,7 +98,7 @@ impl<'t> Dialer<'t> {
             let header = version.header(tcp.local_addr().map_err(failed)?, address);
             let _ = tcp.write_all(&header).await;
         }
-        let stream: Box<dyn Stream> = match check.tls || check.kind == CheckType::Https {
+        let stream: Box<dyn Stream> = match check.begins_with_tls() {
             true => Box::new(tls::handshake(tcp, self.target).await?),
             false => Box::new(tcp),
         };

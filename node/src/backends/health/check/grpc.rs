@@ -28,7 +28,7 @@ pub(super) async fn check(
     password: Option<&str>,
 ) -> Result<(), Failure> {
     let check = &target.health.check;
-    let scheme = if check.tls { "https" } else { "http" };
+    let scheme = if check.begins_with_tls() { "https" } else { "http" };
     let mut request =
         Request::post(format!("{scheme}://{}/grpc.health.v1.Health/Check", target.host()))
             .header("content-type", "application/grpc")

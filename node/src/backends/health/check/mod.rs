@@ -23,6 +23,7 @@ pub use self::checker::{CheckOutcome, Checker, LocalSettings};
 pub(super) use self::connection::drive;
 use self::connection::{Connection, Dialer, Progress};
 pub use self::dialogue::Dialogue;
+pub use self::tls::Authority;
 use super::failure::Failure;
 use super::program::Programs;
 use super::target::Target;

@@ -14,7 +14,7 @@ pub(super) async fn check(connection: &mut Connection, target: &Target) -> Resul
     let subject = "the SMTP greeting";
     expect_positive(&receive_reply(connection, subject).await?, subject)?;
     introduce(connection).await?;
-    if target.health.check.starttls {
+    if target.health.check.switches_to_tls() {
         let subject = "the reply to STARTTLS";
         connection.send(b"STARTTLS\r\n").await?;
         expect_positive(&receive_reply(connection, subject).await?, subject)?;

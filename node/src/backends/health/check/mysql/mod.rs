@@ -45,7 +45,7 @@ pub(super) async fn check(
     let (_, first) = receive(connection).await?;
     connection.progress().understood = true;
     let greeting = Greeting::parse(&first).ok_or_else(|| refusal(connection, &first))?;
-    if check.starttls && !greeting.offers_tls {
+    if check.switches_to_tls() && !greeting.offers_tls {
         // The handshake must be completed, but the account's credentials must not be sent.
         let login = Login { user: DEFAULT_USER, password: None, tls: false };
         login.run(connection, target, &greeting).await?;
@@ -53,12 +53,12 @@ pub(super) async fn check(
     }
     connection.progress().passes_if_late = !check.needs_login();
     let user = check.user.as_deref().unwrap_or(DEFAULT_USER);
-    let tls = greeting.offers_tls && (check.starttls || password.is_some());
+    let tls = greeting.offers_tls && (check.switches_to_tls() || password.is_some());
     let reply = Login { user, password, tls }.run(connection, target, &greeting).await;
     let understood = reply.as_ref().is_ok_and(|reply| !refuses_form(&reply.payload));
     connection.progress().understood = understood;
     let reply = match reply {
-        Err(_) if !check.needs_login() && !check.starttls => return Ok(()),
+        Err(_) if !check.needs_login() && !check.switches_to_tls() => return Ok(()),
         reply => reply?,
     };
     let Some(code) = error_code(&reply.payload) else {

@@ -52,7 +52,8 @@ pub(super) async fn check(
     target: &Target,
     password: Option<&str>,
 ) -> Result<(), Failure> {
-    let (connection, requires_tls) = (dialer.connect().await?, target.health.check.starttls);
+    let (connection, requires_tls) =
+        (dialer.connect().await?, target.health.check.switches_to_tls());
     let has_tls = (requires_tls || password.is_some()) && negotiate_tls(connection, target).await?;
     let result = log_in(connection, target, password).await;
     let is_refused =
@@ -114,7 +115,7 @@ async fn negotiate_tls(connection: &mut Connection, target: &Target) -> Result<b
     };
     match connection.receive(length).await?.as_slice() {
         b"S" => connection.start_tls(target).await.map(|()| true),
-        b"N" if target.health.check.starttls => {
+        b"N" if target.health.check.switches_to_tls() => {
             Err(Failure::backend("the server does not offer TLS"))
         }
         b"N" => Ok(false),

@@ -115,13 +115,21 @@ async fn endless_server(start: &'static [u8], repeated: &'static [u8]) -> Socket
 /// A TLS server's configuration with a self-signed certificate for an unrelated name.
 fn acceptor(alpn_protocols: &[&[u8]]) -> TlsAcceptor {
     let identity = rcgen::generate_simple_self_signed(["other.invalid".to_owned()]).unwrap();
-    let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
+    acceptor_with(&identity.cert, &identity.signing_key, alpn_protocols)
+}
+
+fn acceptor_with(
+    certificate: &rcgen::Certificate,
+    key: &rcgen::KeyPair,
+    alpn_protocols: &[&[u8]],
+) -> TlsAcceptor {
+    let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
     let mut config =
         ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
-            .with_single_cert(vec![identity.cert.der().clone()], key)
+            .with_single_cert(vec![certificate.der().clone()], key)
             .unwrap();
     config.alpn_protocols = alpn_protocols.iter().map(|name| name.to_vec()).collect();
     Arc::new(config).into()

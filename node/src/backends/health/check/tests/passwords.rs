@@ -1,6 +1,7 @@
-//! Tests that a reason never shows a password that the server has repeated.
+//! Tests that a reason never shows a password, and that only a verified server receives it.
 
 use super::*;
+use crate::backends::health::check::Authority;
 
 #[tokio::test]
 async fn repeated_password_is_not_shown() {
@@ -24,4 +25,63 @@ async fn repeated_password_is_not_shown() {
         let reason = converse(&check, greeting, replies).await.0.unwrap_err();
         assert!(!reason.contains("hunter"), "{reason}");
     }
+}
+
+#[tokio::test]
+async fn only_a_verified_server_receives_the_password() {
+    let [ca, other] = [(); 2].map(|()| {
+        let mut params = rcgen::CertificateParams::default();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap()).unwrap()
+    });
+    let (key, folder) = (rcgen::KeyPair::generate().unwrap(), tempfile::tempdir().unwrap());
+    let params = rcgen::CertificateParams::new(["db.test".to_owned()]).unwrap();
+    let certificate = params.signed_by(&key, &ca).unwrap();
+    std::fs::write(folder.path().join(PASSWORD_FILE), "hunter2").unwrap();
+    let settings = LocalSettings { passwords: folder.path().into(), ..Default::default() };
+    for (trusted, name, expected) in [
+        (ca.pem(), Some("db.test"), ""),
+        (ca.pem(), Some("*"), ""),
+        (certificate.pem(), None, ""),
+        (ca.pem(), None, "not valid for 127.0.0.1"),
+        (ca.pem(), Some("other.test"), "not valid for other.test"),
+        (other.pem(), Some("*"), "not signed by health `ca`"),
+    ] {
+        let acceptor = acceptor_with(&certificate, &key, &[]);
+        let (address, server) = serve_once(async move |stream| {
+            let (mut stream, mut received) = (acceptor.accept(stream).await.ok()?, Vec::new());
+            for reply in ["+OK\r\n", "+PONG\r\n"] {
+                stream.read_buf(&mut received).await.ok()?;
+                stream.write_all(reply.as_bytes()).await.ok()?;
+            }
+            String::from_utf8(received).ok()
+        })
+        .await;
+        let check =
+            HealthCheck { server_name: name.map(Into::into), ..verifying(CheckType::Redis) };
+        let authority = Some(Arc::new(Authority::new(&trusted)));
+        let target = Target { authority, ..target(&check, address, TIMEOUT_MS) };
+        let result = result_with(&target, &mut ProxyHeader::new(target.header), &settings).await;
+        assert_result(&result, expected);
+        assert_eq!(
+            server.await.unwrap().is_some_and(|text| text.contains("hunter2")),
+            result.is_ok()
+        );
+    }
+}
+
+#[tokio::test]
+async fn ca_forbids_a_login_without_tls() {
+    let (postgresql, mysql) = (verifying(CheckType::Postgresql), verifying(CheckType::Mysql));
+    assert_result(&converse(&postgresql, b"", &[b"N"]).await.0, "does not offer TLS");
+    let accepted: &[u8] = b"\x07\0\0\x02\0\0\0\x02\0\0\0";
+    assert_result(
+        &converse(&mysql, b"\x05\0\0\0\x0a8.4\0", &[accepted]).await.0,
+        "does not offer TLS",
+    );
+}
+
+fn verifying(kind: CheckType) -> HealthCheck {
+    let (password_file, ca) = (Some(PASSWORD_FILE.into()), Some("db".into()));
+    HealthCheck { password_file, ca, ..HealthCheck::new(kind) }
 }
