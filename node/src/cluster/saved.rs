@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_schema::cluster::ClusterState;
+use holdfast_state_store::Store;
 
 use crate::cluster::Node;
 
@@ -16,6 +17,9 @@ const WRITE_DELAY: Duration = Duration::from_millis(300);
 
 /// The further delay for each backend. It keeps the writes of a large state to a small share of the processor.
 const DELAY_PER_BACKEND: Duration = Duration::from_micros(200);
+
+/// The delay before a failed write is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("last-cluster.json")
@@ -34,6 +38,14 @@ pub fn read(data_dir: &Path) -> Option<ClusterState> {
     }
 }
 
+/// The state to serve while the store publishes none. The copy is the last resort, because it can be out of date.
+pub fn at_start(store: &Store, data_dir: &Path) -> Option<Arc<ClusterState>> {
+    let committed = store.offline_cluster().inspect_err(|error| {
+        tracing::error!(%error, "cannot read the control database; the saved configuration may be out of date");
+    });
+    committed.ok().flatten().or_else(|| read(data_dir).map(Arc::new))
+}
+
 /// Replaces the saved state atomically.
 pub fn write(data_dir: &Path, cluster: &ClusterState) -> std::io::Result<()> {
     holdfast_common::file::replace(&file(data_dir), 0o600, &serde_json::to_vec(cluster)?)
@@ -50,7 +62,9 @@ pub async fn run(node: Arc<Node>) {
             let dir = node.spec.data_dir.clone();
             let written = tokio::task::spawn_blocking(move || write(&dir, &cluster)).await;
             if let Ok(Err(error)) = written {
-                tracing::warn!(%error, "cannot save the cluster state in the data directory");
+                tracing::warn!(%error, "cannot save the cluster state in the data directory; retrying");
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
             }
         }
         if changed.changed().await.is_err() {

@@ -104,7 +104,7 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
         guard.close_inherited_device();
     }
     let saved_cluster = match store.phase() {
-        Phase::Member => saved::read(&spec.data_dir).map(Arc::new),
+        Phase::Member => saved::at_start(&store, &spec.data_dir),
         Phase::Waiting => None,
     };
     let format_hold = Arc::new(FormatHold::read(&spec.data_dir));

@@ -139,8 +139,9 @@ impl<M: Machine> Driver<M> {
             job.items.push(WriteItem::Ready { group, generation, number });
         } else if self.config.sync_entries && ready.hs().is_some() {
             // The control group is the exception: a director that restarts without a leader must serve the last
-            // committed configuration. Nothing waits for this write.
+            // committed configuration, also after a power failure. Nothing waits for this write.
             log.put_hard_state(&mut job.batch);
+            job.sync = true;
         }
         Ok(())
     }

@@ -116,6 +116,25 @@ impl<M: Machine> Driver<M> {
 }
 
 impl<M: Machine> Group<M> {
+    /// The data of the entries up to the index `last` that the state machine has yet to apply.
+    fn unapplied_entries(&self, last: u64) -> Result<Vec<Vec<u8>>, String> {
+        let (log, next) = (&self.raw.raft.raft_log, self.raw.store().applied() + 1);
+        let entries = log
+            .entries(next, None, GetEntriesContext::empty(false))
+            .map_err(|e| format!("the local log cannot be read: {e}"))?;
+        let normal = |e: &raft::eraftpb::Entry| {
+            e.index <= last && e.get_entry_type() == EntryType::EntryNormal && !e.data.is_empty()
+        };
+        Ok(entries.into_iter().filter(normal).map(|e| e.data.to_vec()).collect())
+    }
+
+    /// Applies the committed entries of a replica that will not run.
+    pub fn replay(mut self) -> Result<(), String> {
+        let committed = self.raw.raft.raft_log.committed;
+        let entries = self.unapplied_entries(committed)?;
+        entries.iter().try_for_each(|data| self.machine.apply(committed, data))
+    }
+
     /// Computes the initial state of the next generation. The state includes the unapplied entries at the end of the
     /// log, because those entries may have been committed without this replica's knowledge.
     fn rebuild_state(&self, rebuild: Rebuild) -> Result<Rebuilt, String> {
@@ -126,17 +145,7 @@ impl<M: Machine> Group<M> {
         if log.unstable_snapshot().is_some() {
             return Err("the local replica is installing a snapshot; try again".to_owned());
         }
-        let next = self.raw.store().applied() + 1;
-        let entries = match next > log.last_index() {
-            true => Vec::new(),
-            false => log
-                .entries(next, None, GetEntriesContext::empty(false))
-                .map_err(|e| format!("the local log cannot be read: {e}"))?,
-        };
-        let normal = |e: &raft::eraftpb::Entry| {
-            e.get_entry_type() == EntryType::EntryNormal && !e.data.is_empty()
-        };
-        let entries = entries.into_iter().filter(normal).map(|e| e.data.to_vec()).collect();
+        let entries = self.unapplied_entries(log.last_index())?;
         let rebuilt = rebuild(self.machine.image(), entries)?;
         match rebuilt.generation > self.replica_key.generation {
             true => Ok(rebuilt),

@@ -79,6 +79,11 @@ impl Database {
         Ok(Database::with_backend(Arc::new(rocks::Rocks::open(path)?)))
     }
 
+    /// Opens a database on a disk that may be full or read-only.
+    pub fn open_read_only(path: &Path) -> Result<Database, StoreError> {
+        Ok(Database::with_backend(Arc::new(rocks::Rocks::open_read_only(path)?)))
+    }
+
     /// Creates a database on top of `backend`.
     pub fn with_backend(backend: Arc<dyn Backend>) -> Database {
         Database {

@@ -54,6 +54,12 @@ impl Rocks {
         Ok(Rocks { db, path: path.to_owned() })
     }
 
+    /// Opens a database without writing to its directory.
+    pub fn open_read_only(path: &Path) -> Result<Rocks, StoreError> {
+        let db = DB::open_for_read_only(&Options::default(), path, false);
+        Ok(Rocks { db: db.map_err(|e| error(path, e))?, path: path.to_owned() })
+    }
+
     fn error(&self, cause: rocksdb::Error) -> StoreError {
         error(&self.path, cause)
     }

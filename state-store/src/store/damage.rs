@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_schema::cluster::{ControlCommand, ControlFormation, ControlOutcome};
+use holdfast_schema::cluster::{ControlCommand, ControlFormation, ControlOutcome, DirectorId};
 use holdfast_schema::format::Format;
 
 use super::Store;
@@ -18,6 +18,7 @@ use super::command::new_request;
 use super::error::StoreError;
 use super::machines::ControlMachine;
 use super::member::Member;
+use super::published::Published;
 use super::types::Limits;
 use crate::codec::disk::Identity;
 use crate::codec::wire::Address;
@@ -26,7 +27,7 @@ use crate::raft::{self, DriverConfig, ReplicaKey};
 use crate::storage::{Database, damaged, identity, spare, storage_error};
 
 /// Subdirectory of the data directory that holds the control group and the identity.
-const CONTROL: &str = "control";
+pub(super) const CONTROL: &str = "control";
 /// The subdirectory to which the first damaged database is moved.
 const FIRST_DAMAGED_DIR: &str = "control.damaged";
 /// The subdirectory to which a later damaged database is moved while the first one has not been deleted.
@@ -103,8 +104,18 @@ fn open_and_verify(
             stored.incarnation, spare.incarnation
         )));
     }
-    let replica_key = raft::stored_replica(&db, Address::CONTROL)?
-        .filter(|replica_key| ControlFormation::director(replica_key.replica) == stored.director)
+    open_replica(&db, stored.director, Arc::default())?;
+    Ok((db, Some(stored)))
+}
+
+/// Opens a director's replica of the control group without starting it.
+pub(super) fn open_replica(
+    db: &Database,
+    director: DirectorId,
+    published: Arc<Published>,
+) -> Result<raft::Group<ControlMachine>, StoreError> {
+    let replica_key = raft::stored_replica(db, Address::CONTROL)?
+        .filter(|replica_key| ControlFormation::director(replica_key.replica) == director)
         .ok_or_else(|| db.corrupt("the control group's replica is missing"))?;
     let config = DriverConfig {
         name: "look",
@@ -113,10 +124,7 @@ fn open_and_verify(
         limits: Limits::default(),
         seed: 0,
     };
-    raft::Group::open(&db, replica_key, &config, |records| {
-        ControlMachine::load(records, Arc::default())
-    })?;
-    Ok((db, Some(stored)))
+    raft::Group::open(db, replica_key, &config, |records| ControlMachine::load(records, published))
 }
 
 /// Returns the identity with which the director can re-create its replica. If the director cannot recover, returns an

@@ -4,10 +4,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::cluster::{ClusterState, DirectorId};
 
-use super::Store;
 use super::error::StoreError;
+use super::published::Published;
+use super::{Store, damage};
 use crate::storage::{Backend, Batch, Database, Rows, spare, storage_error};
 
 /// The identity of a director whose store is not running, and the cause.
@@ -62,6 +63,17 @@ impl Backend for Offline {
 }
 
 impl Store {
+    /// Reads the last committed state of a store that is not running. A copy in another file can be older, because the
+    /// database reserves space for its log, and so still commits changes on a full disk.
+    pub fn offline_cluster(&self) -> Result<Option<Arc<ClusterState>>, StoreError> {
+        let Some(offline) = &self.shared.offline else { return Ok(None) };
+        let db = Database::open_read_only(&self.shared.config.data_dir.join(damage::CONTROL))?;
+        let published = Arc::new(Published::default());
+        let replica = damage::open_replica(&db, offline.me, published.clone())?;
+        replica.replay().map_err(|e| db.corrupt(e))?;
+        Ok(published.view().map(|view| view.cluster.clone()))
+    }
+
     /// The reason why the store is not running, if it was opened with
     /// [`StoreConfig::unwritable`](super::types::StoreConfig::unwritable).
     pub fn offline_cause(&self) -> Option<String> {

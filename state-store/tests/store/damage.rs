@@ -227,3 +227,15 @@ async fn first_damaged_database_is_kept_after_second_corruption() {
     }
     assert_ne!(aside("control.damaged.2").unwrap(), first.unwrap());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unwritable_store_has_the_last_committed_state() {
+    let lab = Lab::new(1).await;
+    acknowledge_changes(&lab, 1).await;
+    // The first store keeps running, so the files are as after a crash: the changes are only in the log.
+    let Node { store, config, dir, echo, .. } = &lab.nodes[0];
+    let config = StoreConfig { unwritable: Some("the disk is full".into()), ..config.clone() };
+    let offline = lab.start(dir.clone(), config, echo.clone()).await.unwrap().store;
+    let is_current = || offline.offline_cluster().unwrap() == *store.cluster().borrow();
+    lab.until("the same state", is_current).await;
+}
