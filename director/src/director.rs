@@ -414,13 +414,6 @@ impl Director {
         self.workers.iter().for_each(|(shared, _)| shared.set_query_udp(enabled));
     }
 
-    /// Sets whether new sessions may use only half of the local ports. Successive starts of the director use different
-    /// halves. Forwarding tables that are built from the current tables inherit the setting.
-    pub fn set_confined_ports(&self, confined: bool) {
-        self.tables.load().ports().set_confined(confined);
-        self.sessions.set_confined(confined);
-    }
-
     /// Returns the packet counters, summed over all workers and the fast lane. Cheap: it makes no system call.
     pub fn packets(&self) -> Counters {
         let mut packets = Counters::default();

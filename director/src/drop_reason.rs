@@ -65,6 +65,7 @@ holdfast_schema::labels! {
         RateLimit "rate_limit" "The listener has reached its `max-new-connections`.";
         ClientRateLimit "client_rate_limit" "The client has reached the listener's `max-new-connections-per-client`.";
         NoLip "no_lip" "This director owns no LIP from which to open a session.";
+        PortsUnknown "ports_unknown" "The director has not caught up with the store since its start, and knows no local port to be free.";
         NoFreePort "no_free_port" "No local port was free for a new session.";
         SessionTableFull "session_table_full" "The session table is full.";
         HalfOpenFull "half_open_full" "The limit on half-open sessions was reached.";

@@ -66,7 +66,7 @@ impl Failure {
             DropReason::NoBackend => Failure::NoBackend,
             DropReason::NoRoute => Failure::NoRoute,
             DropReason::NoLip => Failure::NoLip,
-            DropReason::NoFreePort => Failure::NoFreePort,
+            DropReason::NoFreePort | DropReason::PortsUnknown => Failure::NoFreePort,
             DropReason::SessionTableFull => Failure::SessionTableFull,
             DropReason::HalfOpenFull => Failure::HalfOpenFull,
             DropReason::ConnectionLimit

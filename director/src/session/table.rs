@@ -498,9 +498,9 @@ impl SessionTable {
         self.counts.sessions.load(Ordering::Relaxed)
     }
 
-    /// Sets whether new sessions are confined to one half of the local ports.
-    pub fn set_confined(&self, confined: bool) {
-        self.classes.set_confined(confined);
+    /// Sets the number of ports in each class that new sessions may use.
+    pub fn set_class_ports(&self, ports: u32) {
+        self.classes.set_usable(ports);
     }
 
     /// Whether the table is nearly full. If it is, no session is kept longer than necessary.

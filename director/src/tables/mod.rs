@@ -42,7 +42,11 @@ pub use forwarding::{BackendEntry, ForwardingTables, ListenerEntry, PortsFree};
 pub use maglev::Maglev;
 pub(crate) use next_hop_ids::MAX_NEXT_HOP_IDS;
 pub use next_hops::{NextHop, NextHops, Route};
-pub use ports::{CLASS_PORTS, Candidates, PORT_TRIES, PortCursors};
+pub(crate) use ports::LOADED_TRIES;
+pub use ports::{
+    ALL_BLOCKS, CLASS_PORTS, PORT_TRIES, PortBlocks, PortCursors, PortGrant, block_of,
+    protocol_index,
+};
 pub use requests::NeighbourRequests;
 pub use schedule::Schedule;
 pub use syn_copies::{Refusals, SynCopies, SynCopy};

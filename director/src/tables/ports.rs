@@ -8,14 +8,20 @@
 //! *incarnation*, a count of its starts, selects the half. After an unclean shutdown, the director cannot determine
 //! which ports of its previous half are still in use. It is therefore *confined* to the new half until it has learned
 //! of the old sessions or they have ended.
+//!
+//! The index proves a port to be free only if it has all sessions that could use the port. The daemon therefore grants
+//! the ports in *blocks* of 1,024, and withholds the blocks whose sessions it does not know.
 
 use std::hash::Hasher;
+use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use holdfast_schema::bucket::{BUCKETS, Bucket};
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::flow::Addr;
+use holdfast_schema::flow::{Addr, Protocol};
 use siphasher::sip::SipHasher13;
+
+use crate::hook::Hook;
 
 /// The number of ports in a class: 1024 to 65535 in steps of 64.
 pub const CLASS_PORTS: u32 = (65_536 - 1_024) / BUCKETS as u32;
@@ -27,26 +33,83 @@ pub const PORT_TRIES: usize = 64;
 /// Number of cursors. Classes are hashed to cursors; two classes that share one merely skip a port now and then.
 const CURSORS: usize = 1 << 16;
 
-/// The first port that is allocated, in units of [`BUCKETS`].
-const FIRST: u32 = 1_024 / BUCKETS as u32;
+/// After this many ports in use, a session gives up on the preferred blocks.
+const PREFERRED_TRIES: usize = 8;
 
-/// Number of ports in each half of a class.
-const HALF_PORTS: u32 = (65_536 / BUCKETS as u32 - FIRST) / 2;
+/// After this many ports in use, the load of the class is reported with [`PortCursors::note_load`].
+pub(crate) const LOADED_TRIES: usize = 2 * PREFERRED_TRIES;
+
+/// The number of consecutive ports in a block.
+const BLOCK_PORTS: u32 = 1_024;
+
+/// The number of ports that a block contributes to each half of a class.
+const HALF_PORTS_PER_BLOCK: u32 = BLOCK_PORTS / BUCKETS as u32 / 2;
+
+/// A set of blocks of local ports. Bit `n` stands for the 1,024 ports from `n * 1024` up.
+pub type PortBlocks = u64;
+
+/// The blocks of all unprivileged ports.
+pub const ALL_BLOCKS: PortBlocks = !1;
+
+/// The set with only the block of this port.
+pub fn block_of(port: u16) -> PortBlocks {
+    1 << (u32::from(port) / BLOCK_PORTS)
+}
+
+/// The index of a protocol in the arrays that have one item for TCP and one for UDP.
+pub fn protocol_index(protocol: Protocol) -> usize {
+    usize::from(protocol == Protocol::Udp)
+}
+
+/// The local ports that new sessions of one protocol may use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct PortGrant {
+    /// The usable blocks.
+    pub usable: PortBlocks,
+    /// The usable blocks that are tried first, if any.
+    pub preferred: PortBlocks,
+    /// Whether only this incarnation's half of the blocks may be used.
+    pub confined: bool,
+}
+
+impl PortGrant {
+    /// The number of usable ports in each class.
+    pub fn class_ports(self) -> u32 {
+        (self.usable.count_ones() * HALF_PORTS_PER_BLOCK) << u32::from(!self.confined)
+    }
+
+    /// Whether a class with this many sessions needs more ports. The last quarter lasts until they are granted.
+    pub fn is_short(self, class_used: u32) -> bool {
+        class_used > self.class_ports() / 4 * 3
+    }
+}
+
+/// The grant and the load of one protocol.
+#[derive(Default)]
+struct Pool {
+    usable: AtomicU64,
+    preferred: AtomicU64,
+    confined: AtomicBool,
+    peak: AtomicU32,
+}
 
 /// The rotating cursors of one director, shared by its workers and kept across table changes.
 pub struct PortCursors {
     cursors: Vec<AtomicU32>,
     incarnation: AtomicU64,
-    confined: AtomicBool,
+    pools: [Pool; 2],
+    /// Called when the load of a class has become too high for the granted ports.
+    pub on_shortage: Hook,
 }
 
 impl PortCursors {
-    /// Creates the cursors of a director in this incarnation.
+    /// Creates the cursors of a director in this incarnation, with all ports granted.
     pub fn new(incarnation: u64) -> PortCursors {
         PortCursors {
             cursors: std::iter::repeat_with(|| AtomicU32::new(0)).take(CURSORS).collect(),
             incarnation: AtomicU64::new(incarnation),
-            confined: AtomicBool::new(false),
+            pools: [(); 2].map(|()| Pool { usable: ALL_BLOCKS.into(), ..Pool::default() }),
+            on_shortage: Hook::default(),
         }
     }
 
@@ -56,62 +119,70 @@ impl PortCursors {
         self.incarnation.fetch_max(incarnation, Ordering::Relaxed);
     }
 
-    /// Sets whether only the preferred half may be used.
-    pub fn set_confined(&self, confined: bool) {
-        self.confined.store(confined, Ordering::Relaxed);
+    /// Sets the ports that new sessions may use.
+    pub fn set_grant(&self, protocol: Protocol, grant: PortGrant) {
+        let pool = &self.pools[protocol_index(protocol)];
+        pool.confined.store(grant.confined, Ordering::Relaxed);
+        pool.preferred.store(grant.preferred, Ordering::Relaxed);
+        pool.usable.store(grant.usable, Ordering::Release);
     }
 
-    /// Whether only the preferred half may be used.
-    pub fn confined(&self) -> bool {
-        self.confined.load(Ordering::Relaxed)
+    /// The ports that new sessions may use.
+    pub fn grant(&self, protocol: Protocol) -> PortGrant {
+        let pool = &self.pools[protocol_index(protocol)];
+        let usable = pool.usable.load(Ordering::Acquire);
+        let preferred = pool.preferred.load(Ordering::Relaxed) & usable;
+        PortGrant { usable, preferred, confined: pool.confined.load(Ordering::Relaxed) }
     }
 
-    /// The local ports to try for a new session, best first: the whole class, or the half this
-    /// director is confined to.
-    pub fn candidates(&self, lip: &Addr, backend: BackendId, bucket: Bucket) -> Candidates<'_> {
+    /// Records the number of sessions in a class whose ports are hard to find.
+    pub fn note_load(&self, protocol: Protocol, class_used: u32) {
+        let peak = &self.pools[protocol_index(protocol)].peak;
+        let (before, grant) = (peak.fetch_max(class_used, Ordering::Relaxed), self.grant(protocol));
+        if grant.is_short(class_used) && !grant.is_short(before) {
+            self.on_shortage.call();
+        }
+    }
+
+    /// The highest load that was recorded. With `reset`, a new measurement begins.
+    pub fn peak_load(&self, protocol: Protocol, reset: bool) -> u32 {
+        let peak = &self.pools[protocol_index(protocol)].peak;
+        if reset { peak.swap(0, Ordering::Relaxed) } else { peak.load(Ordering::Relaxed) }
+    }
+
+    /// The granted ports of a class, in the order in which a new session tries them.
+    pub fn candidates(
+        &self,
+        grant: PortGrant,
+        lip: &Addr,
+        backend: BackendId,
+        bucket: Bucket,
+    ) -> impl Iterator<Item = u16> + use<'_> {
         // An unkeyed hash is safe here, because LIPs and backends come from the configuration and buckets are few.
         let mut hasher = SipHasher13::new();
         hasher.write(&lip.0);
         hasher.write_u32(backend.0);
         let class = (hasher.finish() as usize).wrapping_add(bucket.index() * 2) % CURSORS;
-        Candidates { ports: self, class, bucket, tried: 0 }
+        let odd = self.incarnation.load(Ordering::Relaxed) % 2 == 1;
+        let half = (grant.usable.count_ones() * HALF_PORTS_PER_BLOCK) as usize;
+        let first = half.min(PORT_TRIES / 2);
+        let preferred =
+            (0..PREFERRED_TRIES).map_while(move |_| self.next(class, bucket, grant.preferred, odd));
+        preferred.chain((0..grant.class_ports() as usize).map_while(move |tried| {
+            let is_own_half =
+                grant.confined || tried < first || (2 * first..first + half).contains(&tried);
+            self.next(class, bucket, grant.usable, odd == is_own_half)
+        }))
     }
 
-    fn next(&self, class: usize, bucket: Bucket, odd: bool) -> u16 {
+    fn next(&self, class: usize, bucket: Bucket, blocks: PortBlocks, odd: bool) -> Option<u16> {
+        let ports = NonZeroU32::new(blocks.count_ones() * HALF_PORTS_PER_BLOCK)?;
         let cursor = &self.cursors[(class + usize::from(odd)) % CURSORS];
-        let turn = cursor.fetch_add(1, Ordering::Relaxed) % HALF_PORTS;
-        let step = FIRST + turn * 2 + u32::from(odd);
-        (step * BUCKETS as u32) as u16 + bucket.index() as u16
-    }
-}
-
-/// Yields ports to try; see [`PortCursors::candidates`].
-pub struct Candidates<'c> {
-    ports: &'c PortCursors,
-    class: usize,
-    bucket: Bucket,
-    tried: usize,
-}
-
-impl Iterator for Candidates<'_> {
-    type Item = u16;
-
-    fn next(&mut self) -> Option<u16> {
-        const HALF: usize = HALF_PORTS as usize;
-        const FIRST: usize = PORT_TRIES / 2;
-        let confined = self.ports.confined();
-        if self.tried >= if confined { HALF } else { 2 * HALF } {
-            return None;
-        }
-        let odd = self.ports.incarnation.load(Ordering::Relaxed) % 2 == 1;
-        let preferred = match self.tried {
-            _ if confined => true,
-            0..FIRST => true,
-            FIRST..PORT_TRIES => false,
-            rest => rest < FIRST + HALF,
-        };
-        self.tried += 1;
-        Some(self.ports.next(self.class, self.bucket, odd == preferred))
+        let turn = cursor.fetch_add(1, Ordering::Relaxed) % ports;
+        let without_lowest = |rest: PortBlocks, _| rest & rest.wrapping_sub(1);
+        let block = (0..turn / HALF_PORTS_PER_BLOCK).fold(blocks, without_lowest).trailing_zeros();
+        let step = turn % HALF_PORTS_PER_BLOCK * 2 + u32::from(odd);
+        Some((block * BLOCK_PORTS + step * BUCKETS as u32) as u16 + bucket.index() as u16)
     }
 }
 
@@ -120,10 +191,16 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
+    const CONFINED: PortGrant = PortGrant { usable: ALL_BLOCKS, preferred: 0, confined: true };
+
     fn ports(cursors: &PortCursors, bucket: Bucket, rounds: usize) -> Vec<u16> {
         let lip = Addr::from_v4_octets([192, 0, 2, 1]);
         (0..rounds)
-            .flat_map(|_| cursors.candidates(&lip, BackendId(1), bucket).take(PORT_TRIES))
+            .flat_map(|_| {
+                cursors
+                    .candidates(cursors.grant(Protocol::Tcp), &lip, BackendId(1), bucket)
+                    .take(PORT_TRIES)
+            })
             .collect()
     }
 
@@ -157,11 +234,31 @@ mod tests {
         let cursors = PortCursors::new(0);
         let lip = Addr::from_v4_octets([192, 0, 2, 1]);
         let all = || -> BTreeSet<u16> {
-            cursors.candidates(&lip, BackendId(1), Bucket::of_local_port(9)).collect()
+            cursors
+                .candidates(
+                    cursors.grant(Protocol::Tcp),
+                    &lip,
+                    BackendId(1),
+                    Bucket::of_local_port(9),
+                )
+                .collect()
         };
         assert_eq!(all().len(), 1_008);
-        cursors.set_confined(true);
+        cursors.set_grant(Protocol::Tcp, CONFINED);
         assert_eq!(all().len(), 504);
+    }
+
+    #[test]
+    fn only_granted_blocks_are_tried() {
+        let (cursors, lip) = (PortCursors::new(0), Addr::from_v4_octets([192, 0, 2, 1]));
+        for (usable, preferred) in [(0, 0), (1 << 63, 0), (0xf0f0_0102, 0x100)] {
+            let grant = PortGrant { usable, preferred, confined: false };
+            let tried = cursors.candidates(grant, &lip, BackendId(1), Bucket::of_local_port(0));
+            let tried: Vec<u16> = tried.collect();
+            let granted = (0..=u16::MAX).step_by(BUCKETS).filter(|p| block_of(*p) & usable != 0);
+            assert_eq!(BTreeSet::from_iter(tried.iter().copied()), granted.collect());
+            assert!(preferred == 0 || block_of(tried[0]) == preferred);
+        }
     }
 
     #[test]
@@ -174,7 +271,7 @@ mod tests {
             assert_eq!(free.len(), PORT_TRIES);
             assert!(free[..32].iter().all(|p| u64::from(half(*p)) == incarnation % 2));
             assert!(free[32..].iter().all(|p| u64::from(half(*p)) != incarnation % 2));
-            cursors.set_confined(true);
+            cursors.set_grant(Protocol::Tcp, CONFINED);
             let confined = ports(&cursors, bucket, 8);
             assert!(confined.iter().all(|p| u64::from(half(*p)) == incarnation % 2));
         }
@@ -185,7 +282,7 @@ mod tests {
         let cursors = PortCursors::new(2);
         cursors.set_incarnation(3);
         cursors.set_incarnation(2);
-        cursors.set_confined(true);
+        cursors.set_grant(Protocol::Tcp, CONFINED);
         let confined = ports(&cursors, Bucket::of_local_port(5), 8);
         assert!(confined.iter().all(|port| (u32::from(*port) / BUCKETS as u32) % 2 == 1));
     }
@@ -193,7 +290,7 @@ mod tests {
     #[test]
     fn allocated_port_is_retried_last() {
         let cursors = PortCursors::new(0);
-        cursors.set_confined(true);
+        cursors.set_grant(Protocol::Tcp, CONFINED);
         let all = ports(&cursors, Bucket::of_local_port(1), 16);
         assert_eq!(all.iter().skip(1).position(|p| *p == all[0]), Some(503));
     }

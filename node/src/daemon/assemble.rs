@@ -28,6 +28,7 @@ use crate::traffic::inspect::Inspector;
 use crate::traffic::lan::Lan;
 use crate::traffic::load::Load;
 use crate::traffic::persistence::service::Persistence;
+use crate::traffic::ports;
 use crate::traffic::sessions::Sessions;
 use crate::traffic::syn_cookies::SynCookies;
 
@@ -109,6 +110,10 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
     };
     let format_hold = Arc::new(FormatHold::read(&spec.data_dir));
     let node = Arc::new(Node::new(spec, store, network, saved_cluster));
+    if node.me().is_some() {
+        // A start that fails before it forwards must leave no gap in the record.
+        ports::recorded(&node);
+    }
     let forwarder = ForwarderCell::default();
     let lan = node.spec.is_lan().then(|| Lan::new(node.clone())).transpose()?.map(Arc::new);
     let persistence = Arc::new(Persistence::new(node.clone(), forwarder.clone()));

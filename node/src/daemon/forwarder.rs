@@ -12,12 +12,13 @@ use crate::os::clock::mono_ms;
 use crate::os::fd_store::StoredFd;
 use crate::routing::tables;
 use crate::traffic::forward::{self, Forwarder};
+use crate::traffic::ports::{self, ledger::Ledger};
 
 /// How long forwarding waits for the stored sessions. A stalled disk must not prevent it.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits until this director is a cluster member, then starts the packet forwarder.
-pub async fn start(api: &Api) -> anyhow::Result<()> {
+/// Waits until this director is a cluster member, then starts the packet forwarder. Returns the ledger of its ports.
+pub async fn start(api: &Api) -> anyhow::Result<Ledger> {
     let node = &api.node;
     let mut changes = node.changes();
     let (cluster, me, incarnation) = loop {
@@ -31,7 +32,8 @@ pub async fn start(api: &Api) -> anyhow::Result<()> {
         changes.wait(None).await;
     };
     let work = api.clone();
-    tokio::task::spawn_blocking(move || open(&work, &cluster, me, incarnation)).await??;
+    let ledger =
+        tokio::task::spawn_blocking(move || open(&work, &cluster, me, incarnation)).await??;
     tracing::info!(
         %me,
         incarnation,
@@ -40,10 +42,15 @@ pub async fn start(api: &Api) -> anyhow::Result<()> {
         "the packet forwarder is running"
     );
     node.notify();
-    Ok(())
+    Ok(ledger)
 }
 
-fn open(api: &Api, cluster: &ClusterState, me: DirectorId, incarnation: u64) -> anyhow::Result<()> {
+fn open(
+    api: &Api,
+    cluster: &ClusterState,
+    me: DirectorId,
+    incarnation: u64,
+) -> anyhow::Result<Ledger> {
     let node = &api.node;
     let spec = &node.spec;
     let sessions = forward::session_table(spec, me, incarnation);
@@ -55,11 +62,14 @@ fn open(api: &Api, cluster: &ClusterState, me: DirectorId, incarnation: u64) -> 
     first.ports().set_incarnation(incarnation);
     sessions.configure(first.configured());
     sessions.set_stored_shards(node.store.shards_stored());
-    api.announcer.fd_store.hand_over_sessions(&sessions, incarnation > 1);
+    let previous = api.announcer.fd_store.hand_over_sessions(&sessions, incarnation > 1);
     node.store.attach_sink(sessions.clone());
     // Packets can arrive before any announcement, and a datagram whose session is not loaded would open another one.
     let loaded = node.wait_until(LOAD_TIMEOUT, || !node.store.is_loading_sessions());
     tokio::runtime::Handle::current().block_on(loaded);
+    let known = previous.map(|previous| sessions.inherited_ports(&previous)).unwrap_or_default();
+    let mut ledger = Ledger::new((me, incarnation), ports::recorded(node), known, mono_ms());
+    ports::step(node, &mut ledger, &sessions, first.ports());
     let heartbeats = match &api.announcer.guard {
         Some(guard) => (1..=usize::from(spec.workers)).map(|n| guard.page().heartbeat(n)).collect(),
         None => Vec::new(),
@@ -90,5 +100,5 @@ fn open(api: &Api, cluster: &ClusterState, me: DirectorId, incarnation: u64) -> 
     if api.forwarder.set(forwarder).is_err() {
         bail!("the packet forwarder was started twice");
     }
-    Ok(())
+    Ok(ledger)
 }

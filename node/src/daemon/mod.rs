@@ -31,7 +31,7 @@ use crate::os::heartbeat;
 use crate::routing::{announce, outages, tables};
 use crate::traffic::sessions::misses::MissHandler;
 use crate::traffic::sessions::{sweep, young};
-use crate::traffic::{forward, lan, precautions, quarantine};
+use crate::traffic::{forward, lan, ports, precautions, quarantine};
 
 /// Runs the daemon until it receives a stop signal or fails.
 ///
@@ -226,7 +226,12 @@ impl Tasks {
     async fn forward_and_announce(&self) -> anyhow::Result<()> {
         let Daemon { features, readiness, .. } = &self.daemon;
         let (api, node) = (&features.api, || features.api.node.clone());
-        forwarder::start(api).await?;
+        let ledger = forwarder::start(api).await?;
+        self.essential("the ledger of local ports").spawn(ports::run(
+            node(),
+            api.forwarder.clone(),
+            ledger,
+        ));
         let tables = tables::run(
             node(),
             api.forwarder.clone(),

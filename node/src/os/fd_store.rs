@@ -78,10 +78,18 @@ impl FdStorage {
     }
 
     /// Imports the previous process's sessions into `table`, and stores the table's memory with the service manager.
-    /// `restarted` is true if this director has run before.
-    pub fn hand_over_sessions(&self, table: &SessionTable, restarted: bool) {
+    /// `restarted` is true if this director has run before. Returns the previous memory if it was usable.
+    pub fn hand_over_sessions(
+        &self,
+        table: &SessionTable,
+        restarted: bool,
+    ) -> Option<PreviousSlab> {
         let previous = self.take(StoredFd::Sessions).map(PreviousSlab::open);
-        let taken = previous.map(|previous| table.recover_from(&previous?, mono_ms()));
+        let mut usable = None;
+        let taken = previous.map(|previous| {
+            let previous = previous?;
+            table.recover_from(&previous, mono_ms()).inspect(|_| usable = Some(previous))
+        });
         match taken {
             None if restarted => tracing::info!(
                 "this is a plain restart: the previous daemon handed over no sessions, so only replicated sessions \
@@ -104,5 +112,6 @@ impl FdStorage {
             }
         }
         self.store(StoredFd::Sessions, table.memory());
+        usable
     }
 }

@@ -5,6 +5,7 @@ pub mod inspect;
 pub mod lan;
 pub mod load;
 pub mod persistence;
+pub mod ports;
 pub mod precautions;
 pub mod quarantine;
 pub mod sessions;

@@ -66,11 +66,13 @@ pub enum Without {
     CookieClaims,
     /// The cluster does not know the directors' failure domains.
     FailureDomains,
+    /// A director that has started assumes that every local port without a session in its table is free.
+    PortLedger,
 }
 
 impl Without {
     /// All mechanisms that can be disabled.
-    pub const ALL: [Without; 19] = [
+    pub const ALL: [Without; 20] = [
         Without::Replication,
         Without::Witnesses,
         Without::DuplicateDetection,
@@ -90,6 +92,7 @@ impl Without {
         Without::Prolonging,
         Without::CookieClaims,
         Without::FailureDomains,
+        Without::PortLedger,
     ];
 
     /// The mechanism's name on the command line.
@@ -108,6 +111,7 @@ impl Without {
             Without::Prolonging => "prolonging",
             Without::CookieClaims => "cookie-claims",
             Without::FailureDomains => "failure-domains",
+            Without::PortLedger => "port-ledger",
             Without::Authority => "authority",
             Without::ExpiryCancellation => "veto",
             Without::Incarnations => "incarnations",

@@ -219,6 +219,7 @@ impl World {
         backend.host.packet(now_us, packet, &mut out);
         if backend.host.summary().connected > connected {
             self.check_backend_connection(n, packet);
+            self.note_accepted_client(n, packet);
             self.losses.accepted.extend(self.flow_of(packet));
         }
         self.handle_backend_output(n, out);
@@ -245,6 +246,7 @@ impl World {
             self.queue.at(at_us, Event::WakeBackend(n, at_us));
         }
         out.iter().for_each(|packet| self.note_backend_packet(n, packet));
+        out.iter().for_each(|packet| self.note_intended_client(n, packet));
         self.send_from_host(out);
         for event in events {
             self.check_host_event(Location::Backend(n), event);
@@ -331,6 +333,7 @@ impl World {
             EventKind::Reset { .. } | EventKind::Refused => Rule::NoReset,
             EventKind::TimedOut { living: true } | EventKind::Stalled => Rule::WithoutLeader,
             EventKind::TimedOut { living: false } => Rule::Liveness,
+            EventKind::CrossTalk { .. } => Rule::OwnData,
             _ => Rule::OneBackend,
         };
         self.violate(rule, format!("{location}: {event}"), flow);

@@ -21,6 +21,7 @@ mod peers;
 mod persistence;
 mod phases;
 mod placement;
+mod privacy;
 mod queue;
 mod readiness;
 mod replays;
@@ -152,6 +153,7 @@ pub struct World {
     losses: LossTracker,
     /// Checks that packets go to the right backend.
     oracle: Oracle,
+    privacy: privacy::Privacy,
     /// The periods in which the directors can agree on a backend.
     calm: Calm,
     /// The backends that clients must keep because of persistence.
@@ -237,6 +239,7 @@ impl World {
             draining: Vec::new(),
             healed: false,
             losses: LossTracker::default(),
+            privacy: privacy::Privacy::default(),
             oracle: Oracle::new(&plan),
             calm: Calm::new(&plan),
             promises: Promises::default(),

@@ -271,6 +271,7 @@ impl World {
     /// Sends a packet to the client that it is addressed to.
     fn send_to_client(&mut self, packet: Vec<u8>) {
         let Some((_, dst, _)) = frame::tuple(&packet) else { return };
+        self.check_recipient(&packet);
         // No host exists at a spoofed address.
         if cluster::is_client(*dst.ip()) {
             let n = u32::from(dst.ip().octets()[3]) - 1;

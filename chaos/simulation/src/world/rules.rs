@@ -11,6 +11,8 @@ use crate::director::Director;
 pub enum Rule {
     /// Rule 1: a session's packets go to the backend that it began with.
     OneBackend,
+    /// A client receives only the data that a backend sent for it. No loss is permitted to break this rule.
+    OwnData,
     /// Backends complete at most one handshake for each connection of a client.
     OneConnection,
     /// Rule 2: directors with the same versions of the configuration and of backend health have the same forwarding
@@ -71,6 +73,7 @@ impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Rule::OneBackend => "rule 1: a session's packets go to the backend it began with",
+            Rule::OwnData => "privacy: no client receives another client's data",
             Rule::OneConnection => "replays: a client's connection has one backend connection",
             Rule::SameTables => "rule 2: the same revision and health version give the same tables",
             Rule::Acknowledged => {

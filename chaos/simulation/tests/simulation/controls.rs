@@ -218,3 +218,22 @@ fn without_failure_domains_a_rack_takes_a_whole_shard_with_it() {
         [2, 4, 5].into_iter().fold(plan, |plan, id| plan.during(15_200..16_000, Fault::Crash(id)))
     });
 }
+
+/// Director 1 loses power twice while the other directors cannot elect a leader. It then opens sessions without knowing
+/// those that the others still forward from its LIP.
+#[test]
+fn without_port_ledger_clients_receive_foreign_data() {
+    // Without the ledger, a run can also end earlier, with the reset of an older connection.
+    let plan = |seed| {
+        let plan = Plan::scheduled(seed, 3, 900, 6_000..28_000)
+            .during(12_000..28_000, Fault::CutLink(2, 3))
+            .during(12_000..28_000, Fault::Partition(vec![1]))
+            .repeating(12_000..14_000, (1_000, 500), &Fault::Crash(1));
+        Plan { backends: 1, lips: 1, ..plan }
+    };
+    assert_none_fails(4, plan);
+    let failed = failures(4, |seed| Plan { without: Some(Without::PortLedger), ..plan(seed) });
+    let rules: Vec<Rule> = failed.iter().flat_map(|run| &run.violation).map(|v| v.rule).collect();
+    println!("rules that break without the ledger: {rules:?}");
+    assert!(rules.contains(&Rule::OwnData));
+}

@@ -22,7 +22,7 @@ use crate::counter_slots::{Failure, Sender};
 use crate::drop_reason::DropReason;
 use crate::session::{NewSession, OpenError, Side, Slot};
 use crate::syn_cookie::Cookie;
-use crate::tables::{CLASS_PORTS, ListenerEntry, PORT_TRIES, Refusals};
+use crate::tables::{CLASS_PORTS, LOADED_TRIES, ListenerEntry, PORT_TRIES, Refusals};
 use crate::wire::Ip;
 use crate::wire::checksum::transport_ok;
 
@@ -376,6 +376,10 @@ impl Core {
         if full_nat && lips.is_empty() {
             return OpenOutcome::Refused(DropReason::NoLip, None);
         }
+        let grant = tables.ports().grant(key.protocol);
+        if full_nat && grant.usable == 0 {
+            return OpenOutcome::Refused(DropReason::PortsUnknown, None);
+        }
         let bucket = tables.bucket(key.protocol, &key.src, key.src_port);
         self.next_lip = self.next_lip.wrapping_add(1);
         // Servers compare the addresses of a persistent client's connections, as those of passive FTP do.
@@ -417,7 +421,7 @@ impl Core {
                 if lip.is_v4() != backend.addr.is_v4() {
                     continue;
                 }
-                let candidates = tables.ports().candidates(lip, backend.id, bucket);
+                let candidates = tables.ports().candidates(grant, lip, backend.id, bucket);
                 for (tried, local_port) in candidates.enumerate() {
                     let reply = FlowKey {
                         src: backend.addr,
@@ -426,6 +430,9 @@ impl Core {
                         dst_port: local_port,
                         protocol: key.protocol,
                     };
+                    if tried + 1 == LOADED_TRIES {
+                        tables.ports().note_load(key.protocol, self.table.class_used(&reply));
+                    }
                     if tried == PORT_TRIES {
                         if self.table.class_used(&reply) >= CLASS_PORTS
                             || full_searches == MAX_FULL_SEARCHES

@@ -19,17 +19,20 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 
 use holdfast_schema::bucket::{BucketKey, ShardSet};
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::session::{SessionFlags, SessionRecord};
+use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord};
 
 use super::remote_records::Source;
+use crate::session::Side;
 use crate::session::lifecycle::syn_flood::FLOOD_THRESHOLD;
 use crate::session::stats::count_many;
+use crate::session::storage::index::Wait;
 use crate::session::storage::record::{Record, TIME_BASE_MS, low, pack, state, word};
 use crate::session::storage::shared_memory::SharedWords;
 use crate::session::storage::slab::{HEADER_WORDS, WORDS, header};
 use crate::session::storage::sync::Ordering;
 use crate::session::table::SessionTable;
 use crate::session::transition::Transition;
+use crate::tables::{PortBlocks, block_of, protocol_index};
 
 /// Identifies the layout and meaning of the words in the slab's header and records. Increment this value whenever the
 /// layout or a meaning changes.
@@ -125,6 +128,31 @@ impl SessionTable {
     /// Records a clean shutdown in the header.
     pub fn mark_clean_shutdown(&self) {
         self.slab.header(header::SHUTDOWN).store(CLEAN_SHUTDOWN, Ordering::Release);
+    }
+
+    /// Records for the next process in which blocks of local ports this table has all of the director's sessions.
+    pub fn set_known_ports(&self, known: [PortBlocks; 2]) {
+        for (word, blocks) in (header::KNOWN_PORTS..).zip(known) {
+            self.slab.header(word).store(blocks, Ordering::Release);
+        }
+    }
+
+    /// The blocks of local ports that the previous process knew, less those with a stored session that this table lacks.
+    /// Call this method after [`SessionTable::recover_from`] has succeeded and the stored sessions are loaded.
+    pub fn inherited_ports(&self, previous: &PreviousSlab) -> [PortBlocks; 2] {
+        let mut known = [0, 1].map(|index| previous.header(header::KNOWN_PORTS + index));
+        let _guest = self.slab.epochs.guest();
+        for old in previous.records().filter(|old| is_recoverable(*old)) {
+            let reply = old.key(Side::Backend);
+            if old.mode() == ForwardingMode::FullNat
+                && old.get(word::STATE) & state::ACKED != 0
+                && !matches!(self.with_record(&reply, Wait::Yes, |_, _| ()), Ok(Some(())))
+            {
+                let reply = reply.unpack();
+                known[protocol_index(reply.protocol)] &= !block_of(reply.dst_port);
+            }
+        }
+        known
     }
 
     /// Recovers the previous process's sessions that are missing or out of date in the store, and returns their number.

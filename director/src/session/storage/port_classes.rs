@@ -5,7 +5,7 @@
 //! free ports are underestimated, which is safe.
 #![forbid(unsafe_code)]
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use ahash::RandomState;
 use holdfast_schema::session::ForwardingMode;
@@ -28,7 +28,7 @@ pub(in crate::session) struct ClassCounts {
     hasher: RandomState,
     used: Vec<AtomicU32>,
     half_open: Vec<AtomicU32>,
-    confined: AtomicBool,
+    usable: AtomicU32,
 }
 
 fn zeros() -> Vec<AtomicU32> {
@@ -43,7 +43,7 @@ fn decrement(count: &AtomicU32) {
 
 impl ClassCounts {
     pub(in crate::session) fn new(hasher: RandomState) -> ClassCounts {
-        ClassCounts { hasher, used: zeros(), half_open: zeros(), confined: false.into() }
+        ClassCounts { hasher, used: zeros(), half_open: zeros(), usable: CLASS_PORTS.into() }
     }
 
     /// The counter index of a reply key's class. Only the bucket bits of the local port are hashed.
@@ -66,17 +66,15 @@ impl ClassCounts {
         self.used[index % COUNTERS].load(Ordering::Relaxed)
     }
 
-    /// Sets whether new sessions may use only half of the ports of each class.
-    pub(in crate::session) fn set_confined(&self, confined: bool) {
-        self.confined.store(confined, Ordering::Relaxed);
+    pub(in crate::session) fn set_usable(&self, ports: u32) {
+        self.usable.store(ports, Ordering::Relaxed);
     }
 
-    /// Whether at least half of the ports available to new sessions are in use. If new sessions are confined to one
-    /// half of the class, used ports in the other half are counted too. The result may then be true too early, which
-    /// only causes closed sessions to be freed earlier than necessary.
+    /// Whether at least half of the ports available to new sessions are in use. Used ports that are not available to
+    /// new sessions are counted too. The result may then be true too early, which only causes closed sessions to be
+    /// freed earlier than necessary.
     pub(in crate::session) fn is_half_used(&self, index: usize) -> bool {
-        let ports = CLASS_PORTS >> u32::from(self.confined.load(Ordering::Relaxed));
-        self.used(index) >= ports / 2
+        self.used(index) >= self.usable.load(Ordering::Relaxed) / 2
     }
 
     /// The number of half-open sessions at this counter index.

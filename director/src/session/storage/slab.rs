@@ -38,6 +38,8 @@ pub(in crate::session) mod header {
     pub const EARLY_CRASHES: usize = 4;
     /// Whether the process shut down cleanly.
     pub const SHUTDOWN: usize = 5;
+    /// The blocks of local ports whose sessions are all in this memory: one word for TCP, and one for UDP.
+    pub const KNOWN_PORTS: usize = 6;
 }
 
 /// The number of records on an ordinary 4 KiB page.

@@ -97,7 +97,7 @@ fn closed_sessions_are_evicted_sooner_with_half_the_ports() {
     let linger_ms = u64::from(CLOSE_LINGER_MS);
     bench.pass(linger_ms, STEADY);
     assert_eq!(bench.progress.freed, 0);
-    bench.table.set_confined(true);
+    bench.table.set_class_ports(504);
     bench.pass(linger_ms + 2_000, STEADY);
     assert_eq!(bench.progress.freed, 9, "only enough sessions to make room are freed");
 }

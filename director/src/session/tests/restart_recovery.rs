@@ -152,3 +152,16 @@ fn memory_is_discarded_after_two_crashes_soon_after_start() {
     second.mark_clean_shutdown();
     assert_eq!(restart(&second, 60_000).1.unwrap(), 1);
 }
+
+#[test]
+fn ports_are_inherited_only_with_their_stored_sessions() {
+    let (table, stored) = (start_process(ME, 1_000), record(3, 3, 900, established()));
+    table.created(&stored);
+    let next = restart(&table, 3_000).0;
+    assert_eq!(next.inherited_ports(&slab_of(&table)), [0, 0], "the old process knew no block");
+    table.set_known_ports([!0, 6]);
+    let block = crate::tables::block_of(stored.reply.dst_port);
+    assert_eq!(next.inherited_ports(&slab_of(&table)), [!block, 6]);
+    next.created(&stored);
+    assert_eq!(next.inherited_ports(&slab_of(&table)), [!0, 6]);
+}

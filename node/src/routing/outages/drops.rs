@@ -26,7 +26,7 @@ const FLOOD_DROPS_PER_ROUND: u64 = 1_000;
 
 /// The drop reasons that indicate a fault of the director or its network even when they are rare. Each reason is
 /// paired with its remedy.
-const FAULTS: [(&str, &str); 8] = [
+const FAULTS: [(&str, &str); 9] = [
     (
         "transport_checksum",
         "run `ethtool -K DEVICE tx off` on senders that share a hypervisor with the director",
@@ -37,6 +37,10 @@ const FAULTS: [(&str, &str); 8] = [
     ),
     ("no_lip", "add LIPs of the backends' address family to `lip-pool`"),
     ("no_free_port", "add LIPs (`lips-per-director`) or backends"),
+    (
+        "ports_unknown",
+        "start or remove the directors that are down, and check this director's disk",
+    ),
     ("session_table_full", "raise `max-sessions`"),
     ("too_big", "raise the MTU on the route to the backends, or set the listener's `mss`"),
     ("xdp_no_socket", "give the director a worker for each receive queue (`workers`)"),

@@ -2,6 +2,7 @@
 
 mod cookies;
 mod member;
+mod ports;
 mod queries;
 mod scheduling;
 
@@ -18,7 +19,7 @@ use holdfast_node::cluster::planned::Watch;
 use holdfast_node::cluster::summary::Summary;
 use holdfast_node::routing::announce::desired::DesiredLevels;
 use holdfast_node::routing::announce::flush::Flush;
-use holdfast_node::traffic::precautions::{RevisionAge, is_confined};
+use holdfast_node::traffic::precautions::RevisionAge;
 use holdfast_node::traffic::sessions::flushes::Flushes;
 use holdfast_node::traffic::sessions::pass::{self, Pass};
 use holdfast_schema::bucket::{ShardId, ShardSet};
@@ -29,6 +30,7 @@ use holdfast_schema::session::{Incarnation, SessionChange, SessionSink};
 use holdfast_state_store::control::format::FormatSwitch;
 use holdfast_state_store::liveness::{Liveness, Timing};
 use parking_lot::Mutex;
+use ports::Ports;
 use scheduling::Exchanges;
 pub use scheduling::SchedulingMessage;
 
@@ -190,7 +192,7 @@ pub struct Process {
     last_membership: Option<(u64, Vec<u64>)>,
     changed_ms: u64,
     revision_age: RevisionAge,
-    started_ms: u64,
+    ports: Ports,
     last_turn_us: u64,
     due: DueTimes,
     stage: &'static str,
@@ -250,14 +252,17 @@ impl Process {
             .memory
             .map(|memory| PreviousSlab::open(memory).expect("memory has the current layout"));
         // A director that has crashed too often starts with an empty table.
-        let taken_over =
-            previous.map_or(0, |previous| table.recover_from(&previous, now_ms).unwrap_or(0));
+        let recovered =
+            previous.and_then(|old| Some((table.recover_from(&old, now_ms).ok()?, old)));
+        let (taken_over, previous) = recovered.unzip();
         let young = YoungSessions::new(me, incarnation, &table, &cluster, params.without);
         let counting_sink = CountingSink::new(&table, tables.cluster_keys());
         let event_counters = counting_sink.events.clone();
         let sink = (Arc::new(counting_sink) as Arc<dyn SessionSink>, young.witness_store());
         let StartParams { disks, seed, unclean, without, .. } = params;
-        let store = SimStore::start(me, disks, sink, seed, unclean, without, now_us);
+        let store = SimStore::start(me, disks.clone(), sink, seed, unclean, without, now_us);
+        let known = previous.map(|previous| table.inherited_ports(&previous)).unwrap_or_default();
+        let ports = Ports::new((me, incarnation), disks, known, without, now_ms);
         let mut packets =
             PacketPath::new(&table, params.workers, params.seed, params.unix_ms_at_zero);
         packets.set_without_eviction(without == Some(Without::Eviction));
@@ -273,7 +278,7 @@ impl Process {
             me,
             incarnation,
             without: params.without,
-            taken_over,
+            taken_over: taken_over.unwrap_or(0),
             sweep_pass: Pass::new(&table),
             flushes: Mutex::default(),
             packets,
@@ -297,7 +302,7 @@ impl Process {
             last_membership: None,
             changed_ms: now_ms,
             revision_age: RevisionAge::default(),
-            started_ms: now_ms,
+            ports,
             last_turn_us: now_us,
             due: DueTimes::default(),
             stage: "down",
@@ -308,6 +313,7 @@ impl Process {
             store_events: event_counters,
         };
         process.apply_membership(now_ms);
+        process.grant_ports(now_ms);
         process
     }
 
@@ -492,10 +498,7 @@ impl Process {
         let unchanged_ms =
             self.stable_for_ms(now_ms).min(self.revision_age.observe(&cluster, now_ms));
         self.packets.set_udp_ask(unchanged_ms < UDP_QUERY_PERIOD_MS);
-        let up_ms = now_ms - self.started_ms;
-        let confined = is_confined(&cluster, self.me, self.incarnation, up_ms);
-        self.tables.ports().set_confined(confined);
-        self.table.set_confined(confined);
+        self.grant_ports(now_ms);
         if Arc::ptr_eq(&cluster, &self.cluster) {
             return;
         }

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use holdfast_node::traffic::ports::ledger::Blocks;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::Address;
@@ -29,6 +30,8 @@ pub struct Identity {
     /// Whether the director has lost its session data but kept its replica ID. This happens only in a negative control,
     /// a test that disables a protection on purpose.
     pub lost_data: bool,
+    /// The blocks of local ports that may be in use.
+    pub ports: Blocks,
 }
 
 /// The disks of a director, which survive its process.
@@ -72,6 +75,7 @@ impl Disks {
             cluster: Some(Arc::new(record.cluster.clone())),
             clean: true,
             lost_data: false,
+            ports: Blocks::default(),
         };
         Disks {
             identity: Rc::new(RefCell::new(identity)),

@@ -1,0 +1,50 @@
+//! Connects the ledger of local ports to a simulated director.
+
+use holdfast_node::traffic::ports::ledger::{Blocks, Inputs, Ledger};
+use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::flow::Protocol;
+
+use super::Process;
+use crate::director::store::Disks;
+use crate::plan::Without;
+
+pub(super) struct Ports {
+    ledger: Ledger,
+    disks: Disks,
+    /// The time at which the next step is due.
+    due_ms: u64,
+}
+
+impl Ports {
+    pub(super) fn new(
+        start: (DirectorId, u64),
+        disks: Disks,
+        known: Blocks,
+        without: Option<Without>,
+        now_ms: u64,
+    ) -> Ports {
+        let recorded = match without {
+            Some(Without::PortLedger) => Blocks::default(),
+            _ => disks.identity.borrow().ports,
+        };
+        Ports { ledger: Ledger::new(start, recorded, known, now_ms), disks, due_ms: now_ms }
+    }
+}
+
+impl Process {
+    pub(super) fn grant_ports(&mut self, now_ms: u64) {
+        let Ports { ledger, disks, due_ms } = &mut self.ports;
+        let ports = self.tables.ports();
+        let is_loaded = [Protocol::Tcp, Protocol::Udp].map(|p| ports.peak_load(p, false)) != [0; 2];
+        if ledger.has_caught_up() && now_ms < *due_ms && !is_loaded {
+            return;
+        }
+        let (cluster, caught_up) = (self.store.cluster(), self.store.caught_up().is_ok());
+        let inputs = Inputs { now_ms, cluster, caught_up, table: &self.table, ports };
+        let record = |blocks| {
+            disks.identity.borrow_mut().ports = blocks;
+            true
+        };
+        *due_ms = now_ms + ledger.step(&inputs, record);
+    }
+}
