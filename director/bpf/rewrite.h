@@ -92,9 +92,8 @@ static __always_inline __u64 splice_segment(const struct rewrite *r, struct tcp_
 	__u64 sum = 0;
 
 	if (r->splice != WINDOW_BIAS) {
-		__u64 window = (__u64)hf_htons(tcp->window) << r->splice >> WINDOW_BIAS;
+		__u64 window = (((__u64)hf_htons(tcp->window) << r->splice) + (1 << WINDOW_BIAS) - 1) >> WINDOW_BIAS;
 
-		window |= ((window - 1) & -(__u64)tcp->window) >> 63; /* an open window stays open */
 		sum = (__u16)~tcp->window;
 		tcp->window = hf_htons(window > 0xffff ? 0xffff : window);
 		sum += tcp->window;

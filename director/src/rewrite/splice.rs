@@ -20,11 +20,11 @@ impl Splice {
         Splice { delta: cookie.delta, window_shift: cookie.window_shift(from_backend) }
     }
 
-    /// Converts a window. The result is rounded down, so that no sender exceeds its receiver's window, but an open
-    /// window stays open.
+    /// Converts a window. The result is rounded up, because a sender would wait for a timer if a window of one
+    /// segment became smaller. The sender retransmits any bytes that exceed the real window.
     fn window(self, window: u16) -> u16 {
-        let scaled = u64::from(window) << (8 + self.window_shift) >> 8;
-        u16::try_from(scaled).unwrap_or(u16::MAX).max(window.min(1))
+        let scaled = (u64::from(window) << (8 + self.window_shift)).div_ceil(1 << 8);
+        u16::try_from(scaled).unwrap_or(u16::MAX)
     }
 
     /// Edits a segment. A SYN opens another connection, and stays as it is. Returns `None` if the options are malformed.

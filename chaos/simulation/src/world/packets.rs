@@ -250,6 +250,7 @@ impl World {
                 .reach(CoveragePoint::Takeover, u64::from(owner.is_some_and(|owner| owner != id)));
         }
         let flow = flow.or_else(|| self.flow_of(&packet));
+        flow.inspect(|flow| self.note_eviction_probe(id, *flow, &packet));
         let is_reset = frame::flags(&packet).is_some_and(|flags| Flags(flags).has(Flags::RST));
         if let Some(flow) = flow.filter(|_| is_reset && !cluster::is_client(*dst.ip())) {
             self.note_backend_reset(flow);

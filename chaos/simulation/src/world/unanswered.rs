@@ -34,6 +34,23 @@ impl World {
         }
     }
 
+    /// Records an eviction by the SYN with which director `id` probes the backend. A client that waits for a greeting sends
+    /// no segment that would reveal the eviction.
+    pub(super) fn note_eviction_probe(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
+        if self.plan.greetings
+            && frame::is_syn(packet)
+            && let (Some((src, dst, _)), Fingerprint::Segment(seq, ..)) =
+                (frame::sockets(packet), fingerprint(packet))
+            && self.may_be_evicted(flow, packet)
+            && let Some(process) = self.process(id)
+            && process
+                .table
+                .was_evicted(&FlowKey::new(Protocol::Tcp, dst, src), seq.wrapping_add(1))
+        {
+            self.losses.evicted.insert(flow);
+        }
+    }
+
     fn may_be_evicted(&self, flow: FlowId, packet: &[u8]) -> bool {
         let has_cookie =
             self.oracle.latest(flow).is_some_and(|isn| self.cookies.of(flow, isn).is_some());

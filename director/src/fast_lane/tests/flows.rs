@@ -201,7 +201,7 @@ impl Flow {
 /// Makes the changes that are expected of a splice in a segment that [`frame`] has built.
 fn splice_segment(l4: &mut [u8], splice: Splice, side: usize) {
     let window = f64::from(u16::from_be_bytes([l4[14], l4[15]]));
-    let window = (window * 2f64.powi(splice.window_shift.into())).max(window.min(1.0)) as u16;
+    let window = (window * 2f64.powi(splice.window_shift.into())).ceil() as u16;
     l4[14..16].copy_from_slice(&window.to_be_bytes());
     let header_len = usize::from(l4[12] >> 4) * 4;
     let (fixed, options) = l4[..header_len].as_chunks_mut::<4>().0.split_at_mut(5);

@@ -65,8 +65,8 @@ fn windows_are_converted_to_the_scale_that_their_receiver_assumes() {
         (Some(9), Some(7), [5_000, 5_000]),
         (Some(9), Some(10), [5_000, 40_000]),
         (Some(9), Some(14), [5_000, 65_535]),
-        (Some(9), Some(0), [5_000, 39]),
-        (Some(2), None, [20_000, 39]),
+        (Some(9), Some(0), [5_000, 40]),
+        (Some(2), None, [20_000, 40]),
         (None, None, [5_000, 5_000]),
     ] {
         let option = |scale: Option<u8>| scale.map_or([1; 4], |scale| [1, 3, 3, scale]);

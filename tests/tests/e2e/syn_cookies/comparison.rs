@@ -23,7 +23,7 @@ enum Fault {
     Stall,
     /// The router drops the packets that match this rule, until it has dropped one for each client.
     Loss(&'static str),
-    /// The servers have the smallest receive buffer.
+    /// The servers have a window of less than a full segment.
     SmallWindow,
     /// The backend's link silently drops longer packets.
     Mtu(u16),
@@ -106,13 +106,17 @@ fn compare(bed: &Testbed<'_>, row @ (name, keys, clients, _, fault): Row) -> Res
         &bed.backend,
         &format!("ip link set $(ip route show default | grep -o 'dev [^ ]*') mtu {mtu}"),
     )?;
+    let window = if let Fault::SmallWindow = fault { 1_200 } else { 0 };
+    let route = "$(ip route show default | cut -d ' ' -f 1-3)";
+    bed.shell(&bed.backend, &format!("ip route change {route} window {window}"))?;
 
     let (mut threads, mut failures) = (Vec::new(), Vec::new());
     for service in &services {
         let (listener, vip, netns) = (bed.listen(service)?, service.vip, bed.client.clone());
         SockRef::from(&listener).listen(4_096)?;
         if let Fault::SmallWindow = fault {
-            SockRef::from(&listener).set_recv_buffer_size(1)?;
+            // A fixed size keeps the kernel from enlarging the window.
+            SockRef::from(&listener).set_recv_buffer_size(65_536)?;
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         threads.push(std::thread::spawn(move || {
