@@ -35,8 +35,12 @@ const SYN_INTERVAL_NS: (u64, u64) = (250_000_000, 2_000_000_000);
 /// The delay before the other directors are queried, one of which may have received the SYN-ACK.
 const FIRST_QUERY_NS: u64 = 10_000_000;
 
-/// Replaces [`CONNECT_TIMEOUT_MS`] while half of the half-open slots are in use, because no session can evict these.
-const CROWDED_TIMEOUT_MS: u64 = 15_000;
+/// No SYN is sent after this time. If the backend's answer was lost with a director, a SYN after the end of that
+/// connection would deliver the client's request again.
+const SYN_TIMEOUT_MS: u64 = 15_000;
+
+/// Only the creator resets the client at that time. Another director waits this long for a record with the answer.
+const TAKEOVER_TIMEOUT_MS: u64 = 40_000;
 
 /// While the waiting room is half full, segments wait only this long, so that a silent backend cannot block others.
 const CROWDED_WAIT_NS: u64 = 100_000_000;
@@ -226,6 +230,9 @@ impl Core {
         if self.is_room_reserved() {
             return match self.end_if_overdue(ctx, slot) {
                 true => self.repeat_reset(ctx, frame, key),
+                false if self.table.session(slot).age_ms(ctx.now_ms) >= SYN_TIMEOUT_MS => {
+                    self.drop(DropReason::CookieHandshake)
+                }
                 false => self.send_syn(ctx, frame, slot),
             };
         }
@@ -252,10 +259,13 @@ impl Core {
     /// Ends a cookie session whose handshake with the backend has taken too long. Returns whether it did.
     pub(in crate::core) fn end_if_overdue(&self, ctx: &BatchContext<'_>, slot: Slot) -> bool {
         let session = self.table.session(slot);
-        // Another director's session may be connected, with an answer that has not arrived here.
-        let is_urgent =
-            self.table.is_pool_crowded() && session.incarnation().creator == self.table.me();
-        let timeout_ms = if is_urgent { CROWDED_TIMEOUT_MS } else { CONNECT_TIMEOUT_MS };
+        let timeout_ms = match session.flags().awaits_backend() {
+            true if session.incarnation().creator == self.table.me() => SYN_TIMEOUT_MS,
+            true => TAKEOVER_TIMEOUT_MS,
+            // No new session can evict one that waits at a limit.
+            false if self.table.is_pool_crowded() => SYN_TIMEOUT_MS,
+            false => CONNECT_TIMEOUT_MS,
+        };
         let is_overdue = session.cookie().is_some() && session.age_ms(ctx.now_ms) >= timeout_ms;
         if is_overdue {
             session.set_flags(SessionFlags::RESET);
@@ -290,7 +300,10 @@ impl Core {
             // The next check releases the segments, which are answered with resets.
             return;
         }
-        if !is_due && waited_ns >= CROWDED_WAIT_NS && self.room.is_fuller_than(1, 2) {
+        let has_timed_out = is_due && session.age_ms(ctx.now_ms) >= SYN_TIMEOUT_MS;
+        if has_timed_out
+            || !is_due && waited_ns >= CROWDED_WAIT_NS && self.room.is_fuller_than(1, 2)
+        {
             if let Some(chain) = self.room.detach(key) {
                 self.discard_chain(chain, DropReason::CookieHandshake, release);
             }

@@ -11,5 +11,5 @@ pub(super) use backend::write_syn;
 pub(super) use client::Claim;
 pub(super) use pending::PendingCookies;
 
-/// A client that has no backend connection after this time is reset, because it considers itself connected.
+/// A client that its listener still refuses after this time is reset, because it considers itself connected.
 const CONNECT_TIMEOUT_MS: u64 = 60_000;

@@ -87,8 +87,8 @@ fn windows_are_converted_to_the_scale_that_their_receiver_assumes() {
 fn syn_is_repeated_until_the_client_of_a_silent_backend_is_reset() {
     let mut rig = Rig::new();
     let expected = rig.open();
-    let sent: Vec<_> = (0..244).flat_map(|_| numbers(&rig.after_ms(250))).collect();
-    assert_eq!(sent, [&[(SYN, 100, 0); 32][..], &[(RST, expected, 0)]].concat());
+    let sent: Vec<_> = (0..68).flat_map(|_| numbers(&rig.after_ms(250))).collect();
+    assert_eq!(sent, [&[(SYN, 100, 0); 10][..], &[(RST, expected, 0)]].concat());
     assert_eq!(numbers(&rig.syn_ack(&[])), [(RST, CLIENT_FIRST, 0)]);
 }
 

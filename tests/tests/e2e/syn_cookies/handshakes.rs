@@ -16,7 +16,7 @@ use super::transfer::exchange_blocks;
 pub fn refusal_resets_or_is_retried(bed: &Testbed<'_>) -> Result<()> {
     let service = bed.add(IPV4, ALWAYS)?;
     let read = bed.connect(&service).and_then(|mut client| {
-        // A director would also reset the client after a minute without an answer.
+        // A director would also reset the client after 15 s without an answer.
         client.set_read_timeout(Some(Duration::from_secs(10)))?;
         Ok(client.read(&mut [0])?)
     });
