@@ -83,9 +83,11 @@ fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
 /// session. The cookie session was registered again in an endless loop.
 #[test]
 fn handshakes_survive_the_switch_to_cookies() {
-    schedule_seeds(8, |seed| {
-        Plan::scheduled(seed, 3, 150, 13_000..17_000)
-            .during(13_000..16_000, Fault::Flood(500))
+    schedule_seeds(9, |seed| {
+        // Three directors are all arbiters, so only simultaneous claims are sent and then refused.
+        let (directors, interval_us) = if seed <= 8 { (3, 500) } else { (5, 250) };
+        Plan::scheduled(seed, directors, 150, 13_000..17_000)
+            .during(13_000..16_000, Fault::Flood(interval_us))
             .during(13_000..17_000, Loss(50_000))
             .rehashing(13_000..17_000, 20)
     })
