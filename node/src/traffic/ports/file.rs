@@ -1,4 +1,4 @@
-//! Keeps the blocks of local ports that may be in use in a file of the data directory.
+//! Keeps the blocks of local ports that may be in use in a file.
 //!
 //! The file is one line of fixed length, which is overwritten in place. A disk writes a single sector atomically, and
 //! the write needs no free space.
@@ -8,27 +8,23 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use holdfast_director::tables::ALL_BLOCKS;
-
 use super::ledger::Blocks;
 
-const NAME: &str = "local-ports";
-
-/// The blocks that may be in use at the director's start with the number `incarnation`.
-pub fn read(data_dir: &Path, incarnation: u64) -> Blocks {
-    let text = std::fs::read_to_string(data_dir.join(NAME)).unwrap_or_default();
+/// The blocks that may be in use at the director's start with the number `incarnation`. Returns `None` if the file
+/// does not show them.
+pub fn read(path: &Path, incarnation: u64) -> Option<Blocks> {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
     let word = |word: &str| u64::from_str_radix(word, 16).ok().filter(|_| word.len() == 16);
     match text.split_whitespace().map(word).collect::<Vec<_>>()[..] {
-        _ if incarnation == 1 => [0; 2],
+        _ if incarnation == 1 => Some([0; 2]),
         // A gap means that a release without this file may have run since.
-        [Some(writer), Some(tcp), Some(udp)] if writer >= incarnation - 1 => [tcp, udp],
-        _ => [ALL_BLOCKS; 2],
+        [Some(writer), Some(tcp), Some(udp)] if writer >= incarnation - 1 => Some([tcp, udp]),
+        _ => None,
     }
 }
 
 /// Makes the blocks durable.
-pub fn write(data_dir: &Path, incarnation: u64, [tcp, udp]: Blocks) -> io::Result<()> {
-    let path = data_dir.join(NAME);
+pub fn write(path: &Path, incarnation: u64, [tcp, udp]: Blocks) -> io::Result<()> {
     let mut file =
         File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
     let line = format!("{incarnation:016x} {tcp:016x} {udp:016x}\n");

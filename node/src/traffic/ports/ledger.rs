@@ -5,9 +5,7 @@
 //! of such blocks by using only the *common* blocks, unless it runs short of ports.
 
 use holdfast_director::session::SessionTable;
-use holdfast_director::tables::{
-    ALL_BLOCKS, PortBlocks, PortCursors, PortGrant, block_of, protocol_index,
-};
+use holdfast_director::tables::{ALL_BLOCKS, PortBlocks, PortCursors, PortGrant, block_of};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::flow::Protocol;
 
@@ -31,25 +29,44 @@ struct Pool {
     unknown: PortBlocks,
     /// The blocks that this start has taken from the reserve.
     taken: PortBlocks,
-    /// Whether the load needs the whole reserve.
-    is_short: bool,
+    /// The further blocks that the load needs.
+    added: PortBlocks,
+    /// The time at which unused blocks return to the reserve. `None` until the table has caught up.
+    review_ms: Option<u64>,
 }
 
 impl Pool {
-    fn new(recorded: PortBlocks, known: PortBlocks) -> Pool {
-        let (unknown, reserve) = (recorded & !known, ALL_BLOCKS & !COMMON);
-        let free = reserve & !recorded;
-        let blocks = (0..PortBlocks::BITS).map(|n| 1 << n).filter(|block| free & block != 0);
-        let taken = match reserve & recorded & known {
-            _ if unknown & COMMON == 0 => 0,
-            0 => blocks.take(free.count_ones().div_ceil(RESERVE_SHARE) as usize).sum(),
-            inherited => inherited,
-        };
-        Pool { unknown, taken, is_short: false }
+    fn wanted(self) -> PortBlocks {
+        (COMMON | self.taken | self.added) & !self.unknown
+    }
+}
+
+/// The record that a start finds.
+#[derive(Clone, Copy)]
+pub struct Record {
+    /// The blocks that may be in use.
+    pub blocks: Blocks,
+    /// Whether additions will survive a reboot.
+    pub is_durable: bool,
+}
+
+impl Record {
+    /// The single blocks of a set, in the order in which they are taken. Without a durable record, the order begins with
+    /// the blocks that later starts take last.
+    fn in_order(self, blocks: PortBlocks) -> impl Iterator<Item = PortBlocks> {
+        let nth = move |n: u32| 1_u64 << if self.is_durable { n } else { PortBlocks::BITS - 1 - n };
+        (0..PortBlocks::BITS).map(nth).filter(move |block| blocks & block != 0)
     }
 
-    fn wanted(self) -> PortBlocks {
-        (if self.is_short { ALL_BLOCKS } else { COMMON | self.taken }) & !self.unknown
+    fn pool(self, index: usize, known: PortBlocks) -> Pool {
+        let (recorded, reserve) = (self.blocks[index], ALL_BLOCKS & !COMMON);
+        let (unknown, free) = (recorded & !known, reserve & !recorded);
+        let taken = match reserve & recorded & known {
+            _ if unknown & COMMON == 0 => 0,
+            0 => self.in_order(free).take(free.count_ones().div_ceil(RESERVE_SHARE) as usize).sum(),
+            inherited => inherited,
+        };
+        Pool { unknown, taken, added: 0, review_ms: None }
     }
 }
 
@@ -67,50 +84,44 @@ pub struct Inputs<'i> {
     pub ports: &'i PortCursors,
 }
 
-/// One process's account of its director's local ports.
+/// The state of a director's local ports in one process.
 pub struct Ledger {
     me: DirectorId,
     incarnation: u64,
     started_ms: u64,
-    recorded: Blocks,
+    record: Record,
     pools: [Pool; 2],
-    /// The time at which unused blocks return to the reserve. `None` until the table has caught up.
-    review_ms: Option<u64>,
 }
 
 impl Ledger {
-    /// `recorded` is the record on disk. In the blocks of `known`, the table already has all sessions.
+    /// In the blocks of `known`, the table already has all sessions.
     pub fn new(
         (me, incarnation): (DirectorId, u64),
-        recorded: Blocks,
+        record: Record,
         known: Blocks,
         now_ms: u64,
     ) -> Ledger {
-        let pools = [0, 1].map(|index| Pool::new(recorded[index], known[index]));
-        Ledger { me, incarnation, started_ms: now_ms, recorded, pools, review_ms: None }
+        let pools = [0, 1].map(|index| record.pool(index, known[index]));
+        Ledger { me, incarnation, started_ms: now_ms, record, pools }
     }
 
     /// Whether a step has seen that the table has caught up.
     pub fn has_caught_up(&self) -> bool {
-        self.review_ms.is_some()
+        self.pools[0].review_ms.is_some()
     }
 
-    /// Updates the grants, and returns the milliseconds until the next step is due. `record` must make its argument
-    /// durable, or return false.
-    pub fn step(&mut self, inputs: &Inputs<'_>, record: impl FnOnce(Blocks) -> bool) -> u64 {
+    /// Updates the grants, and returns the milliseconds until the next step is due. `write` must record its argument, or
+    /// return false.
+    pub fn step(&mut self, inputs: &Inputs<'_>, write: impl FnOnce(Blocks) -> bool) -> u64 {
         let Inputs { now_ms, cluster, table, ports, .. } = *inputs;
         let (period_ms, up_ms) = (confinement_ms(cluster), now_ms - self.started_ms);
         if inputs.caught_up && !self.has_caught_up() {
-            self.review_ms = Some(now_ms + period_ms.max(longest_udp_timeout_ms(cluster)));
-            self.pools.iter_mut().for_each(|pool| pool.unknown = 0);
+            let [tcp, udp] = &mut self.pools;
+            (tcp.unknown, tcp.taken, tcp.review_ms) = (0, 0, Some(now_ms + period_ms));
             // UDP keeps its blocks until the review. Backends may still send to flows that never reached the store, and
             // no sequence number would keep a new client from accepting those datagrams.
-            self.pools[protocol_index(Protocol::Tcp)].taken = 0;
-        }
-        let mut used = self.recorded;
-        if self.review_ms.is_some_and(|at_ms| now_ms >= at_ms) {
-            self.review_ms = Some(now_ms + period_ms);
-            used = self.review(inputs);
+            udp.unknown = 0;
+            udp.review_ms = Some(now_ms + period_ms.max(longest_udp_timeout_ms(cluster)));
         }
         let confined = is_confined(cluster, self.me, self.incarnation, up_ms);
         let grant = |pool: Pool, usable: PortBlocks| {
@@ -118,42 +129,51 @@ impl Ledger {
             let preferred = if is_shared { pool.taken } else { 0 };
             PortGrant { usable, preferred, confined: confined && is_shared }
         };
+        let mut used = self.record.blocks;
         for ((pool, used), protocol) in self.pools.iter_mut().zip(&mut used).zip(PROTOCOLS) {
-            pool.is_short |= grant(*pool, pool.wanted()).is_short(ports.peak_load(protocol, false));
+            let is_due = pool.review_ms.is_some_and(|at_ms| now_ms >= at_ms);
+            if is_due {
+                // The blocks that were usable until now stay recorded, because a worker may be allocating from them.
+                if *used != pool.wanted() {
+                    *used = pool.wanted() | occupied(inputs, self.me, protocol);
+                }
+                (pool.taken, pool.added, pool.review_ms) = (0, 0, Some(now_ms + period_ms));
+            }
+            let load = ports.peak_load(protocol, is_due);
+            for block in self.record.in_order(ALL_BLOCKS & !pool.unknown & !pool.wanted()) {
+                if grant(*pool, pool.wanted()).is_short(load) {
+                    pool.added |= block;
+                }
+            }
             *used |= pool.wanted();
         }
-        if used != self.recorded && record(used) {
-            self.recorded = used;
+        if used != self.record.blocks && write(used) {
+            self.record.blocks = used;
         }
-        for ((pool, recorded), protocol) in self.pools.iter().zip(self.recorded).zip(PROTOCOLS) {
+        for ((pool, recorded), protocol) in self.pools.iter().zip(self.record.blocks).zip(PROTOCOLS)
+        {
             ports.set_grant(protocol, grant(*pool, pool.wanted() & recorded));
         }
         table.set_class_ports(ports.grant(Protocol::Tcp).class_ports());
         table.set_known_ports(self.pools.map(|pool| !pool.unknown));
-        let until_review_ms = self.review_ms.map_or(period_ms, |at_ms| at_ms - now_ms);
-        if confined { until_review_ms.min(period_ms - up_ms) } else { until_review_ms }
+        let reviews_ms = self.pools.iter().filter_map(|pool| Some(pool.review_ms? - now_ms));
+        reviews_ms.fold(if confined { period_ms - up_ms } else { period_ms }, u64::min)
     }
+}
 
-    /// Gives up the blocks of the reserve that the load does not need. Returns the blocks that must stay recorded. These
-    /// include the blocks that were usable until now, because a worker may be about to allocate from them.
-    fn review(&mut self, inputs: &Inputs<'_>) -> Blocks {
-        let mut used = self.pools.map(Pool::wanted);
-        if used != self.recorded {
-            inputs.table.for_each(inputs.now_ms, |session, _| {
-                let reply = &session.reply;
-                let lip = inputs.cluster.lips.get(&reply.dst.to_ip());
-                if lip.is_some_and(|lip| lip.owner.is_none_or(|owner| owner == self.me)) {
-                    used[protocol_index(reply.protocol)] |= block_of(reply.dst_port);
-                }
-            });
+/// The blocks with sessions on a director's LIPs.
+fn occupied(inputs: &Inputs<'_>, me: DirectorId, protocol: Protocol) -> PortBlocks {
+    let mut blocks = 0;
+    inputs.table.for_each(inputs.now_ms, |session, _| {
+        let reply = &session.reply;
+        if reply.protocol == protocol
+            && let Some(lip) = inputs.cluster.lips.get(&reply.dst.to_ip())
+            && lip.owner.is_none_or(|owner| owner == me)
+        {
+            blocks |= block_of(reply.dst_port);
         }
-        let common = PortGrant { usable: COMMON, ..PortGrant::default() };
-        for (pool, protocol) in self.pools.iter_mut().zip(PROTOCOLS) {
-            pool.taken = 0;
-            pool.is_short = common.is_short(inputs.ports.peak_load(protocol, true));
-        }
-        used
-    }
+    });
+    blocks
 }
 
 fn longest_udp_timeout_ms(cluster: &ClusterState) -> u64 {

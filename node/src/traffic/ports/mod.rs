@@ -6,32 +6,39 @@ pub mod ledger;
 #[cfg(test)]
 mod tests;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_director::session::SessionTable;
-use holdfast_director::tables::PortCursors;
+use holdfast_director::tables::{ALL_BLOCKS, PortCursors};
 use tokio::sync::Notify;
 
-use self::ledger::{Blocks, Inputs, Ledger};
+use self::ledger::{Blocks, Inputs, Ledger, Record};
 use super::forward::ForwarderCell;
 use crate::cluster::Node;
 use crate::os::clock::mono_ms;
 
+/// The record in the data directory, and its substitute in the runtime directory for a disk that cannot be written.
+fn paths(node: &Node) -> [PathBuf; 2] {
+    [node.spec.data_dir.join("local-ports"), node.spec.admin_socket.with_extension("local-ports")]
+}
+
 /// Reads the blocks that earlier starts may have used, and records this start with them.
-pub fn recorded(node: &Node) -> Blocks {
-    let blocks = file::read(&node.spec.data_dir, node.store.incarnation());
-    record(node, blocks);
-    blocks
+pub fn recorded(node: &Node) -> Record {
+    let (paths, incarnation) = (paths(node), node.store.incarnation());
+    let stored = file::read(&paths[0], incarnation).unwrap_or([ALL_BLOCKS; 2]);
+    let substitute = file::read(&paths[1], incarnation).unwrap_or_default();
+    let blocks = [0, 1].map(|index| stored[index] | substitute[index]);
+    Record { blocks, is_durable: file::write(&paths[0], incarnation, blocks).is_ok() }
 }
 
 fn record(node: &Node, blocks: Blocks) -> bool {
-    let written = file::write(&node.spec.data_dir, node.store.incarnation(), blocks);
-    if let Err(error) = &written {
-        tracing::warn!(%error, "cannot record the local ports in use in the data directory");
-    }
-    // Without its store, a director shares no sessions, so none can outlive its memory.
-    written.is_ok() || node.store.offline_cause().is_some()
+    let ([stored, substitute], incarnation) = (paths(node), node.store.incarnation());
+    let Err(error) = file::write(&stored, incarnation, blocks) else { return true };
+    tracing::warn!(%error, "cannot record the local ports in use in the data directory");
+    // Without its store, a director shares no sessions, so none can outlive its machine.
+    node.store.offline_cause().is_some() && file::write(&substitute, incarnation, blocks).is_ok()
 }
 
 /// Updates the grants, and returns the time until the next update. This function can block on the disk.

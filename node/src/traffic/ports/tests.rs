@@ -8,7 +8,7 @@ use holdfast_schema::session::{
 };
 
 use super::file;
-use super::ledger::{Blocks, Inputs, Ledger};
+use super::ledger::{Blocks, Inputs, Ledger, Record};
 use crate::cluster::fixture::cluster;
 
 const ME: DirectorId = DirectorId(1);
@@ -25,7 +25,7 @@ struct Process {
 impl Process {
     fn start(disk: Blocks, known: Blocks) -> Process {
         let (table, ports) = (SessionTable::new(8, 8, ME, 1), PortCursors::new(1));
-        let ledger = Ledger::new((ME, 1), disk, known, 0);
+        let ledger = Ledger::new((ME, 1), Record { blocks: disk, is_durable: true }, known, 0);
         Process { ledger, disk, disk_works: true, table, ports, next_ms: 0 }
     }
 
@@ -106,7 +106,7 @@ fn load_gets_the_reserve_once_it_is_recorded() {
     let mut process = Process::start(common(), [!0; 2]);
     process.step(true);
     for (load, disk_works, usable) in
-        [(700, false, common()[0]), (700, true, ALL_BLOCKS), (500, true, common()[0])]
+        [(800, false, common()[0]), (800, true, ALL_BLOCKS), (500, true, common()[0])]
     {
         process.disk_works = disk_works;
         process.ports.note_load(Tcp, load);
@@ -117,10 +117,26 @@ fn load_gets_the_reserve_once_it_is_recorded() {
 #[test]
 fn missing_stale_or_damaged_file_frees_no_port() {
     let dir = tempfile::tempdir().unwrap();
-    let read = |incarnation| file::read(dir.path(), incarnation);
-    assert_eq!([read(1), read(2)], [[0; 2], [ALL_BLOCKS; 2]]);
-    file::write(dir.path(), 5, [6, 8]).unwrap();
-    assert_eq!([read(5), read(6), read(7)], [[6, 8], [6, 8], [ALL_BLOCKS; 2]]);
-    std::fs::write(dir.path().join("local-ports"), "0000000000000005 0000000000000006 00").unwrap();
-    assert_eq!(read(6), [ALL_BLOCKS; 2]);
+    let path = dir.path().join("local-ports");
+    let read = |incarnation| file::read(&path, incarnation);
+    assert_eq!([read(1), read(2)], [Some([0; 2]), None]);
+    file::write(&path, 5, [6, 8]).unwrap();
+    assert_eq!([read(5), read(6), read(7)], [Some([6, 8]), Some([6, 8]), None]);
+    std::fs::write(&path, "0000000000000005 0000000000000006 00").unwrap();
+    assert_eq!(read(6), None);
+}
+
+#[test]
+fn load_takes_only_the_blocks_that_it_needs() {
+    let mut process = Process::start(common(), [0; 2]);
+    process.ports.note_load(Tcp, 50);
+    assert_eq!(process.step(false).map(|grant| grant.usable.count_ones()), [5, 4]);
+}
+
+#[test]
+fn start_after_a_read_only_disk_takes_other_blocks() {
+    let ledger = Ledger::new((ME, 1), Record { blocks: common(), is_durable: false }, [0; 2], 0);
+    let unrecorded = Process { ledger, ..Process::start(common(), [0; 2]) }.step(false)[1].usable;
+    let next = Process::start(common(), [0; 2]).step(false)[1].usable;
+    assert_eq!((unrecorded.count_ones(), unrecorded & next), (4, 0));
 }

@@ -1,6 +1,6 @@
 //! Connects the ledger of local ports to a simulated director.
 
-use holdfast_node::traffic::ports::ledger::{Blocks, Inputs, Ledger};
+use holdfast_node::traffic::ports::ledger::{Blocks, Inputs, Ledger, Record};
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::flow::Protocol;
 
@@ -23,11 +23,15 @@ impl Ports {
         without: Option<Without>,
         now_ms: u64,
     ) -> Ports {
-        let recorded = match without {
+        let blocks = match without {
             Some(Without::PortLedger) => Blocks::default(),
             _ => disks.identity.borrow().ports,
         };
-        Ports { ledger: Ledger::new(start, recorded, known, now_ms), disks, due_ms: now_ms }
+        Ports {
+            ledger: Ledger::new(start, Record { blocks, is_durable: true }, known, now_ms),
+            disks,
+            due_ms: now_ms,
+        }
     }
 }
 
