@@ -58,7 +58,8 @@ fn no_route_drops_a_field_unnoticed() {
             count += 1;
         };
         let mut parameters = operation["parameters"].as_array().into_iter().flatten();
-        expect("colour=red", &json!({}), "colour", parameters.any(|p| p["in"] == "query"));
+        let has_filters = parameters.any(|p| p["in"] == "query");
+        expect("colour=red", &json!({}), "colour", has_filters);
         expect("colour=red&strict=true", &json!({}), "colour", true);
         expect("dry-run=true", &json!({}), "dry-run", true);
         let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
@@ -69,7 +70,7 @@ fn no_route_drops_a_field_unnoticed() {
                 body.pointer_mut(&pointer).unwrap()[name] = true.into();
                 expect(query, &body, name, is_refused);
             };
-            send("", "colour", object["additionalProperties"] == false);
+            send("", "colour", has_filters || object["additionalProperties"] == false);
             send("strict=true", "colour", true);
             send("", "dryRun", true);
             for (name, field) in object["properties"].as_object().into_iter().flatten() {

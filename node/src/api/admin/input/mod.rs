@@ -57,13 +57,19 @@ impl Input {
     /// Checks a request.
     pub fn read(route: Route, query: &str, mut body: Bytes) -> Result<Input, ApiError> {
         let (mut parameters, mut fields) = (parse_query(query)?, parse_body(&body)?);
+        let shapes = shapes::of(route);
+        // An item that is sent back must not undo the changes that were made since it was read.
+        let version =
+            fields.get("version").filter(|_| shapes.body.fields.contains_key("expected_version"));
+        if let Some(version) = version.cloned() {
+            fields.entry("expected_version").or_insert(version);
+        }
         let sent = fields.len();
         let dry_run = take_switch("dry_run", &mut parameters, &mut fields)?;
         let is_strict = take_switch("strict", &mut parameters, &mut fields)?;
-        let shapes = shapes::of(route);
         let mut walk = Walk { is_strict, ..Walk::default() };
         for name in &shapes.read_only {
-            if fields.remove(name).is_some() {
+            if fields.remove(name).is_some() && name != "version" {
                 walk.ignore(format!("read-only field `{name}`"), false)?;
             }
         }
@@ -203,16 +209,22 @@ impl<'v> Walk<'v> {
 /// Describes the known field that a client probably meant.
 fn intended(shape: &Shape, name: &str, at: Place<'_>) -> Option<String> {
     let word = shapes::spelling(name);
+    let word = match word.as_str() {
+        "dry" => "dryrun",
+        "allowlist" | "whitelist" => "allow",
+        "denylist" | "blocklist" | "blacklist" => "deny",
+        other => other,
+    };
     let (switches, elsewhere) = match at {
         Place::Query(body) => (&SWITCHES[..], Some((body, "body"))),
         Place::Body(query) => (&SWITCHES[..], Some((query, "query"))),
         _ => (&SWITCHES[1..], None),
     };
-    if let Some((switch, _)) = switches.iter().find(|(_, s)| closest(&word, [*s]).is_some()) {
+    if let Some((switch, _)) = switches.iter().find(|(_, s)| closest(word, [*s]).is_some()) {
         return Some(format!("`{switch}`, in the query or at the top of the body"));
     }
-    shape.similar(&word).map(|field| format!("`{field}`")).or_else(|| {
+    shape.similar(word).map(|field| format!("`{field}`")).or_else(|| {
         let (other, part) = elsewhere?;
-        Some(format!("`{}` in the {part}", other.similar(&word)?))
+        Some(format!("`{}` in the {part}", other.similar(word)?))
     })
 }

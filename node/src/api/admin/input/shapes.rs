@@ -68,7 +68,8 @@ impl Shapes {
             query.add(parameter["name"].as_str().unwrap_or_default(), Shape::default());
             query.is_closed = true;
         }
-        let body = content(&operation(route)["requestBody"]);
+        let mut body = content(&operation(route)["requestBody"]);
+        body.is_closed |= query.is_closed;
         let source = match route {
             Route::PutConfig | Route::CheckConfig => Some(Route::Config),
             Route::PutListener | Route::PutGroup | Route::PutBackend => Some(Route::Backend),

@@ -33,6 +33,9 @@ fn misspelt_misplaced_and_ambiguous_input_is_refused() {
         (Rollback, "", "[1, 2, true]", "must be a JSON object"),
         (RotateCa, "", "dry_run=true", "not valid JSON"),
         (ClearPersistence, "", r#"{"client": "192.0.2.1"}"#, "`client` in the query"),
+        (ClearPersistence, "", r#"{"filter": 1}"#, "unknown field `filter`"),
+        (PutConfig, "dry=true", "{}", "`dry_run`"),
+        (PutListener, "", r#"{"spec": {"allow_list": []}}"#, "did you mean `allow`?"),
         (ClearPersistence, "colour=red", "", "unknown parameter `colour`"),
         (Confirm, "", r#"{"strict": true, "a\nb": 1}"#, r"unknown field `a\nb`"),
     ] {
@@ -64,4 +67,10 @@ fn handler_receives_everything_but_the_switches() {
     assert_eq!((input.query.as_str(), input.dry_run), ("backend=a%2Fb%2Bc", false));
     let input = read(Route::RemoveGroup, "", json!({ "dry_run": true, "force": "a" })).unwrap();
     assert_eq!((&input.body[..], input.dry_run), (&br#"{"force":"a"}"#[..], true));
+}
+
+#[test]
+fn returned_version_becomes_the_expected_version() {
+    let input = read(Route::PutListener, "strict=true", json!({ "version": "a" })).unwrap();
+    assert_eq!(&input.body[..], br#"{"expected_version":"a"}"#);
 }
