@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{HttpOptions, ListenerSpec, RuleSpec, Template, Variable, split_header};
+use super::{
+    FieldCondition, HttpOptions, ListenerSpec, RuleSpec, Template, Variable, split_header,
+};
 
 impl HttpOptions {
     /// A header's name in lower case, with `-` for other punctuation. CGI and similar interfaces map all these
@@ -80,6 +82,10 @@ impl ListenerSpec {
             *uses.entry(group).or_insert(0) += 1;
         }
         let has_public_rule = http.rules.iter().any(|rule| rule.public);
+        let conditions = http.rules.iter().flat_map(|rule| &rule.headers);
+        let tested: BTreeSet<String> = conditions
+            .map(|text| HttpOptions::canonical_header(FieldCondition::parse(text, ':').name))
+            .collect();
         let mut owned: BTreeSet<String> =
             assignments(&http.set_request_headers).map(|(name, _)| name).collect();
         for rule in &http.rules {
@@ -87,10 +93,15 @@ impl ListenerSpec {
                 || rule.request.forward_auth.is_some()
                 || has_public_rule && !rule.public
                 || !(rule.clients.is_empty() && rule.allow.is_empty() && rule.deny.is_empty());
+            // The condition may demand a secret, unless it only selects the requests that get a default.
+            let demands_field = [&rule.headers, &rule.cookies, &rule.query]
+                .into_iter()
+                .flatten()
+                .any(|text| !text.starts_with('!'));
             let shares_group = !rule.has_action() || rule.groups().any(|group| uses[group] > 1);
             for (name, value) in assignments(&rule.set_request_headers) {
-                if is_restricted && shares_group || http.header_variables && describes_client(value)
-                {
+                let vouches = is_restricted || demands_field && !tested.contains(&name);
+                if vouches && shares_group || http.header_variables && describes_client(value) {
                     owned.insert(name);
                 }
             }

@@ -487,3 +487,19 @@ fn reading_an_owned_header_gets_a_warning() {
         assert!(warnings.iter().all(|warning| warning.message.contains("never finds")));
     }
 }
+
+#[test]
+fn rule_that_demands_a_field_owns_its_headers() {
+    for (condition, is_owned) in [
+        ("header = 'Key: secret'", true),
+        ("cookie = 'key=secret'", true),
+        ("query = 'key=secret'", true),
+        ("header = '!Key'", false),
+        ("header = 'Role: old'", false),
+    ] {
+        let rule = format!("[[listener.rule]]\n{condition}\nset-request-headers = ['Role: a']");
+        let spec =
+            parse_cluster(&file("http", &format!("group = 'web'\n{rule}")), "c.toml").unwrap();
+        assert_eq!(spec.listeners[0].owned_headers().contains("role"), is_owned, "{condition}");
+    }
+}
