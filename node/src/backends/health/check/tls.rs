@@ -102,14 +102,16 @@ fn describe(error: &CertificateError, name: &ServerName<'_>) -> String {
     use CertificateError::*;
     let text = error.to_string();
     match error {
+        NotValidForNameContext { presented, .. } if presented.is_empty() => {
+            "has no subjectAltName: set health `server-name` to \"*\"".to_owned()
+        }
         NotValidForName | NotValidForNameContext { .. } => {
             format!("is not valid for {}: set health `server-name`", name.to_str())
         }
         Expired | ExpiredContext { .. } => "has expired".to_owned(),
-        _ if matches!(error, UnknownIssuer | BadSignature)
-            || text.contains("CaUsedAsEndEntity") =>
-        {
-            "is not signed by health `ca`".to_owned()
+        UnknownIssuer | BadSignature => "is not signed by health `ca`".to_owned(),
+        _ if text.contains("CaUsedAsEndEntity") => {
+            "is marked CA:TRUE: store it in health `ca`, or issue it with CA:FALSE".to_owned()
         }
         _ if text.contains("UnsupportedCertVersion") => {
             "has X.509 version 1: issue it with a subjectAltName".to_owned()
