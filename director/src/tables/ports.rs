@@ -33,11 +33,8 @@ pub const PORT_TRIES: usize = 64;
 /// Number of cursors. Classes are hashed to cursors; two classes that share one merely skip a port now and then.
 const CURSORS: usize = 1 << 16;
 
-/// After this many ports in use, a session gives up on the preferred blocks.
-const PREFERRED_TRIES: usize = 8;
-
 /// After this many ports in use, the load of the class is reported with [`PortCursors::note_load`].
-pub(crate) const LOADED_TRIES: usize = 2 * PREFERRED_TRIES;
+pub(crate) const LOADED_TRIES: usize = 8;
 
 /// The number of consecutive ports in a block.
 const BLOCK_PORTS: u32 = 1_024;
@@ -66,8 +63,6 @@ pub fn protocol_index(protocol: Protocol) -> usize {
 pub struct PortGrant {
     /// The usable blocks.
     pub usable: PortBlocks,
-    /// The usable blocks that are tried first, if any.
-    pub preferred: PortBlocks,
     /// Whether only this incarnation's half of the blocks may be used.
     pub confined: bool,
 }
@@ -88,7 +83,6 @@ impl PortGrant {
 #[derive(Default)]
 struct Pool {
     usable: AtomicU64,
-    preferred: AtomicU64,
     confined: AtomicBool,
     peak: AtomicU32,
 }
@@ -123,7 +117,6 @@ impl PortCursors {
     pub fn set_grant(&self, protocol: Protocol, grant: PortGrant) {
         let pool = &self.pools[protocol_index(protocol)];
         pool.confined.store(grant.confined, Ordering::Relaxed);
-        pool.preferred.store(grant.preferred, Ordering::Relaxed);
         pool.usable.store(grant.usable, Ordering::Release);
     }
 
@@ -131,8 +124,7 @@ impl PortCursors {
     pub fn grant(&self, protocol: Protocol) -> PortGrant {
         let pool = &self.pools[protocol_index(protocol)];
         let usable = pool.usable.load(Ordering::Acquire);
-        let preferred = pool.preferred.load(Ordering::Relaxed) & usable;
-        PortGrant { usable, preferred, confined: pool.confined.load(Ordering::Relaxed) }
+        PortGrant { usable, confined: pool.confined.load(Ordering::Relaxed) }
     }
 
     /// Records the number of sessions in a class whose ports are hard to find.
@@ -166,13 +158,11 @@ impl PortCursors {
         let odd = self.incarnation.load(Ordering::Relaxed) % 2 == 1;
         let half = (grant.usable.count_ones() * HALF_PORTS_PER_BLOCK) as usize;
         let first = half.min(PORT_TRIES / 2);
-        let preferred =
-            (0..PREFERRED_TRIES).map_while(move |_| self.next(class, bucket, grant.preferred, odd));
-        preferred.chain((0..grant.class_ports() as usize).map_while(move |tried| {
+        (0..grant.class_ports() as usize).map_while(move |tried| {
             let is_own_half =
                 grant.confined || tried < first || (2 * first..first + half).contains(&tried);
             self.next(class, bucket, grant.usable, odd == is_own_half)
-        }))
+        })
     }
 
     fn next(&self, class: usize, bucket: Bucket, blocks: PortBlocks, odd: bool) -> Option<u16> {
@@ -191,7 +181,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    const CONFINED: PortGrant = PortGrant { usable: ALL_BLOCKS, preferred: 0, confined: true };
+    const CONFINED: PortGrant = PortGrant { usable: ALL_BLOCKS, confined: true };
 
     fn ports(cursors: &PortCursors, bucket: Bucket, rounds: usize) -> Vec<u16> {
         let lip = Addr::from_v4_octets([192, 0, 2, 1]);
@@ -251,13 +241,11 @@ mod tests {
     #[test]
     fn only_granted_blocks_are_tried() {
         let (cursors, lip) = (PortCursors::new(0), Addr::from_v4_octets([192, 0, 2, 1]));
-        for (usable, preferred) in [(0, 0), (1 << 63, 0), (0xf0f0_0102, 0x100)] {
-            let grant = PortGrant { usable, preferred, confined: false };
+        for usable in [0, 1 << 63, 0xf0f0_0102] {
+            let grant = PortGrant { usable, confined: false };
             let tried = cursors.candidates(grant, &lip, BackendId(1), Bucket::of_local_port(0));
-            let tried: Vec<u16> = tried.collect();
             let granted = (0..=u16::MAX).step_by(BUCKETS).filter(|p| block_of(*p) & usable != 0);
-            assert_eq!(BTreeSet::from_iter(tried.iter().copied()), granted.collect());
-            assert!(preferred == 0 || block_of(tried[0]) == preferred);
+            assert_eq!(BTreeSet::from_iter(tried), granted.collect());
         }
     }
 

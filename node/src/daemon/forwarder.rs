@@ -68,7 +68,7 @@ fn open(
     let loaded = node.wait_until(LOAD_TIMEOUT, || !node.store.is_loading_sessions());
     tokio::runtime::Handle::current().block_on(loaded);
     let known = previous.map(|previous| sessions.inherited_ports(&previous)).unwrap_or_default();
-    let mut ledger = Ledger::new((me, incarnation), ports::recorded(node), known, mono_ms());
+    let mut ledger = ports::start(node, cluster, me, known);
     ports::step(node, &mut ledger, &sessions, first.ports());
     let heartbeats = match &api.announcer.guard {
         Some(guard) => (1..=usize::from(spec.workers)).map(|n| guard.page().heartbeat(n)).collect(),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use holdfast_schema::cluster::{Member, MemberState};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -14,6 +15,7 @@ use crate::traffic::forward::ForwarderCell;
 use crate::traffic::lan::{self, Lan};
 use crate::traffic::load::Load;
 use crate::traffic::persistence::service::Persistence;
+use crate::traffic::ports;
 
 /// The features whose state determines whether this director is ready.
 pub struct Readiness {
@@ -41,6 +43,19 @@ impl Readiness {
                 let (tables, revision) = (forwarder.tables(), cluster.revision);
                 if tables.revision != revision {
                     problems.push(format!("configuration revision {revision} is being applied"));
+                }
+                // A director that has caught up always has local ports.
+                let has_ports = |other: &Member| {
+                    Some(other.id) != self.node.me()
+                        && other.state == MemberState::Active
+                        && self.node.summaries.get(other.id).is_some_and(|s| s.caught_up)
+                };
+                if ports::is_lacking(&cluster, tables.ports())
+                    && cluster.members.values().any(has_ports)
+                {
+                    problems.push(
+                        "no local port is known to be free until the store has caught up".into(),
+                    );
                 }
                 // A director that ignored a key would handle connections differently from the other directors. The
                 // check is slow with many backends, so it is skipped unless the tables show that there is such a key.

@@ -430,7 +430,7 @@ impl Core {
                         dst_port: local_port,
                         protocol: key.protocol,
                     };
-                    if tried + 1 == LOADED_TRIES {
+                    if tried == LOADED_TRIES {
                         tables.ports().note_load(key.protocol, self.table.class_used(&reply));
                     }
                     if tried == PORT_TRIES {

@@ -27,7 +27,7 @@ pub type Blocks = [PortBlocks; 2];
 struct Pool {
     /// The blocks that may have sessions which are not in the table.
     unknown: PortBlocks,
-    /// The blocks that this start has taken from the reserve.
+    /// The blocks that this start has taken from the reserve, to use instead of the common blocks.
     taken: PortBlocks,
     /// The further blocks that the load needs.
     added: PortBlocks,
@@ -37,7 +37,8 @@ struct Pool {
 
 impl Pool {
     fn wanted(self) -> PortBlocks {
-        (COMMON | self.taken | self.added) & !self.unknown
+        let base = if self.taken == 0 { COMMON } else { self.taken };
+        (base | self.added) & !self.unknown
     }
 }
 
@@ -124,25 +125,21 @@ impl Ledger {
             udp.review_ms = Some(now_ms + period_ms.max(longest_udp_timeout_ms(cluster)));
         }
         let confined = is_confined(cluster, self.me, self.incarnation, up_ms);
-        let grant = |pool: Pool, usable: PortBlocks| {
-            let is_shared = usable & COMMON != 0;
-            let preferred = if is_shared { pool.taken } else { 0 };
-            PortGrant { usable, preferred, confined: confined && is_shared }
-        };
+        let grant = |usable| PortGrant { usable, confined: confined && usable & COMMON != 0 };
         let mut used = self.record.blocks;
         for ((pool, used), protocol) in self.pools.iter_mut().zip(&mut used).zip(PROTOCOLS) {
             let is_due = pool.review_ms.is_some_and(|at_ms| now_ms >= at_ms);
             if is_due {
                 // The blocks that were usable until now stay recorded, because a worker may be allocating from them.
-                if *used != pool.wanted() {
-                    *used = pool.wanted() | occupied(inputs, self.me, protocol);
+                if *used & !COMMON & !pool.wanted() != 0 {
+                    *used = COMMON | pool.wanted() | occupied(inputs, self.me, protocol);
                 }
                 (pool.taken, pool.added, pool.review_ms) = (0, 0, Some(now_ms + period_ms));
             }
             let load = ports.peak_load(protocol, is_due);
-            for block in self.record.in_order(ALL_BLOCKS & !pool.unknown & !pool.wanted()) {
-                if grant(*pool, pool.wanted()).is_short(load) {
-                    pool.added |= block;
+            for blocks in self.record.in_order(ALL_BLOCKS & !COMMON).chain([COMMON]) {
+                if grant(pool.wanted()).is_short(load) {
+                    pool.added |= blocks & !pool.unknown;
                 }
             }
             *used |= pool.wanted();
@@ -152,7 +149,7 @@ impl Ledger {
         }
         for ((pool, recorded), protocol) in self.pools.iter().zip(self.record.blocks).zip(PROTOCOLS)
         {
-            ports.set_grant(protocol, grant(*pool, pool.wanted() & recorded));
+            ports.set_grant(protocol, grant(pool.wanted() & recorded));
         }
         table.set_class_ports(ports.grant(Protocol::Tcp).class_ports());
         table.set_known_ports(self.pools.map(|pool| !pool.unknown));

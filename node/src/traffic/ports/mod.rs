@@ -11,7 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_director::session::SessionTable;
-use holdfast_director::tables::{ALL_BLOCKS, PortCursors};
+use holdfast_director::tables::{ALL_BLOCKS, PortCursors, protocol_index};
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::session::ForwardingMode;
 use tokio::sync::Notify;
 
 use self::ledger::{Blocks, Inputs, Ledger, Record};
@@ -31,6 +34,26 @@ pub fn recorded(node: &Node) -> Record {
     let substitute = file::read(&paths[1], incarnation).unwrap_or_default();
     let blocks = [0, 1].map(|index| stored[index] | substitute[index]);
     Record { blocks, is_durable: file::write(&paths[0], incarnation, blocks).is_ok() }
+}
+
+/// Creates this process's ledger. In the blocks of `known`, the table already has all sessions.
+pub fn start(node: &Node, cluster: &ClusterState, me: DirectorId, mut known: Blocks) -> Ledger {
+    let (record, tcp) = (recorded(node), protocol_index(Protocol::Tcp));
+    // Such a director never catches up, and no other director forwards its older connections.
+    let is_stranded = cluster.members.len() == 1 && node.store.offline_cause().is_some();
+    if is_stranded && record.blocks[tcp] & !known[tcp] == ALL_BLOCKS {
+        known[tcp] = ALL_BLOCKS;
+    }
+    Ledger::new((me, node.store.incarnation()), record, known, mono_ms())
+}
+
+/// Whether a full-NAT listener has no local port for new sessions.
+pub fn is_lacking(cluster: &ClusterState, ports: &PortCursors) -> bool {
+    let specs = || cluster.listeners.values().map(|listener| &listener.spec);
+    [Protocol::Tcp, Protocol::Udp].into_iter().any(|protocol| {
+        ports.grant(protocol).usable == 0
+            && specs().any(|s| s.mode == ForwardingMode::FullNat && s.transport() == protocol)
+    })
 }
 
 fn record(node: &Node, blocks: Blocks) -> bool {
@@ -60,11 +83,15 @@ pub async fn run(node: Arc<Node>, forwarder: ForwarderCell, mut ledger: Ledger) 
     let notifier = shortage.clone();
     forwarder.tables().ports().on_shortage.set(move || notifier.notify_one());
     loop {
-        let (node, table, tables) =
+        let was_behind = !ledger.has_caught_up();
+        let (shared, table, tables) =
             (node.clone(), forwarder.sessions().clone(), forwarder.tables());
-        let work = move || (step(&node, &mut ledger, &table, tables.ports()), ledger);
+        let work = move || (step(&shared, &mut ledger, &table, tables.ports()), ledger);
         let Ok((Some(due), returned)) = tokio::task::spawn_blocking(work).await else { return };
         ledger = returned;
+        if was_behind && ledger.has_caught_up() {
+            node.notify();
+        }
         tokio::select! {
             () = changes.wait(None), if !ledger.has_caught_up() => {}
             () = shortage.notified() => {}

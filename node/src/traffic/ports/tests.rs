@@ -92,7 +92,7 @@ fn block_returns_to_the_reserve_after_its_last_session() {
         backend_seen: state,
     };
     process.table.created(&session);
-    assert_eq!(process.step(true).map(|grant| grant.preferred), [0, taken]);
+    assert_eq!(process.step(true).map(|grant| grant.usable), [common()[0], taken]);
     assert_eq!(process.step(true).map(|grant| grant.usable), common());
     process.step(true);
     assert_eq!(process.disk, [common()[0], common()[1] | block_of(54_000)]);
@@ -139,4 +139,13 @@ fn start_after_a_read_only_disk_takes_other_blocks() {
     let unrecorded = Process { ledger, ..Process::start(common(), [0; 2]) }.step(false)[1].usable;
     let next = Process::start(common(), [0; 2]).step(false)[1].usable;
     assert_eq!((unrecorded.count_ones(), unrecorded & next), (4, 0));
+}
+
+#[test]
+fn udp_returns_to_older_ports_only_without_a_reserve() {
+    for (load, usable) in [(140, ALL_BLOCKS & !common()[1]), (150, ALL_BLOCKS)] {
+        let mut process = Process::start(common(), [0; 2]);
+        process.ports.note_load(Udp, load);
+        assert_eq!(process.step(true)[1].usable, usable);
+    }
 }
