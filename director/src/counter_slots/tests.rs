@@ -113,6 +113,7 @@ fn failure_labels_match_drop_labels() {
     for reason in DropReason::ALL {
         assert!(Failure::from_drop_reason(*reason).is_none_or(|failure| match failure {
             Failure::Limit => reason.label().ends_with("_limit"),
+            Failure::NoFreePort => ["no_free_port", "ports_unknown"].contains(&reason.label()),
             _ => failure.label() == reason.label(),
         }));
     }
