@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    FieldCondition, HttpOptions, ListenerSpec, RuleSpec, Template, Variable, split_header,
+    FieldCondition, FieldTest, HttpOptions, ListenerSpec, RuleSpec, Template, Variable,
+    split_header,
 };
 
 impl HttpOptions {
@@ -93,14 +94,16 @@ impl ListenerSpec {
                 || rule.request.forward_auth.is_some()
                 || has_public_rule && !rule.public
                 || !(rule.clients.is_empty() && rule.allow.is_empty() && rule.deny.is_empty());
-            // The condition may demand a secret, unless it only selects the requests that get a default.
-            let demands_field = [&rule.headers, &rule.cookies, &rule.query]
+            // An exact value may be a secret.
+            let demands_value = [(&rule.headers, ':'), (&rule.cookies, '='), (&rule.query, '=')]
                 .into_iter()
-                .flatten()
-                .any(|text| !text.starts_with('!'));
+                .flat_map(|(texts, separator)| {
+                    texts.iter().map(move |text| FieldCondition::parse(text, separator))
+                })
+                .any(|field| !field.negated && matches!(field.test, FieldTest::Equals(_)));
             let shares_group = !rule.has_action() || rule.groups().any(|group| uses[group] > 1);
             for (name, value) in assignments(&rule.set_request_headers) {
-                let vouches = is_restricted || demands_field && !tested.contains(&name);
+                let vouches = is_restricted || demands_value && !tested.contains(&name);
                 if vouches && shares_group || http.header_variables && describes_client(value) {
                     owned.insert(name);
                 }

@@ -489,12 +489,13 @@ fn reading_an_owned_header_gets_a_warning() {
 }
 
 #[test]
-fn rule_that_demands_a_field_owns_its_headers() {
+fn rule_that_demands_a_value_owns_its_headers() {
     for (condition, is_owned) in [
         ("header = 'Key: secret'", true),
         ("cookie = 'key=secret'", true),
         ("query = 'key=secret'", true),
-        ("header = '!Key'", false),
+        ("header = '!Key: secret'", false),
+        ("header = 'Key ~ .'", false),
         ("header = 'Role: old'", false),
     ] {
         let rule = format!("[[listener.rule]]\n{condition}\nset-request-headers = ['Role: a']");
