@@ -19,7 +19,7 @@ use crate::workload::flood::FloodKind;
 /// failed, 128 + N interrupted by signal N. `lab shell` exits with its command's code. Other commands exit with 0 on
 /// success and 1 on failure. An invalid command line always exits with 3.
 #[derive(Parser, Debug)]
-#[command(name = "holdfast-chaos", version = holdfast_version::version!())]
+#[command(name = "holdfast-chaos")]
 pub struct Arguments {
     /// The subcommand.
     #[command(subcommand)]
@@ -224,7 +224,7 @@ pub struct LabOptions {
     #[arg(long, value_name = "DIR")]
     pub older_bin_dir: Option<PathBuf>,
     /// guard-timeout of the directors, in milliseconds
-    #[arg(long, default_value_t = 150)]
+    #[arg(long, default_value_t = 200)]
     pub guard_timeout: u32,
     /// replicate-after of the lab's listeners: a duration, or `never`
     #[arg(long, default_value = "3s")]

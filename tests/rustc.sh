@@ -1,0 +1,15 @@
+#!/usr/bin/env bash
+# tests/cargo.sh starts rustc through this script.
+
+# Programs that link RocksDB wait while it is compiled in the background.
+if [ "${CARGO_PKG_NAME:-}" = holdfast-node ] && [ -n "${CARGO_BIN_NAME:-}" ]; then
+    flock "$ROCKSDB_LIB_DIR" test -e "$ROCKSDB_LIB_DIR/librocksdb.a" || exit
+fi
+# Optimising a test program takes longer than running it, but cargo has only one level for a package and its tests.
+case "${CARGO_CRATE_NAME:-} $* " in
+    *'feature="loom"'* | packet_core\ *) ;;
+    # Debug assertions also enable the standard library's pointer checks, which would slow these tests down severely.
+    holdfast_state_store*" --test "* | holdfast_simulation*" --test "*) set -- "$@" -C opt-level=0 -C debug-assertions=off ;;
+    *" --test "*) set -- "$@" -C opt-level=0 -C debug-assertions=on ;;
+esac
+exec ${HOLDFAST_RUSTC_WRAPPER:+"$HOLDFAST_RUSTC_WRAPPER"} "$@"
