@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
 
 use crate::lab::relay::Impairment;
-use crate::lab::{Families, Topology};
+use crate::lab::{Families, Sysctls, Topology};
 use crate::scenario::failover::{Balancer, Fault};
 use crate::scenario::single_failures::Failure;
 use crate::scenario::steps::StepName;
@@ -223,9 +223,12 @@ pub struct LabOptions {
     /// Start the directors and the proxies with an older release's binaries from this directory
     #[arg(long, value_name = "DIR")]
     pub older_bin_dir: Option<PathBuf>,
-    /// guard-timeout of the directors, in milliseconds
-    #[arg(long, default_value_t = 200)]
-    pub guard_timeout: u32,
+    /// guard-timeout of the directors, in milliseconds [default: Holdfast's default]
+    #[arg(long)]
+    pub guard_timeout: Option<u32>,
+    /// The distribution whose network settings the directors, clients and backends have
+    #[arg(long, value_enum, default_value_t)]
+    pub sysctls: Sysctls,
     /// replicate-after of the lab's listeners: a duration, or `never`
     #[arg(long, default_value = "3s")]
     pub replicate_after: String,
@@ -287,6 +290,9 @@ pub struct LabUp {
     /// Do not form a cluster; set up only the namespaces, links, BIRD and the backends' servers
     #[arg(long, conflicts_with = "proxies")]
     pub no_cluster: bool,
+    /// Return as soon as the cluster serves, about ten seconds before the directors' joins end
+    #[arg(long, conflicts_with = "no_cluster")]
+    pub no_settle: bool,
     /// Offset each daemon's wall clock by the seconds (an 8-byte integer) in the file `clock` next to its log
     #[arg(long)]
     pub clocks: bool,

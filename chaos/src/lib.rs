@@ -43,3 +43,12 @@ pub mod program;
 mod router;
 mod scenario;
 mod workload;
+
+pub use lab::backends::{ECHO_PORT, HTTP_PORT, UDP_PORT};
+pub use lab::certificate::Certificate;
+pub use lab::cluster::{Readiness, last_lines};
+pub use lab::describe;
+pub use lab::plan::{ADMIN_PORT, DATA_INTERFACE, PEER_PORT};
+pub use lab::spawn::{LAUNCH_PREFIX, has_exited};
+pub use lab::sysctls::Sysctls;
+pub use workload::wire;

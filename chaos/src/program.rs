@@ -136,7 +136,7 @@ async fn doctor() -> Result<ExitCode> {
 /// Checks that this host can run a lab, and fails with a list of all unmet requirements if it cannot. Also reports labs
 /// that were left behind. The check creates namespaces, which the caller must remove with [`doctor::clean_up`] even if
 /// the check is interrupted.
-async fn check_requirements() -> Result<()> {
+pub(crate) async fn check_requirements() -> Result<()> {
     let findings = doctor::check_requirements().await;
     if !findings.is_empty() {
         let list: Vec<&str> = findings.iter().map(|f| f.0.as_str()).collect();
@@ -152,7 +152,7 @@ async fn check_requirements() -> Result<()> {
     Ok(())
 }
 
-fn lab_spec(options: &LabOptions, cluster: bool) -> Result<LabSpec> {
+pub(crate) fn lab_spec(options: &LabOptions, cluster: bool) -> Result<LabSpec> {
     let own_directory = || -> Result<PathBuf> {
         let exe = std::env::current_exe().context("cannot determine the path of this program")?;
         Ok(exe.parent().context("the path of this program has no directory")?.to_owned())
@@ -163,6 +163,7 @@ fn lab_spec(options: &LabOptions, cluster: bool) -> Result<LabSpec> {
         backends: options.backends,
         clients: options.clients,
         guard_timeout_ms: options.guard_timeout,
+        sysctls: options.sysctls,
         no_fast_lane: options.no_fast_lane,
         families: options.families,
         modes: options.modes,
@@ -194,6 +195,8 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
         let progress = |text: &str| println!("{text} ...");
         if up.no_cluster {
             lab::create_infrastructure(&running_plan, &progress).await?;
+        } else if up.no_settle {
+            lab::create_serving(&running_plan, &progress).await?;
         } else {
             lab::create(&running_plan, &progress).await?;
         }
@@ -269,7 +272,7 @@ fn process_start_time(pid: u32) -> Result<u64> {
 }
 
 /// Copies a run's logs to `to`, or by default to a directory that version control ignores, and prints the destination.
-fn save_logs(from: &Path, to: Option<&Path>, run: &str) {
+pub(crate) fn save_logs(from: &Path, to: Option<&Path>, run: &str) {
     let Some(to) = to.map(Path::to_owned).or_else(|| Some(files::saved_logs_dir()?.join(run)))
     else {
         return;

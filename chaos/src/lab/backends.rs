@@ -154,7 +154,7 @@ pub fn cluster_file(plan: &Plan) -> String {
         (udp, 1, UDP_PORT, UDP_PORT, "udp"),
     ];
     let pools = plan.lip_pools();
-    let mut text = format!("kind = \"cluster\"\nlip-pool = {pools:?}\nlips-per-director = 2\n");
+    let mut text = format!("kind = \"cluster\"\nlip-pool = {pools:?}\n");
     match plan.session_copies.as_deref() {
         Some("all") => text += "session-copies = \"all\"\n",
         Some(number) => text += &format!("session-copies = {number}\n"),
@@ -201,11 +201,8 @@ pub(super) fn group(
 ) -> String {
     // A UDP port has no handshake that a health check could test. Check the TCP echo port instead, which the same
     // process serves.
-    let port = if protocol == "udp" { format!("port = {ECHO_PORT}, ") } else { String::new() };
-    let mut text = format!(
-        "\n[[group]]\nname = \"{name}\"\n\
-         health = {{ type = \"tcp\", {port}interval = \"1s\", timeout = \"900ms\", rise = 1, fall = 5 }}\n"
-    );
+    let port = if protocol == "udp" { format!(", port = {ECHO_PORT}") } else { String::new() };
+    let mut text = format!("\n[[group]]\nname = \"{name}\"\nhealth = {{ type = \"tcp\"{port} }}\n");
     for machine in plan.backends() {
         let (backend, address) = (machine.name(), address(machine));
         write!(text, "\n[[group.backend]]\nname = \"{backend}\"\naddress = \"{address}\"\n").ok();

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use holdfast_schema::admin::Status;
+use holdfast_schema::admin::ClusterStatus;
 use serde_json::Value;
 
 use super::plan::{BACKENDS_PORT, DATA_INTERFACE, METRICS_PORT, Machine, PEER_PORT, Plan};
@@ -22,8 +22,20 @@ pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The environment variable that carries a join token, so that it does not show in `ps`.
 const TOKEN_VARIABLE: &str = "HOLDFAST_JOIN_TOKEN";
 
-/// Starts the daemons, initializes a cluster on the first director and joins the other directors to the cluster.
+/// Forms the cluster, and waits until it has settled.
 pub async fn form(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
+    form_serving(plan, progress).await?;
+    settle(plan, progress).await
+}
+
+/// Waits until a new cluster has settled.
+pub async fn settle(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
+    progress("the cluster settles");
+    wait_until_settled(plan, SETTLE_TIMEOUT).await
+}
+
+/// Starts the daemons, initializes a cluster on the first director and joins the other directors to the cluster.
+pub async fn form_serving(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     let mut directors = plan.directors();
     let first = directors.next().context("the lab has no director")?;
     progress("cluster init on d1");
@@ -45,8 +57,7 @@ pub async fn form(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
         let token = token(plan, first, machine).await?;
         start(plan, machine, Some(&token)).await?;
     }
-    progress("the cluster settles");
-    wait_until_settled(plan, SETTLE_TIMEOUT).await?;
+    wait_until(plan, Readiness::Serving, SETTLE_TIMEOUT).await?;
     if plan.topology.is_lan() {
         wait_for_holders(plan).await?;
     }
@@ -131,14 +142,22 @@ pub async fn holdfast_within(
 
 /// Waits until every director reports that the cluster has settled.
 pub async fn wait_until_settled(plan: &Plan, deadline: Duration) -> Result<()> {
+    wait_until(plan, Readiness::Settled, deadline).await
+}
+
+/// Waits until every director reports this readiness.
+pub async fn wait_until(plan: &Plan, readiness: Readiness, deadline: Duration) -> Result<()> {
     until_every("the cluster settles", deadline, Duration::from_millis(200), async || {
         for machine in plan.directors() {
             let name = machine.name();
             let status = admin::status(&plan.admin_socket(machine))
                 .await
                 .with_context(|| format!("querying {name}"))?;
-            check_settled(&status, plan.directors.len())
-                .with_context(|| format!("status of {name}"))?;
+            let cluster =
+                status.cluster.with_context(|| format!("{name} is not in a cluster yet"))?;
+            readiness.check(&cluster).with_context(|| format!("status of {name}"))?;
+            let (up, all) = (cluster.nodes.iter().filter(|n| n.up).count(), plan.directors.len());
+            ensure!(up == all, "{name} reports that {up} of {all} directors are up");
         }
         Ok(())
     })
@@ -146,13 +165,23 @@ pub async fn wait_until_settled(plan: &Plan, deadline: Duration) -> Result<()> {
     .with_context(|| logs_hint(plan))
 }
 
-/// Checks that a director's status shows no change in progress.
-fn check_settled(status: &Status, directors: usize) -> Result<()> {
-    let cluster = status.cluster.as_ref().context("the director is not in a cluster yet")?;
-    ensure!(cluster.settled, "unsettled: {}", cluster.unsettled.join("; "));
-    let up = cluster.nodes.iter().filter(|n| n.up).count();
-    ensure!(up == directors, "{up} of {directors} directors are up");
-    Ok(())
+/// The progress of a cluster after a director has started.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Readiness {
+    /// Only the end of planned changes is outstanding. Until then, every session is replicated at once.
+    Serving,
+    /// No change is in progress.
+    Settled,
+}
+
+impl Readiness {
+    /// Fails unless a status shows at least this readiness.
+    pub fn check(self, cluster: &ClusterStatus) -> Result<()> {
+        let serves = cluster.unsettled.iter().all(|reason| reason.starts_with("a planned change"));
+        let is_reached = cluster.settled || self == Readiness::Serving && serves;
+        ensure!(is_reached, "unsettled: {}", cluster.unsettled.join("; "));
+        Ok(())
+    }
 }
 
 /// The LIPs of each director, as the director `at` reports them.
@@ -225,6 +254,11 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
     if plan.older_bin_dir.is_none() {
         newer_keys += &format!("admin-address = \"{addr}:{}\"\n", super::plan::ADMIN_PORT);
     }
+    // Older releases have a default that is too short for a busy machine.
+    let guard_timeout = match plan.guard_timeout_ms.is_some() || plan.older_bin_dir.is_some() {
+        true => format!("guard-timeout = \"{}ms\"\n", plan.guard_timeout_ms()),
+        false => String::new(),
+    };
     let announce = match plan.topology.is_lan() {
         true => "mode = \"lan\"".to_owned(),
         false => format!("bird-socket = \"{}\"", path("bird.ctl")),
@@ -238,12 +272,11 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
          admin-socket = \"{}\"\n\
          metrics-address = \"{addr}:{METRICS_PORT}\"\n\
          max-sessions = 65536\n\
-         guard-timeout = \"{}ms\"\n{newer_keys}\n\
+         {guard_timeout}{newer_keys}\n\
          [announce]\n\
          {announce}\n",
         path("data"),
         path("admin.sock"),
-        plan.guard_timeout_ms,
     )
 }
 
@@ -256,30 +289,23 @@ mod tests {
     use crate::lab::modes;
 
     #[test]
+    fn default_guard_timeout_is_written_only_for_older_releases() {
+        let (plan, d1) = (Plan::default(), crate::lab::plan::director(1));
+        assert!(!node_file(&plan, d1).contains("guard-timeout"));
+        let key = format!("guard-timeout = \"{}ms\"", plan.guard_timeout_ms());
+        assert!(node_file(&Plan { older_bin_dir: Some("/".into()), ..plan }, d1).contains(&key));
+    }
+
+    #[test]
     fn generated_configuration_files_are_valid() {
         let plan = Plan {
             run: "xtest".into(),
             directors: vec![1, 2, 3],
             backends: 3,
-            clients: 1,
-            guard_timeout_ms: 150,
+            guard_timeout_ms: Some(150),
             no_fast_lane: true,
-            families: Default::default(),
-            modes: false,
-            proxies: false,
-            topology: Default::default(),
-            mtu: 1500,
             replicate_after: "3s".into(),
-            session_copies: None,
-            bin_dir: "/".into(),
-            older_bin_dir: None,
-            older: Default::default(),
-            clocks: false,
-            own_disk: None,
-            second_interface: false,
-            owner: (1, 1),
-            persistent: false,
-            made_netns_mount: false,
+            ..Plan::default()
         };
         let node = node_file(&plan, crate::lab::plan::director(2));
         let node = holdfast_schema::config::parse_node(&node, "node.toml").unwrap();

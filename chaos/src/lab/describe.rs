@@ -18,15 +18,15 @@ pub struct Description {
     /// The unique ID of the lab.
     pub run: String,
     /// VIPs of the lab's own listeners.
-    pub vips: Vec<String>,
+    pub vips: Vec<IpAddr>,
     /// Unused VIPs, for listeners that users add.
-    pub spare_vips: Vec<String>,
+    pub spare_vips: Vec<IpAddr>,
     /// IPv6 VIPs of the lab's own listeners.
     #[serde(default)]
-    pub vips6: Vec<String>,
+    pub vips6: Vec<IpAddr>,
     /// Unused IPv6 VIPs, for listeners that users add.
     #[serde(default)]
-    pub spare_vips6: Vec<String>,
+    pub spare_vips6: Vec<IpAddr>,
     /// The LIP pools.
     #[serde(default)]
     pub lip_pools: Vec<String>,
@@ -69,10 +69,10 @@ pub struct BackendDescription {
     /// The machine's network namespace.
     pub netns: String,
     /// The machine's address.
-    pub addr: String,
+    pub addr: IpAddr,
     /// The machine's IPv6 address.
-    #[serde(default)]
-    pub addr6: String,
+    #[serde(default = "no_address")]
+    pub addr6: IpAddr,
     /// The machine's addresses in the subnet that it shares with the directors, IPv4 first.
     #[serde(default)]
     pub lan: Vec<IpAddr>,
@@ -86,16 +86,21 @@ pub struct DirectorDescription {
     /// The machine's network namespace.
     pub netns: String,
     /// The machine's address.
-    pub addr: String,
+    pub addr: IpAddr,
     /// The machine's IPv6 address.
-    #[serde(default)]
-    pub addr6: String,
+    #[serde(default = "no_address")]
+    pub addr6: IpAddr,
     /// The path of the director's admin socket.
     pub admin_socket: String,
     /// The URL of the director's metrics.
     pub metrics: String,
     /// The machine's processes.
     pub pids: Pids,
+}
+
+/// The IPv6 address of a machine in a description from before labs had IPv6.
+fn no_address() -> IpAddr {
+    std::net::Ipv6Addr::UNSPECIFIED.into()
 }
 
 /// A proxy on a director's machine.
@@ -113,6 +118,13 @@ pub struct ProxyDescription {
     pub state_dir: PathBuf,
     /// The file that receives the proxy's output.
     pub log: PathBuf,
+}
+
+impl ProxyDescription {
+    /// The PID of the process that accepts the proxy's connections.
+    pub fn pid(&self) -> Result<u32> {
+        Ok(std::fs::read_to_string(self.state_dir.join("pid"))?.trim().parse()?)
+    }
 }
 
 /// The PIDs of a director's processes. The PID is `None` (null in JSON) if the process is not running.
@@ -140,15 +152,14 @@ pub fn metrics_url(machine: Machine) -> String {
 
 /// Describes a lab as it is now.
 pub async fn describe(plan: &Plan) -> Result<Description> {
-    let texts = |vips: &[IpAddr]| vips.iter().map(ToString::to_string).collect();
     let (vips6, vips): (Vec<_>, Vec<_>) = plan.vips().into_iter().partition(IpAddr::is_ipv6);
     let mut directors = Vec::new();
     for machine in plan.directors() {
         directors.push(DirectorDescription {
             id: machine.name(),
             netns: plan.netns(machine),
-            addr: machine.addr().to_string(),
-            addr6: machine.addr6().to_string(),
+            addr: machine.addr().into(),
+            addr6: machine.addr6().into(),
             admin_socket: plan.admin_socket(machine).display().to_string(),
             metrics: metrics_url(machine),
             pids: pids(plan, machine).await?,
@@ -164,10 +175,10 @@ pub async fn describe(plan: &Plan) -> Result<Description> {
     };
     Ok(Description {
         run: plan.run.clone(),
-        vips: texts(&vips),
-        spare_vips: texts(&plan.topology.vips(SPARE_VIPS)),
-        vips6: texts(&vips6),
-        spare_vips6: texts(&plan.topology.vips(SPARE_VIPS6)),
+        vips,
+        spare_vips: plan.topology.vips(SPARE_VIPS),
+        vips6,
+        spare_vips6: plan.topology.vips(SPARE_VIPS6),
         lip_pools: plan.lip_pools().into_iter().map(String::from).collect(),
         switch: plan.topology.has_bridge().then(|| plan.switch()),
         clients: plan
@@ -180,8 +191,8 @@ pub async fn describe(plan: &Plan) -> Result<Description> {
             .map(|b| BackendDescription {
                 name: b.name(),
                 netns: plan.netns(b),
-                addr: b.addr().to_string(),
-                addr6: b.addr6().to_string(),
+                addr: b.addr().into(),
+                addr6: b.addr6().into(),
                 lan: shared_subnet::addresses(b).to_vec(),
             })
             .collect(),

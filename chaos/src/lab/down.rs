@@ -147,30 +147,7 @@ mod tests {
     use super::*;
 
     fn plan(owner: (u32, u64), persistent: bool) -> Plan {
-        Plan {
-            run: "xtest".into(),
-            directors: vec![1],
-            backends: 1,
-            clients: 1,
-            guard_timeout_ms: 150,
-            no_fast_lane: false,
-            session_copies: None,
-            families: Default::default(),
-            modes: false,
-            proxies: false,
-            topology: Default::default(),
-            mtu: 1500,
-            replicate_after: "3s".into(),
-            bin_dir: "/".into(),
-            older_bin_dir: None,
-            older: Default::default(),
-            clocks: false,
-            own_disk: None,
-            second_interface: false,
-            owner,
-            persistent,
-            made_netns_mount: false,
-        }
+        Plan { owner, persistent, ..Plan::default() }
     }
 
     #[test]

@@ -9,15 +9,17 @@ use crate::command::{ip_batch, run, run_in};
 use crate::router::probes;
 
 /// Settings for every namespace. Duplicate address detection is off, so that IPv6 addresses are usable at once. Router
-/// discovery is also off. The reverse-path filter is off because a director that has taken over another director's
-/// session sends from that director's LIP, and a strict filter would drop those packets.
-const COMMON_SYSCTLS: [&str; 5] = [
+/// discovery is also off.
+const COMMON_SYSCTLS: [&str; 3] = [
     "net.ipv6.conf.default.disable_ipv6=0",
     "net.ipv6.conf.default.accept_dad=0",
     "net.ipv6.conf.default.accept_ra=0",
-    "net.ipv4.conf.all.rp_filter=0",
-    "net.ipv4.conf.default.rp_filter=0",
 ];
+
+/// Routers have no reverse-path filter. A director that has taken over another director's session sends from that
+/// director's LIP, and a strict filter would drop those packets.
+const NO_SOURCE_FILTER: [&str; 2] =
+    ["net.ipv4.conf.all.rp_filter=0", "net.ipv4.conf.default.rp_filter=0"];
 
 /// Router settings. They enable forwarding, and spread flows over equal-cost paths by addresses, protocol and ports.
 ///
@@ -45,7 +47,7 @@ const CLIENT_SYSCTLS: [&str; 1] = ["net.ipv4.ip_local_port_range=10000 65000"];
 pub async fn create_router(plan: &Plan) -> Result<()> {
     let router = plan.router();
     run(&["ip", "netns", "add", &router]).await?;
-    sysctl(&router, COMMON_SYSCTLS.iter()).await?;
+    sysctl(&router, COMMON_SYSCTLS.iter().chain(&NO_SOURCE_FILTER)).await?;
     if plan.topology.is_lan() {
         return Ok(());
     }
@@ -72,10 +74,11 @@ pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
     let (addr, gateway, data) = (machine.addr(), machine.gateway(), DATA_INTERFACE);
     let (addr6, gateway6, mtu) = (machine.addr6(), machine.gateway6(), plan.mtu);
     run(&["ip", "netns", "add", &netns]).await?;
-    let client_sysctls: &[&str] =
-        if machine.kind == MachineKind::Client { &CLIENT_SYSCTLS } else { &[] };
-    sysctl(&netns, COMMON_SYSCTLS.iter().chain(&["net.ipv4.ip_forward=0"]).chain(client_sysctls))
-        .await?;
+    let distribution = plan.sysctls.settings();
+    let mut settings = vec!["net.ipv4.ip_forward=0"];
+    settings.extend(distribution.iter().map(String::as_str).chain(COMMON_SYSCTLS));
+    settings.extend(CLIENT_SYSCTLS.iter().filter(|_| machine.kind == MachineKind::Client));
+    sysctl(&netns, settings.iter()).await?;
     let (mac, switch) = (machine.mac(), plan.far_end(machine));
     ip_batch(
         None,

@@ -28,6 +28,7 @@ pub mod shared_subnet;
 pub mod shell;
 pub mod site;
 pub mod spawn;
+pub mod sysctls;
 pub mod topology;
 
 use std::path::PathBuf;
@@ -36,6 +37,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 pub use families::Families;
 pub use plan::Plan;
+pub use sysctls::Sysctls;
 pub use topology::Topology;
 
 /// The requested configuration of a lab.
@@ -47,8 +49,10 @@ pub struct LabSpec {
     pub backends: u8,
     /// The number of clients.
     pub clients: u8,
-    /// The directors' `guard-timeout` setting, in milliseconds.
-    pub guard_timeout_ms: u32,
+    /// The directors' `guard-timeout` setting, in milliseconds, unless it has the default.
+    pub guard_timeout_ms: Option<u32>,
+    /// The network settings of the directors, clients and backends.
+    pub sysctls: Sysctls,
     /// Disables the fast lane.
     pub no_fast_lane: bool,
     /// The address families that the lab serves.
@@ -123,6 +127,7 @@ impl LabSpec {
             backends: self.backends,
             clients: self.clients,
             guard_timeout_ms: self.guard_timeout_ms,
+            sysctls: self.sysctls,
             no_fast_lane: self.no_fast_lane,
             families: self.families,
             modes: self.modes,
@@ -192,8 +197,14 @@ pub async fn create_infrastructure(plan: &Plan, progress: &dyn Fn(&str)) -> Resu
 
 /// Sets up a complete lab, and waits until all directors are up and the cluster has no change in progress.
 pub async fn create(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
+    create_serving(plan, progress).await?;
+    cluster::settle(plan, progress).await
+}
+
+/// Like [`create`], but does not wait for the end of the directors' joins.
+pub async fn create_serving(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     create_infrastructure(plan, progress).await?;
-    cluster::form(plan, progress).await?;
+    cluster::form_serving(plan, progress).await?;
     if plan.proxies {
         progress("proxies and their certificate");
         proxies::create(plan).await?;
@@ -211,7 +222,8 @@ mod tests {
             directors: 3,
             backends: 3,
             clients: 1,
-            guard_timeout_ms: 150,
+            guard_timeout_ms: None,
+            sysctls: Sysctls::Ubuntu,
             no_fast_lane: false,
             families: Families::Ipv4,
             modes: true,

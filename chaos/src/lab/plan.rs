@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::families::Families;
 use super::modes::MODE_VARIANTS;
 use super::second_lan;
+use super::sysctls::Sysctls;
 use super::topology::Topology;
 
 /// The parent of each lab's directory, `hf-RUN`.
@@ -150,6 +151,7 @@ impl Machine {
 
 /// The configuration of a lab.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Default))]
 pub struct Plan {
     /// Unique id of the run: five letters and digits.
     pub run: String,
@@ -159,8 +161,11 @@ pub struct Plan {
     pub backends: u8,
     /// The number of clients, without the one behind the gateway of a LAN.
     pub clients: u8,
-    /// The directors' `guard-timeout` setting, in milliseconds.
-    pub guard_timeout_ms: u32,
+    /// The directors' `guard-timeout` setting, in milliseconds, unless it has the default.
+    pub guard_timeout_ms: Option<u32>,
+    /// The network settings of the directors, clients and backends.
+    #[serde(default)]
+    pub sysctls: Sysctls,
     /// Disables the directors' fast lane.
     #[serde(default)]
     pub no_fast_lane: bool,
@@ -228,6 +233,16 @@ impl Plan {
         ensure!((1..=32).contains(&self.backends), "--backends must be 1 to 32");
         ensure!((1..=32).contains(&self.clients), "--clients must be 1 to 32");
         Ok(())
+    }
+
+    /// The directors' `guard-timeout` in milliseconds, whether it is set or has the default.
+    pub fn guard_timeout_ms(&self) -> u32 {
+        self.guard_timeout_ms.unwrap_or_else(|| {
+            let file =
+                "kind = 'node'\nid = 'd1'\npeer-address = '10.71.1.2:7400'\ninterface = 'data0'";
+            let node = holdfast_schema::config::parse_node(file, "node.toml");
+            node.expect("the file has all required keys").guard_timeout_ms
+        })
     }
 
     /// The run's directory, which holds its logs, sockets and data directories.

@@ -70,7 +70,7 @@ pub async fn create(plan: &Plan) -> Result<()> {
         add(plan, first, machine).await?;
     }
     wait_until_serving(plan, first).await?;
-    cluster::wait_until_settled(plan, cluster::SETTLE_TIMEOUT).await
+    cluster::wait_until(plan, cluster::Readiness::Serving, cluster::SETTLE_TIMEOUT).await
 }
 
 /// Waits until the director `at` reports that the proxies of all undrained machines serve.

@@ -123,6 +123,12 @@ pub fn alive(pid: u32) -> bool {
     state(pid).is_some_and(|s| s != 'Z' && s != 'X')
 }
 
+/// Whether a process's last thread has exited. Until then, its sockets and files stay open.
+pub fn has_exited(pid: u32) -> bool {
+    !std::fs::read_dir(format!("/proc/{pid}/task"))
+        .is_ok_and(|tasks| tasks.count() > 1 || alive(pid))
+}
+
 fn stat_fields(pid: u32) -> Option<Vec<String>> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The name is in parentheses and may contain anything.
@@ -133,14 +139,10 @@ fn stat_fields(pid: u32) -> Option<Vec<String>> {
 /// Kills all processes in a namespace and waits until they have exited.
 pub async fn kill_all(netns: &str) -> Result<()> {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
-    // A process leaves its namespace with its main thread, but its sockets stay open until its last thread has exited.
-    let has_threads = |process: &Process| {
-        std::fs::read_dir(format!("/proc/{}/task", process.pid))
-            .is_ok_and(|tasks| tasks.count() > 1 || alive(process.pid))
-    };
-    let mut left = Vec::new();
+    let mut left: Vec<Process> = Vec::new();
     loop {
-        left.retain(has_threads);
+        // A process leaves its namespace with its main thread.
+        left.retain(|process| !has_exited(process.pid));
         let found = processes(netns).await?;
         left.retain(|process| !found.contains(process));
         left.extend(found);

@@ -32,7 +32,7 @@ pub fn capture(plan: &Plan, commit: Option<&str>, command: String) -> Environmen
         backends: u64::from(plan.backends),
         clients: plan.clients().count() as u64,
         replicate_after: plan.replicate_after.clone(),
-        guard_timeout_ms: u64::from(plan.guard_timeout_ms),
+        guard_timeout_ms: u64::from(plan.guard_timeout_ms()),
     }
 }
 

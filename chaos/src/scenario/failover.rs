@@ -149,7 +149,7 @@ pub(super) async fn in_labs(
     let work = {
         let current = current.clone();
         async move {
-            crate::check_requirements().await?;
+            crate::program::check_requirements().await?;
             measure(&current).await
         }
     };
@@ -157,7 +157,7 @@ pub(super) async fn in_labs(
     let left: Option<Plan> = current.take();
     if let Some(plan) = left {
         if matches!(outcome, Outcome::Done(_)) {
-            crate::save_logs(&plan.dir(), None, &plan.run);
+            crate::program::save_logs(&plan.dir(), None, &plan.run);
         }
         down::remove(&plan.run).await?;
     }
@@ -178,7 +178,7 @@ async fn measure_all(args: &Failover, current: &RefCell<Option<Plan>>) -> Result
             for round in 1..=args.rounds {
                 let title = format!("{}, {}, round {round}", name(fault), name(balancer));
                 progress.println(&title);
-                let plan = crate::lab_spec(&args.lab_options(), is_holdfast)?.plan()?;
+                let plan = crate::program::lab_spec(&args.lab_options(), is_holdfast)?.plan()?;
                 current.replace(Some(plan.clone()));
                 measure(&plan, balancer, fault, &mut results).await.context(title)?;
                 down::remove(&plan.run).await?;

@@ -55,7 +55,7 @@ pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
         let (chaos, runs, current_run) = (chaos.clone(), runs.clone(), current_run.clone());
         let command = command.clone();
         async move {
-            crate::check_requirements().await?;
+            crate::program::check_requirements().await?;
             doctor::clean_up(netns_before).await;
             let count = jobs.len();
             for (number, job) in (1..).zip(jobs) {
@@ -114,7 +114,8 @@ async fn run_job(
         LabOptions { directors: job.directors, bridge: job.testbed.bridge, ..chaos.lab_options() };
     let (clocks, own_disk) =
         (job.testbed.own_disk_director.is_some(), job.testbed.own_disk_director);
-    let plan: Plan = LabSpec { clocks, own_disk, ..crate::lab_spec(&options, true)? }.plan()?;
+    let plan: Plan =
+        LabSpec { clocks, own_disk, ..crate::program::lab_spec(&options, true)? }.plan()?;
     let settings = Settings {
         seed: job.seed,
         inject: true,
@@ -140,7 +141,7 @@ async fn run_job(
             .keep_logs
             .as_ref()
             .map(|to| to.join(format!("{}-{}", job.testbed.name, job.seed)));
-        crate::save_logs(&plan.dir(), to.as_deref(), &plan.run);
+        crate::program::save_logs(&plan.dir(), to.as_deref(), &plan.run);
     }
     down::remove(&plan.run).await.context("removing the lab")?;
     *current_run.borrow_mut() = None;

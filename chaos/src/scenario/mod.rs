@@ -73,7 +73,7 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
         replicate_after_ms: replicate_after_ms(&options.replicate_after)?,
         young: YoungLoad::for_demo(demo.young),
     };
-    let plan = crate::lab_spec(&options, true)?.plan()?;
+    let plan = crate::program::lab_spec(&options, true)?.plan()?;
     let mut steps = demo.steps.clone();
     if steps.is_empty() {
         steps.extend(StepName::DEMO.into_iter().chain(options.lan.then_some(StepName::Partition)));
@@ -103,7 +103,7 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
     let command = repro.command(&[("SEED", demo.seed.to_string())]);
     let environment = environment::capture(&plan, demo.commit.as_deref(), command);
     let work = async move {
-        crate::check_requirements().await?;
+        crate::program::check_requirements().await?;
         Ok(run_scenario(planned, settings, steps, Progress::new(), began_ms).await)
     };
     let outcome = run_interruptible(work).await?;
@@ -126,7 +126,7 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
         Report { environment: Environment { load_after, ..environment }, ..report }
     });
     if code != 0 && code < 128 || demo.keep_logs.is_some() {
-        crate::save_logs(&plan.dir(), demo.keep_logs.as_deref(), &plan.run);
+        crate::program::save_logs(&plan.dir(), demo.keep_logs.as_deref(), &plan.run);
     }
     let removed = down::remove(&plan.run).await;
     let written = report

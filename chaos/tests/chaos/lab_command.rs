@@ -25,9 +25,7 @@ fn until(description: &str, condition: impl FnMut() -> bool) {
 }
 
 fn run_id(lab: &Path) -> String {
-    let text = std::fs::read_to_string(lab).unwrap();
-    let json: serde_json::Value = serde_json::from_str(&text).unwrap();
-    json["run"].as_str().unwrap().to_owned()
+    holdfast_chaos::describe::read(lab).unwrap().run
 }
 
 /// Lists the namespaces, processes, mounts and directory that still exist for the lab with the ID `run`.
@@ -76,12 +74,17 @@ fn lab_without_cluster_works_and_cleans_up() {
     }
     let dir = tempfile::tempdir().unwrap();
     let lab = dir.path().join("lab.json");
-    let created = up(&lab).output().unwrap();
+    let created = up(&lab).arg("--sysctls=rhel").output().unwrap();
     assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
     let down = LabGuard(&lab);
     let run = run_id(&lab);
     let netns = |name: &str| format!("hf-{run}-{name}");
     assert!(!leftovers(&run).is_empty(), "a running lab is detected");
+    for (name, link, filter) in [("d1", "data0", 1), ("c1", "data0", 1), ("r1", "d1", 0)] {
+        let key = format!("net.ipv4.conf.{link}.rp_filter");
+        let value = text("ip", &["netns", "exec", &netns(name), "sysctl", "-n", &key]);
+        assert_eq!(value.trim().parse(), Ok(filter), "{name}");
+    }
 
     let again = up(&lab).output().unwrap();
     assert!(!again.status.success(), "a lab is not overwritten");

@@ -77,7 +77,7 @@ async fn measure_all(args: &SingleFailures, current: &RefCell<Option<Plan>>) -> 
         for &interfaces in &args.interfaces {
             let is_holdfast = balancer == Balancer::Holdfast;
             let create = async || -> Result<(Site, Clients)> {
-                let plan = crate::lab_spec(&options, is_holdfast)?.plan()?;
+                let plan = crate::program::lab_spec(&options, is_holdfast)?.plan()?;
                 let plan = Plan { second_interface: interfaces == 2, ..plan };
                 current.replace(Some(plan.clone()));
                 let site = Site::create(plan, balancer).await?;
