@@ -1,9 +1,8 @@
-//! Downloads a file from nginx. Each byte is verified as it arrives, and the whole file is verified by its hash.
+//! Downloads a file from nginx. Each byte is verified as it arrives.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -70,7 +69,7 @@ async fn download(
     if let Some(name) = text.lines().find_map(|l| l.strip_prefix("X-Backend: ")) {
         handle.update(|r| r.answered_by(name.trim(), now_ms()));
     }
-    let mut received = Received { handle, file, at: 0, sum: Sha256::new() };
+    let mut received = Received { handle, file, at: 0 };
     received.verify(&head[body_from..]);
     while received.at < file.len() {
         let got = stream.read(&mut chunk).await?;
@@ -82,9 +81,6 @@ async fn download(
         }
         progress(handle);
         received.verify(&chunk[..got]);
-    }
-    if received.sum.finalize() != Sha256::digest(file) {
-        handle.update(|r| r.corrupt(now_ms()));
     }
     Ok(())
 }
@@ -98,12 +94,10 @@ struct Received<'a> {
     handle: &'a RecordHandle,
     file: &'a [u8],
     at: usize,
-    sum: Sha256,
 }
 
 impl Received<'_> {
     fn verify(&mut self, bytes: &[u8]) {
-        self.sum.update(bytes);
         if self.file.get(self.at..self.at + bytes.len()) != Some(bytes) {
             self.handle.update(|r| r.corrupt(now_ms()));
         }
