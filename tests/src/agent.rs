@@ -2,15 +2,12 @@
 //! for TOA and for direct server return.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use serde_json::{Value, json};
-
-use crate::lab::{Lab, temp_dir};
-use crate::run::{Background, binary, eventually, run};
+use crate::prelude::*;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -24,10 +21,9 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts the agent and waits until its BPF programs are attached. Each entry of `services` gives the address,
-    /// protocol, port and mode of a listener. The entries use the same format as the JSON document in which directors
-    /// describe the cluster to agents (the backend facts).
-    pub fn start(lab: &Lab, netns: &str, services: &[Value]) -> Result<Agent> {
+    /// Starts the agent and waits until its BPF programs are attached. The agent runs on the first
+    /// backend. Each entry of `services` describes a listener, as [`Agent::service`] does.
+    pub fn start(lab: &Lab, services: &[Value]) -> Result<Agent> {
         let dir = temp_dir()?;
         let mounts = fs::read_to_string("/proc/self/mounts")?;
         let unified = mounts.lines().find(|line| line.split(' ').nth(2) == Some("cgroup2"));
@@ -35,20 +31,22 @@ impl Agent {
             unified.and_then(|line| line.split(' ').nth(1)).context("cgroup v2 is not mounted")?;
         let cgroup =
             Path::new(unified).join(dir.path().file_name().context("the directory has no name")?);
-        let agent = Agent { daemon: None, dir, netns: netns.to_owned(), cgroup };
+        let agent = Agent { daemon: None, dir, netns: lab.backend().to_owned(), cgroup };
         agent.launch(lab, services)
+    }
+
+    /// Describes a listener as directors do in their document for agents (the backend facts).
+    pub fn service(front: SocketAddr, protocol: &str, mode: &str) -> Value {
+        json!({ "address": front.ip(), "protocol": protocol, "port": front.port(), "mode": mode })
     }
 
     fn launch(mut self, lab: &Lab, services: &[Value]) -> Result<Agent> {
         fs::create_dir(&self.cgroup)?;
         let path = |name: &str| self.dir.path().join(name);
         fs::create_dir(path("bpf"))?;
-        run(Command::new("mount").args(["-t", "bpf", "hf-backend"]).arg(path("bpf")), TIMEOUT)?
-            .ok()?;
-        let status = lab.query(&lab.directors()?[0], &["status"])?;
-        let nodes = status["cluster"]["nodes"].as_array().context("the status has no nodes")?;
-        let lips: Vec<&Value> =
-            nodes.iter().filter_map(|node| node["lips"].as_array()).flatten().collect();
+        stdout_of(Command::new("mount").args(["-t", "bpf", "hf-backend"]).arg(path("bpf")))?;
+        let lips =
+            Vec::from_iter(lab.directors[0].cluster()?.nodes.into_iter().flat_map(|n| n.lips));
         let facts = json!({
             "revision": 1,
             "lips": ["198.51.100.0/26", "2001:db8:2::/122"],
@@ -101,7 +99,7 @@ impl Agent {
 
     /// The output of `holdfast-backend status --json`.
     pub fn status(&self) -> Result<Value> {
-        let text = run(&mut self.program(&["status", "--json"]), TIMEOUT)?.ok()?;
+        let text = stdout_of(&mut self.program(&["status", "--json"]))?;
         Ok(serde_json::from_str(&text)?)
     }
 }
@@ -114,7 +112,7 @@ impl Drop for Agent {
         // Kill any worker processes that servers have left in the cgroup.
         let removed = eventually("the cgroup is empty", TIMEOUT, || {
             for process in fs::read_to_string(self.cgroup.join("cgroup.procs"))?.lines() {
-                run(Command::new("kill").args(["-KILL", process]), TIMEOUT)?;
+                signal(process.parse()?, "KILL").ok();
             }
             Ok(fs::remove_dir(&self.cgroup)?)
         });

@@ -6,16 +6,13 @@ use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use command_fds::{CommandFdExt, FdMapping};
 use rcgen::{KeyPair, PublicKeyData};
-use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::lab::Lab;
-use crate::run::{Background, eventually};
+use crate::prelude::*;
 
 /// The time limit for each command. It includes the start of the browser on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -42,9 +39,9 @@ pub struct Browser {
 impl Browser {
     /// Starts a browser on the lab's first client. It accepts only the key of the lab's certificate.
     pub fn start(lab: &Lab) -> Result<Browser> {
-        let key = KeyPair::from_pem(&std::fs::read_to_string(lab.text("/certificate/key")?)?)?;
+        let key = KeyPair::from_pem(&std::fs::read_to_string(&lab.certificate().key)?)?;
         let pin = BASE64_STANDARD.encode(Sha256::digest(key.subject_public_key_info()));
-        let mut chromium = lab.command_in(&lab.text("/clients/0/netns")?, "chromium");
+        let mut chromium = command_in(lab.client(), "chromium");
         chromium.arg(format!("--ignore-certificate-errors-spki-list={pin}"));
         Browser::start_with(lab, chromium)
     }

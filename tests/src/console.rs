@@ -1,26 +1,14 @@
 //! Operates the web console in a browser, as a user would. Elements are named by CSS selectors.
 
 use std::path::Path;
-use std::process::Command;
-
-use anyhow::{Context, Result, ensure};
-use serde_json::{Value, json};
 
 use crate::browser::Browser;
-use crate::cluster::TIMEOUT;
-use crate::lab::Lab;
-use crate::run::{binary, eventually, run};
+use crate::prelude::*;
 
 /// Collects the errors of scripts and the violations of the content security policy.
 const RECORD_FAULTS: &str = "window.faults = [];
     for (const kind of ['error', 'unhandledrejection', 'securitypolicyviolation'])
         addEventListener(kind, event => faults.push(`${kind}: ${event.message ?? event.reason ?? event.blockedURI}`))";
-
-/// Runs a subcommand of `holdfast-chaos lab`, and returns its output.
-pub fn lab_command(lab: &Lab, words: &[&str]) -> Result<String> {
-    let mut chaos = Command::new(binary("holdfast-chaos"));
-    run(chaos.arg("lab").args(words).arg("--lab").arg(lab.file()), TIMEOUT)?.ok()
-}
 
 /// A browser that is logged in to the console of a lab with `--console`.
 pub struct Console {
@@ -31,16 +19,15 @@ pub struct Console {
 impl Console {
     /// Opens the lab's link in a browser in the router's namespace.
     pub fn open(lab: &Lab) -> Result<Console> {
-        let mut chromium = lab.command_in(&lab.text("/routers/0/netns")?, "chromium");
+        let mut chromium = command_in(lab.router(), "chromium");
         chromium.arg("--window-size=1280,900");
         let mut console = Console { browser: Browser::start_with(lab, chromium)? };
         console.browser.call("Page.enable", json!({}))?;
         console
             .browser
             .call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": RECORD_FAULTS }))?;
-        console
-            .browser
-            .call("Page.navigate", json!({ "url": lab_command(lab, &["console"])?.trim() }))?;
+        let link = stdout_of(&mut lab.chaos("lab console"))?;
+        console.browser.call("Page.navigate", json!({ "url": link.trim() }))?;
         console.wait_for("h1", "Overview")?;
         Ok(console)
     }
@@ -68,9 +55,7 @@ impl Console {
     pub fn wait_for(&mut self, selector: &str, text: &str) -> Result<()> {
         let script = format!("document.querySelector({})?.innerText ?? ''", json!(selector));
         let result = eventually(&format!("{selector} shows {text:?}"), TIMEOUT, || {
-            let shown = self.browser.evaluate(&script)?;
-            ensure!(shown.as_str().is_some_and(|shown| shown.contains(text)), "it shows {shown}");
-            Ok(())
+            ensure_contains(self.browser.evaluate(&script)?.as_str().unwrap_or_default(), &[text])
         });
         result.with_context(|| self.page_text())
     }
@@ -83,6 +68,11 @@ impl Console {
     /// Follows the link to a path, and waits for the page's heading.
     pub fn follow(&mut self, path: &str, heading: &str) -> Result<()> {
         self.click(&format!("a[href='{path}']"))?;
+        // The previous page may have the same heading.
+        let arrived = format!("location.pathname == '{path}' && document.body.ariaBusy != 'true'");
+        until(&format!("{path} is shown"), TIMEOUT, || {
+            Ok(self.browser.evaluate(&arrived)? == true)
+        })?;
         self.wait_for("h1", heading)
     }
 

@@ -3,39 +3,22 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::net::SocketAddr;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use crate::prelude::*;
 
-use crate::lab::Lab;
-use crate::netns::in_netns;
-use crate::run::run;
-
-const TIMEOUT: Duration = Duration::from_secs(20);
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The number of bytes that a client reads after each pause. At that pace, downloading a [`random_file`] takes 80 s.
+/// The number of bytes that a client reads after each pause. At that pace, downloading 32 MiB takes 80 s.
 const CHUNK_BYTES: u64 = 8 << 10;
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Creates a 32 MiB file of random data in the lab's `www` directory, and returns the file's path.
-pub fn random_file(lab: &Lab) -> Result<PathBuf> {
-    let www = lab.dir().join("www");
-    fs::create_dir_all(&www)?;
-    let file = www.join("large");
-    run(
-        Command::new("dd")
-            .args(["if=/dev/urandom", "bs=1M", "count=32", "status=none"])
-            .arg(format!("of={}", file.display())),
-        TIMEOUT,
-    )?
-    .ok()?;
-    Ok(file)
+/// Creates the file `large` in the lab's directory, with this many MiB of random data. Returns the file's content.
+pub fn random_file(lab: &Lab, mib: usize) -> Result<Vec<u8>> {
+    let mut content = vec![0; mib << 20];
+    fs::File::open("/dev/urandom")?.read_exact(&mut content)?;
+    lab.write("large", &content).map(|_| content)
 }
 
 /// A download that is under way.
@@ -49,10 +32,9 @@ pub struct Download {
 impl Download {
     /// Requests the [`random_file`] from a web server, and waits for the first bytes.
     pub fn start(netns: &str, server: SocketAddr) -> Result<Download> {
-        let mut stream = in_netns(netns, || Ok(TcpStream::connect_timeout(&server, TIMEOUT)?))?;
+        let mut stream = net::connect(netns, server, TIMEOUT)?;
         // Set a fixed receive buffer size, because a buffer that the kernel tunes could grow to hold the whole file.
         rustix::net::sockopt::set_socket_recv_buffer_size(&stream, 128 << 10)?;
-        stream.set_read_timeout(Some(READ_TIMEOUT))?;
         stream.write_all(b"GET /large HTTP/1.0\r\n\r\n")?;
         let mut status = [0; 12];
         stream.read_exact(&mut status)?;
@@ -74,13 +56,13 @@ impl Download {
         Ok(Download { client, finish_tx, reader })
     }
 
-    /// Reads the rest of the download at full speed and compares the body with the file `expected_file`.
-    pub fn finish(self, expected_file: &Path) -> Result<()> {
+    /// Reads the rest of the download at full speed and compares the body with `expected`.
+    pub fn finish(self, expected: &[u8]) -> Result<()> {
         // Sending fails if the reader thread has already ended. The `join` below then returns the thread's error.
         self.finish_tx.send(()).ok();
         let received =
             self.reader.join().expect("the thread panicked").context("the download was broken")?;
-        let head = received.strip_suffix(&fs::read(expected_file)?[..]);
+        let head = received.strip_suffix(expected);
         ensure!(head.is_some_and(|head| head.ends_with(b"\r\n\r\n")), "the download is damaged");
         Ok(())
     }

@@ -2,16 +2,14 @@
 //! *round*, the client sends data and verifies the echo.
 
 use std::collections::BTreeSet;
-use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
-
-use crate::netns::in_netns;
+use crate::prelude::*;
 
 /// The time limit for an echo.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -82,23 +80,25 @@ pub struct Exchange {
     pub client: SocketAddr,
     rounds: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<std::io::Result<()>>>,
+    thread: Option<JoinHandle<Result<()>>>,
 }
 
 impl Exchange {
+    /// Starts an exchange over `protocol`, which is `tcp` or `udp`.
+    pub fn over(protocol: &str, netns: &str, to: SocketAddr) -> Result<Exchange> {
+        if protocol == "udp" { Exchange::udp(netns, to) } else { Exchange::tcp(netns, to) }
+    }
+
     /// Connects over TCP and waits for the echo of one byte before it starts the rounds.
     pub fn tcp(netns: &str, to: SocketAddr) -> Result<Exchange> {
-        let mut stream = in_netns(netns, || Ok(TcpStream::connect_timeout(&to, TIMEOUT)?))?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all(b"?")?;
-        stream.read_exact(&mut [0])?;
+        let mut stream = net::connect_echo(netns, to, TIMEOUT)?;
         let client = stream.local_addr()?;
         Ok(Exchange::start(client, move |round_number| {
             let block = pattern(round_number, BLOCK_BYTES);
             stream.write_all(&block)?;
             let mut reply = vec![0; BLOCK_BYTES];
             stream.read_exact(&mut reply)?;
-            if reply == block { Ok(()) } else { Err(ErrorKind::InvalidData.into()) }
+            (reply == block).then_some(()).context("the echo is damaged")
         }))
     }
 
@@ -110,22 +110,17 @@ impl Exchange {
 
     /// Like [`Exchange::udp`], with datagrams of `len` bytes.
     pub fn datagrams(netns: &str, to: SocketAddr, len: usize) -> Result<Exchange> {
-        let any: IpAddr = if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
-        let socket = in_netns(netns, || {
-            let socket = UdpSocket::bind((any, 0))?;
-            socket.connect(to)?;
-            Ok(socket)
-        })?;
-        socket.set_read_timeout(Some(RETRY_INTERVAL))?;
+        let socket = net::udp(netns, to, RETRY_INTERVAL)?;
         let client = socket.local_addr()?;
         echo_datagram(&socket, u64::MAX, len)
             .with_context(|| format!("received no echo from {to}"))?;
         Ok(Exchange::start(client, move |round_number| echo_datagram(&socket, round_number, len)))
     }
 
-    fn start(
+    /// Calls `round` with the number of each round, until it fails or the exchange is stopped.
+    pub fn start(
         client: SocketAddr,
-        mut round: impl FnMut(u64) -> std::io::Result<()> + Send + 'static,
+        mut round: impl FnMut(u64) -> Result<()> + Send + 'static,
     ) -> Exchange {
         let (rounds, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
         let (count, stop_flag) = (rounds.clone(), stop.clone());
@@ -159,11 +154,21 @@ impl Drop for Exchange {
     }
 }
 
-fn pattern(round_number: u64, len: usize) -> Vec<u8> {
-    (0..len as u64).map(|at| (at * 7).wrapping_add(round_number) as u8).collect()
+/// Waits until each exchange has completed `count` more rounds.
+pub fn wait_for_rounds<'e>(all: impl IntoIterator<Item = &'e Exchange>, count: u64) -> Result<()> {
+    // The round in progress may already have received its echo, so it does not count.
+    let targets = Vec::from_iter(all.into_iter().map(|each| (each, each.rounds() + count)));
+    targets.into_iter().try_for_each(|(each, target)| {
+        until(&format!("{} continues", each.client), TIMEOUT, || Ok(each.rounds() > target))
+    })
 }
 
-fn echo_datagram(socket: &UdpSocket, round_number: u64, len: usize) -> std::io::Result<()> {
+fn pattern(round_number: u64, len: usize) -> Vec<u8> {
+    let period = Vec::from_iter((0..256).map(|at| round_number.wrapping_add(at * 7) as u8));
+    period.repeat(len.div_ceil(256))[..len].to_vec()
+}
+
+fn echo_datagram(socket: &UdpSocket, round_number: u64, len: usize) -> Result<()> {
     let mut datagram = pattern(round_number, len);
     datagram[..8].copy_from_slice(&round_number.to_be_bytes());
     let until = Instant::now() + TIMEOUT;
@@ -177,5 +182,5 @@ fn echo_datagram(socket: &UdpSocket, round_number: u64, len: usize) -> std::io::
             }
         }
     }
-    Err(ErrorKind::TimedOut.into())
+    bail!("no echo arrived within {TIMEOUT:?}")
 }

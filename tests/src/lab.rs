@@ -1,15 +1,19 @@
-//! Creates a lab for one test by running `holdfast-chaos lab up`, and removes the lab afterwards. A JSON file describes
-//! the lab's machines, addresses and processes.
+//! Creates a lab for one test by running `holdfast-chaos lab up`, and removes the lab afterwards.
 
+use std::net::{IpAddr, SocketAddr};
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use anyhow::{Context, Result, bail, ensure};
-use serde_json::Value;
+use holdfast_chaos::Certificate;
+use holdfast_chaos::describe::{self, Description};
 use tempfile::TempDir;
 
-use crate::run::{CommandOutput, binary, eventually, run};
+use crate::prelude::*;
+
+/// Parts of the warnings that daemons print at every start.
+const ROUTINE_WARNINGS: [&str; 2] = ["cannot connect to peer", "locked-memory"];
 
 /// Creates a temporary directory for a test. The directory's name contains the process ID, so that leftovers can be
 /// identified.
@@ -18,48 +22,28 @@ pub fn temp_dir() -> Result<TempDir> {
     Ok(tempfile::Builder::new().prefix(&prefix).tempdir_in("/tmp")?)
 }
 
-/// A lab that is removed when this value is dropped.
+/// A lab that is removed when this value is dropped. It dereferences to its description.
 pub struct Lab {
+    /// The directors, with the daemons that the lab has started.
+    pub directors: Vec<Director>,
+    description: Description,
+    /// Whether the planned change that follows a director's start may still be in progress.
+    pub(crate) is_settling: AtomicBool,
     dir: TempDir,
     file: PathBuf,
 }
 
-/// A director of the lab.
-#[derive(Debug, Clone)]
-pub struct Director {
-    /// The director's name.
-    pub id: String,
-    /// The director's network namespace.
-    pub netns: String,
-    /// The path of the director's admin socket.
-    pub admin_socket: String,
-    /// The URL of the director's metrics.
-    pub metrics: String,
-    /// The process ID of the director's daemon.
-    pub daemon: u32,
-}
+impl Deref for Lab {
+    type Target = Description;
 
-impl Director {
-    /// Sends SIGTERM to the daemon that the lab started, and waits until its ports and files are free.
-    pub fn stop_daemon(&self, deadline: Duration) -> Result<()> {
-        let pid = self.daemon;
-        run(Command::new("kill").arg(pid.to_string()), deadline)?.ok()?;
-        eventually("the daemon has ended", deadline, || {
-            // Check the thread count too. The main thread becomes a zombie while other threads may still keep the
-            // daemon's files open.
-            let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
-            let has_exited =
-                |text: String| text.contains("State:\tZ") && text.contains("Threads:\t1\n");
-            ensure!(status.map_or(true, has_exited), "the daemon is still running");
-            Ok(())
-        })
+    fn deref(&self) -> &Description {
+        &self.description
     }
 }
 
 impl Lab {
-    /// Creates a lab and waits until its cluster has settled. Among other things, all directors are then up and
-    /// announce their routes. The test process owns the lab. If the process is killed before it can drop the lab, the
-    /// command `lab down --stale` removes the lab.
+    /// Creates a lab and waits until its cluster has settled. The test process owns the lab. If the process is killed
+    /// before it can drop the lab, the command `lab down --stale` removes the lab.
     pub fn up(directors: u32, backends: u32, clients: u32) -> Result<Lab> {
         Lab::up_with(directors, backends, clients, &[])
     }
@@ -69,7 +53,19 @@ impl Lab {
         Lab::up_with_guard(directors, backends, clients, options, &binary("holdfast-guard"))
     }
 
-    /// Like `up_with`, but runs the program `guard` in place of `holdfast-guard`.
+    /// Like [`Lab::up_with`], but returns ten seconds earlier. Until [`Lab::settle`], directors may replicate every
+    /// session at once, and query each other about new flows.
+    pub fn serving(directors: u32, backends: u32, clients: u32, options: &[&str]) -> Result<Lab> {
+        Lab::up_with(directors, backends, clients, &[options, &["--no-settle"]].concat())
+    }
+
+    /// Creates a lab with one backend and one client, whose directors run the release in the directory `programs`.
+    pub fn of_release(directors: u32, programs: &str) -> Result<Lab> {
+        let guard = Path::new(programs).join("holdfast-guard");
+        Lab::up_with_guard(directors, 1, 1, &["--older-bin-dir", programs], &guard)
+    }
+
+    /// Like [`Lab::up_with`], but runs the program `guard` in place of `holdfast-guard`.
     pub fn up_with_guard(
         directors: u32,
         backends: u32,
@@ -77,36 +73,29 @@ impl Lab {
         options: &[&str],
         guard: &Path,
     ) -> Result<Lab> {
-        let chaos = binary("holdfast-chaos");
-        let programs = chaos.parent().context("the binary's path has no parent")?;
-        Lab::up_from(programs, (directors, backends, clients), options, guard)
+        let (dir, owner) = (temp_dir()?, std::process::id());
+        let file = dir.path().join("lab.json");
+        let size = format!("--directors {directors} --backends {backends} --clients {clients}");
+        let mut up = chaos(&format!("lab up --owner {owner} {size}"), &file);
+        run(up.args(options).env("HOLDFAST_GUARD", guard), 2 * TIMEOUT)?.ok()?;
+        let description = describe::read(&file)?;
+        let is_settling = options.contains(&"--no-settle").into();
+        let mut lab = Lab { directors: Vec::new(), description, is_settling, dir, file };
+        lab.directors =
+            lab.description.directors.iter().map(Director::new).collect::<Result<_>>()?;
+        Ok(lab)
     }
 
-    /// Like [`Lab::up_with_guard`], but the lab runs the programs in the directory `programs`.
-    pub fn up_from(
-        programs: &Path,
-        (directors, backends, clients): (u32, u32, u32),
-        options: &[&str],
-        guard: &Path,
-    ) -> Result<Lab> {
-        let dir = temp_dir()?;
-        let file = dir.path().join("lab.json");
-        let lab = Lab { dir, file };
-        run(
-            Command::new(binary("holdfast-chaos"))
-                .args(["lab", "up", "--owner", &std::process::id().to_string()])
-                .args(["--directors", &directors.to_string()])
-                .args(["--backends", &backends.to_string(), "--clients", &clients.to_string()])
-                .arg("--bin-dir")
-                .arg(programs)
-                .arg("--lab")
-                .arg(&lab.file)
-                .args(options)
-                .env("HOLDFAST_GUARD", guard),
-            Duration::from_secs(120),
-        )?
-        .ok()?;
-        Ok(lab)
+    /// Waits for the end of the planned changes that [`Lab::serving`] or [`Cluster::restart`] has left in progress.
+    /// [`Cluster`] and [`Takeover`] call this before they stop a director.
+    pub fn settle(&self) -> Result<()> {
+        if !self.is_settling.swap(false, Relaxed) {
+            return Ok(());
+        }
+        until("the planned changes end", TIMEOUT, || {
+            let mut running = self.directors.iter().filter_map(|director| director.cluster().ok());
+            Ok(running.all(|cluster| cluster.planned.is_empty()))
+        })
     }
 
     /// A temporary directory that is removed with the lab.
@@ -114,131 +103,148 @@ impl Lab {
         self.dir.path()
     }
 
+    /// Writes a file into [`Lab::dir`], and returns its path.
+    pub fn write(&self, name: &str, content: impl AsRef<[u8]>) -> Result<String> {
+        let path = self.dir().join(name);
+        std::fs::write(&path, content)?;
+        Ok(path.display().to_string())
+    }
+
     /// The path of the lab's description file.
     pub fn file(&self) -> &Path {
         &self.file
     }
 
-    /// Reads the lab's current description.
-    pub fn json(&self) -> Result<Value> {
-        let text = std::fs::read_to_string(&self.file)
-            .with_context(|| format!("cannot read {}", self.file.display()))?;
-        Ok(serde_json::from_str(&text)?)
+    /// The namespace of the first client.
+    pub fn client(&self) -> &str {
+        &self.clients[0].netns
     }
 
-    /// Returns the string at a JSON pointer in the lab's description.
-    pub fn text(&self, pointer: &str) -> Result<String> {
-        let json = self.json()?;
-        let value = json.pointer(pointer).with_context(|| format!("the lab has no {pointer}"))?;
-        Ok(value.as_str().with_context(|| format!("{pointer} is not a string"))?.to_owned())
+    /// The namespace of the first backend.
+    pub fn backend(&self) -> &str {
+        &self.backends[0].netns
     }
 
-    /// Reads the directors from the lab's current description.
-    pub fn directors(&self) -> Result<Vec<Director>> {
-        let json = self.json()?;
-        let list = json["directors"].as_array().context("the lab has no directors")?;
-        list.iter()
-            .map(|d| {
-                let text = |key: &str| {
-                    d[key].as_str().map(str::to_owned).with_context(|| format!("no {key} in {d}"))
-                };
-                Ok(Director {
-                    id: text("id")?,
-                    netns: text("netns")?,
-                    admin_socket: text("admin_socket")?,
-                    metrics: text("metrics")?,
-                    daemon: d["pids"]["daemon"]
-                        .as_u64()
-                        .context("the director has no daemon process ID")?
-                        as u32,
-                })
-            })
-            .collect()
+    /// The namespace of the router.
+    pub fn router(&self) -> &str {
+        &self.routers[0].netns
     }
 
-    /// The addresses at which the directors serve the admin API over TLS. Labs of older releases have none.
-    pub fn admin_addresses(&self) -> Result<Vec<std::net::SocketAddr>> {
-        let address = |director: &Director| {
-            let file = std::fs::read_to_string(
-                Path::new(&director.admin_socket).with_file_name("node.toml"),
-            )?;
-            let value = file.lines().find_map(|line| line.strip_prefix("admin-address = "));
-            Ok(value.context("the director has no admin-address")?.trim_matches('"').parse()?)
-        };
-        self.directors()?.iter().map(address).collect()
+    /// The certificate of a lab with `--proxies`.
+    pub fn certificate(&self) -> &Certificate {
+        self.certificate.as_ref().expect("the lab has proxies")
     }
 
-    /// Builds a command that runs `program` in a namespace.
-    pub fn command_in(&self, netns: &str, program: impl AsRef<std::ffi::OsStr>) -> Command {
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", netns]).arg(program);
-        command
+    /// A port of the first spare VIP.
+    pub fn front(&self, port: u16) -> SocketAddr {
+        (self.spare_vips[0], port).into()
     }
 
-    /// Returns the interface of a namespace's default route.
-    pub fn interface(&self, netns: &str) -> Result<String> {
-        let mut ip = Command::new("ip");
-        let text = run(ip.args(["-n", netns, "route", "show", "default"]), Duration::from_secs(5))?
-            .ok()?;
-        let words: Vec<&str> = text.split_whitespace().collect();
-        let dev = words.iter().position(|w| *w == "dev").and_then(|i| words.get(i + 1));
-        Ok((*dev.with_context(|| format!("{netns} has no default route: {text}"))?).to_owned())
+    /// A port of the backend with this index.
+    pub fn server(&self, index: usize, port: u16) -> SocketAddr {
+        (self.backends[index].addr, port).into()
     }
 
-    /// Runs the `holdfast` command-line tool against a director's admin socket.
-    pub fn holdfast(&self, director: &Director, args: &[&str]) -> Result<CommandOutput> {
-        run(
-            Command::new(binary("holdfast"))
-                .args(["--socket", &director.admin_socket])
-                .args(["--output", "json"])
-                .args(args),
-            Duration::from_secs(60),
-        )
+    /// The IPv4 address of the client with this index.
+    pub fn client_address(&self, index: usize) -> Result<IpAddr> {
+        Ok(net::udp(&self.clients[index].netns, self.front(9), TIMEOUT)?.local_addr()?.ip())
     }
 
-    /// Runs `holdfast` against a director and parses its output as JSON.
-    pub fn query(&self, director: &Director, args: &[&str]) -> Result<Value> {
-        let text = self.holdfast(director, args)?.ok()?;
-        serde_json::from_str(&text).with_context(|| format!("{args:?} printed {text}"))
+    /// A name, a spare VIP and an address of the first backend for each combination of address families. The first two
+    /// entries use one family each.
+    pub fn families(&self, port: u16) -> [(&'static str, SocketAddr, SocketAddr); 4] {
+        let (four, six) = (self.backends[0].addr, self.backends[0].addr6);
+        let all = [
+            ("four", self.spare_vips[0], four),
+            ("six", self.spare_vips6[0], six),
+            ("four-six", self.spare_vips[1], six),
+            ("six-four", self.spare_vips6[1], four),
+        ];
+        all.map(|(name, vip, server)| (name, (vip, port).into(), (server, port).into()))
     }
 
-    /// Waits until the cluster reports that it has settled.
-    pub fn wait_until_settled(&self, director: &Director, deadline: Duration) -> Result<Value> {
-        eventually("the cluster settles", deadline, || {
-            let status = self.query(director, &["status"])?;
-            if status["cluster"]["settled"] != Value::Bool(true) {
-                bail!("unsettled: {}", status["cluster"]["unsettled"]);
-            }
-            Ok(status)
+    /// Starts an [`Echo`] on the backend with this index, and returns its address.
+    pub fn echo(&self, index: usize, port: u16) -> Result<SocketAddr> {
+        let address = self.server(index, port);
+        Echo::start(&self.backends[index].netns, address).map(|_| address)
+    }
+
+    /// Builds a command that runs `holdfast-chaos` for this lab.
+    pub fn chaos(&self, line: &str) -> Command {
+        chaos(line, &self.file)
+    }
+
+    /// Builds a command that sends `rate` forged SYNs a second. Its output begins with the number of packets sent.
+    pub fn syn_flood(&self, to: SocketAddr, rate: u32, seconds: u32) -> Command {
+        self.chaos(&format!("lab flood syn {to} --rate {rate} --seconds {seconds}"))
+    }
+
+    /// Runs [`Director::holdfast`] on the first director.
+    pub fn holdfast(&self, line: &str) -> Result<Value> {
+        self.directors[0].holdfast(line)
+    }
+
+    /// Adds a group with options of `group add`. Its backends are named `b1`, `b2` and so on.
+    pub fn add_group(&self, name: &str, options: &str, backends: &[SocketAddr]) -> Result<()> {
+        self.holdfast(&format!("group add {name} {options}"))?;
+        for (number, address) in (1..).zip(backends) {
+            self.holdfast(&format!("backend add {name} b{number} {address}"))?;
+        }
+        Ok(())
+    }
+
+    /// Adds a listener for the group of the same name, with options of `listener add`.
+    pub fn add_listener(&self, name: &str, front: SocketAddr, options: &str) -> Result<()> {
+        let front = format!("--vip {} --port {}", front.ip(), front.port());
+        self.holdfast(&format!("listener add {name} {front} --group {name} {options}")).map(drop)
+    }
+
+    /// Adds a group with the backend `to`, and its listener.
+    pub fn listen(&self, name: &str, at: SocketAddr, to: SocketAddr, options: &str) -> Result<()> {
+        self.add_group(name, "", &[to])?;
+        self.add_listener(name, at, options)
+    }
+
+    /// Starts a TCP exchange from the first client, as soon as a new listener serves.
+    pub fn exchange(&self, to: SocketAddr) -> Result<Exchange> {
+        eventually(&format!("{to} is served"), TIMEOUT, || Exchange::tcp(self.client(), to))
+    }
+
+    /// The director with this name.
+    pub fn director(&self, name: &str) -> Result<&Director> {
+        let found = self.directors.iter().find(|director| director.id == name);
+        found.with_context(|| format!("the lab has no director {name}"))
+    }
+
+    /// Waits until a client's session is replicated, and returns the director that forwards its packets.
+    pub fn replicated_owner(&self, client: SocketAddr) -> Result<&Director> {
+        eventually("the session is replicated", TIMEOUT / 3, || {
+            let session = self.directors[0].session(client)?;
+            ensure!(session.replicated, "the session of {client} is not replicated yet");
+            self.director(&session.director)
         })
+    }
+
+    /// Edits the configuration of the router's BIRD, and returns its previous text.
+    pub fn configure_router(&self, edit: impl FnOnce(&str) -> String) -> Result<String> {
+        let dir = self.directors[0].file("../r1");
+        let before = std::fs::read_to_string(dir.join("bird.conf"))?;
+        std::fs::write(dir.join("bird.conf"), edit(&before))?;
+        let reply =
+            run_in(self.router(), &format!("birdc -s {}/bird.ctl configure", dir.display()))?;
+        ensure_contains(reply, &["Reconfig"]).map(|()| before)
     }
 
     /// Removes the lab and returns any error. Dropping the lab also removes it, but returns no error.
     pub fn down(self) -> Result<()> {
-        self.take_down()?.ok().map(|_| ())
+        stdout_of(&mut self.chaos("lab down")).map(drop)
     }
+}
 
-    /// Prints the last warnings of each daemon, because the logs are removed with the lab.
-    fn print_warnings(&self) {
-        for director in self.directors().unwrap_or_default() {
-            let log = Path::new(&director.admin_socket).with_file_name("holdfastd.log");
-            let log = std::fs::read_to_string(log).unwrap_or_default();
-            let warnings: Vec<_> = log
-                .lines()
-                .filter(|line| line.contains("WARN") || line.contains("ERROR"))
-                .collect();
-            for line in &warnings[warnings.len().saturating_sub(12)..] {
-                eprintln!("{}: {line}", director.id);
-            }
-        }
-    }
-
-    fn take_down(&self) -> Result<CommandOutput> {
-        run(
-            Command::new(binary("holdfast-chaos")).args(["lab", "down", "--lab"]).arg(&self.file),
-            Duration::from_secs(60),
-        )
-    }
+fn chaos(line: &str, file: &Path) -> Command {
+    let mut command = Command::new(binary("holdfast-chaos"));
+    command.args(words(line)).arg("--lab").arg(file);
+    command
 }
 
 impl Drop for Lab {
@@ -246,8 +252,19 @@ impl Drop for Lab {
         if !self.file.exists() {
             return;
         }
-        self.print_warnings();
-        if let Err(error) = self.take_down() {
+        // The logs are removed with the lab. The test's error follows these lines, so they must be few.
+        for director in &self.directors {
+            let log = director.log().unwrap_or_default();
+            let mut lines = Vec::from_iter(log.lines());
+            lines.retain(|line| {
+                ["WARN", "ERROR", "panicked"].iter().any(|word| line.contains(word))
+            });
+            lines.retain(|line| !ROUTINE_WARNINGS.iter().any(|text| line.contains(text)));
+            for line in &lines[lines.len().saturating_sub(3)..] {
+                eprintln!("{}: {line:.240}", director.id);
+            }
+        }
+        if let Err(error) = stdout_of(&mut self.chaos("lab down")) {
             eprintln!("cannot remove the lab: {error:#}");
         }
     }

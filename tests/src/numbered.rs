@@ -4,17 +4,13 @@
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType};
+use rustix::net::{AddressFamily, RecvFlags, Shutdown, SocketFlags, SocketType};
 
-use crate::lab::Lab;
-use crate::netns::in_netns;
-use crate::run::run;
+use crate::prelude::*;
 
 /// The time limit for an answer.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,20 +29,16 @@ pub struct Server {
 impl Server {
     /// Starts a TCP server on all IPv4 addresses of the backend with this number.
     pub fn start(lab: &Lab, number: u8, port: u16) -> Result<Server> {
-        let text = |key: &str| lab.text(&format!("/backends/{}/{key}", number - 1));
-        let bind = || Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?);
-        let listener = in_netns(&text("netns")?, bind)?;
-        let accepting = listener.try_clone()?;
-        std::thread::spawn(move || {
-            while let Ok((mut stream, _)) = accepting.accept() {
-                std::thread::spawn(move || {
-                    while matches!(stream.read(&mut [0]), Ok(1))
-                        && stream.write_all(&[number]).is_ok()
-                    {}
-                });
-            }
-        });
-        Ok(Server { address: SocketAddr::new(text("addr")?.parse()?, port), listener })
+        let (index, any) = (usize::from(number - 1), (Ipv4Addr::UNSPECIFIED, port).into());
+        let listener = net::serve(&lab.backends[index].netns, any, move |mut stream| {
+            while stream.read_exact(&mut [0]).is_ok() && stream.write_all(&[number]).is_ok() {}
+        })?;
+        Ok(Server { address: lab.server(index, port), listener })
+    }
+
+    /// Starts a server on each backend.
+    pub fn on_all(lab: &Lab, port: u16) -> Result<Vec<Server>> {
+        (1..=lab.backends.len() as u8).map(|number| Server::start(lab, number, port)).collect()
     }
 }
 
@@ -58,8 +50,8 @@ impl Drop for Server {
 
 /// Starts a UDP server on one address of the backend with this number. The server runs until the test ends.
 pub fn serve_udp(lab: &Lab, number: u8, address: SocketAddr) -> Result<()> {
-    let netns = lab.text(&format!("/backends/{}/netns", number - 1))?;
-    let socket = in_netns(&netns, || Ok(UdpSocket::bind(address)?))?;
+    let netns = &lab.backends[usize::from(number - 1)].netns;
+    let socket = in_netns(netns, || Ok(UdpSocket::bind(address)?))?;
     std::thread::spawn(move || {
         while let Ok((_, client)) = socket.recv_from(&mut [0]) {
             socket.send_to(&[number], client).ok();
@@ -86,14 +78,9 @@ pub struct Clients {
 impl Clients {
     /// Routes the addresses to the lab's first client.
     pub fn new(lab: &Lab) -> Result<Clients> {
-        let (netns, router) = (lab.text("/clients/0/netns")?, lab.text("/routers/0/netns")?);
-        for command in [
-            format!("-n {netns} route add local {CLIENT_PREFIX} dev lo"),
-            format!("-n {router} route add {CLIENT_PREFIX} via 10.72.1.2"),
-        ] {
-            run(Command::new("ip").args(command.split(' ')), TIMEOUT)?.ok()?;
-        }
-        Ok(Clients { netns, used: AtomicU16::new(0) })
+        run_in(lab.client(), &format!("ip route add local {CLIENT_PREFIX} dev lo"))?;
+        run_in(lab.router(), &format!("ip route add {CLIENT_PREFIX} via 10.72.1.2"))?;
+        Ok(Clients { netns: lab.client().to_owned(), used: AtomicU16::new(0) })
     }
 
     /// Returns an address that no earlier call has returned. Successive addresses lie in different /24 prefixes.
@@ -117,6 +104,22 @@ impl Clients {
     /// Makes a short connection, and returns the number of its backend.
     pub fn backend_of(&self, from: IpAddr, to: Target) -> Result<u8> {
         Ok(self.open(from, to)?.1)
+    }
+
+    /// Checks that the directors drop a connection from each of these addresses, for this reason.
+    pub fn ensure_dropped(
+        &self,
+        cluster: &Cluster,
+        from: &[IpAddr],
+        to: Target,
+        reason: &str,
+    ) -> Result<()> {
+        let expected = cluster.drops(reason)? + from.len() as f64;
+        let attempts = self.begin(from, to)?;
+        let dropped = until(reason, TIMEOUT, || Ok(cluster.drops(reason)? >= expected));
+        let admitted = attempts.iter().filter(|attempt| attempt.is_connected()).count();
+        ensure!(admitted == 0, "{admitted} connections were admitted in spite of {reason}");
+        dropped
     }
 
     /// Makes short connections from new addresses, one after another, and counts them by backend.
@@ -220,9 +223,13 @@ impl Connection {
                 stream.read_exact(&mut answer)?;
             }
             Connection::Udp(socket) => {
+                // A datagram that was sent twice may have left a second answer.
+                while rustix::net::recv(socket, &mut answer, RecvFlags::DONTWAIT).is_ok() {}
                 let until = Instant::now() + timeout;
                 socket.set_read_timeout(Some(timeout.min(RETRY_INTERVAL)))?;
-                while let Err(error) = socket.send(b"?").and_then(|_| socket.recv(&mut answer)) {
+                while let Err(error) =
+                    socket.send(b"?").and_then(|_| net::receive(socket, &mut answer))
+                {
                     if error.kind() != ErrorKind::WouldBlock || Instant::now() >= until {
                         return Err(error);
                     }

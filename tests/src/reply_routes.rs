@@ -2,27 +2,22 @@
 //! `mode = "dnat"` need this routing, and the setup follows the manual.
 
 use std::fmt::Display;
-use std::fs;
 use std::net::IpAddr;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-
-use crate::lab::Lab;
-use crate::run::{eventually, run};
+use crate::prelude::*;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Adds a routing table to the lab's router. The table's routes lead to the directors. The router uses that table for
-/// the backend's replies, unless they are addressed to a director. `from` lists the backend's addresses, and `port` is
-/// the port of the service on the backend, or a range such as `9000-9100`.
-pub fn route_replies_via_directors(lab: &Lab, from: &[&str], port: impl Display) -> Result<()> {
-    let router = lab.text("/routers/0/netns")?;
+/// the backends' replies, unless they are addressed to a director. `port` is the port of the service on the
+/// backends, or a range such as `9000-9100`.
+pub fn route_replies_via_directors(lab: &Lab, port: impl Display) -> Result<()> {
+    let router = lab.router();
     add_tables(lab)?;
     for (family, blackhole) in [("-4", "0.0.0.0/0"), ("-6", "::/0")] {
-        ip(&router, family, &format!("route add blackhole {blackhole} table 100 metric 4000"))?;
+        ip(router, family, &format!("route add blackhole {blackhole} table 100 metric 4000"))?;
     }
     for (family, to) in [
         ("-4", "10.71.0.0/16"),
@@ -33,24 +28,25 @@ pub fn route_replies_via_directors(lab: &Lab, from: &[&str], port: impl Display)
         ("-6", "fd00:4a::/32"),
         ("-6", "2001:db8:2::/122"),
     ] {
-        ip(&router, family, &format!("rule add priority 100 to {to} lookup main"))?;
+        ip(router, family, &format!("rule add priority 100 to {to} lookup main"))?;
     }
-    for from in from {
-        let family = if from.contains(':') { "-6" } else { "-4" };
+    let from = Vec::from_iter(lab.backends.iter().flat_map(|b| [b.addr, b.addr6]));
+    for from in &from {
+        let family = net::family(*from);
         for protocol in ["tcp", "udp"] {
             let service = format!("from {from} ipproto {protocol} sport {port}");
-            ip(&router, family, &format!("rule add priority 101 {service} lookup 100"))?;
+            ip(router, family, &format!("rule add priority 101 {service} lookup 100"))?;
         }
     }
-    mark_errors(lab, &router, from)?;
+    mark_errors(router, &from)?;
     for family in ["-4", "-6"] {
-        ip(&router, family, "rule add priority 101 fwmark 100 lookup 100")?;
+        ip(router, family, "rule add priority 101 fwmark 100 lookup 100")?;
     }
     eventually("the table has a route for each director", TIMEOUT, || {
         for family in ["-4", "-6"] {
-            let shown = ip(&router, family, "route show table 100")?;
+            let shown = ip(router, family, "route show table 100")?;
             let routes = shown.matches(" dev d").count();
-            ensure!(routes == lab.directors()?.len(), "{routes} routes: {shown}");
+            ensure!(routes == lab.directors.len(), "{routes} routes: {shown}");
         }
         Ok(())
     })
@@ -58,11 +54,11 @@ pub fn route_replies_via_directors(lab: &Lab, from: &[&str], port: impl Display)
 
 /// Marks ICMP errors that concern packets sent to these backends, so that the router sends the errors through the
 /// directors. The errors are addressed to clients, which would otherwise receive them without address translation.
-fn mark_errors(lab: &Lab, router: &str, backends: &[&str]) -> Result<()> {
+fn mark_errors(router: &str, backends: &[IpAddr]) -> Result<()> {
     let mut rules = String::new();
     for backend in backends {
         // Match on the destination address of the packet that the error quotes.
-        let (errors, quoted) = match backend.parse()? {
+        let (errors, quoted) = match backend {
             IpAddr::V4(ip) => (
                 "icmp type { destination-unreachable, time-exceeded }",
                 format!("@th,192,32 {:#010x}", ip.to_bits()),
@@ -81,27 +77,21 @@ fn mark_errors(lab: &Lab, router: &str, backends: &[&str]) -> Result<()> {
             chain passing {{ type filter hook prerouting priority mangle; jump errors; }}
         }}"
     );
-    run(lab.command_in(router, "nft").arg(table), TIMEOUT)?.ok().map(|_| ())
+    stdout_of(command_in(router, "nft").arg(table)).map(|_| ())
 }
 
 fn ip(netns: &str, family: &str, args: &str) -> Result<String> {
-    run(Command::new("ip").args(["-n", netns, family]).args(args.split(' ')), TIMEOUT)?.ok()
+    stdout_of(Command::new("ip").args(["-n", netns, family]).args(args.split(' ')))
 }
 
 /// Adds one default route per director, with the director's first LIP as next hop. When another director takes over
 /// that LIP, the replies go to that director instead.
 fn add_tables(lab: &Lab) -> Result<()> {
-    let status = lab.query(&lab.directors()?[0], &["status"])?;
-    let nodes = status["cluster"]["nodes"].as_array().context("the status has no nodes")?;
     let mut text = String::from("ipv4 table replies4;\nipv6 table replies6;\n");
-    for node in nodes {
-        let lips = node["lips"].as_array().context("the node has no LIPs")?;
-        let lips: Vec<&str> = lips.iter().filter_map(|lip| lip.as_str()).collect();
+    for node in lab.directors[0].cluster()?.nodes {
         for (family, default, v6) in [(4, "0.0.0.0/0", false), (6, "::/0", true)] {
-            let lip = lips
-                .iter()
-                .find(|lip| lip.contains(':') == v6)
-                .context("the node has no LIP of this address family")?;
+            let lip = node.lips.iter().find(|lip| lip.contains(':') == v6);
+            let lip = lip.context("the node has no LIP of this address family")?;
             text += &format!(
                 "protocol static {{ ipv{family} {{ table replies{family}; }}; igp table \
                  master{family}; route {default} recursive {lip}; }}\n"
@@ -114,13 +104,5 @@ fn add_tables(lab: &Lab) -> Result<()> {
              replies{family}; import none; export all; }}; }}\n"
         );
     }
-    // Derive the lab's directory from the path of the first director's socket.
-    let socket = lab.text("/directors/0/admin_socket")?;
-    let dir = Path::new(&socket).ancestors().nth(2).context("the path has no parent")?;
-    let (config, control) = (dir.join("r1/bird.conf"), dir.join("r1/bird.ctl"));
-    fs::write(&config, fs::read_to_string(&config)? + &text)?;
-    let output =
-        run(Command::new("birdc").arg("-s").arg(&control).arg("configure"), TIMEOUT)?.ok()?;
-    ensure!(output.contains("Reconfig"), "BIRD rejected its configuration: {output}");
-    Ok(())
+    lab.configure_router(|before| format!("{before}{text}")).map(drop)
 }

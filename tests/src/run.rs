@@ -1,4 +1,4 @@
-//! Runs commands for tests, either in the foreground with a deadline or in the background, and waits for conditions.
+//! Runs commands for tests, either in the foreground with a deadline or in the background.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -6,7 +6,12 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::check::{ensure_contains, eventually};
+use crate::cluster::TIMEOUT;
 
 /// Returns the path of one of Holdfast's binaries.
 pub fn binary(name: &str) -> PathBuf {
@@ -24,7 +29,7 @@ pub fn binary(name: &str) -> PathBuf {
         }
     };
     let path = dir.join(name);
-    assert!(path.exists(), "{} does not exist: run `make build` first", path.display());
+    assert!(path.exists(), "{} does not exist: `make test` builds it", path.display());
     path
 }
 
@@ -42,19 +47,12 @@ pub fn previous_release() -> Result<String> {
     )
 }
 
-/// The time limit for the command that installs a script.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// Writes an executable script. A separate process creates the file. If the test process created it, a child started by
 /// another thread could inherit the open file, and running the script would fail with "Text file busy".
 pub fn script(program: &Path, text: &str) -> Result<()> {
     let source = program.with_extension("text");
     std::fs::write(&source, text)?;
-    run(
-        Command::new("install").args(["-m", "755"]).arg(source.as_path()).arg(program),
-        WRITE_TIMEOUT,
-    )?
-    .ok()?;
+    stdout_of(Command::new("install").args(["-m", "755"]).arg(source.as_path()).arg(program))?;
     Ok(std::fs::remove_file(source)?)
 }
 
@@ -79,6 +77,17 @@ impl CommandOutput {
         }
         Ok(self.stdout)
     }
+
+    /// Both outputs.
+    pub fn text(&self) -> String {
+        format!("{}{}", self.stdout, self.stderr)
+    }
+
+    /// Checks the exit code, and that one of the outputs contains `text`.
+    pub fn expect(&self, code: i32, text: &str) -> Result<()> {
+        ensure!(self.code == code, "expected the exit code {code}: {self:?}");
+        ensure_contains(self.text(), &[text]).with_context(|| self.command.clone())
+    }
 }
 
 /// The time that a command gets to clean up after SIGTERM.
@@ -95,16 +104,18 @@ pub fn run(command: &mut Command, deadline: Duration) -> Result<CommandOutput> {
         .with_context(|| format!("cannot start {name}"))?;
     let stdout = read_in_background(child.stdout.take().expect("the output is piped"));
     let stderr = read_in_background(child.stderr.take().expect("the output is piped"));
-    let until = Instant::now() + deadline;
+    let started = Instant::now();
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
         }
-        if Instant::now() > until {
+        if started.elapsed() > deadline {
             terminate(&mut child);
             bail!("`{name}` did not end within {deadline:?}\n{}{}", stdout.recv()?, stderr.recv()?);
         }
-        std::thread::sleep(Duration::from_millis(10));
+        std::thread::sleep(
+            (started.elapsed() / 8).clamp(Duration::from_millis(2), Duration::from_millis(20)),
+        );
     };
     Ok(CommandOutput {
         command: name,
@@ -116,11 +127,8 @@ pub fn run(command: &mut Command, deadline: Duration) -> Result<CommandOutput> {
 
 /// Sends SIGTERM so that the process can clean up, and kills it if it does not exit in time.
 fn terminate(child: &mut Child) {
-    Command::new("kill").args(["-TERM", &child.id().to_string()]).status().ok();
-    let until = Instant::now() + CLEANUP_TIMEOUT;
-    while matches!(child.try_wait(), Ok(None)) && Instant::now() < until {
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    signal(child.id(), "TERM").ok();
+    eventually("the command ends", CLEANUP_TIMEOUT, || child.try_wait()?.context("it runs")).ok();
     child.kill().ok();
     child.wait().ok();
 }
@@ -135,26 +143,51 @@ fn read_in_background(mut from: impl Read + Send + 'static) -> Receiver<String> 
     rx
 }
 
-/// Polls `condition` until it succeeds. Returns the condition's last error if it has not succeeded within `deadline`.
-pub fn eventually<T>(
-    description: &str,
-    deadline: Duration,
-    mut condition: impl FnMut() -> Result<T>,
-) -> Result<T> {
-    let started = Instant::now();
-    loop {
-        match condition() {
-            Ok(value) => return Ok(value),
-            Err(error) if started.elapsed() > deadline => {
-                return Err(error.context(format!("{description}: not within {deadline:?}")));
-            }
-            // Most conditions start a program, so the pause grows with the wait.
-            Err(_) => std::thread::sleep(
-                (started.elapsed() / 10)
-                    .clamp(Duration::from_millis(50), Duration::from_millis(250)),
-            ),
-        }
-    }
+/// Runs a command that must succeed, and returns its standard output.
+pub fn stdout_of(command: &mut Command) -> Result<String> {
+    run(command, TIMEOUT).and_then(CommandOutput::ok)
+}
+
+/// Splits a command line at white space. Text in single quotes is one word.
+pub fn words(line: &str) -> impl Iterator<Item = &str> {
+    line.split('\'').enumerate().flat_map(|(index, part)| match index % 2 {
+        0 => part.split_whitespace().collect(),
+        _ => vec![part],
+    })
+}
+
+/// Builds a command that runs `program` in a namespace.
+pub fn command_in(netns: &str, program: impl AsRef<std::ffi::OsStr>) -> Command {
+    let mut command = Command::new("ip");
+    command.args(["netns", "exec", netns]).arg(program);
+    command
+}
+
+/// Runs a shell script that must succeed in a namespace, and returns its output. Wildcards are not expanded.
+pub fn run_in(netns: &str, script: &str) -> Result<String> {
+    stdout_of(command_in(netns, "sh").args(["-efc", script]))
+}
+
+/// Starts a shell's command line in a namespace.
+pub fn start_in(netns: &str, line: &str) -> Result<Background> {
+    Background::start(command_in(netns, "sh").args(["-fc", &format!("exec {line}")]))
+}
+
+/// Sends a signal by its name (`INT`, `TERM`, `KILL`).
+pub fn signal(pid: u32, name: &str) -> Result<()> {
+    let signal: Signal = format!("SIG{name}").parse()?;
+    kill(Pid::from_raw(pid.try_into()?), signal).with_context(|| format!("{signal} for {pid}"))
+}
+
+/// Runs `work` for all items at once, and returns the results in order.
+pub fn concurrently<I: Send, T: Send>(
+    items: impl IntoIterator<Item = I>,
+    work: impl Fn(I) -> Result<T> + Sync,
+) -> Result<Vec<T>> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
+        threads.into_iter().map(|thread| thread.join().expect("the thread panicked")).collect()
+    })
 }
 
 /// A command that runs in the background. Dropping this value kills the command.
@@ -230,29 +263,29 @@ impl Background {
         }
     }
 
+    /// Waits for a line that contains `text`, skipping all others.
+    pub fn wait_for_text(&mut self, deadline: Duration, text: &str) -> Result<()> {
+        self.wait_for_line(deadline, |line| ensure_contains(line, &[text]).ok())
+    }
+
     /// Waits for the command to exit and returns its exit code, or -1 if a signal ended it.
     pub fn wait(&mut self, deadline: Duration) -> Result<i32> {
         self.stdin = None;
-        let until = Instant::now() + deadline;
-        loop {
-            if let Some(status) = self.child.try_wait()? {
-                return Ok(status.code().unwrap_or(-1));
-            }
-            if Instant::now() > until {
-                bail!("`{}` did not end within {deadline:?}", self.name);
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        eventually(&format!("`{}` ends", self.name), deadline, || {
+            Ok(self.child.try_wait()?.context("it runs")?.code().unwrap_or(-1))
+        })
     }
 
-    /// Sends a signal by its name (`INT`, `TERM`, `KILL`).
-    pub fn signal(&self, signal: &str) -> Result<()> {
-        run(
-            Command::new("kill").arg(format!("-{signal}")).arg(self.pid().to_string()),
-            Duration::from_secs(5),
-        )?
-        .ok()
-        .map(|_| ())
+    /// Sends a [`signal`].
+    pub fn signal(&self, name: &str) -> Result<()> {
+        signal(self.pid(), name)
+    }
+
+    /// Sends SIGTERM, and checks that the command exits successfully.
+    pub fn stop(mut self) -> Result<()> {
+        self.signal("TERM")?;
+        ensure!(self.wait(TIMEOUT)? == 0, "`{}` did not exit cleanly", self.name);
+        Ok(())
     }
 }
 
@@ -293,7 +326,7 @@ mod tests {
                         let program = dir.join(format!("{thread}-{n}"));
                         script(&program, "#!/bin/sh\necho here\n").unwrap();
                         let output =
-                            run(&mut Command::new(program), WRITE_TIMEOUT).unwrap().ok().unwrap();
+                            run(&mut Command::new(program), TIMEOUT).unwrap().ok().unwrap();
                         assert_eq!(output, "here\n");
                     }
                 });

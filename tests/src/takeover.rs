@@ -1,16 +1,11 @@
 //! Provokes a takeover: opens connections through one director, kills that director (the *victim*), and checks that
 //! another director continues to forward the connections.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
-use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-
-use crate::exchange::Exchange;
-use crate::lab::{Director, Lab};
-use crate::run::{eventually, run};
-use crate::service::session_owner;
+use crate::prelude::*;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -34,22 +29,14 @@ impl<'a> Takeover<'a> {
         description: &str,
         mut start: impl FnMut() -> Result<(SocketAddr, T)>,
     ) -> Result<T> {
-        eventually(
-            &format!("{description} starts on the same director as the other connections"),
-            TIMEOUT,
-            || {
-                let (client, connection) = start()?;
-                let director = owner_name(self.lab, &self.lab.directors()?[0], client)?;
-                match &self.victim {
-                    Some(victim) if *victim != director => {
-                        bail!("{client} is carried by {director}")
-                    }
-                    _ => self.victim = Some(director),
-                }
-                self.clients.push(client);
-                Ok(connection)
-            },
-        )
+        eventually(&format!("{description} starts on the victim"), TIMEOUT, || {
+            let (client, connection) = start()?;
+            let director = self.lab.directors[0].session(client)?.director;
+            let victim = self.victim.get_or_insert_with(|| director.clone());
+            ensure!(*victim == director, "{client} is carried by {director}");
+            self.clients.push(client);
+            Ok(connection)
+        })
     }
 
     /// Like `open`, but the connection is an exchange.
@@ -63,27 +50,20 @@ impl<'a> Takeover<'a> {
 
     /// Kills the victim once the sessions of all opened connections are replicated.
     pub fn kill(self) -> Result<KilledDirector<'a>> {
-        for client in &self.clients {
-            eventually("the session is replicated", TIMEOUT, || {
-                session_owner(self.lab, &client.to_string()).map(|_| ())
-            })?;
-        }
-        let name = self.victim.context("no connection was opened")?;
-        let directors = self.lab.directors()?;
-        let victim =
-            directors.iter().find(|d| d.id == name).context("the victim is not in the lab")?;
-        let survivor =
-            directors.iter().find(|d| d.id != name).context("the lab has no other director")?;
-        run(Command::new("kill").args(["-KILL", &victim.daemon.to_string()]), TIMEOUT)?.ok()?;
-        Ok(KilledDirector { lab: self.lab, victim: name, survivor: survivor.clone() })
+        self.lab.settle()?;
+        self.clients.iter().try_for_each(|client| self.lab.replicated_owner(*client).map(drop))?;
+        let victim = self.victim.context("no connection was opened")?;
+        let survivor = self.lab.directors.iter().find(|director| director.id != victim);
+        self.lab.director(&victim)?.kill()?;
+        Ok(KilledDirector { survivor: survivor.context("the lab has no other director")?, victim })
     }
 }
 
 /// A director that was killed.
 pub struct KilledDirector<'a> {
-    lab: &'a Lab,
     victim: String,
-    survivor: Director,
+    /// A director that still runs.
+    pub survivor: &'a Director,
 }
 
 impl KilledDirector<'_> {
@@ -103,27 +83,20 @@ impl KilledDirector<'_> {
             if let Err(error) = request() {
                 return Ok(Err(error));
             }
-            let director = owner_name(self.lab, &self.survivor, client)?;
+            let director = self.survivor.session(client)?.director;
             ensure!(director != self.victim, "{client} is still at {director}");
             Ok(Ok(()))
         })?
     }
 
-    /// Waits until an exchange has continued for a while on another director, and then stops the exchange.
-    pub fn finish(&self, description: &str, exchange: Exchange) -> Result<()> {
-        let before = exchange.rounds();
-        eventually(&format!("{description} continues"), TIMEOUT, || {
-            let since = exchange.rounds() - before;
-            ensure!(since >= 50, "{since} rounds since the crash");
-            Ok(())
-        })?;
-        self.wait_until_moved(exchange.client).with_context(|| description.to_owned())?;
-        exchange.finish().with_context(|| description.to_owned())
+    /// Waits until the named exchanges have continued for a while on other directors, and then stops them.
+    pub fn finish(&self, all: impl IntoIterator<Item = (impl Display, Exchange)>) -> Result<()> {
+        let named = all.into_iter().map(|(name, exchange)| (name.to_string(), exchange));
+        let finish = |(name, exchange): (String, Exchange)| {
+            let moved = self.wait_until_moved(exchange.client);
+            let continued = moved.and_then(|()| wait_for_rounds([&exchange], 50));
+            exchange.finish().and(continued).context(name)
+        };
+        concurrently(named, finish).map(drop)
     }
-}
-
-fn owner_name(lab: &Lab, queried: &Director, client: SocketAddr) -> Result<String> {
-    let list = lab.query(queried, &["session", "list", "--client", &client.to_string()])?;
-    let director = list["sessions"][0]["director"].as_str();
-    Ok(director.with_context(|| format!("no director forwards {client}"))?.to_owned())
 }

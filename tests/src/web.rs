@@ -1,14 +1,12 @@
 //! Provides an HTTP client (curl) and a web server (nginx) for tests. The server runs in a lab.
 
+use std::fmt::Display;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::Result;
-
-use crate::lab::Lab;
-use crate::run::{Background, run};
+use crate::prelude::*;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -32,7 +30,7 @@ pub fn nginx(
     listen: &str,
     extra_directives: &str,
 ) -> Result<Background> {
-    nginx_with_command(lab, lab.command_in(netns, "nginx"), www, listen, extra_directives)
+    nginx_with_command(lab, command_in(netns, "nginx"), www, listen, extra_directives)
 }
 
 /// Like [`nginx`], but starts nginx with the given command.
@@ -51,13 +49,15 @@ pub fn nginx_with_command(
     Background::start(&mut command)
 }
 
+/// The directives that move nginx's temporary directories from /var/lib into `dir`.
+pub fn temp_paths(dir: &impl Display) -> String {
+    let kinds = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+    kinds.map(|kind| format!("{kind}_temp_path {dir}/{kind}; ")).concat()
+}
+
 fn configuration(work_dir: &Path, www: &Path, listen: &str, extra_directives: &str) -> String {
     let (www, work_dir) = (www.display(), work_dir.display());
-    // Debian's nginx keeps its temporary directories in /var/lib by default, so override each of them.
-    let temp: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
-        .iter()
-        .map(|kind| format!("{kind}_temp_path {work_dir}/{kind}; "))
-        .collect();
+    let temp = temp_paths(&work_dir);
     format!(
         "daemon off; user root; worker_processes 1; pid {work_dir}/pid; lock_file {work_dir}/lock;\n\
          error_log {work_dir}/error.log; events {{ worker_connections 256; }}\n\

@@ -5,11 +5,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
 use holdfast_test_support::link::RawSocket;
-use holdfast_tests::cluster::TIMEOUT;
 use holdfast_tests::netns::Namespace;
-use holdfast_tests::{Lab, run};
+use holdfast_tests::prelude::*;
 
 pub const ROUND_TRIP: Duration = Duration::from_millis(200);
 
@@ -27,10 +25,9 @@ pub struct DistantClient {
 impl DistantClient {
     /// Connects a client's namespace to the router by a second link, which becomes its default route.
     pub fn connect(lab: &Lab, client: &str) -> Result<DistantClient> {
-        let (wire, router) = (Namespace::unnamed(), lab.text("/routers/0/netns")?);
-        let shell = |netns: &str, script: &str| {
-            run(lab.command_in(netns, "sh").args(["-ec", script]), TIMEOUT)?.ok()
-        };
+        let (wire, router) = (Namespace::unnamed(), lab.router());
+        let shell =
+            |netns: &str, script: &str| stdout_of(command_in(netns, "sh").args(["-ec", script]));
         for (netns, n) in [(router.as_str(), 1), (client, 2)] {
             wire.ip(&format!("link add end{n} up type veth peer name slow netns {netns}"));
             shell(netns, &format!("ip address add 10.72.200.{n}/24 dev slow"))?;

@@ -15,13 +15,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
 use distant::{DistantClient, ROUND_TRIP};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::exchange::Echo;
-use holdfast_tests::flood::{Filter, syn_flood};
+use holdfast_tests::prelude::*;
 use holdfast_tests::rounds::{Rounds, Summary, print_row};
-use holdfast_tests::{Lab, eventually, in_netns, run};
 
 /// The values of `syn-cookies`, each with its target for the forged SYNs at the backend.
 const SETTINGS: [(&str, &str); 2] = [("auto", "under 1"), ("always", "0")];
@@ -67,7 +63,7 @@ struct Measurement {
 fn request(netns: &str, vip: SocketAddr) -> Result<Duration> {
     in_netns(netns, || {
         let started = Instant::now();
-        let mut stream = TcpStream::connect_timeout(&vip, LIMIT)?;
+        let mut stream = TcpStream::connect_timeout(vip, LIMIT)?;
         stream.set_read_timeout(Some(LIMIT))?;
         stream.write_all(b"?")?;
         stream.read_exact(&mut [0])?;
@@ -76,17 +72,16 @@ fn request(netns: &str, vip: SocketAddr) -> Result<Duration> {
 }
 
 fn add_listener(lab: &Lab, port: u16, setting: &str) -> Result<SocketAddr> {
-    let (cluster, vip) = (Cluster::of(lab)?, lab.text("/vips/0")?);
-    let (name, server) =
-        (format!("port-{port}"), format!("{}:{port}", lab.text("/backends/0/addr")?));
-    Echo::start(&lab.text("/backends/0/netns")?, server.parse()?)?;
+    let (cluster, vip) = (Cluster::of(lab), lab.vips[0]);
+    let (name, server) = (format!("port-{port}"), format!("{}:{port}", lab.backends[0].addr));
+    Echo::start(lab.backend(), server.parse()?)?;
     cluster.holdfast(&format!("group add {name} --health none"))?;
     cluster.holdfast(&format!("backend add {name} b1 {server}"))?;
     cluster.holdfast(&format!(
         "listener add {name} --vip {vip} --port {port} --group {name} --syn-cookies {setting}"
     ))?;
     cluster.wait_until_applied(&[])?;
-    Ok(SocketAddr::new(vip.parse()?, port))
+    Ok(SocketAddr::new(vip, port))
 }
 
 fn measure(
@@ -99,13 +94,13 @@ fn measure(
         request(clients[0], vip).and_then(|_| request(clients[1], vip))
     })?;
     ensure!(took >= 2 * ROUND_TRIP, "the distant client needed only {took:?}");
-    let backend = lab.text("/backends/0/netns")?;
+    let backend = lab.backend();
     let rule = format!("tcp dport {} tcp option maxseg size {FORGED_MSS} counter", vip.port());
-    let forged = Filter::add(lab, &backend, &rule)?;
+    let forged = Filter::add(backend, &rule)?;
     let (output, served) = scope(|threads| {
         let deadline = Duration::from_secs(args.seconds.into()) + TIMEOUT;
         let flood =
-            threads.spawn(move || run(&mut syn_flood(lab, vip, args.rate, args.seconds), deadline));
+            threads.spawn(move || run(&mut lab.syn_flood(vip, args.rate, args.seconds), deadline));
         let is_served = move |netns| request(netns, vip).is_ok_and(|took| took < LIMIT);
         let mut requests = Vec::new();
         while !flood.is_finished() {
@@ -144,8 +139,8 @@ fn print((setting, target): (&str, &str), all: &[Measurement]) {
 fn main() -> Result<()> {
     let args = arguments()?;
     let lab = Lab::up(3, 1, 3)?;
-    let (near, distant) = (lab.text("/clients/1/netns")?, lab.text("/clients/2/netns")?);
-    let delay = DistantClient::connect(&lab, &distant)?;
+    let (near, distant) = (&lab.clients[1].netns, &lab.clients[2].netns);
+    let delay = DistantClient::connect(&lab, distant)?;
     let (mut results, mut ports) = (SETTINGS.map(|_| Vec::<Measurement>::new()), 9_000..);
     while args.rounds.continues(results[0].len(), || {
         results.iter().all(|all| Summary::of(all.iter().map(|m| m.served_percent[1])).is_narrow())
@@ -153,7 +148,7 @@ fn main() -> Result<()> {
         for (((setting, _), all), port) in SETTINGS.iter().zip(&mut results).zip(&mut ports) {
             let vip = add_listener(&lab, port, setting)?;
             print!("{setting}: ");
-            all.push(measure(&lab, [&near, &distant], vip, &args)?);
+            all.push(measure(&lab, [near, distant], vip, &args)?);
         }
     }
     SETTINGS.into_iter().zip(&results).for_each(|(setting, all)| print(setting, all));

@@ -4,8 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::Result;
-use holdfast_tests::{Background, Lab, run};
+use holdfast_tests::prelude::*;
 
 /// Each balancer's ports for the web page and for the bulk stream.
 pub struct Ports {
@@ -34,7 +33,7 @@ pub fn start(
         "net.ipv4.ip_local_port_range=38000 65000",
         "net.ipv4.tcp_tw_reuse=1",
     ];
-    let mut sysctl = lab.command_in(netns, "sysctl");
+    let mut sysctl = command_in(netns, "sysctl");
     run(sysctl.arg("-qw").args(settings), timeout)?.ok()?;
     let nat: String = PORTS
         .nat
@@ -50,9 +49,9 @@ pub fn start(
          chain from {{ type nat hook postrouting priority 100; ip daddr {backend} ct status dnat meta l4proto tcp masquerade to :10000-37000; }}\n\
          }}"
     );
-    run(lab.command_in(netns, "nft").arg(rules), timeout)?.ok()?;
+    run(command_in(netns, "nft").arg(rules), timeout)?.ok()?;
     // Shorten conntrack's TIME_WAIT. With the default of two minutes, NAT would run out of ports.
-    let mut sysctl = lab.command_in(netns, "sysctl");
+    let mut sysctl = command_in(netns, "sysctl");
     run(sysctl.args(["-qw", "net.netfilter.nf_conntrack_tcp_timeout_time_wait=1"]), timeout)?
         .ok()?;
 
@@ -81,13 +80,9 @@ pub fn start(
         ),
     )?;
     Ok([
-        Background::start(lab.command_in(netns, "haproxy").arg("-db").arg("-f").arg(&haproxy))?,
+        Background::start(command_in(netns, "haproxy").arg("-db").arg("-f").arg(&haproxy))?,
         Background::start(
-            lab.command_in(netns, "nginx")
-                .arg("-e")
-                .arg(dir.join("error.log"))
-                .arg("-c")
-                .arg(&nginx),
+            command_in(netns, "nginx").arg("-e").arg(dir.join("error.log")).arg("-c").arg(&nginx),
         )?,
     ])
 }

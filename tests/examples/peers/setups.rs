@@ -5,12 +5,9 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use holdfast_tests::{Background, Lab, eventually, run, web};
+use holdfast_tests::prelude::*;
 
 use crate::balancer::{self, PORTS};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The backend's port for the web page. `STREAM_PORT` is its port for the bulk stream.
 const PAGE_PORT: u16 = 8081;
@@ -93,19 +90,13 @@ pub struct Bench {
 impl Bench {
     pub fn start() -> Result<Bench> {
         let lab = Lab::up(1, 1, 3)?;
-        let router = lab.text("/routers/0/netns")?;
-        let machine = |json_pointer: &str| -> Result<(String, String)> {
-            Ok((
-                lab.text(&format!("{json_pointer}/netns"))?,
-                lab.text(&format!("{json_pointer}/name"))?,
-            ))
-        };
-        let links = ["/clients/0", "/clients/1", "/backends/0", "/clients/2"].map(machine);
-        let links = links.into_iter().collect::<Result<Vec<_>>>()?;
+        let router = lab.router().to_owned();
+        let machine = |name: &str| (format!("hf-{}-{name}", lab.run), name.to_owned());
+        let links = Vec::from(["c1", "c2", "b1", "c3"].map(machine));
         let (server, balancers) = (links[2].0.clone(), links[1].0.clone());
-        let backend: std::net::IpAddr = lab.text("/backends/0/addr")?.parse()?;
+        let backend: std::net::IpAddr = lab.backends[0].addr;
         let balancer: std::net::IpAddr = address(&balancers)?;
-        let vip: std::net::IpAddr = lab.text("/spare_vips/0")?.parse()?;
+        let vip: std::net::IpAddr = lab.spare_vips[0];
 
         let www = lab.dir().join("www");
         std::fs::create_dir(&www)?;
@@ -116,22 +107,24 @@ impl Bench {
         // Limit the number of sockets in TIME_WAIT. Without the limit, the client would run out of ports. Sockets left
         // over from one balancer's measurement would also affect the next balancer, because they share an address.
         for end in [&server, &links[0].0] {
-            let mut sysctl = lab.command_in(end, "sysctl");
-            run(sysctl.args(["-qw", "net.ipv4.tcp_max_tw_buckets=1"]), TIMEOUT)?.ok()?;
+            let mut sysctl = command_in(end, "sysctl");
+            stdout_of(sysctl.args(["-qw", "net.ipv4.tcp_max_tw_buckets=1"]))?;
         }
-        let mut sysctl = lab.command_in(&links[3].0, "sysctl");
+        let mut sysctl = command_in(&links[3].0, "sysctl");
         let settings = ["net.ipv4.ip_forward=1", "net.ipv4.conf.all.send_redirects=0"];
-        run(sysctl.arg("-qw").args(settings), TIMEOUT)?.ok()?;
-        let mut iperf = lab.command_in(&server, "iperf3");
+        stdout_of(sysctl.arg("-qw").args(settings))?;
+        let mut iperf = command_in(&server, "iperf3");
         programs.push(Background::start(iperf.args(["-s", "-p", &STREAM_PORT.to_string()]))?);
         // Configure these links like a director's link, with NAPI and fully computed checksums, so that results are
         // comparable.
         for (_, name) in [&links[1], &links[3]] {
-            let mut ethtool = lab.command_in(&router, "ethtool");
-            run(ethtool.args(["-K", name, "tx", "off", "gro", "on"]), TIMEOUT)?.ok()?;
+            let mut ethtool = command_in(&router, "ethtool");
+            stdout_of(ethtool.args(["-K", name, "tx", "off", "gro", "on"]))?;
         }
         programs.extend(balancer::start(&lab, &balancers, backend, [PAGE_PORT, STREAM_PORT])?);
-        listen(&lab, vip, backend)?;
+        for (name, port) in [("page", PAGE_PORT), ("stream", STREAM_PORT)] {
+            lab.listen(name, lab.front(port), lab.server(0, port), "")?;
+        }
 
         let bench = Bench {
             client: links[0].0.clone(),
@@ -147,9 +140,7 @@ impl Bench {
             let url = format!("http://{}/", bench.addresses(setup).0);
             let page = || {
                 let mut curl = bench.client("curl");
-                run(curl.args(["-sS", "--fail", "--max-time", "2", &url]), TIMEOUT)?
-                    .ok()
-                    .map(|_| ())
+                stdout_of(curl.args(["-sS", "--fail", "--max-time", "2", &url])).map(|_| ())
             };
             bench.with_setup(setup, || eventually(setup.name(), Duration::from_secs(30), page))?;
         }
@@ -170,7 +161,7 @@ impl Bench {
 
     /// Builds a command that runs `program` on the client's machine.
     pub fn client(&self, program: &str) -> Command {
-        self.lab.command_in(&self.client, program)
+        command_in(&self.client, program)
     }
 
     /// Runs `work` with the links and routes that `setup` needs.
@@ -199,21 +190,21 @@ impl Bench {
             bail!("expected four links")
         };
         let ip = |args: &[&str]| -> Result<()> {
-            run(self.lab.command_in(&self.router, "ip").args(args), TIMEOUT)?.ok().map(|_| ())
+            stdout_of(command_in(&self.router, "ip").args(args)).map(|_| ())
         };
         let (client, hop) = (address(client)?.to_string(), address(hop)?.to_string());
         let backend = self.backend.0.ip().to_string();
         ip(&["route", change, "default", "via", &hop, "table", TABLE])?;
-        ip(&["rule", change, "iif", from, "to", &backend, "table", TABLE])?;
+        ip(&["rule", change, "iif", from, "to", backend, "table", TABLE])?;
         ip(&["rule", change, "iif", to, "to", &client, "table", TABLE])
     }
 
     fn offloads(&self, state: &str) -> Result<()> {
         for (netns, name) in &self.links {
             for (netns, interface) in [(netns, "data0"), (&self.router, name.as_str())] {
-                let mut ethtool = self.lab.command_in(netns, "ethtool");
+                let mut ethtool = command_in(netns, "ethtool");
                 ethtool.args(["-K", interface, "tx", state, "tso", state, "gso", state]);
-                run(&mut ethtool, TIMEOUT)?.ok()?;
+                stdout_of(&mut ethtool)?;
             }
         }
         Ok(())
@@ -228,24 +219,8 @@ impl Bench {
 /// The address of a machine.
 fn address(netns: &str) -> Result<std::net::IpAddr> {
     let mut ip = Command::new("ip");
-    let text =
-        run(ip.args(["-n", netns, "-j", "-4", "address", "show", "data0"]), TIMEOUT)?.ok()?;
+    let text = stdout_of(ip.args(["-n", netns, "-j", "-4", "address", "show", "data0"]))?;
     let links: serde_json::Value = serde_json::from_str(&text)?;
     let address = links[0]["addr_info"][0]["local"].as_str();
     Ok(address.with_context(|| format!("{netns} has no address"))?.parse()?)
-}
-
-/// Configures Holdfast's listeners for the page and the stream.
-fn listen(lab: &Lab, vip: std::net::IpAddr, backend: std::net::IpAddr) -> Result<()> {
-    let directors = lab.directors()?;
-    let director = directors.first().context("the lab has no director")?;
-    for (name, port) in [("page", PAGE_PORT), ("stream", STREAM_PORT)] {
-        let (vip, port) = (vip.to_string(), port.to_string());
-        let address = format!("{backend}:{port}");
-        lab.holdfast(director, &["group", "add", name])?.ok()?;
-        lab.holdfast(director, &["backend", "add", name, "b1", &address])?.ok()?;
-        let listener = ["listener", "add", name, "--vip", &vip, "--port", &port, "--group", name];
-        lab.holdfast(director, &listener)?.ok()?;
-    }
-    Ok(())
 }

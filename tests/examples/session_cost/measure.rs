@@ -1,11 +1,10 @@
 //! Runs one measurement in a lab of its own.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::Cluster;
-use holdfast_tests::{Director, Lab, run, script, temp_dir};
+use holdfast_tests::prelude::*;
 use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
 
@@ -134,12 +133,12 @@ fn link_programs(dir: &Path, programs: &Path, max_sessions: u32) -> Result<()> {
 }
 
 /// Starts the backends' servers and adds the listeners.
-fn configure(lab: &Lab, cluster: &Cluster<'_>, vip: &str, sessions: u32) -> Result<Vec<Echo>> {
+fn configure(lab: &Lab, cluster: &Cluster<'_>, vip: IpAddr, sessions: u32) -> Result<Vec<Echo>> {
     cluster.holdfast("group add flows --health none")?;
     let mut servers = Vec::new();
     for n in 0..BACKENDS {
-        servers.push(Echo::start(&lab.text(&format!("/backends/{n}/netns"))?)?);
-        let address = lab.text(&format!("/backends/{n}/addr"))?;
+        servers.push(Echo::start(&lab.backends[n as usize].netns)?);
+        let address = lab.backends[n as usize].addr;
         cluster.holdfast(&format!("backend add flows b{n} {address}:{BACKEND_PORT}"))?;
     }
     for n in 0..sessions.div_ceil(FLOWS_PER_LISTENER) {
@@ -152,7 +151,7 @@ fn configure(lab: &Lab, cluster: &Cluster<'_>, vip: &str, sessions: u32) -> Resu
     let rules = format!(
         "table ip flows {{ chain replies {{ type filter hook prerouting priority 0; ip saddr {vip} drop; }}; }}"
     );
-    let mut nft = lab.command_in(&lab.text("/clients/0/netns")?, "nft");
+    let mut nft = command_in(lab.client(), "nft");
     run(nft.arg(rules), Duration::from_secs(20))?.ok()?;
     Ok(servers)
 }
@@ -179,20 +178,17 @@ fn wait_for_replication(cluster: &Cluster<'_>, sent: f64) -> Result<f64> {
 pub fn measure(programs: &Path, case: Case) -> Result<Cost> {
     let (dir, sent) = (temp_dir()?, case.sessions());
     link_programs(dir.path(), programs, (2 * sent).max(1_000_000))?;
-    let lab = Lab::up_from(
-        dir.path(),
-        (case.directors, BACKENDS, 1),
-        &[],
-        &dir.path().join("holdfast-guard"),
-    )?;
-    let (cluster, vip) = (Cluster::of(&lab)?, lab.text("/spare_vips/0")?);
-    let servers = configure(&lab, &cluster, &vip, sent)?;
+    let (option, guard) =
+        (format!("--bin-dir={}", dir.path().display()), dir.path().join("holdfast-guard"));
+    let lab = Lab::up_with_guard(case.directors, BACKENDS, 1, &[&option], &guard)?;
+    let (cluster, vip) = (Cluster::of(&lab), lab.spare_vips[0]);
+    let servers = configure(&lab, &cluster, vip, sent)?;
     std::thread::sleep(SETTLING);
 
     let directors = cluster.live();
     let (idle, idle_bytes) = (idle_shares(directors)?, resident_bytes(directors)?);
     let start = CpuTimes::now(directors)?;
-    flows::open(&lab.text("/clients/0/netns")?, vip.parse()?, sent, case.per_s)?;
+    flows::open(lab.client(), vip, sent, case.per_s)?;
     let sent_per_s = f64::from(sent) / start.at.elapsed().as_secs_f64();
     let held = wait_for_replication(&cluster, sent.into())?;
     let (busy, elapsed_us) = (start.shares(directors)?, start.at.elapsed().as_secs_f64() * 1e6);

@@ -5,8 +5,7 @@ use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
-use holdfast_tests::{Background, Lab, binary, in_netns, run};
+use holdfast_tests::prelude::*;
 
 use crate::hop::{self, Probe};
 use crate::machine_mac;
@@ -29,10 +28,10 @@ pub struct BareForwarder {
 
 impl BareForwarder {
     pub fn start(lab: &Lab, router: &str) -> Result<BareForwarder> {
-        let (name, netns) = (lab.text("/clients/0/name")?, lab.text("/clients/0/netns")?);
-        let mut ethtool = lab.command_in(router, "ethtool");
-        run(ethtool.args(["-K", &name, "tx", "off", "gro", "on"]), TIMEOUT)?.ok()?;
-        let mut command = lab.command_in(&netns, binary("examples/bare_forwarder"));
+        let (name, netns) = (lab.clients[0].name.clone(), lab.client().to_owned());
+        let mut ethtool = command_in(router, "ethtool");
+        stdout_of(ethtool.args(["-K", &name, "tx", "off", "gro", "on"]))?;
+        let mut command = command_in(&netns, binary("examples/bare_forwarder"));
         let mut forwarder =
             Background::start(command.args(["data0", &REFLECTED.ip().to_string()]))?;
         forwarder.wait_for_line(TIMEOUT, |line| line.starts_with("queue 0").then_some(()))?;
@@ -91,8 +90,7 @@ pub fn round_trips(one: &str, other: &str, packets: usize) -> Result<Vec<u64>> {
 /// Returns the address that the machine in this namespace has on the link to its router.
 fn address_of(netns: &str) -> Result<Ipv4Addr> {
     let mut ip = Command::new("ip");
-    let text =
-        run(ip.args(["-n", netns, "-o", "-4", "address", "show", "data0"]), TIMEOUT)?.ok()?;
+    let text = stdout_of(ip.args(["-n", netns, "-o", "-4", "address", "show", "data0"]))?;
     let mut words = text.split_whitespace().skip_while(|w| *w != "inet").skip(1);
     let address = words.next().and_then(|a| a.split('/').next());
     Ok(address.with_context(|| format!("no address in {netns}"))?.parse()?)

@@ -32,13 +32,12 @@ mod tap;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
 use baseline::BareForwarder;
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::witness::WitnessTable;
 use holdfast_tests::load::median;
-use holdfast_tests::{Lab, run};
+use holdfast_tests::prelude::*;
 use load::{Load, MAX_OTHER_LOAD};
 use sessions::{Opener, Session};
 use tap::Tap;
@@ -113,20 +112,20 @@ fn machine_mac(netns: &str) -> Result<[u8; 6]> {
 impl Bench {
     fn start() -> Result<Bench> {
         let lab = Lab::up(DIRECTORS as u32, 3, 1)?;
-        let router = lab.text("/routers/0/netns")?;
+        let router = lab.router().to_owned();
         let mut ip = Command::new("ip");
         // Discard replies to the synthetic clients. The taps (raw sockets on the router's links) capture the replies
         // before they are routed.
         let argv = ["-n", &router, "route", "add", "blackhole", "10.90.0.0/16"];
         run(ip.args(argv), Duration::from_secs(10))?.ok()?;
         let (mut directors, mut namespaces) = (Vec::new(), Vec::new());
-        for director in lab.directors()? {
+        for director in &lab.directors {
             let mac = machine_mac(&director.netns)?;
             let tap = holdfast_tests::in_netns(&router, || Tap::open(&director.id, mac))?;
-            directors.push(Director { tap, metrics: director.metrics });
+            directors.push(Director { tap, metrics: director.metrics.clone() });
             namespaces.push(director.netns);
         }
-        let opener = Opener::new(format!("{}:{ECHO_PORT}", lab.text("/vips/0")?).parse()?);
+        let opener = Opener::new(format!("{}:{ECHO_PORT}", lab.vips[0]).parse()?);
         let bare = BareForwarder::start(&lab, &router)?;
         Ok(Bench { lab, router, directors, namespaces, opener, bare })
     }
@@ -135,7 +134,7 @@ impl Bench {
     fn queries(&self) -> Result<u64> {
         let mut sum = 0;
         for director in &self.directors {
-            let mut curl = self.lab.command_in(&self.router, "curl");
+            let mut curl = command_in(&self.router, "curl");
             curl.args(["-sS", "--fail", &director.metrics]);
             let text = run(&mut curl, Duration::from_secs(10))?.ok()?;
             let mut values =

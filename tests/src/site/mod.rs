@@ -7,11 +7,10 @@
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+pub use holdfast_chaos::Sysctls;
 use tempfile::TempDir;
 
-use crate::run::{Background, CommandOutput, binary, run};
-use crate::temp_dir;
+use crate::prelude::*;
 
 /// The time limit for one command.
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -24,6 +23,7 @@ pub struct Site {
     /// The router.
     pub router: Machine,
     name: String,
+    sysctls: Sysctls,
     dir: TempDir,
 }
 
@@ -40,14 +40,14 @@ fn ip(arguments: &str) -> Result<String> {
 }
 
 impl Site {
-    /// Creates a site. `name` must be unique among the tests.
-    pub fn new(name: &str) -> Result<Site> {
+    /// Creates a site whose hosts have a distribution's settings. `name` must be unique among the tests.
+    pub fn new(name: &str, sysctls: Sysctls) -> Result<Site> {
         let dir = temp_dir()?;
         std::fs::write(dir.path().join("systemctl"), include_str!("systemctl.sh"))?;
-        let router = Machine::boot(name, "router", &dir)?;
+        let router = Machine::boot(name, "router", Sysctls::Debian, &dir)?;
         router.ok("ip link add name lan mtu 1500 type bridge && ip link set lan up && \
                    ip address add 192.0.2.1/24 dev lan && ip address add 2001:db8::1/64 dev lan nodad")?;
-        Ok(Site { router, name: name.to_owned(), dir })
+        Ok(Site { router, name: name.to_owned(), sysctls, dir })
     }
 
     /// Adds a machine to the bridge. Its `eth1` has 192.0.2.`host` and 2001:db8::`host`, and can have four queues.
@@ -68,7 +68,7 @@ impl Site {
     }
 
     fn connect(&self, name: &str, v4: &str, v6: &str, host: u8) -> Result<Machine> {
-        let machine = Machine::boot(&self.name, name, &self.dir)?;
+        let machine = Machine::boot(&self.name, name, self.sysctls, &self.dir)?;
         ip(&format!(
             "-n {} link add name eth1 numrxqueues 4 numtxqueues 4 type veth peer name to-{name} numrxqueues 1 \
              numtxqueues 1 netns {}",
@@ -87,29 +87,21 @@ impl Site {
 }
 
 impl Machine {
-    fn boot(site: &str, name: &str, dir: &TempDir) -> Result<Machine> {
+    fn boot(site: &str, name: &str, sysctls: Sysctls, dir: &TempDir) -> Result<Machine> {
         // `lab down --stale` removes namespaces of this form once the test process has gone.
         let netns = format!("hf-node-{site}-{name}-{}", std::process::id());
         ip(&format!("netns add {netns}"))?;
         let mut machine = Machine { name: name.to_owned(), netns, holder: None };
         let program = binary("holdfast");
-        let mut command = Command::new("ip");
-        command.args([
-            "netns",
-            "exec",
-            &machine.netns,
-            "unshare",
-            "--mount",
-            "--propagation",
-            "private",
-        ]);
+        let mut command = command_in(&machine.netns, "unshare");
+        command.args(["--mount", "--propagation", "private"]);
         command.args(["bash", "-c", include_str!("boot.sh"), "boot"]);
         command.arg(program.parent().context("the binary's path has no parent")?).arg(dir.path());
         let mut holder = Background::start(&mut command)?;
         holder.wait_for_line(TIMEOUT, |line| (line == "booted").then_some(()))?;
         machine.holder = Some(holder);
-        machine.ok("ip link set lo up && sysctl -qw net.ipv6.conf.default.accept_dad=0 \
-                    net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.default.rp_filter=0")?;
+        let settings = sysctls.settings().join(" ") + " net.ipv6.conf.default.accept_dad=0";
+        machine.ok(&format!("ip link set lo up && sysctl -qw {settings}"))?;
         Ok(machine)
     }
 
@@ -132,11 +124,10 @@ impl Machine {
         self.run(script)?.ok().with_context(|| format!("on {}", self.name))
     }
 
-    /// Runs a command that must exit with `code`. Prints and returns both of its outputs.
+    /// Runs a command that must exit with `code`. Returns both of its outputs.
     pub fn expect(&self, code: i32, script: &str) -> Result<String> {
         let output = self.run(&format!("exec 2>&1; {script}"))?;
-        println!("{}# {script}\n{}", self.name, output.stdout);
-        anyhow::ensure!(output.code == code, "`{script}` exited with {}, not {code}", output.code);
+        output.expect(code, "").with_context(|| format!("on {}", self.name))?;
         Ok(output.stdout)
     }
 

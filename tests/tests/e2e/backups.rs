@@ -1,22 +1,15 @@
 //! Tests backup backends, slow start, and listeners without a healthy backend, with three directors.
 
 use std::io::ErrorKind;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
-use holdfast_tests::Lab;
-use holdfast_tests::cluster::{Cluster, FAST_CHECKS, TIMEOUT};
 use holdfast_tests::numbered::{Clients, Server, Target, paced};
+use holdfast_tests::prelude::*;
 
 const VIP: &str = "203.0.113.100";
 const FAILBACK_DELAY: Duration = Duration::from_secs(3);
 /// The longest time during which some directors may use the backup backends and others the primary backends.
 const MAX_OVERLAP: Duration = Duration::from_millis(500);
-
-fn front(port: u16) -> Result<SocketAddr> {
-    Ok(SocketAddr::new(VIP.parse()?, port))
-}
 
 fn ensure_served_by(clients: &Clients, target: Target, backends: &[u8]) -> Result<()> {
     let counts = clients.sample(target, 40)?;
@@ -35,9 +28,8 @@ fn check_primary_backup(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Resu
     );
     cluster.extend_configuration(&pair)?;
     cluster.holdfast(&format!("listener add pair --vip {VIP} --port 80 --group pair"))?;
-    cluster.wait_until_applied(&[])?;
-    cluster.wait_until_routed(VIP)?;
-    let target = Target::Tcp(front(80)?);
+    cluster.wait_until_served()?;
+    let target = Target::Tcp(lab.front(80));
     ensure_served_by(clients, target, &[1])?;
 
     drop(primary);
@@ -50,7 +42,7 @@ fn check_primary_backup(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Resu
     held.ensure_unmoved()?;
 
     drop((primary, backup));
-    check_no_backend(cluster, clients)?;
+    check_no_backend(lab, cluster, clients)?;
     for command in ["listener remove pair", "listener remove pair-udp", "group remove pair"] {
         cluster.holdfast(&format!("{command} --force test"))?;
     }
@@ -58,7 +50,7 @@ fn check_primary_backup(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Resu
 }
 
 /// Both servers of the group `pair` must have stopped.
-fn check_no_backend(cluster: &Cluster, clients: &Clients) -> Result<()> {
+fn check_no_backend(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Result<()> {
     cluster.holdfast(&format!(
         "listener add pair-udp --vip {VIP} --port 80 --protocol udp --group pair"
     ))?;
@@ -69,13 +61,11 @@ fn check_no_backend(cluster: &Cluster, clients: &Clients) -> Result<()> {
         cluster.holdfast(&format!("listener set pair --no-backend {action}"))?;
         cluster.holdfast(&format!("listener set pair-udp --no-backend {action}"))?;
         cluster.wait_until_applied(&["pair/b1", "pair/b2"])?;
-        for target in [Target::Tcp(front(80)?), Target::Udp(front(80)?)] {
-            let start = Instant::now();
+        for target in [Target::Tcp(lab.front(80)), Target::Udp(lab.front(80))] {
             let error = match clients.begin(&[clients.new_address()], target) {
                 Ok(connections) => connections[0].backend_within(timeout).err(),
                 Err(error) => Some(error.downcast()?),
             };
-            println!("no-backend = {action}, {target:?}: {error:?} after {:?}", start.elapsed());
             ensure!(
                 error.as_ref().map(|error| error.kind()) == Some(expected),
                 "{action}, {target:?}: {error:?}"
@@ -89,16 +79,13 @@ fn check_no_backend(cluster: &Cluster, clients: &Clients) -> Result<()> {
 fn check_slow_start(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Result<()> {
     const RATIO: &str = "holdfast_backend_slow_start_ratio";
     let (old, new) = (Server::start(lab, 1, 9001)?, Server::start(lab, 2, 9001)?);
-    cluster.holdfast(&format!("group add slow {FAST_CHECKS}"))?;
-    cluster.holdfast(&format!("backend add slow b1 {}", old.address))?;
-    cluster.holdfast(&format!(
-        "listener add slow --vip {VIP} --port 81 --group slow --scheduler round-robin"
-    ))?;
+    lab.add_group("slow", FAST_CHECKS, &[old.address])?;
+    lab.add_listener("slow", lab.front(81), "--scheduler round-robin")?;
     cluster.wait_until_applied(&[])?;
     // With this duration, the new backend stays at a tenth of its weight however slowly the test runs.
     cluster.holdfast("group set slow --slow-start 1h")?;
     cluster.holdfast(&format!("backend add slow b2 {}", new.address))?;
-    let (target, label) = (Target::Tcp(front(81)?), ["backend=\"b2\""]);
+    let (target, label) = (Target::Tcp(lab.front(81)), ["backend=\"b2\""]);
     let share_at = |ratio| -> Result<usize> {
         cluster.wait_for_value(RATIO, &label, ratio)?;
         cluster.wait_until_applied(&[])?;
@@ -107,9 +94,6 @@ fn check_slow_start(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Result<(
     let early = share_at(0.1)?;
     cluster.holdfast("group set slow --slow-start 3s")?;
     let late = share_at(1.0)?;
-    println!(
-        "slow start: the new backend got {early} of 110 at first, and {late} of 110 at the end"
-    );
     ensure!(
         early.abs_diff(10) <= 3 && late.abs_diff(55) <= 3,
         "{early} at first, {late} at the end"
@@ -172,7 +156,7 @@ fn check_default_group_fails_back(
     cluster.wait_until_applied(&[])?;
     cluster.holdfast(&format!("group set default --min-healthy 2 --failback-delay {delay}s"))?;
     cluster.wait_until_applied(&[])?;
-    let target = Target::Tcp(front(PORT)?);
+    let target = Target::Tcp(lab.front(PORT));
     ensure_served_by(clients, target, &[1, 2])?;
 
     for (description, kills_leader) in
@@ -196,10 +180,11 @@ fn check_default_group_fails_back(
 
 #[test]
 fn directors_switch_backends_together_across_leader_crash() -> Result<()> {
-    let lab = Lab::up(3, 3, 1)?;
-    let (mut cluster, clients) = (Cluster::of(&lab)?, Clients::new(&lab)?);
+    let lab = Lab::serving(3, 3, 1, &[])?;
+    let (mut cluster, clients) = (Cluster::of(&lab), Clients::new(&lab)?);
     check_primary_backup(&lab, &cluster, &clients)?;
     check_slow_start(&lab, &cluster, &clients)?;
+    lab.settle()?;
     check_default_group_fails_back(&lab, &mut cluster, &clients)?;
     lab.down()
 }

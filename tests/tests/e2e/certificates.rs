@@ -5,73 +5,42 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::{Background, Director, Lab, binary, eventually, run};
+use holdfast_tests::prelude::*;
 
 const SECONDS_PER_DAY: i64 = 86_400;
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A lab whose directors have adjustable clocks, and the daemons that this test has started.
 struct ClockLab {
-    daemons: BTreeMap<String, Background>,
-    directors: Vec<Director>,
+    daemons: BTreeMap<usize, Background>,
     lab: Lab,
 }
 
 impl ClockLab {
-    fn up() -> Result<ClockLab> {
-        let lab = Lab::up_with(3, 1, 1, &["--clocks"])?;
-        Ok(ClockLab { daemons: BTreeMap::new(), directors: lab.directors()?, lab })
-    }
-
-    fn director_dir(&self, director: usize) -> Result<PathBuf> {
-        let socket = Path::new(&self.directors[director].admin_socket);
-        Ok(socket.parent().context("the socket path has no parent")?.to_owned())
-    }
-
     /// Sets the clocks of all directors ahead of real time by the given number of days.
     fn shift_days(&self, days: i64) -> Result<()> {
-        for director in 0..self.directors.len() {
+        for director in &self.lab.directors {
             // Overwrite the file's contents instead of replacing the file, because running daemons are reading it.
-            let file = fs::OpenOptions::new()
-                .write(true)
-                .open(self.director_dir(director)?.join("clock"))?;
+            let file = fs::OpenOptions::new().write(true).open(director.file("clock"))?;
             file.write_all_at(&(days * SECONDS_PER_DAY).to_ne_bytes(), 0)?;
         }
         Ok(())
     }
 
-    fn stop(&mut self, director: usize) -> Result<()> {
-        let (id, pid) = (&self.directors[director].id, self.directors[director].daemon);
-        if let Some(mut daemon) = self.daemons.remove(id) {
-            daemon.signal("TERM")?;
-            return daemon.wait(TIMEOUT).map(|_| ());
-        }
-        run(Command::new("kill").arg(pid.to_string()), TIMEOUT)?.ok()?;
-        eventually("the daemon has ended", TIMEOUT, || {
-            let proc_stat = fs::read_to_string(format!("/proc/{pid}/stat"));
-            ensure!(
-                proc_stat.map_or(true, |stat| stat.contains(") Z ")),
-                "the daemon is still running"
-            );
-            Ok(())
-        })
+    fn stop(&mut self, index: usize) -> Result<()> {
+        self.daemons
+            .remove(&index)
+            .map_or_else(|| self.lab.directors[index].stop(), Background::stop)
     }
 
-    fn start(&mut self, director: usize, token: Option<&str>) -> Result<()> {
-        let dir = self.director_dir(director)?;
-        let library = dir.with_file_name("clock_shift.so");
-        ensure!(library.exists(), "{} is missing", library.display());
-        let id = self.directors[director].id.clone();
-        let mut command = self.lab.command_in(&self.directors[director].netns, binary("holdfastd"));
-        command.arg("--config").arg(dir.join("node.toml"));
-        command.env("LD_PRELOAD", library).env("HOLDFAST_LAB_CLOCK", dir.join("clock"));
-        command.envs(token.map(|token| ("HOLDFAST_JOIN_TOKEN", token)));
-        self.daemons.insert(id, Background::start(&mut command)?);
+    fn start(&mut self, index: usize, token: Option<&str>) -> Result<()> {
+        let director = &self.lab.directors[index];
+        let mut command = director.daemon_command(token);
+        command.env("LD_PRELOAD", director.file("../clock_shift.so").canonicalize()?);
+        command.env("HOLDFAST_LAB_CLOCK", director.file("clock"));
+        self.daemons.insert(index, Background::start(&mut command)?);
         Ok(())
     }
 
@@ -79,49 +48,38 @@ impl ClockLab {
     /// clock, their certificates must be valid for another two months.
     fn wait_until_serving(&self, names: &[&str]) -> Result<()> {
         eventually("the directors serve with valid certificates", TIMEOUT, || {
-            let status = self.lab.query(&self.directors[0], &["status"])?;
-            let cluster = &status["cluster"];
-            let nodes = cluster["nodes"].as_array().context("the status has no nodes")?;
-            let ready = nodes.iter().filter(|n| n["up"] == true && n["ready"] == true);
-            let ready: Vec<&str> = ready.filter_map(|n| n["name"].as_str()).collect();
-            ensure!(ready == names, "ready directors are {ready:?}: {}", cluster["unsettled"]);
-            let certificates =
-                cluster["certificates"].as_array().context("the status has no certificates")?;
+            let cluster = self.lab.directors[0].cluster()?;
+            let ready = cluster.nodes.iter().filter(|node| node.up && node.ready == Some(true));
+            let ready = Vec::from_iter(ready.map(|node| &node.name));
+            ensure!(ready == names, "ready directors are {ready:?}: {:?}", cluster.unsettled);
             for name in names {
-                let certificate = certificates.iter().find(|c| c["director"] == *name);
-                let left = certificate
-                    .and_then(|c| c["ends_in_s"].as_i64())
-                    .context("no expiry is reported")?;
+                let own = cluster.certificates.iter().find(|c| c.director.as_deref() == Some(name));
+                let left = own.context("no expiry is reported")?.ends_in_s;
+                ensure!(left > 59 * SECONDS_PER_DAY, "{name} has {left} s left");
+                // The first director may still report on the previous daemon.
                 ensure!(
-                    left > 59 * SECONDS_PER_DAY,
-                    "{name} has {} days left",
-                    left / SECONDS_PER_DAY
+                    self.lab.director(name)?.cluster()?.leader.is_some(),
+                    "{name} has no leader"
                 );
             }
-            ensure!(cluster["groups"][0]["leader"].is_string(), "the control group has no leader");
             Ok(())
         })
     }
 
-    fn token(&self, name: &str) -> Result<String> {
-        let added = self.lab.query(&self.directors[0], &["node", "add", name])?;
-        Ok(added["token"].as_str().context("the response has no token")?.to_owned())
-    }
-
     /// Removes the third director, and lets its machine join again as a new director.
     fn replace_third(&mut self) -> Result<()> {
-        let force = ["node", "remove", "d3", "--force", "its disk was stolen"];
         self.stop(2)?;
-        self.lab.holdfast(&self.directors[0], &force)?.ok()?;
-        fs::remove_dir_all(self.director_dir(2)?.join("data"))?;
-        let token = self.token("d3")?;
+        self.lab.holdfast("node remove d3 --force 'its disk was stolen'")?;
+        fs::remove_dir_all(self.lab.directors[2].file("data"))?;
+        let token = self.lab.directors[0].token("node add d3")?;
         self.start(2, Some(&token))
     }
 }
 
 #[test]
 fn cluster_survives_certificate_expiry_and_ca_rotation() -> Result<()> {
-    let mut cluster = ClockLab::up()?;
+    let mut cluster =
+        ClockLab { daemons: BTreeMap::new(), lab: Lab::serving(3, 1, 1, &["--clocks"])? };
     cluster.stop(2)?;
     for day in [60, 91, 400] {
         cluster.shift_days(day)?;
@@ -152,12 +110,10 @@ fn cluster_survives_certificate_expiry_and_ca_rotation() -> Result<()> {
         .context("a new director could not join on day 800")?;
 
     // Replace the CA repeatedly under traffic. Unused join tokens refer to the previous CA and become invalid.
-    let mut workload = Command::new(binary("holdfast-chaos"));
-    workload.args(["workload", "--seconds", "6", "--lab"]).arg(cluster.lab.file());
-    let mut workload = Background::start(&mut workload)?;
+    let mut workload = Background::start(&mut cluster.lab.chaos("workload --seconds 6"))?;
     let exit_code = loop {
-        cluster.token("d4")?;
-        let response = cluster.lab.query(&cluster.directors[0], &["cluster", "rotate-ca"])?;
+        cluster.lab.directors[0].token("node add d4")?;
+        let response = cluster.lab.holdfast("cluster rotate-ca")?;
         let message = response["message"].as_str().context("the response has no message")?;
         ensure!(message.contains("now invalid") && message.ends_with("d4"), "{message}");
         if let Ok(code) = workload.wait(Duration::from_secs(1)) {

@@ -1,51 +1,32 @@
 //! Operates a lab's cluster through the web console in Chromium, while a client's connections continue.
 
 use std::io::Write;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::{Cluster, FAST_CHECKS, TIMEOUT};
-use holdfast_tests::console::{Console, lab_command};
-use holdfast_tests::exchange::{Echo, Exchange};
-use holdfast_tests::{Lab, eventually, in_netns};
-use serde_json::{Value, json};
+use holdfast_tests::console::Console;
+use holdfast_tests::prelude::*;
 
 const MARKUP: &str = "<img src=x id=injected>";
 
 /// Adds the group `app` of echo servers, and the group `rude`, whose backend answers its check with markup.
-fn add_groups(lab: &Lab, cluster: &Cluster<'_>) -> Result<Vec<Echo>> {
-    cluster.holdfast("group add app")?;
-    let mut servers = Vec::new();
-    for index in 0..2 {
-        let address = SocketAddr::new(lab.text(&format!("/backends/{index}/addr"))?.parse()?, 9000);
-        servers.push(Echo::start(&lab.text(&format!("/backends/{index}/netns"))?, address)?);
-        cluster.holdfast(&format!("backend add app b{} {address}", index + 1))?;
-    }
-    let address = format!("{}:9001", lab.text("/backends/0/addr")?);
-    let rude = in_netns(&lab.text("/backends/0/netns")?, || Ok(TcpListener::bind(&address)?))?;
-    std::thread::spawn(move || {
-        rude.incoming().flatten().for_each(|mut stream| drop(stream.write_all(MARKUP.as_bytes())))
-    });
-    cluster.holdfast(&format!("group add rude --expect ready {FAST_CHECKS}"))?;
-    cluster.holdfast(&format!("backend add rude b1 {address}"))?;
-    Ok(servers)
+fn add_groups(lab: &Lab) -> Result<()> {
+    lab.add_group("app", "", &[lab.echo(0, 9000)?, lab.echo(1, 9000)?])?;
+    let rude = lab.server(0, 9001);
+    net::serve(lab.backend(), rude, |mut stream| stream.write_all(MARKUP.as_bytes()))?;
+    lab.add_group("rude", &format!("--expect ready {FAST_CHECKS}"), &[rude])
 }
 
-fn weights(cluster: &Cluster<'_>) -> Result<Value> {
-    let list = cluster.holdfast("backend list app")?;
-    Ok(list["backends"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(|backend| backend["weight"].clone())
-        .collect())
+fn weights(cluster: &Cluster<'_>) -> Result<Vec<u16>> {
+    Ok(cluster.status()?.backends.iter().filter(|b| b.group == "app").map(|b| b.weight).collect())
 }
 
-fn create_listener(console: &mut Console, vip: &str) -> Result<()> {
+fn create_listener(console: &mut Console, vip: IpAddr) -> Result<()> {
     console.follow("/listeners", "Listeners")?;
     console.follow("/edit/listener", "New listener")?;
-    for (key, text) in [("name", MARKUP), ("vip", vip), ("port", "9000"), ("group", "app")] {
+    for (key, text) in
+        [("name", MARKUP), ("vip", &vip.to_string()), ("port", "9000"), ("group", "app")]
+    {
         console.fill(&format!("key.{key}"), text)?;
     }
     console.press_enter()?;
@@ -106,27 +87,27 @@ fn ensure_markup_is_text(console: &mut Console) -> Result<()> {
 
 #[test]
 fn operator_changes_cluster_while_connections_continue() -> Result<()> {
-    let lab = Lab::up_with(3, 2, 1, &["--console"])?;
-    let mut cluster = Cluster::of(&lab)?;
-    let _servers = add_groups(&lab, &cluster)?;
+    let lab = Lab::serving(3, 2, 1, &["--console"])?;
+    let mut cluster = Cluster::of(&lab);
+    add_groups(&lab)?;
     let mut console = Console::open(&lab)?;
 
-    let (vip, client) = (lab.text("/spare_vips/0")?, lab.text("/clients/0/netns")?);
-    create_listener(&mut console, &vip)?;
+    let (vip, client) = (lab.spare_vips[0], lab.client());
+    create_listener(&mut console, vip)?;
     cluster.wait_until_applied(&["rude/b1"])?;
-    cluster.wait_until_routed(&vip)?;
-    let front = SocketAddr::new(vip.parse()?, 9000);
+    cluster.wait_until_routed(vip)?;
+    let front = SocketAddr::new(vip, 9000);
     let exchanges: Vec<Exchange> =
-        (0..3).map(|_| Exchange::tcp(&client, front)).collect::<Result<_>>()?;
+        (0..3).map(|_| Exchange::tcp(client, front)).collect::<Result<_>>()?;
 
     // A removal is only reviewed.
     console.click("#heading [data-review]")?;
     console.wait_for("dialog[open] #ended", "This ends 3 live sessions")?;
     console.click("dialog[open] [data-close]")?;
 
-    let before = cluster.holdfast("status")?["cluster"]["revision"].clone();
+    let before = cluster.status()?.revision;
     change_weights(&mut console)?;
-    ensure!(weights(&cluster)? == json!([30, 70]), "{}", weights(&cluster)?);
+    until("the weights are changed", TIMEOUT, || Ok(weights(&cluster)? == [30, 70]))?;
     upload_certificate(&lab, &mut console)?;
     console.follow("/sessions", "Sessions")?;
     console.fill("client", &exchanges[0].client.to_string())?;
@@ -141,7 +122,8 @@ fn operator_changes_cluster_while_connections_continue() -> Result<()> {
     let mut names = ["d1", "d2", "d3"];
     names.sort_by_key(|name| used != *name);
     let [victim, drained, survivor] = names;
-    lab.wait_until_settled(&cluster.live()[0], TIMEOUT)?;
+    lab.settle()?;
+    cluster.live()[0].wait_until_settled(TIMEOUT)?;
     console.click(&format!("#director-{drained} [data-review]"))?;
     console.apply(&[&format!("holdfast node drain {drained}")])?;
     console.wait_for(&format!("#director-{drained} .badge"), "drained")?;
@@ -162,18 +144,11 @@ fn operator_changes_cluster_while_connections_continue() -> Result<()> {
     console.click(&format!("#revision-{before} [data-review]"))?;
     console.apply(&["weight: 30 -> 100", &format!("holdfast config rollback {before}")])?;
     console.wait_for("tbody tr", &format!("rollback to {before}"))?;
-    eventually("the weights are restored", TIMEOUT, || {
-        (weights(&cluster)? == json!([100, 100])).then_some(()).context("the weights differ")
-    })?;
+    until("the weights are restored", TIMEOUT, || Ok(weights(&cluster)? == [100, 100]))?;
+    wait_for_rounds(&exchanges, 1)?;
+    exchanges.into_iter().try_for_each(Exchange::finish)?;
 
-    for exchange in exchanges {
-        let rounds = exchange.rounds();
-        eventually("the connection continues", TIMEOUT, || {
-            (exchange.rounds() > rounds).then_some(()).context("it is silent")
-        })?;
-        exchange.finish()?;
-    }
-    lab_command(&lab, &["start", victim])?;
+    stdout_of(&mut lab.chaos(&format!("lab start {victim}")))?;
     console.follow("/directors", "Directors")?;
     console.wait_for(&format!("{card} .badge"), "active")?;
     console.ensure_no_faults()?;

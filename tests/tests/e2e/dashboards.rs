@@ -2,15 +2,14 @@
 //! data. Each of these must be shown in red: a listener without healthy backends, a failed director, and firing alerts.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::Cluster;
-use holdfast_tests::{Director, Lab, eventually, in_netns, proxies, run, web};
-use serde_json::Value;
+use holdfast_tests::prelude::*;
+
+use crate::prometheus::Prometheus;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -132,33 +131,15 @@ fn colour(panel: &Value, value: f64) -> &str {
     mapped.or_else(|| step?["color"].as_str()).unwrap_or("none")
 }
 
-/// A client of the Prometheus server that runs in the lab.
-struct Prometheus {
-    address: String,
-}
-
 impl Prometheus {
-    /// Runs a query and returns the labels and the value of each series.
-    fn query(&self, query: &str) -> Result<Vec<(Value, f64)>> {
-        let url = format!("{}/api/v1/query", self.address);
-        let answer =
-            web::get(Command::new("curl"), &url, &[&format!("query={}", expand_variables(query))])
-                .with_context(|| query.to_owned())?;
-        let answer: Value = serde_json::from_str(&answer)?;
-        let series = answer["data"]["result"].as_array().context("the response has no result")?;
-        let read = |entry: &Value| {
-            Ok((
-                entry["metric"].clone(),
-                entry["value"][1].as_str().context("a series has no value")?.parse()?,
-            ))
-        };
-        series.iter().map(read).collect()
-    }
-
     /// Runs a query and returns its values, keyed by the value of `label`.
     fn values_by_label(&self, label: &str, query: &str) -> Result<BTreeMap<String, f64>> {
         let name = |labels: Value| labels[label].as_str().unwrap_or_default().to_owned();
-        Ok(self.query(query)?.into_iter().map(|(labels, value)| (name(labels), value)).collect())
+        Ok(self
+            .query(&expand_variables(query))?
+            .into_iter()
+            .map(|(labels, value)| (name(labels), value))
+            .collect())
     }
 
     /// Runs a panel's first query. The values are keyed by the label that the panel's legend uses, or by director if
@@ -194,7 +175,11 @@ impl Prometheus {
     fn keep_empty(&self, queries: &mut Vec<Query>) -> Result<()> {
         let mut empty = Vec::new();
         for (path, query) in queries.iter() {
-            if self.query(query).with_context(|| path.display().to_string())?.is_empty() {
+            if self
+                .query(&expand_variables(query))
+                .with_context(|| path.display().to_string())?
+                .is_empty()
+            {
                 empty.push((path.clone(), query.clone()));
             }
         }
@@ -298,8 +283,8 @@ fn ensure_dead_director_is_shown(
 }
 
 /// Adds a listener and a group that use the features whose metrics exist only while the feature is in use.
-fn use_optional_features(lab: &Lab, vip: &str, backend: &str) -> Result<()> {
-    Cluster::of(lab)?.extend_configuration(&format!(
+fn use_optional_features(lab: &Lab, vip: IpAddr, backend: IpAddr) -> Result<()> {
+    Cluster::of(lab).extend_configuration(&format!(
         r#"
 [[listener]]
 name = "optional"
@@ -334,8 +319,8 @@ fn ensure_proxies_are_shown(
     prometheus: &Prometheus,
     empty: &mut Vec<Query>,
 ) -> Result<()> {
-    let (vip, backend) = (lab.text("/vips/0")?, lab.text("/backends/0/addr")?);
-    Cluster::of(lab)?.extend_configuration(&proxies::https_listener("site", &vip, &[&backend]))?;
+    let (vip, backend) = (lab.vips[0], lab.backends[0].addr);
+    Cluster::of(lab).extend_configuration(&proxies::https_listener("site", vip, &[backend]))?;
     let is_of_proxies = |(path, _): &mut Query| path.ends_with("holdfast-proxy.json");
     let mut queries: Vec<Query> = empty.extract_if(.., is_of_proxies).collect();
     ensure!(!queries.is_empty(), "the proxies have no dashboard");
@@ -353,12 +338,9 @@ fn ensure_proxies_are_shown(
 #[test]
 fn dashboards_highlight_failed_listener_and_director() -> Result<()> {
     let mut empty = all_queries()?;
-    let lab = Lab::up_with(2, 1, 1, &["--prometheus", "--proxies"])?;
-    let consoles = lab.text("/consoles")?;
-    let address =
-        consoles.split("/consoles/").next().context("the consoles' URL has no address")?.to_owned();
-    let prometheus = Prometheus { address };
-    let [first, second] = &lab.directors()?[..] else { anyhow::bail!("expected two directors") };
+    let lab = Lab::serving(2, 1, 1, &["--prometheus", "--proxies"])?;
+    let prometheus = Prometheus::of(&lab)?;
+    let [first, second] = &lab.directors[..] else { anyhow::bail!("expected two directors") };
     let listeners = eventually("listeners are scraped", TIMEOUT, || {
         prometheus
             .query("holdfast_listener_info{listener='echo'}")?
@@ -366,34 +348,30 @@ fn dashboards_highlight_failed_listener_and_director() -> Result<()> {
             .context("the listener has not been scraped yet")
     })?;
     let label = |name: &str| listeners.0[name].as_str().context("a label is missing");
-    let (vip, client) = (label("vip")?, lab.text("/clients/0/netns")?);
+    let (vip, client) = (label("vip")?.parse::<IpAddr>()?, lab.client());
     let echo: SocketAddr = format!("{vip}:{}", label("port")?).parse()?;
 
-    let _idle: Vec<TcpStream> = in_netns(&client, || {
-        (0..SESSIONS).map(|_| Ok(TcpStream::connect_timeout(&echo, TIMEOUT)?)).collect()
-    })?;
+    let _idle: Vec<_> =
+        (0..SESSIONS).map(|_| net::connect(client, echo, TIMEOUT)).collect::<Result<_>>()?;
     eventually("everything is green", TIMEOUT, || ensure_healthy(&prometheus, [first, second]))?;
 
     ensure_proxies_are_shown(&lab, &prometheus, &mut empty)?;
 
-    let backend = lab.text("/backends/0/addr")?;
-    use_optional_features(&lab, vip, &backend)?;
-    for command in [
-        "group add dead".to_owned(),
-        format!("backend add dead closed {backend}:9"),
-        format!("listener add dead --vip {vip} --port 9 --group dead"),
-    ] {
-        lab.holdfast(first, &command.split(' ').collect::<Vec<_>>())?.ok()?;
-    }
+    let backend = lab.backends[0].addr;
+    use_optional_features(&lab, vip, backend)?;
+    let dead = SocketAddr::new(vip, 9);
+    lab.holdfast("group add dead")?;
+    lab.holdfast(&format!("backend add dead closed {backend}:9"))?;
+    lab.add_listener("dead", dead, "")?;
     eventually("the dead listener is red", TIMEOUT, || {
-        let dead = SocketAddr::new(echo.ip(), 9);
-        let attempt = in_netns(&client, || Ok(TcpStream::connect_timeout(&dead, TIMEOUT / 300)))?;
+        let attempt = net::connect(client, dead, TIMEOUT / 300);
         ensure!(attempt.is_err(), "the dead listener accepted a connection");
         ensure_dead_listener_is_red(&prometheus)
     })?;
     prometheus.keep_empty(&mut empty)?;
 
-    run(Command::new("kill").args(["-KILL", &second.daemon.to_string()]), TIMEOUT)?.ok()?;
+    lab.settle()?;
+    second.kill()?;
     eventually("the dead director is shown", TIMEOUT, || {
         ensure_dead_director_is_shown(&prometheus, first, second)
     })?;

@@ -1,18 +1,11 @@
 //! Tests that real clients can connect, and that a director can be drained, during a SYN flood from spoofed addresses.
 //! The listener issues no cookies, so half-open sessions are evicted.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::exchange::{Echo, Exchange};
-use holdfast_tests::flood::syn_flood;
-use holdfast_tests::service::{counter_value, listen_with, session_owner};
-use holdfast_tests::{Background, Lab, eventually};
+use holdfast_tests::prelude::*;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
-
-const EVICTED_SERIES: &str = r#"holdfast_session_events_total{event="gave_way"}"#;
 
 /// Returns the nice value (scheduling priority) of one of a daemon's threads.
 fn nice(daemon: u32, thread: &str) -> Result<i32> {
@@ -30,28 +23,16 @@ fn nice(daemon: u32, thread: &str) -> Result<i32> {
 #[test]
 fn clients_connect_and_director_drains_during_syn_flood() -> Result<()> {
     let lab = Lab::up(2, 1, 1)?;
-    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
-    let vip = SocketAddr::new(lab.text("/spare_vips/0")?.parse()?, 7);
-    let server = SocketAddr::new(lab.text("/backends/0/addr")?.parse()?, 7007);
-    let _echo = Echo::start(&backend, server)?;
-    let options = ["--syn-cookies", "never"];
-    listen_with(&lab, "flooded", &vip.ip().to_string(), "7", &server.to_string(), &options)?;
-    let router = lab.text("/routers/0/netns")?;
-    let connect = || Exchange::tcp(&client, vip);
-    let long_connection = eventually("the client connects", TIMEOUT, connect)?;
-    let current_owner = || session_owner(&lab, &long_connection.client.to_string());
-    let director = eventually("the session is replicated", TIMEOUT, current_owner)?;
+    let vip = lab.front(7);
+    lab.listen("flooded", vip, lab.echo(0, 7007)?, "--syn-cookies never")?;
+    let long_connection = lab.exchange(vip)?;
+    let director = lab.replicated_owner(long_connection.client)?;
 
-    let flood = Background::start(&mut syn_flood(&lab, vip, 10_000, 120))?;
-    eventually("there is no more room for half-open sessions", TIMEOUT, || {
-        ensure!(
-            counter_value(&lab, &router, &director.metrics, EVICTED_SERIES)? > 0,
-            "no half-open session was evicted"
-        );
-        let status = lab.query(&director, &["status"])?;
-        ensure!(status.to_string().contains("a SYN flood"), "{}", status["warnings"]);
-        Ok(())
+    let flood = Background::start(&mut lab.syn_flood(vip, 10_000, 120))?;
+    until("half-open sessions are evicted", TIMEOUT, || {
+        Ok(director.metric("holdfast_session_events_total", &["event=\"gave_way\""])? > 0.0)
     })?;
+    wait_for_text(&["a SYN flood"], TIMEOUT, || director.holdfast("status"))?;
     for thread in ["hf-queries", "hf-sessions"] {
         let niceness = |thread| nice(director.daemon, thread);
         let order = [niceness("hf-worker-0")?, niceness(thread)?, niceness("hf-runtime")?];
@@ -65,13 +46,13 @@ fn clients_connect_and_director_drains_during_syn_flood() -> Result<()> {
             "workers (nice {worker_nice}) can delay the thread {thread} (nice {thread_nice})"
         );
     }
-    let connect_new_clients = || (0..50).try_for_each(|_| connect()?.finish());
+    let connect_new_clients =
+        || (0..50).try_for_each(|_| Exchange::tcp(lab.client(), vip)?.finish());
     connect_new_clients()?;
-    lab.holdfast(&director, &["node", "drain", &director.id])?.ok()?;
+    director.holdfast(&format!("node drain {}", director.id))?;
     connect_new_clients()?;
-    eventually("the connection continues on the other director", TIMEOUT, || {
-        ensure!(current_owner()?.id != director.id, "the session has not moved");
-        Ok(())
+    until("the connection continues on the other director", TIMEOUT, || {
+        Ok(lab.replicated_owner(long_connection.client)?.id != director.id)
     })?;
     long_connection.finish()?;
     drop(flood);

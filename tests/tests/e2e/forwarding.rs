@@ -4,229 +4,150 @@
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::agent::Agent;
 use holdfast_tests::download::{Download, random_file};
-use holdfast_tests::exchange::{Echo, Exchange};
-use holdfast_tests::reply_routes::route_replies_via_directors;
-use holdfast_tests::service::listen_with;
-use holdfast_tests::takeover::Takeover;
-use holdfast_tests::{Background, Lab, eventually, in_netns, web};
-use serde_json::json;
+use holdfast_tests::prelude::*;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Listener options that replicate sessions immediately, so that even a new session survives the failure of its
 /// director.
-const REPLICATE_IMMEDIATELY: [&str; 2] = ["--replicate-after", "0"];
+const REPLICATE_IMMEDIATELY: &str = "--replicate-after 0";
+/// Dual-stack backends with a strict reverse-path filter, which must not drop the packets of any mode.
+const LAB_OPTIONS: [&str; 2] = ["--families=both", "--sysctls=rhel"];
 
 const PORT: u16 = 9000;
 
 /// The environment variable that makes this test program run as a server.
 const SERVE_ENV_VAR: &str = "HOLDFAST_TEST_SERVE";
 
-/// Drains each group's only backend, so that no new session can be created. A flow can then continue only if its
-/// existing session survives.
-fn drain_backends<'a>(lab: &Lab, groups: impl Iterator<Item = &'a str>) -> Result<()> {
-    let director = &lab.directors()?[0];
-    for group in groups {
-        lab.holdfast(director, &["backend", "drain", group, "b1"])?.ok()?;
+/// Connections of the first client to the first backend, which all pass through one director.
+struct Flows<'a> {
+    lab: &'a Lab,
+    takeover: Takeover<'a>,
+    /// Each exchange has the name of its listener and group.
+    exchanges: Vec<(String, Exchange)>,
+    downloads: Vec<Download>,
+    file: Vec<u8>,
+}
+
+impl<'a> Flows<'a> {
+    fn new(lab: &'a Lab) -> Result<Flows<'a>> {
+        let (takeover, file) = (Takeover::new(lab), random_file(lab, 32)?);
+        Ok(Flows { lab, takeover, exchanges: Vec::new(), downloads: Vec::new(), file })
     }
-    Ok(())
-}
 
-/// The file in which nginx logs its clients' addresses.
-fn access_log(lab: &Lab) -> PathBuf {
-    lab.dir().join("access.log")
-}
-
-/// Waits until nginx has logged a download by each of these clients.
-fn wait_until_logged(log: &Path, clients: &[SocketAddr]) -> Result<()> {
-    eventually("nginx logs its clients", TIMEOUT, || {
-        let text = fs::read_to_string(log)?;
-        for client in clients {
-            let expected = format!("{} {} /large", client.ip(), client.port());
-            ensure!(text.contains(&expected), "no {expected} in {text}");
+    /// Adds a TCP and a UDP listener, and starts an exchange through each.
+    fn exchange(&mut self, name: &str, at: SocketAddr, to: SocketAddr, mode: &str) -> Result<()> {
+        for protocol in ["tcp", "udp"] {
+            let name = format!("{name}-{protocol}");
+            let options = format!("{REPLICATE_IMMEDIATELY} --protocol {protocol} --mode {mode}");
+            self.lab.listen(&name, at, to, &options)?;
+            let start = || Exchange::over(protocol, self.lab.client(), at);
+            self.exchanges.push((name.clone(), self.takeover.exchange(&name, start)?));
         }
         Ok(())
-    })
+    }
+
+    /// Adds a listener for an [`nginx`], and starts a download through it.
+    fn download(
+        &mut self,
+        name: &str,
+        at: SocketAddr,
+        to: SocketAddr,
+        options: &str,
+    ) -> Result<()> {
+        self.lab.listen(name, at, to, &format!("{REPLICATE_IMMEDIATELY} {options}"))?;
+        let start = || Download::start(self.lab.client(), at).map(|new| (new.client, new));
+        self.downloads.push(self.takeover.open(name, start)?);
+        Ok(())
+    }
+
+    /// Kills the director. Checks that all connections survive, and that nginx logs the downloading clients.
+    fn survive(self) -> Result<()> {
+        // Without a backend for new sessions, a UDP flow can continue only if its session survives.
+        for (group, _) in &self.exchanges {
+            self.lab.holdfast(&format!("backend drain {group} b1"))?;
+        }
+        let killed = self.takeover.kill()?;
+        killed.finish(self.exchanges)?;
+        self.downloads.into_iter().try_for_each(|download| {
+            let entry = format!("{} {} /large", download.client.ip(), download.client.port());
+            killed.wait_until_moved(download.client)?;
+            download.finish(&self.file)?;
+            let log = self.lab.dir().join("access.log");
+            wait_for_text(&[&entry], TIMEOUT, || Ok(fs::read_to_string(&log)?))
+        })
+    }
 }
 
-fn address(lab: &Lab, pointer: &str) -> Result<IpAddr> {
-    Ok(lab.text(pointer)?.parse()?)
-}
-
-/// Makes clients of each address family download a file from a backend of each family, and kills the director that
-/// forwards the downloads. Checks that nginx logs the clients' addresses. `method` is the listeners' `client-address`
-/// setting.
-fn check_client_addresses(lab: &Lab, port: u16, file: &Path, method: &str) -> Result<()> {
-    let client = lab.text("/clients/0/netns")?;
-    let mut services = Vec::new();
-    for (name, vip, server) in [
-        ("four-four", "/spare_vips/0", "/backends/0/addr"),
-        ("six-four", "/spare_vips6/0", "/backends/0/addr"),
-        ("four-six", "/spare_vips/1", "/backends/0/addr6"),
-        ("six-six", "/spare_vips6/1", "/backends/0/addr6"),
-    ] {
-        let vip = address(lab, vip)?;
-        let server = SocketAddr::new(address(lab, server)?, port);
-        let options = [&REPLICATE_IMMEDIATELY[..], &["--client-address", method]].concat();
-        listen_with(lab, name, &vip.to_string(), "80", &server.to_string(), &options)?;
-        services.push((name, (vip, 80).into()));
-    }
-    let mut takeover = Takeover::new(lab);
-    let mut downloads = Vec::new();
-    for (name, service) in services {
-        downloads.push(takeover.open(name, || {
-            let download = Download::start(&client, service)?;
-            Ok((download.client, download))
-        })?);
-    }
-    let killed = takeover.kill()?;
-    let clients: Vec<SocketAddr> = downloads.iter().map(|d| d.client).collect();
-    for download in downloads {
-        killed.wait_until_moved(download.client)?;
-        download.finish(file)?;
-    }
-    wait_until_logged(&access_log(lab), &clients)
+/// Starts a web server for both address families, which logs its clients' addresses.
+fn nginx(lab: &Lab, agent: &Agent, port: u16, is_proxied: bool) -> Result<Background> {
+    let (option, format) = if is_proxied { ("proxy_protocol", "proxied") } else { ("", "direct") };
+    let listen = format!("[::]:{port} ipv6only=off {option}");
+    let log = format!("access_log {}/access.log {format};", lab.dir().display());
+    web::nginx_with_command(lab, agent.command("nginx"), lab.dir(), &listen, &log)
 }
 
 #[test]
-fn proxy_v1_passes_ipv4_and_ipv6_client_addresses() -> Result<()> {
-    check_proxy_protocol("proxy-v1")
-}
-
-#[test]
-fn proxy_v2_passes_ipv4_and_ipv6_client_addresses() -> Result<()> {
-    check_proxy_protocol("proxy-v2")
-}
-
-fn check_proxy_protocol(version: &str) -> Result<()> {
-    let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
-    let backend = lab.text("/backends/0/netns")?;
-    let (file, log) = (random_file(&lab)?, access_log(&lab));
-    let directives = format!("access_log {} proxied;", log.display());
-    let www = file.parent().context("the path has no parent")?;
-    let listen = "[::]:8081 ipv6only=off proxy_protocol";
-    let _nginx = web::nginx(&lab, &backend, www, listen, &directives)?;
-
-    check_client_addresses(&lab, 8081, &file, version)?;
+fn proxy_headers_and_toa_pass_client_addresses_across_takeover() -> Result<()> {
+    let lab = Lab::serving(3, 1, 1, &LAB_OPTIONS)?;
+    let (agent, mut flows, mut servers) = (Agent::start(&lab, &[])?, Flows::new(&lab)?, Vec::new());
+    for (method, port) in ["proxy-v1", "proxy-v2", "toa"].into_iter().zip(81..) {
+        servers.push(nginx(&lab, &agent, 8000 + port, method != "toa")?);
+        for (name, front, server) in lab.families(port) {
+            let (name, server) = (format!("{method}-{name}"), (server.ip(), 8000 + port).into());
+            flows.download(&name, front, server, &format!("--client-address {method}"))?;
+        }
+    }
+    flows.survive()?;
+    drop((servers, agent));
     lab.down()
 }
 
 #[test]
 fn dnat_preserves_client_address_and_survives_takeover() -> Result<()> {
-    let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
-    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
-    let (backend_v4, backend_v6) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
-    route_replies_via_directors(&lab, &[&backend_v4, &backend_v6], PORT)?;
-
-    let mut takeover = Takeover::new(&lab);
-    let mut exchanges = Vec::new();
-    for (family, server, vip) in
-        [("four", backend_v4, "/spare_vips/0"), ("six", backend_v6, "/spare_vips6/0")]
-    {
-        let server = SocketAddr::new(server.parse()?, PORT);
-        let vip = SocketAddr::new(address(&lab, vip)?, PORT);
-        let echo = Echo::start(&backend, server)?;
-        for protocol in ["tcp", "udp"] {
-            let name = format!("{family}-{protocol}");
-            let options =
-                [&REPLICATE_IMMEDIATELY[..], &["--mode", "dnat", "--protocol", protocol]].concat();
-            let port = PORT.to_string();
-            listen_with(&lab, &name, &vip.ip().to_string(), &port, &server.to_string(), &options)?;
-            let exchange = takeover.exchange(&name, || match protocol {
-                "tcp" => Exchange::tcp(&client, vip),
-                _ => Exchange::udp(&client, vip),
-            })?;
+    let lab = Lab::serving(3, 1, 1, &LAB_OPTIONS)?;
+    route_replies_via_directors(&lab, PORT)?;
+    let mut flows = Flows::new(&lab)?;
+    for &(name, front, server) in &lab.families(PORT)[..2] {
+        let echo = Echo::start(lab.backend(), server)?;
+        flows.exchange(name, front, server, "dnat")?;
+        for (name, exchange) in flows.exchanges.iter().rev().take(2) {
             ensure!(echo.has_seen(exchange.client), "{name}: the backend saw {:?}", echo.clients());
-            exchanges.push((name, exchange));
         }
+        clients_learn_path_mtu_to_dnat_backend(&lab, front, server.ip()).context(name)?;
     }
-    drain_backends(&lab, exchanges.iter().map(|(name, _)| name.as_str()))?;
-    let killed = takeover.kill()?;
-    for (name, exchange) in exchanges {
-        killed.finish(&name, exchange)?;
-    }
+    flows.survive()?;
     lab.down()
 }
 
 /// The mode `dnat` keeps the client's address as the source of forwarded packets. A router between the directors and
 /// the backend therefore addresses its "packet too big" errors to the client.
-#[test]
-fn clients_learn_path_mtu_to_dnat_backend() -> Result<()> {
-    const REDUCED_MTU: &str = "1400";
-    let lab = Lab::up_with(2, 1, 1, &["--families", "both"])?;
-    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
-    let (backend_v4, backend_v6) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
-    route_replies_via_directors(&lab, &[&backend_v4, &backend_v6], PORT)?;
-    let router = lab.text("/routers/0/netns")?;
-    for (name, server, vip) in
-        [("four", backend_v4, "/spare_vips/0"), ("six", backend_v6, "/spare_vips6/0")]
-    {
-        let family = if name == "six" { "-6" } else { "-4" };
-        let route_args = ["route", "replace", &server, "dev", "b1", "mtu", "lock", REDUCED_MTU];
-        let narrowed = lab.command_in(&router, "ip").arg(family).args(route_args).status()?;
-        ensure!(narrowed.success(), "cannot lower the MTU of the route to {server}");
-        let (server, vip) = (SocketAddr::new(server.parse()?, PORT), address(&lab, vip)?);
-        let _echo = Echo::start(&backend, server)?;
-        let options = ["--mode", "dnat"];
-        let port = PORT.to_string();
-        listen_with(&lab, name, &vip.to_string(), &port, &server.to_string(), &options)?;
-        let exchange = eventually("a connection is answered", TIMEOUT, || {
-            Exchange::tcp(&client, (vip, PORT).into())
-        })?;
-        eventually("whole blocks arrive", TIMEOUT, || {
-            ensure!(exchange.rounds() > 3, "{name}: {} rounds", exchange.rounds());
-            Ok(())
-        })?;
-        exchange.finish()?;
-    }
-    lab.down()
+fn clients_learn_path_mtu_to_dnat_backend(lab: &Lab, front: SocketAddr, to: IpAddr) -> Result<()> {
+    run_in(lab.router(), &format!("ip route replace {to} dev b1 mtu lock 1400"))?;
+    let exchange = lab.exchange(front)?;
+    wait_for_rounds([&exchange], 3)?;
+    exchange.finish()
 }
 
 #[test]
 fn connections_to_dead_backend_are_reset_after_configured_delay() -> Result<()> {
-    let lab = Lab::up(2, 2, 1)?;
-    let (client, router) = (lab.text("/clients/0/netns")?, lab.text("/routers/0/netns")?);
-    let vip = SocketAddr::new(address(&lab, "/spare_vips/0")?, PORT);
-    let director = &lab.directors()?[0];
-    let holdfast = |args: &str| -> Result<String> {
-        let args: Vec<&str> = args.split(' ').collect();
-        lab.holdfast(director, &args)?.ok()
-    };
+    let lab = Lab::serving(2, 2, 1, &[])?;
     // A backend is declared dead a second or two after it last answers a health check. Its clients' connections are
     // reset four seconds later.
-    holdfast("group add two --interval 500ms --timeout 400ms --fall 3 --rise 1")?;
-    for (name, number) in [("b1", 0), ("b2", 1)] {
-        let server = SocketAddr::new(address(&lab, &format!("/backends/{number}/addr"))?, PORT);
-        Echo::start(&lab.text(&format!("/backends/{number}/netns"))?, server)?;
-        holdfast(&format!("backend add two {name} {server}"))?;
-    }
-    let (ip, port) = (vip.ip(), vip.port());
-    holdfast(&format!(
-        "listener add two --vip {ip} --port {port} --group two --reset-dead-after 4s"
-    ))?;
-
+    let checks = "--interval 500ms --timeout 400ms --fall 3 --rise 1";
+    lab.add_group("two", checks, &[lab.echo(0, PORT)?, lab.echo(1, PORT)?])?;
+    lab.add_listener("two", lab.front(PORT), "--reset-dead-after 4s")?;
     let connect = || -> Result<(TcpStream, String)> {
         eventually("a connection is answered", TIMEOUT, || {
-            let mut stream = in_netns(&client, || {
-                Ok(TcpStream::connect_timeout(&vip, Duration::from_secs(2))?)
-            })?;
-            stream.set_read_timeout(Some(TIMEOUT))?;
-            stream.write_all(b"?")?;
-            stream.read_exact(&mut [0])?;
-            let from = stream.local_addr()?.to_string();
-            let shown = lab.query(director, &["session", "list", "--client", &from])?;
-            let backend =
-                shown["sessions"][0]["backend"].as_str().context("the session has no backend")?;
-            Ok((stream, backend.to_owned()))
+            let stream = net::connect_echo(lab.client(), lab.front(PORT), TIMEOUT)?;
+            let session = lab.directors[0].session(stream.local_addr()?)?;
+            Ok((stream, session.backend))
         })
     };
-    let (mut idle, dead) = connect()?;
+    let (idle, dead) = connect()?;
     let (mut busy, _) = eventually("a second connection uses the same backend", TIMEOUT, || {
         let (stream, backend) = connect()?;
         ensure!(backend == dead, "{backend}");
@@ -235,38 +156,17 @@ fn connections_to_dead_backend_are_reset_after_configured_delay() -> Result<()> 
     // Take down the router's end of the backend's link, so that the backend's own kernel sends no resets.
     let link = dead.rsplit('/').next().context("the backend has no name")?;
     let started = Instant::now();
-    lab.command_in(&router, "ip").args(["link", "set", link, "down"]).status()?;
+    run_in(lab.router(), &format!("ip link set {link} down"))?;
     busy.write_all(b"!")?;
-    let result = busy.read(&mut [0]).map_err(|error| error.kind());
+    net::expect_end(&busy, ErrorKind::ConnectionReset).context("the busy client")?;
     let took = started.elapsed();
-    ensure!(result == Err(ErrorKind::ConnectionReset), "after {took:?}: {result:?}");
     ensure!(took > Duration::from_secs(4), "the reset came too early, after {took:?}");
     // The reset is sent in reply to a retransmission, and the client retransmits at growing intervals, so allow extra
     // time.
     ensure!(took < Duration::from_secs(15), "the reset came too late, after {took:?}");
-    // An idle client is reset too.
-    let result = idle.read(&mut [0]).map_err(|error| error.kind());
-    ensure!(
-        result == Err(ErrorKind::ConnectionReset),
-        "the idle connection was not reset: {result:?}"
-    );
+    net::expect_end(&idle, ErrorKind::ConnectionReset).context("the idle client")?;
     let (_, next) = connect()?;
     ensure!(next != dead, "a new connection went to the dead backend");
-    lab.down()
-}
-
-#[test]
-fn toa_shows_client_address_to_unmodified_server() -> Result<()> {
-    let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
-    let backend = lab.text("/backends/0/netns")?;
-    let (file, log) = (random_file(&lab)?, access_log(&lab));
-    let agent = Agent::start(&lab, &backend, &[])?;
-    let directives = format!("access_log {} direct;", log.display());
-    let www = file.parent().context("the path has no parent")?;
-    let listen = "[::]:8081 ipv6only=off";
-    let _nginx = web::nginx_with_command(&lab, agent.command("nginx"), www, listen, &directives)?;
-
-    check_client_addresses(&lab, 8081, &file, "toa")?;
     lab.down()
 }
 
@@ -285,153 +185,65 @@ fn serve() -> Result<()> {
     Ok(())
 }
 
-/// Tests direct server return with TCP, UDP and a real web server. Each entry of `cases` consists of a VIP, a backend
-/// address and an optional kind of tunnel. Both addresses are given as JSON pointers into the lab's description.
-fn check_direct_return(cases: &[(&str, &str, Option<&str>)]) -> Result<()> {
-    let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
-    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
-    let mode = |tunnel: Option<&str>| if tunnel.is_some() { "dsr-tunnel" } else { "dsr-l2" };
-    let mut services = Vec::new();
-    for (vip, _, tunnel) in cases {
-        for (protocol, port) in [("tcp", PORT), ("udp", PORT), ("tcp", 80)] {
-            let (vip, mode) = (address(&lab, vip)?, mode(*tunnel));
-            services
-                .push(json!({ "address": vip, "protocol": protocol, "port": port, "mode": mode }));
-        }
-    }
-    let agent = Agent::start(&lab, &backend, &services)?;
+/// Starts [`serve`].
+fn start_echo(agent: &Agent) -> Result<Background> {
     let mut server = agent.command(std::env::current_exe()?);
-    server
-        .args(["--exact", "forwarding::serve", "--ignored", "--nocapture"])
-        .env(SERVE_ENV_VAR, "1");
+    server.args(words("--exact forwarding::serve --ignored --nocapture")).env(SERVE_ENV_VAR, "1");
     let mut server = Background::start(&mut server)?;
-    server.wait_for_line(TIMEOUT, |line| line.contains("ready").then_some(()))?;
-    let (file, log) = (random_file(&lab)?, access_log(&lab));
-    let directives = format!("access_log {} direct;", log.display());
-    let www = file.parent().context("the path has no parent")?;
-    let nginx = web::nginx_with_command(
-        &lab,
-        agent.command("nginx"),
-        www,
-        "[::]:80 ipv6only=off",
-        &directives,
-    )?;
-
-    let mut takeover = Takeover::new(&lab);
-    let (mut exchanges, mut downloads) = (Vec::new(), Vec::new());
-    for (protocol, port) in [("tcp", PORT), ("udp", PORT), ("tcp", 80)] {
-        let case_count = if port == 80 { 2 } else { cases.len() };
-        for (vip, server, tunnel) in cases.iter().take(case_count) {
-            let to = SocketAddr::new(address(&lab, vip)?, port);
-            let server = SocketAddr::new(address(&lab, server)?, port).to_string();
-            let name = format!("{}-{protocol}-{port}", vip.replace(['/', '_'], "-"));
-            let mut options =
-                [&REPLICATE_IMMEDIATELY[..], &["--protocol", protocol, "--mode", mode(*tunnel)]]
-                    .concat();
-            options.extend(tunnel.iter().flat_map(|tunnel| ["--tunnel", tunnel]));
-            let name = name.trim_start_matches('-').to_owned();
-            let (ip, port) = (to.ip().to_string(), to.port().to_string());
-            listen_with(&lab, &name, &ip, &port, &server, &options)?;
-            match (protocol, to.port()) {
-                ("tcp", 80) => downloads.push(takeover.open(&name, || {
-                    let download = Download::start(&client, to)?;
-                    Ok((download.client, download))
-                })?),
-                ("tcp", _) => {
-                    let exchange = takeover.exchange(&name, || Exchange::tcp(&client, to))?;
-                    exchanges.push((name, exchange));
-                }
-                _ => {
-                    let exchange = takeover.exchange(&name, || Exchange::udp(&client, to))?;
-                    exchanges.push((name, exchange));
-                }
-            }
-        }
-    }
-    drain_backends(&lab, exchanges.iter().map(|(name, _)| name.as_str()))?;
-    let killed = takeover.kill()?;
-    for (name, exchange) in exchanges {
-        killed.finish(&name, exchange)?;
-    }
-    let clients: Vec<SocketAddr> = downloads.iter().map(|d| d.client).collect();
-    for download in downloads {
-        killed.wait_until_moved(download.client)?;
-        download.finish(&file)?;
-    }
-    wait_until_logged(&log, &clients)?;
-    drop((server, nginx, agent));
-    lab.down()
+    server.wait_for_text(TIMEOUT, "ready").map(|()| server)
 }
 
 #[test]
-fn connections_through_every_tunnel_type_survive_takeover() -> Result<()> {
-    // The last VIP of each family has a backend of the other family.
-    check_direct_return(&[
-        ("/spare_vips/0", "/backends/0/addr", Some("ipip")),
-        ("/spare_vips/1", "/backends/0/addr", Some("gre")),
-        ("/spare_vips/2", "/backends/0/addr", Some("gue")),
-        ("/spare_vips/3", "/backends/0/addr6", Some("ipip")),
-        ("/spare_vips6/0", "/backends/0/addr6", Some("ipip")),
-        ("/spare_vips6/1", "/backends/0/addr6", Some("gre")),
-        ("/spare_vips6/2", "/backends/0/addr6", Some("gue")),
-        ("/spare_vips6/3", "/backends/0/addr", Some("ipip")),
-    ])
+fn direct_return_survives_takeover_with_and_without_tunnels() -> Result<()> {
+    let lab = Lab::serving(3, 1, 1, &LAB_OPTIONS)?;
+    let (four, six, b1) = (&lab.spare_vips, &lab.spare_vips6, &lab.backends[0]);
+    // The first four cases also have a download. The last two have a backend of the other family.
+    let cases = [
+        ("203.0.113.104".parse()?, b1.lan[0], "dsr-l2", ""),
+        ("2001:db8:1::104".parse()?, b1.lan[1], "dsr-l2", ""),
+        (four[0], b1.addr, "dsr-tunnel", "--tunnel ipip"),
+        (four[1], b1.addr, "dsr-tunnel", "--tunnel gre"),
+        (four[2], b1.addr, "dsr-tunnel", "--tunnel gue"),
+        (six[0], b1.addr6, "dsr-tunnel", "--tunnel ipip"),
+        (six[1], b1.addr6, "dsr-tunnel", "--tunnel gre"),
+        (six[2], b1.addr6, "dsr-tunnel", "--tunnel gue"),
+        (four[3], b1.addr6, "dsr-tunnel", "--tunnel ipip"),
+        (six[3], b1.addr, "dsr-tunnel", "--tunnel ipip"),
+    ];
+    let services = cases.map(|(vip, _, mode, _)| {
+        let ports = [("tcp", PORT), ("udp", PORT), ("tcp", 80)];
+        ports.map(|(protocol, port)| Agent::service(SocketAddr::new(vip, port), protocol, mode))
+    });
+    let (agent, mut flows) = (Agent::start(&lab, &services.concat())?, Flows::new(&lab)?);
+    let servers = [start_echo(&agent)?, nginx(&lab, &agent, 80, false)?];
+    // The downloads begin last, so that they are still in progress at the takeover.
+    for (index, (vip, to, mode, tunnel)) in cases.into_iter().enumerate().rev() {
+        let (name, mode) = (format!("case{index}"), format!("{mode} {tunnel}"));
+        flows.exchange(&name, (vip, PORT).into(), (to, PORT).into(), &mode)?;
+        if index < 4 {
+            flows.download(&name, (vip, 80).into(), (to, 80).into(), &format!("--mode {mode}"))?;
+        }
+    }
+    flows.survive()?;
+    drop((servers, agent));
+    lab.down()
 }
 
 /// A backend without the agent runs the service and passes its ordinary health check, but does not accept packets for
 /// the VIP.
 #[test]
 fn dsr_backend_without_agent_gets_no_connections() -> Result<()> {
-    let lab = Lab::up(2, 2, 1)?;
-    let (client, vip) = (lab.text("/clients/0/netns")?, address(&lab, "/spare_vips/0")?);
-    let port = PORT.to_string();
-    let service = json!({ "address": vip, "protocol": "tcp", "port": PORT, "mode": "dsr-tunnel" });
-    let agent = Agent::start(&lab, &lab.text("/backends/0/netns")?, &[service])?;
-    let mut server = agent.command(std::env::current_exe()?);
-    server
-        .args(["--exact", "forwarding::serve", "--ignored", "--nocapture"])
-        .env(SERVE_ENV_VAR, "1");
-    let mut server = Background::start(&mut server)?;
-    server.wait_for_line(TIMEOUT, |line| line.contains("ready").then_some(()))?;
-    let other = SocketAddr::new(address(&lab, "/backends/1/addr")?, PORT);
-    let _bare = Echo::start(&lab.text("/backends/1/netns")?, other)?;
-
-    let director = &lab.directors()?[0];
-    let holdfast = |args: &[&str]| lab.holdfast(director, args)?.ok();
-    holdfast(&["group", "add", "two", "--interval", "500ms", "--timeout", "400ms"])?;
-    for (name, pointer) in [("b1", "/backends/0/addr"), ("b2", "/backends/1/addr")] {
-        let server = SocketAddr::new(address(&lab, pointer)?, PORT).to_string();
-        holdfast(&["backend", "add", "two", name, &server])?;
-    }
-    let ip = vip.to_string();
-    let listener = ["listener", "add", "two", "--vip", &ip, "--port", &port, "--group", "two"];
-    holdfast(&[&listener[..], &["--mode", "dsr-tunnel"]].concat())?;
-    // The deadline is long enough to include ten seconds in which the cluster does not change.
-    eventually("the backend without an agent is unhealthy", Duration::from_secs(60), || {
-        let status = lab.query(director, &["status"])?;
-        let backends =
-            status["cluster"]["backends"].as_array().context("the status has no backends")?;
-        let find_backend =
-            |name: &str| backends.iter().find(|b| b["group"] == "two" && b["name"] == name);
-        let (one, two) = (
-            find_backend("b1").context("b1 is not listed")?,
-            find_backend("b2").context("b2 is not listed")?,
-        );
-        ensure!(one["healthy"] == true && two["healthy"] == false, "{one} {two}");
-        ensure!(two.to_string().contains("does not answer for"), "{two}");
-        Ok(())
-    })?;
+    let lab = Lab::serving(2, 2, 1, &[])?;
+    let agent = Agent::start(&lab, &[Agent::service(lab.front(PORT), "tcp", "dsr-tunnel")])?;
+    let server = start_echo(&agent)?;
+    let backends = [lab.server(0, PORT), lab.echo(1, PORT)?];
+    lab.add_group("two", "--interval 500ms --timeout 400ms", &backends)?;
+    lab.add_listener("two", lab.front(PORT), "--mode dsr-tunnel")?;
+    Cluster::of(&lab).wait_until_applied(&["two/b2"])?;
+    ensure_contains(&lab.holdfast("backend list two")?["backends"][1], &["does not answer for"])?;
     for _ in 0..8 {
-        Exchange::tcp(&client, (vip, PORT).into())?.finish()?;
+        Exchange::tcp(lab.client(), lab.front(PORT))?.finish()?;
     }
     drop((server, agent));
     lab.down()
-}
-
-#[test]
-fn dsr_l2_connections_survive_takeover() -> Result<()> {
-    check_direct_return(&[
-        ("/spare_vips/0", "/backends/0/lan/0", None),
-        ("/spare_vips6/0", "/backends/0/lan/1", None),
-    ])
 }

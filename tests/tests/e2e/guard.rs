@@ -20,15 +20,13 @@ fn director_recovers_after_slow_guard_start() -> Result<()> {
     script(&guard, &text)?;
     // Use two directors, because a single director keeps serving without its guard.
     let lab = Lab::up_with_guard(2, 1, 1, &[], &guard)?;
-    let director = lab.directors()?.remove(0);
+    let director = &lab.directors[0];
     let not_ready =
-        || -> Result<String> { Ok(lab.query(&director, &["status"])?["not_ready"].to_string()) };
+        || -> Result<String> { Ok(director.holdfast("status")?["not_ready"].to_string()) };
     ensure!(not_ready()? == "[]", "the director is not ready: {}", not_ready()?);
 
     std::fs::write(&slow, "")?;
-    let guard = lab.json()?["directors"][0]["pids"]["guard"]
-        .as_u64()
-        .context("the lab lists no process ID for the guard")?;
+    let guard = director.pids.guard.context("the lab lists no process ID for the guard")?;
     run(
         std::process::Command::new("kill").args(["-9", &guard.to_string()]),
         Duration::from_secs(5),

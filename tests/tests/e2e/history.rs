@@ -1,41 +1,29 @@
 //! Tests the configuration's history, rollbacks, and changes that need confirmation.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::exchange::Echo;
-use holdfast_tests::{
-    Background, CommandOutput, Director, Lab, binary, eventually, in_netns, older_release, run,
-};
-use serde_json::{Value, json};
+use holdfast_tests::prelude::*;
 
 /// The time for the confirmations that the test lets expire.
 const SHORT: &str = "8s";
 
 /// Runs `holdfast` as if through `sudo`, with text output. `line` is split at spaces.
 fn holdfast(director: &Director, line: &str) -> Result<CommandOutput> {
-    let mut command = Command::new(binary("holdfast"));
-    command.env("SUDO_USER", "ada").args(["--socket", &director.admin_socket]);
-    run(command.args(line.split(' ')), TIMEOUT)
+    run(director.command(line).env("SUDO_USER", "ada"), TIMEOUT)
 }
 
 fn expect(director: &Director, line: &str, code: i32, text: &str) -> Result<()> {
-    let output = holdfast(director, line)?;
-    let has_text = output.stdout.contains(text) || output.stderr.contains(text);
-    ensure!(output.code == code && has_text, "expected {code} and `{text}`: {output:?}");
-    Ok(())
+    holdfast(director, line)?.expect(code, text)
 }
 
-fn newest(lab: &Lab, director: &Director) -> Result<Value> {
-    Ok(lab.query(director, &["config", "history"])?["revisions"][0].clone())
+fn newest(director: &Director) -> Result<Value> {
+    Ok(director.holdfast("config history")?["revisions"][0].clone())
 }
 
-fn revision(lab: &Lab, director: &Director) -> Result<u64> {
-    newest(lab, director)?["revision"].as_u64().context("the history is empty")
+fn revision(director: &Director) -> Result<u64> {
+    newest(director)?["revision"].as_u64().context("the history is empty")
 }
 
 /// Applies an edited configuration that needs confirmation, and returns the revision before it.
@@ -45,7 +33,7 @@ fn try_change(
     within: &str,
     edit: impl Fn(String) -> String,
 ) -> Result<u64> {
-    let (before, file) = (revision(lab, director)?, lab.dir().join("tried.toml"));
+    let (before, file) = (revision(director)?, lab.dir().join("tried.toml"));
     std::fs::write(&file, edit(holdfast(director, "config show")?.ok()?))?;
     let line = format!("apply {} --confirm-within {within}", file.display());
     expect(director, &line, 0, "unless you run `holdfast config confirm`")?;
@@ -56,9 +44,9 @@ fn add_group(name: &str) -> impl Fn(String) -> String {
     move |text| format!("{text}[[group]]\nname = \"{name}\"\n")
 }
 
-fn wait_for_rollback(lab: &Lab, director: &Director, to: u64) -> Result<Value> {
+fn wait_for_rollback(director: &Director, to: u64) -> Result<Value> {
     let rollback = eventually("the change is rolled back", TIMEOUT, || {
-        let newest = newest(lab, director)?;
+        let newest = newest(director)?;
         ensure!(newest["cause"] == json!({ "kind": "automatic-rollback", "to": to }), "{newest}");
         Ok(newest)
     })?;
@@ -66,26 +54,26 @@ fn wait_for_rollback(lab: &Lab, director: &Director, to: u64) -> Result<Value> {
     Ok(rollback)
 }
 
-fn expect_same_history(lab: &Lab, directors: &[Director]) -> Result<()> {
+fn expect_same_history(directors: &[Director]) -> Result<()> {
     eventually("all directors have the same history", TIMEOUT, || {
-        let histories = directors.iter().map(|d| lab.query(d, &["config", "history"]));
+        let histories = directors.iter().map(|d| d.holdfast("config history"));
         let histories = histories.collect::<Result<Vec<_>>>()?;
         ensure!(histories.iter().all(|history| *history == histories[0]), "{histories:?}");
         Ok(())
     })
 }
 
-fn changes_are_recorded_and_restored(lab: &Lab, directors: &[Director]) -> Result<()> {
-    let (d2, start) = (&directors[1], revision(lab, &directors[1])?);
+fn changes_are_recorded_and_restored(directors: &[Director]) -> Result<()> {
+    let (d2, start) = (&directors[1], revision(&directors[1])?);
     holdfast(d2, "group add one -m ticket-12")?.ok()?;
-    let entry = newest(lab, d2)?;
+    let entry = newest(d2)?;
     let Value::Object(author) = &entry["author"] else { anyhow::bail!("{entry}") };
     ensure!(author["user"] == "root" && author["sudo_user"] == "ada", "{entry}");
     ensure!(author["director"] == "d2" && entry["message"] == "ticket-12", "{entry}");
 
     let mut old = Command::new(Path::new(&older_release()?).join("holdfast"));
-    run(old.args(["--socket", &d2.admin_socket, "group", "add", "two"]), TIMEOUT)?.ok()?;
-    let entry = newest(lab, d2)?;
+    stdout_of(old.args(["--socket", &d2.admin_socket, "group", "add", "two"]))?;
+    let entry = newest(d2)?;
     ensure!(entry["message"] == "added group two" && entry["author"]["user"] == "root", "{entry}");
 
     expect(d2, &format!("config diff {start}"), 0, "2 to add, 0 to change, 0 to remove")?;
@@ -102,7 +90,7 @@ fn changes_are_recorded_and_restored(lab: &Lab, directors: &[Director]) -> Resul
     )?;
     expect(d2, &format!("config rollback {start}"), 0, "- group one")?;
     expect(d2, &format!("config diff {start}"), 0, "no difference")?;
-    expect_same_history(lab, directors)
+    expect_same_history(directors)
 }
 
 fn confirmation_keeps_the_change(lab: &Lab, cluster: &Cluster<'_>) -> Result<()> {
@@ -134,41 +122,30 @@ fn impossible_rollback_is_reported(lab: &Lab, cluster: &Cluster<'_>) -> Result<(
     expect(d1, "status", 0, "`backend-ca` needs a CA")?;
     expect(d1, "certificate remove trusted", 6, "its rollback needs certificate trusted")?;
     holdfast(d1, &format!("certificate replace trusted --ca {dir}/ca.crt"))?.ok()?;
-    wait_for_rollback(lab, d1, to)?;
+    wait_for_rollback(d1, to)?;
     cluster.wait_for_value("holdfast_config_rollback_overdue", &[], 0.0)
 }
 
 /// The leader takes a change that adds a listener, and dies while a session uses that listener.
 fn rollback_survives_the_leader(lab: &Lab, cluster: &mut Cluster<'_>) -> Result<()> {
-    let (vip, address) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
-    Echo::start(&lab.text("/backends/0/netns")?, SocketAddr::new(address.parse()?, 7070))?;
-    let name = cluster.leader()?;
-    let leader = cluster.live().iter().find(|d| d.id == name).context("no such leader")?.clone();
-    holdfast(&leader, "group add mirror --health none")?.ok()?;
-    holdfast(&leader, &format!("backend add mirror b {address}:7070"))?.ok()?;
+    lab.add_group("mirror", "--health none", &[lab.echo(0, 7070)?])?;
     // The VIP is announced beforehand, so that the client can connect at once.
-    holdfast(&leader, &format!("listener add first --vip {vip} --port 7071 --group mirror"))?
-        .ok()?;
-    cluster.wait_until_routed(&vip)?;
+    lab.add_listener("mirror", lab.front(7071), "")?;
+    cluster.wait_until_served()?;
+    lab.settle()?;
+    let (name, vip) = (cluster.leader()?, lab.spare_vips[0]);
+    let leader = lab.director(&name)?;
     let listener = format!(
         "[[listener]]\nname = \"tried\"\nvip = \"{vip}\"\nport = 7070\ngroup = \"mirror\"\nreplicate-after = 0\n"
     );
-    let to = try_change(lab, &leader, SHORT, |text| text + &listener)?;
-    let (client, front) = (lab.text("/clients/0/netns")?, SocketAddr::new(vip.parse()?, 7070));
+    let to = try_change(lab, leader, SHORT, |text| text + &listener)?;
     let _session = eventually("the client connects", TIMEOUT, || {
-        in_netns(&client, || {
-            let mut stream =
-                TcpStream::connect_timeout(&front, std::time::Duration::from_millis(300))?;
-            stream.set_read_timeout(Some(TIMEOUT))?;
-            stream.write_all(b"x")?;
-            stream.read_exact(&mut [0])?;
-            Ok(stream)
-        })
+        net::connect_echo(lab.client(), lab.front(7070), Duration::from_millis(300))
     })?;
-    expect(&leader, "config rollback --dry-run", 6, "live sessions")?;
+    expect(leader, "config rollback --dry-run", 6, "live sessions")?;
     cluster.kill(&name)?;
     let survivor = &cluster.live()[0];
-    let rollback = wait_for_rollback(lab, survivor, to)?;
+    let rollback = wait_for_rollback(survivor, to)?;
     ensure!(rollback["author"]["director"] != *name, "{rollback}");
     expect(survivor, "config confirm", 6, "was not confirmed within 8s, and was rolled back")
 }
@@ -177,44 +154,31 @@ fn rollback_survives_the_leader(lab: &Lab, cluster: &mut Cluster<'_>) -> Result<
 fn rollback_survives_all_directors(lab: &Lab, cluster: &mut Cluster<'_>) -> Result<()> {
     let directors = cluster.live().to_vec();
     let to = try_change(lab, &directors[0], SHORT, add_group("forgotten"))?;
-    let pending = |director| -> Result<Value> {
-        Ok(lab.query(director, &["status"])?["cluster"]["pending"].clone())
-    };
     // A director's disk shows that an entry is committed only after a later entry, such as the countdown's next one.
     eventually("the countdown has advanced", TIMEOUT, || {
-        let left = pending(&directors[0])?["remaining_ms"].as_u64();
+        let left = directors[0].cluster()?.pending.map(|pending| pending.remaining_ms);
         ensure!(left.is_some_and(|left_ms| left_ms < 5_500), "{left:?}");
         Ok(())
     })?;
     for director in &directors {
         cluster.kill(&director.id)?;
     }
-    let start = |director: &Director| {
-        eventually("the daemon has exited", TIMEOUT, || {
-            let status = std::fs::read_to_string(format!("/proc/{}/status", director.daemon));
-            ensure!(status.map_or(true, |text| text.contains("Threads:\t1\n")));
-            Ok(())
-        })?;
-        let config = PathBuf::from(&director.admin_socket).with_file_name("node.toml");
-        let mut command = lab.command_in(&director.netns, "setsid");
-        Background::start(command.arg(binary("holdfastd")).arg("--config").arg(config))
-    };
-    let _first = start(&directors[0])?;
+    let _first = directors[0].start(None)?;
     eventually("the rollback is overdue", TIMEOUT, || {
         expect(&directors[0], "status", 0, "overdue: it needs a majority")
     })?;
-    let _second = start(&directors[1])?;
-    wait_for_rollback(lab, &directors[0], to)?;
-    ensure!(pending(&directors[0])?.is_null());
-    expect_same_history(lab, &directors)?;
+    let _second = directors[1].start(None)?;
+    wait_for_rollback(&directors[0], to)?;
+    ensure!(directors[0].cluster()?.pending.is_none());
+    expect_same_history(&directors)?;
     expect(&directors[1], "config history", 0, "ticket-12")
 }
 
 #[test]
 fn changes_are_recorded_and_unconfirmed_ones_rolled_back() -> Result<()> {
-    let lab = Lab::up(3, 1, 1)?;
-    let mut cluster = Cluster::of(&lab)?;
-    changes_are_recorded_and_restored(&lab, cluster.live()).context("history")?;
+    let lab = Lab::serving(3, 1, 1, &[])?;
+    let mut cluster = Cluster::of(&lab);
+    changes_are_recorded_and_restored(cluster.live()).context("history")?;
     confirmation_keeps_the_change(&lab, &cluster).context("confirmation")?;
     impossible_rollback_is_reported(&lab, &cluster).context("impossible rollback")?;
     rollback_survives_the_leader(&lab, &mut cluster).context("loss of the leader")?;

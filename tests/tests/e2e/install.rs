@@ -3,8 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::{binary, run};
+use holdfast_tests::prelude::*;
 
 #[test]
 fn archive_installs_programs_needed_by_systemd_units() -> Result<()> {

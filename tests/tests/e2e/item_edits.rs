@@ -1,48 +1,24 @@
 //! Changes single listeners, groups and backends through different directors of one cluster.
 
-use std::net::SocketAddr;
-use std::process::Command;
-use std::time::Duration;
+use holdfast_tests::prelude::*;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::exchange::{Echo, Exchange};
-use holdfast_tests::{Director, Lab, eventually, run};
-use serde_json::{Value, json};
-
-const DEADLINE: Duration = Duration::from_secs(60);
 const PORT: u16 = 9_100;
 
 /// Sends a request to the admin socket. `Value::Null` stands for no body.
 fn request(director: &Director, line: &str, body: Value) -> Result<Value> {
-    let (method, path) = line.split_once(' ').context("no path")?;
-    let mut curl = Command::new("curl");
-    curl.args(["-sS", "--unix-socket", &director.admin_socket, "-X", method]);
-    if !body.is_null() {
-        curl.args(["-H", "content-type: application/json", "-d", &body.to_string()]);
-    }
-    Ok(serde_json::from_str(&run(curl.arg(format!("http://localhost{path}")), DEADLINE)?.ok()?)?)
-}
-
-/// Runs the commands at the same time, each through the next director. Returns their exit codes.
-fn concurrently(lab: &Lab, commands: &[String]) -> Result<Vec<i32>> {
-    let directors = lab.directors()?;
-    std::thread::scope(|scope| {
-        let threads = commands.iter().zip(directors.iter().cycle()).map(|(command, director)| {
-            scope.spawn(move || lab.holdfast(director, &command.split(' ').collect::<Vec<_>>()))
-        });
-        let threads: Vec<_> = threads.collect();
-        threads.into_iter().map(|thread| Ok(thread.join().unwrap()?.code)).collect()
-    })
+    director.request(line, None, body)
 }
 
 #[test]
 fn items_change_concurrently_through_all_directors() -> Result<()> {
-    let lab = Lab::up(3, 1, 1)?;
-    let directors = lab.directors()?;
-    let (vip, server) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
-    lab.query(&directors[0], &["group", "add", "g", "--health", "none"])?;
+    let lab = Lab::serving(3, 1, 1, &[])?;
+    let directors = &lab.directors;
+    let (vip, server) = (lab.spare_vips[0], lab.backends[0].addr);
+    directors[0].holdfast("group add g --health none")?;
+    // Runs nine commands at the same time, each through the next director. Returns their exit codes.
     let each = |command: &dyn Fn(u16) -> String| {
-        concurrently(&lab, &(0..9).map(command).collect::<Vec<_>>())
+        let commands = (0..9).map(command).zip(directors.iter().cycle());
+        concurrently(commands, |(line, director)| Ok(director.attempt(&line)?.code))
     };
     assert_eq!(each(&|n| format!("backend add g b{n} {server}:{}", PORT + n))?, [0; 9]);
     let weight = |n| if n == 0 { 7 } else { 0 };
@@ -53,13 +29,11 @@ fn items_change_concurrently_through_all_directors() -> Result<()> {
     let codes = each(&|n| format!("listener add l{n} --vip {vip} --port {PORT} --group g"))?;
     assert_eq!(codes.iter().filter(|code| **code == 0).count(), 1, "{codes:?}");
 
-    Echo::start(&lab.text("/backends/0/netns")?, SocketAddr::new(server.parse()?, PORT))?;
-    let (client, to) = (lab.text("/clients/0/netns")?, SocketAddr::new(vip.parse()?, PORT));
-    eventually("the listener forwards", DEADLINE, || Exchange::tcp(&client, to)?.finish())?;
-    let stream = Exchange::tcp(&client, to)?;
-    check_removals(&directors)?;
-    check_versions(&directors)?;
-    check_history(&lab, &directors)?;
+    lab.echo(0, PORT)?;
+    let stream = lab.exchange(lab.front(PORT))?;
+    check_removals(directors)?;
+    check_versions(directors)?;
+    check_history(directors)?;
     stream.finish()?;
     lab.down()
 }
@@ -68,7 +42,7 @@ fn items_change_concurrently_through_all_directors() -> Result<()> {
 fn check_removals(directors: &[Director]) -> Result<()> {
     let remove =
         |name, body| request(&directors[2], &format!("DELETE /v1/groups/g/backends/{name}"), body);
-    eventually("the dry run counts the session", DEADLINE, || {
+    eventually("the dry run counts the session", TIMEOUT, || {
         let preview = remove("b0", json!({ "dry_run": true, "force": "preview" }))?;
         ensure!(preview["ended_sessions"]["total"].as_u64() >= Some(1), "{preview}");
         Ok(())
@@ -98,11 +72,11 @@ fn check_versions(directors: &[Director]) -> Result<()> {
     Ok(())
 }
 
-fn check_history(lab: &Lab, directors: &[Director]) -> Result<()> {
+fn check_history(directors: &[Director]) -> Result<()> {
     let history = request(&directors[1], "GET /v1/config/history", Value::Null)?;
     assert_eq!(history["revisions"][0]["message"], "changed backend g/b1 (priority)");
     assert_eq!(history["revisions"][1]["message"], "changed backend g/b2 (drain)");
-    lab.query(&directors[1], &["config", "rollback", "--yes"])?;
+    directors[1].holdfast("config rollback --yes")?;
     let restored = request(&directors[0], "GET /v1/groups/g/backends/b1", Value::Null)?;
     assert_eq!((&restored["spec"]["name"], restored["spec"].get("priority")), (&json!("b1"), None));
     Ok(())

@@ -1,17 +1,13 @@
 //! Runs a cluster with the largest permitted configuration: 1,000 listeners and 10,000 backends. The test checks that
-//! the cluster applies it and keeps forwarding, and prints the cost of idling and of a change.
+//! the cluster applies it and keeps forwarding. Benchmarks print the cost of idling and of a change.
 
 use std::fmt::Write;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::exchange::{Echo, Exchange};
 use holdfast_tests::load::median;
-use holdfast_tests::{Director, Lab, binary, eventually};
-use serde_json::Value;
+use holdfast_tests::prelude::*;
 
 const LISTENERS: u16 = 1_000;
 const BACKENDS_PER_GROUP: u16 = 10;
@@ -26,9 +22,9 @@ const TARGET_RATIO: f64 = 0.3;
 
 /// Applies a configuration in which the backends are divided among `groups` groups, each with its own listener.
 fn apply_large(lab: &Lab, cli: &Path, groups: u16) -> Result<()> {
-    let directors = lab.directors()?;
-    let (vip, server) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
-    let pool = &lab.query(&directors[0], &["config", "show"])?["spec"]["lip_pool"];
+    let directors = &lab.directors;
+    let (vip, server) = (lab.spare_vips[0], lab.backends[0].addr);
+    let pool = &directors[0].holdfast("config show")?["spec"]["lip_pool"];
     let mut text = format!("kind = \"cluster\"\nlip-pool = {pool}\n");
     let per_group = LISTENERS * BACKENDS_PER_GROUP / groups;
     for n in 0..groups {
@@ -43,12 +39,10 @@ fn apply_large(lab: &Lab, cli: &Path, groups: u16) -> Result<()> {
             writeln!(text, "[[group.backend]]\nname = \"b{b}\"\naddress = \"{server}:{port}\"")?;
         }
     }
-    let file = lab.dir().join("large.toml");
-    std::fs::write(&file, text)?;
-    let path = file.to_str().context("the path is not UTF-8")?;
-    let apply = ["apply", "-f", path, "--force", "replace the lab's listeners"];
-    timed_change(cli, &directors, &apply)?;
-    lab.wait_until_settled(&directors[0], DEADLINE).map(drop)
+    let path = lab.write("large.toml", text)?;
+    let apply = ["apply", "-f", &path, "--force", "replace the lab's listeners"];
+    timed_change(cli, directors, &apply)?;
+    directors[0].wait_until_serving()
 }
 
 /// The processor time that a daemon's threads have used.
@@ -82,9 +76,8 @@ fn timed_change(cli: &Path, directors: &[Director], args: &[&str]) -> Result<f64
     let revision = serde_json::from_slice::<Value>(&output.stdout)?["revision"].take();
     let line = format!("forwarding with a new configuration revision={revision}\n");
     for director in directors {
-        let log = Path::new(&director.admin_socket).with_file_name("holdfastd.log");
         // `eventually` polls too slowly for this measurement.
-        while !std::fs::read_to_string(&log)?.contains(&line) {
+        while !director.log()?.contains(&line) {
             ensure!(
                 start.elapsed() < DEADLINE,
                 "{} did not apply revision {revision}",
@@ -107,34 +100,35 @@ fn weight_changes(cli: &Path, directors: &[Director], group: &str, count: u16) -
 
 #[test]
 fn largest_configuration_is_applied_and_forwards() -> Result<()> {
-    let lab = Lab::up(3, 1, 1)?;
-    let directors = lab.directors()?;
-    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
-    let (vip, server) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
-    let small_idle = idle_percent(&directors)?;
+    let lab = Lab::serving(3, 1, 1, &[])?;
+    let directors = &lab.directors;
 
     let cli = binary("holdfast");
     apply_large(&lab, &cli, LISTENERS)?;
 
     let last = LISTENERS - 1;
     for b in 0..BACKENDS_PER_GROUP {
-        let port = FIRST_PORT + last * BACKENDS_PER_GROUP + b;
-        Echo::start(&backend, SocketAddr::new(server.parse()?, port))?;
+        lab.echo(0, FIRST_PORT + last * BACKENDS_PER_GROUP + b)?;
     }
-    let to = SocketAddr::new(vip.parse()?, FIRST_PORT + last);
-    eventually("the last listener forwards", DEADLINE, || Exchange::tcp(&client, to)?.finish())?;
-    let large_idle = idle_percent(&directors)?;
+    let to = lab.front(FIRST_PORT + last);
+    lab.exchange(to)?.finish()?;
 
     let group = format!("g{last}");
-    let times = weight_changes(&cli, &directors, &group, 5)?;
-    let stream = Exchange::tcp(&client, to)?;
-    timed_change(&cli, &directors, &["backend", "set", &group, "b0", "--weight", "0"])?;
+    weight_changes(&cli, directors, &group, 5)?;
+    let stream = Exchange::tcp(lab.client(), to)?;
+    timed_change(&cli, directors, &["backend", "set", &group, "b0", "--weight", "0"])?;
     stream.finish()?;
-    println!(
-        "idle: {large_idle:.1} % of a core, {:.1} times the {small_idle:.1} % with the lab's configuration",
-        large_idle / small_idle
-    );
-    println!("one changed weight: median {:.0} ms of {times:.0?}", median(times.clone()));
+    lab.down()
+}
+
+#[test]
+#[ignore = "make test-all: a measurement without a limit"]
+fn idle_cost_of_largest_configuration_is_printed() -> Result<()> {
+    let lab = Lab::up(3, 1, 1)?;
+    let small = idle_percent(&lab.directors)?;
+    apply_large(&lab, &binary("holdfast"), LISTENERS)?;
+    let large = idle_percent(&lab.directors)?;
+    println!("idle: {large:.1} % of a core, and {small:.1} % with the lab's configuration");
     lab.down()
 }
 
@@ -142,8 +136,10 @@ fn largest_configuration_is_applied_and_forwards() -> Result<()> {
 #[test]
 #[ignore = "a benchmark"]
 fn changed_weight_is_faster_than_in_release_0_3_0() -> Result<()> {
-    let older = std::env::var("HOLDFAST_BASELINE_BIN")
-        .context("HOLDFAST_BASELINE_BIN must name the programs of release 0.3.0")?;
+    let Ok(older) = std::env::var("HOLDFAST_BASELINE_BIN") else {
+        holdfast_test_support::skipped("the benchmark that needs HOLDFAST_BASELINE_BIN");
+        return Ok(());
+    };
     let current = binary("holdfast");
     let current = current.parent().context("the binary's path has no parent")?;
     let mut ratios = Vec::new();
@@ -152,7 +148,7 @@ fn changed_weight_is_faster_than_in_release_0_3_0() -> Result<()> {
             let lab = Lab::up_with_guard(3, 1, 1, options, &programs.join("holdfast-guard"))?;
             let cli = programs.join("holdfast");
             apply_large(&lab, &cli, groups)?;
-            let times = weight_changes(&cli, &lab.directors()?, "g0", 21)?;
+            let times = weight_changes(&cli, &lab.directors, "g0", 21)?;
             lab.down().map(|()| median(times))
         };
         let before = measure(Path::new(&older), &["--older-bin-dir", &older])?;

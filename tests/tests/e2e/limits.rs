@@ -4,10 +4,8 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
 use holdfast_tests::numbered::{Clients, Held, Server, Target, paced};
-use holdfast_tests::{Lab, eventually};
+use holdfast_tests::prelude::*;
 
 const VIP: [u8; 4] = [203, 0, 113, 100];
 /// The limit on open connections.
@@ -38,29 +36,10 @@ fn host(number: usize) -> IpAddr {
     [10, 80, 255, 100 + number as u8].into()
 }
 
-fn drops(cluster: &Cluster, reason: &str) -> Result<f64> {
-    cluster.total("holdfast_dropped_packets_total", &[&format!("reason=\"{reason}\"")])
-}
-
 /// Checks that a limit refuses connections. There are enough of them to reach every director.
 fn ensure_full(cluster: &Cluster, clients: &Clients, limited: &Limited) -> Result<()> {
-    let before = drops(cluster, limited.reason)?;
-    let attempts = clients.begin(&Vec::from_iter((0..20).map(host)), tcp(limited.port))?;
-    eventually(&format!("{} refuses connections", limited.name), TIMEOUT, || {
-        ensure!(
-            drops(cluster, limited.reason)? >= before + attempts.len() as f64,
-            "too few SYNs were dropped"
-        );
-        Ok(())
-    })?;
-    let admitted = attempts.iter().filter(|attempt| attempt.is_connected()).count();
-    println!(
-        "limit of {LIMIT}, {}: {admitted} of {} further connections admitted",
-        limited.name,
-        attempts.len()
-    );
-    ensure!(admitted == 0, "{}: {admitted} connections beyond the limit", limited.name);
-    Ok(())
+    let from = Vec::from_iter((0..20).map(host));
+    clients.ensure_dropped(cluster, &from, tcp(limited.port), limited.reason)
 }
 
 /// Offers 100 connections a second for three seconds, and compares the number of admitted ones with the limit.
@@ -76,7 +55,7 @@ fn check_rate(cluster: &Cluster, clients: &Clients, port: u16, reason: &str) -> 
         (0.75 * allowed..=1.25 * allowed).contains(&admitted),
         "{admitted} admitted, {allowed} allowed"
     );
-    ensure!(drops(cluster, reason)? > 0.0, "no drop has the reason {reason}");
+    ensure!(cluster.drops(reason)? > 0.0, "no drop has the reason {reason}");
     Ok(())
 }
 
@@ -97,23 +76,19 @@ fn check_retries(cluster: &Cluster, clients: &Clients) -> Result<()> {
     let without = refused()?;
     cluster.holdfast("listener set refusing --retries 1")?;
     cluster.wait_until_applied(&[])?;
-    let (start, with) = (Instant::now(), refused()?);
-    println!(
-        "retries: {without} of 60 refused without, and {with} with a retry, in {:?}",
-        start.elapsed()
-    );
+    let with = refused()?;
     ensure!(without > 0 && with == 0, "{without} refused without a retry, {with} with one");
-    eventually("the retries are counted", TIMEOUT, || {
-        ensure!(
-            cluster.total("holdfast_core_events_total", &["event=\"syns_retried\""])? > 0.0,
-            "none is counted"
-        );
-        Ok(())
+    until("the retries are counted", TIMEOUT, || {
+        Ok(cluster.total("holdfast_core_events_total", &["event=\"syns_retried\""])? > 0.0)
     })
 }
 
 /// Waits until the listener `short` has no open session.
 fn wait_until_all_closed(cluster: &Cluster) -> Result<()> {
+    // The gauges may be older than the sessions.
+    until("the sessions are closed", TIMEOUT, || {
+        Ok(cluster.live()[0].sessions("--state established")?.iter().all(|s| s.listener != "short"))
+    })?;
     let names =
         ["holdfast_listener_sessions_replicated", "holdfast_listener_sessions_unreplicated"];
     names.iter().try_for_each(|name| cluster.wait_for_value(name, &["listener=\"short\""], 0.0))
@@ -121,8 +96,8 @@ fn wait_until_all_closed(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn limits_hold_across_directors_and_spare_takeovers() -> Result<()> {
-    let lab = Lab::up(3, 2, 1)?;
-    let (mut cluster, clients) = (Cluster::of(&lab)?, Clients::new(&lab)?);
+    let lab = Lab::serving(3, 2, 1, &[])?;
+    let (mut cluster, clients) = (Cluster::of(&lab), Clients::new(&lab)?);
     let servers = [Server::start(&lab, 1, 9000)?, Server::start(&lab, 2, 9000)?];
     let (b1, b2, vip) = (servers[0].address, servers[1].address, IpAddr::from(VIP));
     let listener = |options: String| format!("listener add {options} --vip {vip}");
@@ -149,9 +124,10 @@ fn limits_hold_across_directors_and_spare_takeovers() -> Result<()> {
     ] {
         cluster.holdfast(&command)?;
     }
-    cluster.wait_until_applied(&[])?;
-    cluster.wait_until_routed(&vip.to_string())?;
+    cluster.wait_until_served()?;
 
+    // The limits must also count sessions that are not replicated yet.
+    lab.settle()?;
     // The connections are opened more slowly than the directors exchange their counts.
     let mut held: [Held; 3] = Default::default();
     for number in paced(LIMIT as u32, 10) {
@@ -167,10 +143,10 @@ fn limits_hold_across_directors_and_spare_takeovers() -> Result<()> {
 
     check_rate(&cluster, &clients, 83, "rate_limit")?;
     check_rate(&cluster, &clients, 84, "client_rate_limit")?;
-    let before = drops(&cluster, "client_rate_limit")?;
+    let before = cluster.drops("client_rate_limit")?;
     clients.sample(tcp(84), 3 * RATE as usize)?;
     ensure!(
-        drops(&cluster, "client_rate_limit")? == before,
+        cluster.drops("client_rate_limit")? == before,
         "the limit of one client has refused other clients"
     );
     check_retries(&cluster, &clients)?;

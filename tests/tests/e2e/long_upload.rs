@@ -1,13 +1,12 @@
 //! Tests uploads that are longer than 4 GiB, so that their TCP sequence numbers wrap around. The uploads pass through a
 //! `proxy-v2` listener, which inserts a PROXY header before the client's data. Both endpoints use the kernel's TCP.
 
-use std::io::{Read, Write};
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::collections::BTreeSet;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::service::listen_with;
-use holdfast_tests::{Lab, eventually, in_netns};
+use holdfast_tests::prelude::*;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const PORT: u16 = 9000;
@@ -36,13 +35,11 @@ fn receive(mut stream: TcpStream) -> Result<()> {
         stamp(&mut expected, number);
         ensure!(block == expected, "block {number} is damaged");
     }
-    ensure!(stream.read(&mut block)? == 0, "data follow the last block");
+    net::expect_end(&stream, ErrorKind::UnexpectedEof)?;
     Ok(stream.write_all(&addresses[addresses.len() - 4..][..2])?)
 }
 
 fn upload(mut stream: TcpStream) -> Result<()> {
-    stream.set_write_timeout(Some(TIMEOUT))?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
     let mut block = vec![0; BLOCK_BYTES];
     for number in 0..BLOCK_COUNT {
         stamp(&mut block, number);
@@ -63,44 +60,30 @@ fn upload(mut stream: TcpStream) -> Result<()> {
 
 #[test]
 fn proxy_v2_carries_uploads_past_4_gib() -> Result<()> {
-    let lab = Lab::up_with(2, 1, 1, &["--families", "both"])?;
-    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
-    let address = |pointer: &str| -> Result<IpAddr> { Ok(lab.text(pointer)?.parse()?) };
-    for (name, vip, server) in [
-        ("four", "/spare_vips/0", "/backends/0/addr"),
-        ("six", "/spare_vips6/0", "/backends/0/addr6"),
-    ] {
-        let (vip, server) = (address(vip)?, SocketAddr::new(address(server)?, PORT));
-        let listener = in_netns(&backend, || Ok(TcpListener::bind(server)?))?;
-        // Health checks also connect to this server. `receive` returns an error for their connections, which does not
-        // affect the test.
-        let (results, received) = std::sync::mpsc::channel();
-        std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                let results = results.clone();
-                std::thread::spawn(move || results.send(receive(stream)));
-            }
-        });
-        let options = ["--client-address", "proxy-v2"];
-        listen_with(
-            &lab,
-            name,
-            &vip.to_string(),
-            &PORT.to_string(),
-            &server.to_string(),
-            &options,
-        )?;
-        let stream = eventually("the listener accepts a connection", TIMEOUT, || {
-            let service = SocketAddr::new(vip, PORT);
-            in_netns(&client, || Ok(TcpStream::connect_timeout(&service, Duration::from_secs(2))?))
-        })?;
-        upload(stream).with_context(|| {
+    check_upload(0)
+}
+
+#[test]
+#[ignore = "make test-all: a second upload of 4.5 GiB"]
+fn proxy_v2_carries_ipv6_uploads_past_4_gib() -> Result<()> {
+    check_upload(1)
+}
+
+/// `family` is an index into [`Lab::families`].
+fn check_upload(family: usize) -> Result<()> {
+    let lab = Lab::serving(2, 1, 1, &["--families=both"])?;
+    let (name, front, server) = lab.families(PORT)[family];
+    // Health checks also connect to this server. `receive` returns an error for their connections, which does not
+    // affect the test.
+    let (results, received) = std::sync::mpsc::channel();
+    net::serve(lab.backend(), server, move |stream| results.send(receive(stream)))?;
+    lab.listen(name, front, server, "--client-address proxy-v2")?;
+    let connect = || net::connect(lab.client(), front, TIMEOUT);
+    upload(eventually("the listener accepts a connection", TIMEOUT, connect)?).with_context(
+        || {
             let errors = received.try_iter().filter_map(Result::err).map(|e| e.to_string());
-            format!(
-                "{name}; the server reports {:?}",
-                errors.collect::<std::collections::BTreeSet<_>>()
-            )
-        })?;
-    }
+            format!("the server reports {:?}", BTreeSet::from_iter(errors))
+        },
+    )?;
     lab.down()
 }

@@ -1,4 +1,4 @@
-//! End-to-end tests, which run the optimised binaries in labs.
+//! End-to-end tests, which run the real programs in labs.
 //!
 //! `tests/run.sh` runs several tests at once. The exception is the modules that the script lists as exclusive, whose
 //! tests run one at a time.

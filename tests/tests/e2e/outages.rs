@@ -2,23 +2,14 @@
 //! healthy cluster.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::net::{SocketAddr, TcpStream, UdpSocket};
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::exchange::{Echo, Exchange};
-use holdfast_tests::reply_routes::route_replies_via_directors;
-use holdfast_tests::service::{counter_value, listen_with};
-use holdfast_tests::{Director, Lab, eventually, in_netns, run};
-use serde_json::Value;
+use holdfast_tests::prelude::*;
 
 /// The time within which an outage has to be reported.
 const REPORT_DEADLINE: Duration = Duration::from_secs(15);
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 const LIP_POOL: &str = "198.51.100.0/26";
 const DNAT_PORT: u16 = 9001;
@@ -43,66 +34,37 @@ fn send_datagram(to: SocketAddr) {
     UdpSocket::bind("0.0.0.0:0").and_then(|socket| socket.send_to(b"log line", to)).ok();
 }
 
-struct Network {
-    lab: Lab,
-    directors: Vec<Director>,
-    router: String,
-    backend: String,
-    /// The directory of the router's routing daemon (BIRD), and the text of that daemon's correct configuration.
-    bird: (PathBuf, String),
+struct Network<'a> {
+    lab: &'a Lab,
+    directors: &'a [Director],
+    /// The correct configuration of the router's routing daemon (BIRD).
+    bird: String,
 }
 
-impl Network {
-    fn run(&self, netns: &str, command: &str) -> Result<()> {
-        let (program, arguments) =
-            command.split_once(' ').context("the command has no arguments")?;
-        run(self.lab.command_in(netns, program).args(arguments.split(' ')), TIMEOUT)?.ok().map(drop)
-    }
+fn outages(director: &Director) -> Result<Vec<holdfast_schema::admin::Outage>> {
+    director.cluster()?.outages.context("the status has no outages")
+}
 
-    /// Replaces the test's nftables rule on a netfilter hook of a machine. An empty `rule` removes the previous rule.
-    fn filter(&self, netns: &str, hook: &str, rule: &str) -> Result<()> {
-        let rules = format!(
-            "add table inet fault\ndelete table inet fault\n\
-             table inet fault {{\nchain rules {{\ntype filter hook {hook} priority 0\n{rule}\n}}\n}}"
-        );
-        run(self.lab.command_in(netns, "nft").arg(rules), TIMEOUT)?.ok().map(drop)
-    }
-
+impl Network<'_> {
     /// Reconfigures the router's BIRD, starting from its correct configuration. Each entry of `mistakes` is a piece of
     /// correct text and the wrong text that replaces it.
     fn configure_router(&self, mistakes: &[(&str, &str)]) -> Result<()> {
-        let (dir, mut text) = self.bird.clone();
+        let mut text = self.bird.clone();
         for (right, wrong) in mistakes {
             ensure!(text.contains(right), "the router's configuration has no {right:?}");
             text = text.replace(right, wrong);
         }
-        fs::write(dir.join("bird.conf"), text)?;
-        let mut birdc = Command::new("birdc");
-        let reply =
-            run(birdc.arg("-s").arg(dir.join("bird.ctl")).arg("configure"), TIMEOUT)?.ok()?;
-        ensure!(reply.contains("Reconfig"), "{reply}");
-        Ok(())
+        self.lab.configure_router(|_| text).map(drop)
     }
 
     fn set_mtu(&self, directors: &[Director], mtu: u16) -> Result<()> {
-        directors.iter().try_for_each(|director| {
-            let interface = self.lab.interface(&director.netns)?;
-            self.run(&director.netns, &format!("ip link set {interface} mtu {mtu}"))
-        })
-    }
-
-    fn outages(&self, director: &Director) -> Result<Vec<Value>> {
-        let status = self.lab.query(director, &["status"])?;
-        status["cluster"]["outages"].as_array().cloned().context("the status has no outages")
-    }
-
-    fn metric(&self, director: &Director, series: &str) -> Result<u64> {
-        counter_value(&self.lab, &self.router, &director.metrics, series)
+        let command = format!("ip link set {} mtu {mtu}", holdfast_chaos::DATA_INTERFACE);
+        directors.iter().try_for_each(|director| run_in(&director.netns, &command).map(drop))
     }
 
     fn expect_no_outage(&self) -> Result<()> {
         self.directors.iter().try_for_each(|director| {
-            let outages = self.outages(director)?;
+            let outages = outages(director)?;
             ensure!(outages.is_empty(), "{} reports {outages:?}", director.id);
             Ok(())
         })
@@ -114,24 +76,23 @@ impl Network {
         let (started, kinds) = (Instant::now(), BTreeSet::from_iter(expected.iter().map(|e| e.0)));
         eventually(&format!("{kinds:?} is reported"), REPORT_DEADLINE, || {
             self.directors.iter().try_for_each(|director| {
-                let outages = self.outages(director)?;
+                let outages = outages(director)?;
                 let has = |(kind, text): &(&str, &str)| {
-                    outages.iter().any(|o| o["kind"] == *kind && o.to_string().contains(text))
+                    outages.iter().any(|o| o.kind == *kind && o.to_string().contains(text))
                 };
-                let found: BTreeSet<_> =
-                    outages.iter().filter_map(|o| o["kind"].as_str()).collect();
+                let found: BTreeSet<_> = outages.iter().map(|o| o.kind.as_str()).collect();
                 ensure!(found == kinds && expected.iter().all(has), "{outages:#?}");
                 Ok(())
             })
         })?;
-        let check = self.lab.holdfast(&self.directors[0], &["status", "--check-services"])?;
+        let check = self.directors[0].attempt("status --check-services")?;
         println!("{kinds:?} after {:.1?}: {}", started.elapsed(), check.stderr);
         ensure!(check.code == 5, "--check-services exits with {}", check.code);
         for (kind, text) in expected {
             ensure!(check.stderr.contains(text), "no {text:?} in {}", check.stderr);
-            let series = format!("holdfast_outages{{kind=\"{kind}\"}}");
-            let each = self.directors.iter().map(|director| self.metric(director, &series));
-            ensure!(each.sum::<Result<u64>>()? > 0, "{series} is 0");
+            let count =
+                Cluster::of(self.lab).total("holdfast_outages", &[&format!("\"{kind}\"")])?;
+            ensure!(count > 0.0, "the metrics show no outage {kind}");
         }
         Ok(())
     }
@@ -139,7 +100,7 @@ impl Network {
     fn wait_for_recovery(&self) -> Result<()> {
         eventually("the outages end", TIMEOUT, || {
             self.expect_no_outage()?;
-            self.lab.holdfast(&self.directors[0], &["status", "--check-services"])?.ok().map(drop)
+            self.directors[0].holdfast("status --check-services").map(drop)
         })
     }
 
@@ -148,8 +109,8 @@ impl Network {
         let director = &self.directors[1];
         std::thread::scope(|scope| {
             let change = scope.spawn(|| {
-                self.lab.holdfast(director, &["node", verb, &director.id])?.ok()?;
-                self.lab.wait_until_settled(director, TIMEOUT).map(drop)
+                director.holdfast(&format!("node {verb} {}", director.id))?;
+                director.wait_until_settled(TIMEOUT)
             });
             let watched = eventually(verb, 2 * TIMEOUT, || {
                 let outage = self.expect_no_outage();
@@ -164,47 +125,39 @@ impl Network {
 
 #[test]
 fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
-    let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
-    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
-    let (vip, server) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
-    let socket_address = |ip: &str, port| anyhow::Ok(SocketAddr::new(ip.parse()?, port));
-    route_replies_via_directors(&lab, &[&server], DNAT_PORT)?;
+    let lab = Lab::serving(3, 1, 1, &["--families=both"])?;
+    let (client, vip) = (lab.client(), lab.spare_vips[0]);
+    route_replies_via_directors(&lab, DNAT_PORT)?;
     let mut clients = Vec::new();
     for (name, mode, port) in [("nat", "full-nat", 9000), ("plain", "dnat", DNAT_PORT)] {
-        let (front, back) = (socket_address(&vip, port)?, socket_address(&server, port)?);
-        Echo::start(&backend, back)?;
-        listen_with(&lab, name, &vip, &port.to_string(), &back.to_string(), &["--mode", mode])?;
-        eventually("the listener is served", TIMEOUT, || Exchange::tcp(&client, front)?.finish())?;
+        let front = lab.front(port);
+        lab.listen(name, front, lab.echo(0, port)?, &format!("--mode {mode}"))?;
+        lab.exchange(front)?.finish()?;
         let connect = move || drop(TcpStream::connect_timeout(&front, Duration::from_millis(300)));
-        clients.push(repeat(&client, 100, connect));
+        clients.push(repeat(client, 100, connect));
     }
     // Add a UDP service that never replies. Its health check uses TCP.
-    let (front, back) = (socket_address(&vip, 514)?, socket_address(&server, 514)?);
-    let (_sink, checks) =
-        in_netns(&backend, || Ok((UdpSocket::bind(back)?, std::net::TcpListener::bind(back)?)))?;
-    // Accept the connections of the health checks. Unaccepted connections would fill the backlog and fail later checks.
-    std::thread::spawn(move || checks.incoming().for_each(drop));
-    listen_with(&lab, "syslog", &vip, "514", &back.to_string(), &["--protocol", "udp"])?;
-    clients.push(repeat(&client, 200, move || send_datagram(front)));
+    let (front, back) = (lab.front(514), lab.server(0, 514));
+    let _sink = in_netns(lab.backend(), || Ok(UdpSocket::bind(back)?))?;
+    net::serve(lab.backend(), back, drop)?;
+    lab.listen("syslog", front, back, "--protocol udp")?;
+    clients.push(repeat(client, 200, move || send_datagram(front)));
 
-    let (directors, router) = (lab.directors()?, lab.text("/routers/0/netns")?);
-    let dir = Path::new(&directors[0].admin_socket).ancestors().nth(2);
-    let dir = dir.context("cannot find the lab's folder")?.join("r1");
-    let bird = (dir.clone(), fs::read_to_string(dir.join("bird.conf"))?);
-    let net = Network { lab, directors, router, backend, bird };
+    let bird = lab.configure_router(str::to_owned)?;
+    let net = Network { lab: &lab, directors: &lab.directors, bird };
 
     // A drain is refused until the other directors announce the new VIP.
-    net.lab.wait_until_settled(&net.directors[1], TIMEOUT)?;
+    net.directors[1].wait_until_settled(TIMEOUT)?;
     net.run_planned_change("drain")?;
     net.run_planned_change("undrain")?;
     check_unrouted_lips_and_mtu_mismatch(&net)?;
     check_bfd_down_lost_replies_and_small_mtus(&net)?;
-    check_rejected_routes(&net, &vip)?;
+    check_rejected_routes(&net, vip)?;
     check_wrong_as_number(&net)?;
-    let closed = socket_address(&vip, 9)?;
+    let closed = lab.front(9);
     // Send up to 5,000 packets a second in a single flow, so that one director receives all of them.
-    let socket = in_netns(&client, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
-    let flood = repeat(&client, 10, move || {
+    let socket = in_netns(client, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    let flood = repeat(client, 10, move || {
         for _ in 0..50 {
             socket.send_to(b"flood", closed).ok();
         }
@@ -214,11 +167,11 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
     net.wait_for_recovery()?;
     check_services_without_leader(&net)?;
     drop(clients);
-    net.lab.down()
+    lab.down()
 }
 
 fn check_unrouted_lips_and_mtu_mismatch(net: &Network) -> Result<()> {
-    net.filter(&net.router, "forward", &format!("ip daddr {LIP_POOL} drop"))?;
+    net::filter(net.lab.router(), "forward", &format!("ip daddr {LIP_POOL} drop"))?;
     net.set_mtu(&net.directors[1..2], 1400)?;
     net.expect(&[
         ("lip_undelivered", "d1: the routers do not deliver LIP 198.51.100."),
@@ -226,12 +179,11 @@ fn check_unrouted_lips_and_mtu_mismatch(net: &Network) -> Result<()> {
         ("mtu", "directors differ in MTU (1400 on d2; 1500 on d1, d3)"),
     ])?;
     let unanswered = |listener: &str| {
-        let series = format!("holdfast_listener_unanswered{{listener=\"{listener}\"}}");
-        net.metric(&net.directors[0], &series)
+        net.directors[0].metric("holdfast_listener_unanswered", &[&format!("\"{listener}\"")])
     };
-    ensure!([unanswered("nat")?, unanswered("plain")?, unanswered("syslog")?] == [1, 0, 0]);
-    net.filter(&net.router, "forward", "")?;
-    net.set_mtu(&net.directors, 1500)?;
+    ensure!([unanswered("nat")?, unanswered("plain")?, unanswered("syslog")?] == [1.0, 0.0, 0.0]);
+    net::filter(net.lab.router(), "forward", "")?;
+    net.set_mtu(net.directors, 1500)?;
     net.wait_for_recovery()
 }
 
@@ -240,13 +192,13 @@ fn check_unrouted_lips_and_mtu_mismatch(net: &Network) -> Result<()> {
 fn check_bfd_down_lost_replies_and_small_mtus(net: &Network) -> Result<()> {
     net.configure_router(&[("bfd on;", "bfd off;")])?;
     net.expect(&[("bfd_down", "d1: BFD to 10.71.1.1 is configured but not up")])?;
-    ensure!(net.metric(&net.directors[0], "holdfast_bfd_sessions{state=\"down\"}")? == 1);
+    ensure!(net.directors[0].metric("holdfast_bfd_sessions", &["state=\"down\""])? == 1.0);
 
-    net.filter(&net.backend, "input", &format!("ip saddr {LIP_POOL} drop"))?;
+    net::filter(net.lab.backend(), "input", &format!("ip saddr {LIP_POOL} drop"))?;
     let to_clients = format!("ip daddr 10.72.0.0/16 tcp sport {DNAT_PORT} drop");
-    net.filter(&net.router, "forward", &to_clients)?;
-    net.set_mtu(&net.directors, 1400)?;
-    net.run(&net.router, "sysctl -qw net.ipv4.conf.d3.rp_filter=1")?;
+    net::filter(net.lab.router(), "forward", &to_clients)?;
+    net.set_mtu(net.directors, 1400)?;
+    run_in(net.lab.router(), "sysctl -qw net.ipv4.conf.d3.rp_filter=1")?;
     net.configure_router(&[])?;
     net.expect(&[
         ("listener_unanswered", "nat/b1, which is still counted as healthy"),
@@ -255,38 +207,26 @@ fn check_bfd_down_lost_replies_and_small_mtus(net: &Network) -> Result<()> {
         ("mtu", "d1, d2, d3: data0 has MTU 1400, but the router sends it packets of 1500 bytes"),
         ("source_filter", "d3: the router on data0 drops packets whose source is another"),
     ])?;
-    net.run(&net.router, "sysctl -qw net.ipv4.conf.d3.rp_filter=0")?;
-    net.set_mtu(&net.directors, 1500)?;
-    net.filter(&net.router, "forward", "")?;
-    net.filter(&net.backend, "input", "")?;
+    run_in(net.lab.router(), "sysctl -qw net.ipv4.conf.d3.rp_filter=0")?;
+    net.set_mtu(net.directors, 1500)?;
+    net::filter(net.lab.router(), "forward", "")?;
+    net::filter(net.lab.backend(), "input", "")?;
     net.wait_for_recovery()
 }
 
 /// Makes the router's import policy reject all routes. BGP stays up, and the directors still announce the routes.
-fn check_rejected_routes(net: &Network, vip: &str) -> Result<()> {
+fn check_rejected_routes(net: &Network, vip: IpAddr) -> Result<()> {
     net.configure_router(&[("import filter from_directors;", "import none;")])?;
-    eventually("the router has no route", TIMEOUT, || {
-        ensure!(
-            net.run(&net.router, &format!("ip route get {vip}")).is_err(),
-            "the route still exists"
-        );
-        Ok(())
+    until("the router has no route", TIMEOUT, || {
+        Ok(run_in(net.lab.router(), &format!("ip route get {vip}")).is_err())
     })?;
     // Connections that began just before the routes disappeared may be reported as unanswered, so allow other kinds of
     // outage too.
-    eventually("VIPs and LIPs are reported", REPORT_DEADLINE, || {
-        let outages = Value::from(net.outages(&net.directors[0])?).to_string();
-        for text in [
-            "d1, d2, d3: the routers do not deliver VIP 203.0.113.10, ",
-            "2001:db8:2::",
-            "inbound policy",
-        ] {
-            ensure!(outages.contains(text), "no {text:?} in {outages}");
-        }
-        Ok(())
-    })?;
-    ensure!(net.lab.holdfast(&net.directors[0], &["status", "--check-services"])?.code == 5);
-    ensure!(net.metric(&net.directors[0], "holdfast_outages{kind=\"vip_undelivered\"}")? == 1);
+    let undelivered = "d1, d2, d3: the routers do not deliver VIP 203.0.113.10, ";
+    let texts = [undelivered, "2001:db8:2::", "inbound policy"];
+    wait_for_text(&texts, REPORT_DEADLINE, || Ok(json!(outages(&net.directors[0])?)))?;
+    ensure!(net.directors[0].attempt("status --check-services")?.code == 5);
+    ensure!(net.directors[0].metric("holdfast_outages", &["\"vip_undelivered\""])? == 1.0);
     net.configure_router(&[])?;
     net.wait_for_recovery()
 }
@@ -302,31 +242,25 @@ fn check_wrong_as_number(net: &Network) -> Result<()> {
 }
 
 fn check_flood_with_icmp_filtered(net: &Network) -> Result<()> {
-    net.filter(&net.router, "forward", "meta l4proto { icmp, icmpv6 } drop")?;
-    eventually("the filter is noticed", REPORT_DEADLINE, || {
-        let warnings = net.lab.query(&net.directors[0], &["status"])?["warnings"].to_string();
-        let expected =
-            |family| format!("d1, d2, d3: delivery of {family} VIPs and LIPs is not verified");
-        ensure!(["IPv4", "IPv6"].iter().all(|f| warnings.contains(&expected(f))), "{warnings}");
-        Ok(())
+    net::filter(net.lab.router(), "forward", "meta l4proto { icmp, icmpv6 } drop")?;
+    let text = |family| format!("d1, d2, d3: delivery of {family} VIPs and LIPs is not verified");
+    wait_for_text(&[&text("IPv4"), &text("IPv6")], REPORT_DEADLINE, || {
+        net.directors[0].warnings()
     })?;
     net.expect(&[("flood", "most packets are dropped as `no_listener`")])?;
-    let leading = |director| Ok(net.lab.query(director, &["status"])?["leading_drop"].clone());
-    let leading = net.directors.iter().map(leading).collect::<Result<Vec<Value>>>()?;
-    ensure!(leading.iter().any(|drop| drop["reason"] == "no_listener"), "{leading:?}");
-    net.filter(&net.router, "forward", "")
+    let leading = concurrently(net.directors, |director| Ok(director.status()?.leading_drop))?;
+    ensure!(leading.iter().flatten().any(|drop| drop.reason == "no_listener"), "{leading:?}");
+    net::filter(net.lab.router(), "forward", "")
 }
 
 /// Checks that the last running director still serves, although the cluster has lost its majority.
 fn check_services_without_leader(net: &Network) -> Result<()> {
-    for director in &net.directors[1..] {
-        run(Command::new("kill").args(["-9", &director.daemon.to_string()]), TIMEOUT)?.ok()?;
-    }
+    net.directors[1..].iter().try_for_each(Director::kill)?;
     let survivor = &net.directors[0];
     eventually("the service check passes without a leader", TIMEOUT, || {
-        let status = net.lab.query(survivor, &["status", "--check-services"])?;
+        let status = survivor.holdfast("status --check-services")?;
         ensure!(status["cluster"]["leader"].is_null(), "there is a leader");
-        ensure!(net.metric(survivor, "holdfast_member_up{director=\"d2\"}")? == 0, "d2 is up");
+        ensure!(survivor.metric("holdfast_member_up", &["director=\"d2\""])? == 0.0, "d2 is up");
         Ok(())
     })
 }

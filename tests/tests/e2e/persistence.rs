@@ -4,10 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::{Cluster, FAST_CHECKS, TIMEOUT};
 use holdfast_tests::numbered::{Clients, Server, Target, serve_udp, tally};
-use holdfast_tests::{Lab, eventually};
+use holdfast_tests::prelude::*;
 
 const VIP: [u8; 4] = [203, 0, 113, 100];
 const PERSISTENT: &str = "--vip 203.0.113.100 --scheduler round-robin --persistence";
@@ -20,20 +18,9 @@ fn tcp(port: u16) -> Target {
 }
 
 /// Starts four servers on a port, and adds a group with the first three.
-fn add_group(
-    lab: &Lab,
-    cluster: &Cluster,
-    name: &str,
-    port: u16,
-    options: &str,
-) -> Result<Vec<Server>> {
-    let servers =
-        (1..=4).map(|number| Server::start(lab, number, port)).collect::<Result<Vec<_>>>()?;
-    cluster.holdfast(&format!("group add {name} {options}"))?;
-    for (number, server) in (1..=3).zip(&servers) {
-        cluster.holdfast(&format!("backend add {name} b{number} {}", server.address))?;
-    }
-    Ok(servers)
+fn add_group(lab: &Lab, name: &str, port: u16, options: &str) -> Result<Vec<Server>> {
+    let servers = Server::on_all(lab, port)?;
+    lab.add_group(name, options, &[0, 1, 2].map(|index| servers[index].address)).map(|()| servers)
 }
 
 /// Makes one short connection from each address, four at a time.
@@ -61,23 +48,18 @@ fn visit_new(clients: &Clients, count: usize, to: Target) -> Result<Assignment> 
 fn ensure_kept(description: &str, clients: &Clients, first: &Assignment, to: Target) -> Result<()> {
     let now = visit(clients, first.keys(), to)?;
     let moved = first.iter().filter(|(client, backend)| now[*client] != **backend).count();
-    println!(
-        "persistence, {description}: {moved} of {} clients changed their backend",
-        first.len()
-    );
     ensure!(moved == 0, "{description}: {moved} clients changed their backend");
     Ok(())
 }
 
 #[test]
 fn clients_keep_backend_while_each_director_crashes() -> Result<()> {
-    let lab = Lab::up(3, 4, 1)?;
-    let (mut cluster, clients) = (Cluster::of(&lab)?, Clients::new(&lab)?);
-    let vip = IpAddr::from(VIP).to_string();
-    let servers = add_group(&lab, &cluster, "web", 9000, "")?;
+    let lab = Lab::serving(3, 4, 1, &[])?;
+    let (mut cluster, clients) = (Cluster::of(&lab), Clients::new(&lab)?);
+    let vip = IpAddr::from(VIP);
+    let servers = add_group(&lab, "web", 9000, "")?;
     cluster.holdfast(&format!("listener add web --port 80 --group web {PERSISTENT} 1h"))?;
-    cluster.wait_until_applied(&[])?;
-    cluster.wait_until_routed(&vip)?;
+    cluster.wait_until_served()?;
     let first = visit_new(&clients, 1_000, tcp(80))?;
     println!("persistence, first connections: {:?}", tally(first.values().copied()));
 
@@ -92,7 +74,7 @@ fn clients_keep_backend_while_each_director_crashes() -> Result<()> {
         // The director can learn these clients only from the other directors.
         let missed = visit_new(&clients, 60, tcp(80))?;
         cluster.restart(victim)?;
-        cluster.wait_until_routed(&vip)?;
+        cluster.wait_until_routed(vip)?;
         ensure_kept(&format!("new while {name} was down"), &clients, &missed, tcp(80))?;
     }
     ensure_kept("all directors restarted", &clients, &first, tcp(80))?;
@@ -112,10 +94,8 @@ fn check_simultaneous_first_connections(cluster: &Cluster, clients: &Clients) ->
             tally(connections.iter().map(|c| c.backend()).collect::<Result<Vec<_>, _>>()?);
         split += usize::from(backends.len() > 1);
         if number < TRACED {
-            let list = cluster.holdfast(&format!("session list --client {client}"))?;
-            let sessions = list["sessions"].as_array().context("the list has no sessions")?;
-            let directors: BTreeSet<_> =
-                sessions.iter().map(|session| session["director"].as_str()).collect();
+            let sessions = cluster.live()[0].sessions(&format!("--client {client}"))?;
+            let directors = BTreeSet::from_iter(sessions.iter().map(|session| &session.director));
             spread += usize::from(directors.len() > 1);
         }
     }
@@ -138,17 +118,11 @@ fn check_prefix(clients: &Clients) -> Result<()> {
 }
 
 /// The entries that `holdfast persistence list` shows on each director must be `expected`.
-fn wait_until_listed(
-    lab: &Lab,
-    cluster: &Cluster,
-    filter: &str,
-    expected: &Assignment,
-) -> Result<()> {
+fn wait_until_listed(cluster: &Cluster, filter: &str, expected: &Assignment) -> Result<()> {
     let command = format!("persistence list {filter}");
     eventually(&command, TIMEOUT, || {
         for director in cluster.live() {
-            let (list, mut listed) =
-                (lab.query(director, &Vec::from_iter(command.split(' ')))?, Assignment::new());
+            let (list, mut listed) = (director.holdfast(&command)?, Assignment::new());
             for entry in list["entries"].as_array().context("the list has no entries")? {
                 let client = entry["client"].as_str().and_then(|prefix| prefix.split('/').next());
                 let backend = entry["backend"].as_str().and_then(|name| name.split_once("/b"));
@@ -162,18 +136,18 @@ fn wait_until_listed(
     })
 }
 
-fn check_list_and_clear(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Result<()> {
+fn check_list_and_clear(cluster: &Cluster, clients: &Clients) -> Result<()> {
     let mut entries = visit_new(clients, 30, tcp(82))?;
-    wait_until_listed(lab, cluster, "--table cleared", &entries)?;
+    wait_until_listed(cluster, "--table cleared", &entries)?;
     let (client, backend) = entries.pop_first().context("there is no client")?;
-    wait_until_listed(lab, cluster, &format!("--client {client}"), &[(client, backend)].into())?;
+    wait_until_listed(cluster, &format!("--client {client}"), &[(client, backend)].into())?;
     // Weight 0 keeps a backend's clients, so the client can move only because its entry was cleared.
     cluster.holdfast(&format!("backend set web b{backend} --weight 0"))?;
     cluster.wait_until_applied(&[])?;
     ensure!(clients.backend_of(client, tcp(82))? == backend, "weight 0 has released a client");
     let cleared = cluster.holdfast(&format!("persistence clear --client {client}"))?;
     ensure!(cleared["cleared"] == 1 && cleared["missing"] == serde_json::json!([]), "{cleared}");
-    wait_until_listed(lab, cluster, "--table cleared", &entries)?;
+    wait_until_listed(cluster, "--table cleared", &entries)?;
     ensure!(
         clients.backend_of(client, tcp(82))? != backend,
         "the cleared client has kept its backend"
@@ -181,25 +155,24 @@ fn check_list_and_clear(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Resu
     cluster.holdfast(&format!("backend set web b{backend} --weight 100"))?;
 
     cluster.holdfast("persistence clear --table cleared")?;
-    wait_until_listed(lab, cluster, "--table cleared", &Assignment::new())?;
+    wait_until_listed(cluster, "--table cleared", &Assignment::new())?;
     ensure!(
         cluster.holdfast("persistence list --table site")?["total"] != 0,
         "another table was cleared too"
     );
-    let unknown =
-        lab.holdfast(&cluster.live()[0], &["persistence", "clear", "--table", "missing"])?;
+    let unknown = cluster.live()[0].attempt("persistence clear --table missing")?;
     ensure!(unknown.code == 1 && unknown.stderr.contains("site"), "{unknown:?}");
     cluster.wait_until_applied(&[])
 }
 
 /// An entry outlasts its timeout while its client has a connection, and expires afterwards.
-fn check_timeout(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Result<()> {
+fn check_timeout(cluster: &Cluster, clients: &Clients) -> Result<()> {
     let (staying, leaving) = (clients.new_address(), clients.new_address());
     let (connection, backend) = clients.open(staying, tcp(83))?;
     clients.backend_of(leaving, tcp(83))?;
-    wait_until_listed(lab, cluster, "--table brief", &[(staying, backend)].into())?;
+    wait_until_listed(cluster, "--table brief", &[(staying, backend)].into())?;
     drop(connection);
-    wait_until_listed(lab, cluster, "--table brief", &Assignment::new())
+    wait_until_listed(cluster, "--table brief", &Assignment::new())
 }
 
 /// Checks that exactly the clients of the backend `gone` move, and returns the new assignment.
@@ -220,10 +193,10 @@ fn ensure_released(clients: &Clients, before: &Assignment, gone: u8) -> Result<A
 
 #[test]
 fn entries_are_shared_listed_cleared_and_released() -> Result<()> {
-    let lab = Lab::up(3, 4, 1)?;
-    let (cluster, clients) = (Cluster::of(&lab)?, Clients::new(&lab)?);
-    let mut servers = add_group(&lab, &cluster, "web", 9000, FAST_CHECKS)?;
-    let secure = add_group(&lab, &cluster, "secure", 9443, "")?;
+    let lab = Lab::serving(3, 4, 1, &[])?;
+    let (cluster, clients) = (Cluster::of(&lab), Clients::new(&lab)?);
+    let mut servers = add_group(&lab, "web", 9000, FAST_CHECKS)?;
+    let secure = add_group(&lab, "secure", 9443, "")?;
     (1..).zip(&secure).try_for_each(|(number, server)| serve_udp(&lab, number, server.address))?;
     for (name, options) in [
         ("http", "1h --port 80 --group web --persistence-table site"),
@@ -235,16 +208,16 @@ fn entries_are_shared_listed_cleared_and_released() -> Result<()> {
     ] {
         cluster.holdfast(&format!("listener add {name} {PERSISTENT} {options}"))?;
     }
-    cluster.wait_until_applied(&[])?;
-    cluster.wait_until_routed(&IpAddr::from(VIP).to_string())?;
+    cluster.wait_until_served()?;
 
-    check_simultaneous_first_connections(&cluster, &clients)?;
     let first = visit_new(&clients, 90, tcp(80))?;
     ensure_kept("another listener of the table", &clients, &first, tcp(443))?;
     ensure_kept("a UDP listener of the table", &clients, &first, Target::Udp((VIP, 443).into()))?;
     check_prefix(&clients)?;
-    check_list_and_clear(&lab, &cluster, &clients)?;
-    check_timeout(&lab, &cluster, &clients)?;
+    check_list_and_clear(&cluster, &clients)?;
+    check_timeout(&cluster, &clients)?;
+    lab.settle()?;
+    check_simultaneous_first_connections(&cluster, &clients)?;
 
     drop(servers.remove(0));
     cluster.wait_until_applied(&["web/b1"])?;

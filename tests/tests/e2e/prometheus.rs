@@ -1,109 +1,62 @@
 //! Tests that the directors' counters, as scraped by a real Prometheus, agree with the traffic that clients have sent.
 
-use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::{Background, Lab, eventually, run, web};
-use serde_json::Value;
+use holdfast_tests::prelude::*;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const REQUESTS: u64 = 200;
 
-/// Queries Prometheus for the value of an expression that yields a single sample.
-fn query_value(lab: &Lab, netns: &str, expression: &str) -> Result<f64> {
-    let url = "http://127.0.0.1:9090/api/v1/query";
-    let body = web::get(lab.command_in(netns, "curl"), url, &[&format!("query={expression}")])?;
-    let answer: Value = serde_json::from_str(&body)?;
-    let value = answer["data"]["result"][0]["value"][1].as_str();
-    Ok(value.with_context(|| format!("{expression} gave {answer}"))?.parse()?)
+/// A client of the server in a lab with `--prometheus`.
+pub struct Prometheus {
+    pub address: String,
+}
+
+impl Prometheus {
+    pub fn of(lab: &Lab) -> Result<Prometheus> {
+        let parts = lab.consoles.as_ref().and_then(|url| url.split_once("/consoles/"));
+        Ok(Prometheus { address: parts.context("the lab has no Prometheus")?.0.to_owned() })
+    }
+
+    /// Runs a query and returns the labels and the value of each series.
+    pub fn query(&self, query: &str) -> Result<Vec<(Value, f64)>> {
+        let url = format!("{}/api/v1/query", self.address);
+        let answer: Value =
+            web::get(Command::new("curl"), &url, &[&format!("query={query}")])?.parse()?;
+        let read = |entry: &Value| {
+            let value = entry["value"][1].as_str().context("a series has no value")?;
+            Ok((entry["metric"].clone(), value.parse()?))
+        };
+        answer["data"]["result"].as_array().context("no result")?.iter().map(read).collect()
+    }
 }
 
 #[test]
 fn scraped_counters_match_client_traffic() -> Result<()> {
-    let lab = Lab::up(3, 1, 1)?;
-    let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
-    let (vip, addr) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
-    let router = lab.text("/routers/0/netns")?;
-    let directors = lab.directors()?;
+    let lab = Lab::serving(3, 1, 1, &["--prometheus"])?;
+    let prometheus = Prometheus::of(&lab)?;
+    let sum_metric = |metric: &str, labels: &str| -> Result<f64> {
+        let query = format!("sum({metric}{{{labels}}})");
+        Ok(prometheus.query(&query)?.pop().context(query)?.1)
+    };
+    until("all directors are scraped", TIMEOUT, || Ok(sum_metric("up", "job='holdfast'")? == 3.0))?;
 
-    let config = lab.dir().join("prometheus.yml");
-    let targets: Vec<String> = directors
-        .iter()
-        .map(|d| {
-            let host = d.metrics.trim_start_matches("http://");
-            format!("'{}'", host.split('/').next().unwrap_or(host))
-        })
-        .collect();
-    fs::write(
-        &config,
-        format!(
-            "global: {{ scrape_interval: 1s }}\nscrape_configs:\n  - job_name: holdfast\n    \
-             static_configs: [ {{ targets: [{}] }} ]\n",
-            targets.join(", ")
-        ),
-    )?;
-    let mut command = lab.command_in(&router, "prometheus");
-    command
-        .arg(format!("--config.file={}", config.display()))
-        .arg(format!("--storage.tsdb.path={}", lab.dir().join("tsdb").display()))
-        .arg("--web.listen-address=127.0.0.1:9090");
-    let _prometheus = Background::start(&mut command)?;
-    eventually("all directors are scraped", TIMEOUT, || {
-        let up = query_value(&lab, &router, "sum(up{job=\"holdfast\"})")?;
-        ensure!(up == directors.len() as f64, "{up} directors are up");
-        Ok(())
-    })?;
-
-    let www = lab.dir().join("www");
-    fs::create_dir(&www)?;
-    fs::write(www.join("page"), vec![b'x'; 20_000])?;
-    let _server = web::nginx(&lab, &backend, &www, &format!("{addr}:8000"), "")?;
-    let first = &directors[0];
-    lab.holdfast(first, &["group", "add", "pages"])?.ok()?;
-    lab.holdfast(first, &["backend", "add", "pages", "b1", &format!("{addr}:8000")])?.ok()?;
-    let listener = [
-        "listener",
-        "add",
-        "pages",
-        "--vip",
-        &vip,
-        "--port",
-        "80",
-        "--protocol",
-        "tcp",
-        "--group",
-        "pages",
-    ];
-    lab.holdfast(first, &listener)?.ok()?;
+    lab.write("page", [b'x'; 20_000])?;
+    let _server = web::nginx(&lab, lab.backend(), lab.dir(), "8000", "")?;
+    lab.listen("pages", lab.front(80), lab.server(0, 8000), "")?;
     let fetch = |times: u64| -> Result<u64> {
-        let mut curl = lab.command_in(&client, "curl");
-        curl.args([
-            "-sS",
-            "--no-keepalive",
-            "-H",
-            "Connection: close",
-            "-w",
-            "%{http_code}\n",
-            "-o",
-            "/dev/null",
-        ])
-        .arg(format!("http://{vip}/page?[1-{times}]"));
-        let text = run(&mut curl, Duration::from_secs(60))?.ok()?;
+        let curl =
+            "curl -sS --no-keepalive -H 'Connection: close' -w '%{http_code}\n' -o /dev/null";
+        let text =
+            run_in(lab.client(), &format!("{curl} http://{}/page?[1-{times}]", lab.front(80)))?;
         Ok(text.lines().filter(|l| l.ends_with("200")).count() as u64)
     };
-    let mut served = 0;
-    eventually("the page is served", TIMEOUT, || {
-        served += fetch(1)?;
-        ensure!(served == 1, "the page was not served");
-        Ok(())
-    })?;
+    Cluster::of(&lab).wait_until_served()?;
+    ensure!(fetch(1)? == 1, "the page was not served");
 
     // Directors publish their counters asynchronously and Prometheus scrapes once a second, so wait for the expected
     // value. Waiting cannot hide a count that is too high, because counters never decrease.
-    let sum_metric = |metric: &str, labels: &str| -> Result<f64> {
-        query_value(&lab, &router, &format!("sum({metric}{{{labels}}})"))
-    };
     let opened = || sum_metric("holdfast_sessions_opened_total", "protocol=\"tcp\"");
     let bytes = || sum_metric("holdfast_bytes_total", "direction=\"to_client\"");
     let body = 20_000.0;

@@ -6,9 +6,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use holdfast_tests::manual::{Page, repository};
-use holdfast_tests::{binary, run, temp_dir};
+use holdfast_tests::prelude::*;
 
 /// The line that is printed after each block of commands, to separate the outputs of the blocks.
 const SEPARATOR: &str = "-- end of block --";
@@ -78,7 +77,7 @@ fn follow(page: &Page) -> Result<String> {
         symlink(repository().join(name), checkout.path().join(name))?;
     }
     std::fs::create_dir(checkout.path().join("target"))?;
-    symlink(&binaries, checkout.path().join("target/release"))?;
+    symlink(&binaries, checkout.path().join("target/lab"))?;
     let lab_file = checkout.path().join("lab.json");
     let _lab = LabFile(&lab_file);
 

@@ -1,19 +1,15 @@
 //! Tests the admin API over TLS from a client's machine: roles, secrets, the audit log, contexts and a deployment.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
+use std::io::Read;
 use std::net::{SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context, Result, ensure};
 use holdfast_schema::admin::{Role, Route};
-use holdfast_tests::cluster::{Cluster, FAST_CHECKS, TIMEOUT};
 use holdfast_tests::manual::{Page, repository};
-use holdfast_tests::{
-    Background, CommandOutput, Director, Lab, binary, eventually, in_netns, run, script, web,
-};
+use holdfast_tests::prelude::*;
 
 const SECRET: &str = "hunter2";
 
@@ -35,13 +31,13 @@ const ROUTES: [(Role, &str); 3] = [
 /// An operator's machine.
 struct Laptop<'a> {
     lab: &'a Lab,
-    netns: String,
-    addresses: Vec<SocketAddr>,
+    /// The first director's admin API.
+    address: SocketAddr,
 }
 
 impl Laptop<'_> {
     fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
-        let mut command = self.lab.command_in(&self.netns, program);
+        let mut command = command_in(self.lab.client(), program);
         let path = [self.lab.dir(), binary("holdfast").parent().expect("a file is in a folder")]
             .map(|folder| folder.display().to_string());
         let path = format!("{}:{}", path.join(":"), std::env::var("PATH").unwrap_or_default());
@@ -58,10 +54,7 @@ impl Laptop<'_> {
     }
 
     fn expect(&self, token: &str, line: &str, code: i32, text: &str) -> Result<()> {
-        let output = self.shell(token, line)?;
-        let has_text = output.stdout.contains(text) || output.stderr.contains(text);
-        ensure!(output.code == code && has_text, "expected {code} and `{text}`: {output:?}");
-        Ok(())
+        self.shell(token, line)?.expect(code, text)
     }
 
     /// Sends a request with curl, which verifies the director's certificate. Returns the status and the body.
@@ -73,31 +66,21 @@ impl Laptop<'_> {
             // A permitted request fails on this body, so it changes nothing.
             curl.args(["-HContent-Type: application/json", "-d["]);
         }
-        let mut body =
-            run(curl.arg(format!("https://{}{path}", self.addresses[0])), TIMEOUT)?.ok()?;
+        let mut body = stdout_of(curl.arg(format!("https://{}{path}", self.address)))?;
         Ok((body.split_off(body.len() - 3).parse()?, body))
     }
 }
 
 fn token(cluster: &Cluster, arguments: &str) -> Result<String> {
-    let added = cluster.holdfast(&format!("token add {arguments}"))?;
-    Ok(added["token"].as_str().context("no token was printed")?.to_owned())
-}
-
-fn log(director: &Director) -> Result<String> {
-    Ok(std::fs::read_to_string(Path::new(&director.admin_socket).with_file_name("holdfastd.log"))?)
+    cluster.live()[0].token(&format!("token add {arguments}"))
 }
 
 #[test]
 fn roles_limit_remote_clients_and_contexts_survive_directors() -> Result<()> {
-    // A pause of the machine must not withdraw the routes, because the deployment may fail no request.
-    let lab = Lab::up_with(3, 3, 1, &["--guard-timeout", "2000"])?;
-    let mut cluster = Cluster::of(&lab)?;
-    let laptop = Laptop {
-        lab: &lab,
-        netns: lab.text("/clients/0/netns")?,
-        addresses: lab.admin_addresses()?,
-    };
+    let lab = Lab::serving(3, 3, 1, &[])?;
+    let mut cluster = Cluster::of(&lab);
+    let address = (lab.directors[0].addr, holdfast_chaos::ADMIN_PORT).into();
+    let laptop = Laptop { lab: &lab, address };
     let _servers = serve_site(&lab, &cluster)?;
     let tokens = [
         token(&cluster, "viewer --role viewer")?,
@@ -112,6 +95,7 @@ fn roles_limit_remote_clients_and_contexts_survive_directors() -> Result<()> {
     secrets_stay_hidden(&laptop, &cluster, &tokens)?;
     every_route_has_its_role(&laptop, &cluster, &tokens)?;
     idle_connections_block_no_client(&laptop, &cluster, viewer)?;
+    lab.settle()?;
     contexts_skip_failed_directors(&laptop, &mut cluster, editor, admin)?;
     lab.down()
 }
@@ -121,21 +105,18 @@ fn serve_site(lab: &Lab, cluster: &Cluster) -> Result<Vec<Background>> {
     cluster
         .holdfast(&format!("group add site --health http --path /?key={SECRET} {FAST_CHECKS}"))?;
     let mut servers = Vec::new();
-    for name in ["b1", "b2", "b3"] {
-        let text = |key| lab.text(&format!("/backends/{}/{key}", servers.len()));
-        let (netns, address, www) =
-            (text("netns")?, text("addr")?, lab.dir().join(format!("www-{name}")));
+    for machine in &lab.backends {
+        let (name, address) = (&machine.name, machine.addr);
+        let www = lab.dir().join(format!("www-{name}"));
         std::fs::create_dir_all(&www)?;
         std::fs::write(www.join("version"), "old")?;
         // While a release is installed, its server fails all requests.
         let directives = "if (!-f $document_root/version) { return 503; } index version;";
-        servers.push(web::nginx(lab, &netns, &www, "8090", directives)?);
+        servers.push(web::nginx(lab, &machine.netns, &www, "8090", directives)?);
         cluster.holdfast(&format!("backend add site {name} {address}:8090"))?;
     }
-    let vip = lab.text("/spare_vips/0")?;
-    cluster.holdfast(&format!("listener add site --vip {vip} --port 80 --group site"))?;
-    cluster.wait_until_applied(&[])?;
-    cluster.wait_until_routed(&vip)?;
+    lab.add_listener("site", lab.front(80), "")?;
+    cluster.wait_until_served()?;
     Ok(servers)
 }
 
@@ -149,24 +130,13 @@ fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) 
                    printf new >www-$1/version\n";
     script(&folder.join("ssh"), install)?;
 
-    let vip: SocketAddr = format!("{}:80", laptop.lab.text("/spare_vips/0")?).parse()?;
-    let get = || -> Result<String> {
-        let (mut stream, mut response) =
-            (TcpStream::connect_timeout(&vip, TIMEOUT)?, String::new());
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-        stream.read_to_string(&mut response)?;
-        ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
-        Ok(response.split_off(response.len() - 3))
-    };
-    let (is_done, netns) = (AtomicBool::new(false), &laptop.netns);
+    let (is_done, lab) = (AtomicBool::new(false), laptop.lab);
+    let get = |_| Ok(http::get(net::connect(lab.client(), lab.front(80), TIMEOUT)?, "/")?.body);
     let (deployed, versions) = std::thread::scope(|scope| {
         let client = scope.spawn(|| {
-            in_netns(netns, || {
-                let pace = holdfast_tests::numbered::paced(60_000, 100);
-                let requests = pace.take_while(|_| !is_done.load(Ordering::Relaxed));
-                requests.map(|_| get()).collect::<Result<BTreeSet<String>>>()
-            })
+            let pace = holdfast_tests::numbered::paced(60_000, 100);
+            let requests = pace.take_while(|_| !is_done.load(Ordering::Relaxed));
+            requests.map(get).collect::<Result<BTreeSet<String>>>()
         });
         let deployed = laptop.shell(token, "deploy site b1 b2 b3");
         is_done.store(true, Ordering::Relaxed);
@@ -182,8 +152,7 @@ fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) 
     let other = &status["cluster"]["backends"][0];
     let line = format!("holdfast backend drain {} {}", other["group"], other["name"]);
     laptop.expect(token, &line, 4, "limited to these groups: site")?;
-    let own = || Ok(TcpStream::connect(laptop.addresses[0])?.local_addr()?.ip());
-    let (log, from) = (log(&cluster.live()[0])?, in_netns(netns, own)?);
+    let (log, from) = (cluster.live()[0].log()?, laptop.lab.client_address(0)?);
     for event in ["done", "refused"] {
         let line = format!("audit: {event} token=\"ci\" from={from}:");
         ensure!(log.contains(&line), "no `{line}` in {log}");
@@ -194,7 +163,7 @@ fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) 
 fn secrets_stay_hidden(laptop: &Laptop, cluster: &Cluster, tokens: &[String; 4]) -> Result<()> {
     let [viewer, deployer, editor, admin] = tokens;
     // The failure of this check quotes its settings.
-    let backend = laptop.lab.text("/backends/0/addr")?;
+    let backend = laptop.lab.backends[0].addr;
     cluster.holdfast(&format!("group add quoted --health http --expect {SECRET} {FAST_CHECKS}"))?;
     cluster.holdfast(&format!("backend add quoted b1 {backend}:8090"))?;
     eventually("the check fails", TIMEOUT, || {
@@ -270,14 +239,14 @@ fn every_route_has_its_role(
     // The refusal arrives although the announced body never does.
     let unsent = format!(
         "curl -sS --cacert ca.pem -m 30 -X PUT -H 'Content-Length: 1000000' -d x https://{}/v1/config",
-        laptop.addresses[0]
+        laptop.address
     );
     laptop.expect("", &unsent, 0, "unauthenticated")
 }
 
 fn idle_connections_block_no_client(laptop: &Laptop, cluster: &Cluster, token: &str) -> Result<()> {
-    let connect = || (0..300).map(|_| Ok(TcpStream::connect(laptop.addresses[0])?)).collect();
-    let _idle: Vec<TcpStream> = in_netns(&laptop.netns, connect)?;
+    let connect = || (0..300).map(|_| Ok(TcpStream::connect(laptop.address)?)).collect();
+    let _idle: Vec<TcpStream> = in_netns(laptop.lab.client(), connect)?;
     ensure!(laptop.request(Some(token), "GET", "/v1/status")?.0 == 200);
     ensure!(cluster.total("holdfast_admin_evicted_total", &[])? > 0.0);
     Ok(())
@@ -297,10 +266,8 @@ fn contexts_skip_failed_directors(
 
     // The token's first director is the one that issued it.
     let first = cluster.live()[0].clone();
-    let nft =
-        |rules: &str| run(laptop.lab.command_in(&first.netns, "nft").arg(rules), TIMEOUT)?.ok();
-    nft("table inet cut { chain in { type filter hook input priority 0; udp dport 7400 drop; }; \
-         chain out { type filter hook output priority 0; udp sport 7400 drop; }; }")?;
+    net::filter(&first.netns, "input", "udp dport 7400 drop")?;
+    net::filter(&first.netns, "output", "udp sport 7400 drop")?;
     eventually("the isolated director refuses privileged requests", TIMEOUT, || {
         let (status, body) = laptop.request(Some(admin), "GET", "/v1/tokens")?;
         ensure!(status == 503 && body.contains("no contact with a leader"), "{status} {body}");
@@ -309,10 +276,8 @@ fn contexts_skip_failed_directors(
     let (status, body) = laptop.request(Some(admin), "GET", "/v1/groups/site")?;
     ensure!(status == 200 && !body.contains(SECRET), "{status} {body}");
     laptop.expect("", &holdfast("context show"), 0, "no contact with a leader")?;
-    let isolated = format!(
-        "echo $HOLDFAST_TOKEN | holdfast context add one --address {}",
-        laptop.addresses[0]
-    );
+    let isolated =
+        format!("echo $HOLDFAST_TOKEN | holdfast context add one --address {}", laptop.address);
     laptop.expect(
         editor,
         &format!("{isolated}; holdfast --context one config show"),
@@ -322,9 +287,9 @@ fn contexts_skip_failed_directors(
     eventually("another director makes the change", TIMEOUT, || {
         laptop.shell("", &holdfast("backend set site b1 --weight 10"))?.ok()
     })?;
-    nft("delete table inet cut")?;
+    ["input", "output"].iter().try_for_each(|hook| net::filter(&first.netns, hook, ""))?;
 
-    run(Command::new("kill").args(["-STOP", &first.daemon.to_string()]), TIMEOUT)?.ok()?;
+    signal(first.daemon, "STOP")?;
     let result = laptop.expect("", &holdfast("backend set site b1 --weight 20"), 0, "revision");
     cluster.kill(&first.id)?;
     result?;

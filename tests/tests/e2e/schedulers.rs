@@ -1,13 +1,10 @@
 //! Tests the schedulers with three directors, in the forwarding modes and for TCP and UDP.
 
-use std::net::SocketAddr;
-use std::process::Command;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
 use holdfast_tests::numbered::{Clients, Held, Server, Target, paced, serve_udp, tally};
-use holdfast_tests::{Lab, run};
+use holdfast_tests::prelude::*;
 
 /// The mode, VIP and port of the listeners. The lab's backends hold the VIP of `dsr-l2`.
 const MODES: [(&str, &str, u16); 3] = [
@@ -35,15 +32,12 @@ struct Service {
 fn add_services(lab: &Lab, cluster: &Cluster) -> Result<(Vec<Service>, Vec<Server>)> {
     let (mut services, mut servers) = (Vec::new(), Vec::new());
     for (mode, vip, port) in MODES {
-        let (front, mut backends) = (SocketAddr::new(vip.parse()?, port), Vec::new());
+        let (front, mut backends) = (SocketAddr::new(vip.parse::<IpAddr>()?, port), Vec::new());
         for number in 1..=3 {
             let server = Server::start(lab, number, port)?;
             if mode == "dsr-l2" {
                 serve_udp(lab, number, front)?;
-                backends.push(SocketAddr::new(
-                    lab.text(&format!("/backends/{}/lan/0", number - 1))?.parse()?,
-                    port,
-                ));
+                backends.push(SocketAddr::new(lab.backends[usize::from(number - 1)].lan[0], port));
             } else {
                 serve_udp(lab, number, server.address)?;
                 backends.push(server.address);
@@ -52,25 +46,20 @@ fn add_services(lab: &Lab, cluster: &Cluster) -> Result<(Vec<Service>, Vec<Serve
         }
         for (protocol, target) in [("tcp", Target::Tcp(front)), ("udp", Target::Udp(front))] {
             if mode == "dnat" {
-                let router = lab.text("/routers/0/netns")?;
-                let rule = format!(
-                    "rule add priority 101 from 10.73.0.0/16 ipproto {protocol} sport {port} table 100"
-                );
-                run(Command::new("ip").args(["-n", &router]).args(rule.split(' ')), TIMEOUT)?
-                    .ok()?;
+                let replies = format!("from 10.73.0.0/16 ipproto {protocol} sport {port}");
+                run_in(lab.router(), &format!("ip rule add priority 101 {replies} table 100"))?;
             }
             let name = format!("{protocol}-{mode}");
-            cluster.holdfast(&format!("group add {name}"))?;
-            cluster.holdfast(&format!("backend add {name} b1 {}", backends[0]))?;
-            cluster.holdfast(&format!(
-                "listener add {name} --vip {vip} --port {port} --protocol {protocol} --mode {mode} --group {name} \
-                 --scheduler least-connections"
-            ))?;
+            let options =
+                format!("--protocol {protocol} --mode {mode} --scheduler least-connections");
+            lab.listen(&name, front, backends[0], &options)?;
             services.push(Service { name, target, backends: backends.clone() });
         }
     }
     cluster.wait_until_applied(&[])?;
-    MODES.iter().try_for_each(|(_, vip, _)| cluster.wait_until_routed(vip))?;
+    MODES.iter().try_for_each(|(_, vip, _)| cluster.wait_until_routed(vip.parse::<IpAddr>()?))?;
+    // During a planned change, some modes place connections by a hash.
+    lab.settle()?;
     Ok((services, servers))
 }
 
@@ -198,9 +187,8 @@ fn check_source_hash(cluster: &Cluster, clients: &Clients, services: &[Service])
 
 #[test]
 fn schedulers_distribute_in_every_mode_and_move_no_session() -> Result<()> {
-    // The expected shares assume that no director withdraws, which it would after a pause of one processor.
-    let lab = Lab::up_with(3, 3, 1, &["--modes", "--guard-timeout", "2000"])?;
-    let (cluster, clients) = (Cluster::of(&lab)?, Clients::new(&lab)?);
+    let lab = Lab::serving(3, 3, 1, &["--modes", "--sysctls=rhel"])?;
+    let (cluster, clients) = (Cluster::of(&lab), Clients::new(&lab)?);
     let (services, _servers) = add_services(&lab, &cluster)?;
     let held = check_new_backends_fill_up_first(&cluster, &clients, &services)?;
     check_round_robin(&cluster, &clients, &services)?;
@@ -224,12 +212,9 @@ fn wait_until_counted(cluster: &Cluster, held: &Held) -> Result<()> {
 
 #[test]
 fn least_connections_counts_whole_cluster_across_director_crash() -> Result<()> {
-    let lab = Lab::up(3, 4, 1)?;
-    let (mut cluster, clients) = (Cluster::of(&lab)?, Clients::new(&lab)?);
-    let vip = lab.text("/spare_vips/0")?;
-    let target = Target::Tcp(SocketAddr::new(vip.parse()?, 80));
-    let servers =
-        (1..=4).map(|number| Server::start(&lab, number, 9000)).collect::<Result<Vec<_>>>()?;
+    let lab = Lab::serving(3, 4, 1, &[])?;
+    let (mut cluster, clients) = (Cluster::of(&lab), Clients::new(&lab)?);
+    let (target, servers) = (Target::Tcp(lab.front(80)), Server::on_all(&lab, 9000)?);
     let add = |n: usize| {
         format!("backend add least b{n} {} --max-connections {LIMIT}", servers[n - 1].address)
     };
@@ -241,21 +226,15 @@ fn least_connections_counts_whole_cluster_across_director_crash() -> Result<()> 
     };
     cluster.holdfast("group add least")?;
     (1..=3).try_for_each(|number| cluster.holdfast(&add(number)).map(drop))?;
-    cluster.holdfast(&format!(
-        "listener add least --vip {vip} --port 80 --group least --scheduler least-connections"
-    ))?;
-    cluster.wait_until_applied(&[])?;
-    cluster.wait_until_routed(&vip)?;
+    lab.add_listener("least", lab.front(80), "--scheduler least-connections")?;
+    cluster.wait_until_served()?;
 
     let mut held = clients.hold(target, 300)?;
     cluster.holdfast(&add(4))?;
     cluster.wait_until_applied(&[])?;
+    // The scheduler must also count sessions that are not replicated yet.
+    lab.settle()?;
     let next = open_paced(100)?;
-    println!(
-        "least connections: after {:?}, the empty backend got {} of 100",
-        held.counts(),
-        next.on(4)
-    );
     ensure!(next.on(4) >= 90, "{:?}", next.counts());
     held.0.extend(next.0);
 

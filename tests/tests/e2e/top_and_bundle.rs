@@ -1,16 +1,11 @@
 //! Tests `holdfast top` in a terminal that tmux emulates, and `holdfast support-bundle`, against real directors.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::exchange::{Echo, Exchange};
-use holdfast_tests::service::listen;
-use holdfast_tests::{Director, Lab, binary, eventually, in_netns, run, script};
+use holdfast_tests::prelude::*;
 
 /// The beginning of every planted secret.
 const SECRET: &str = "PLANTED";
@@ -39,7 +34,7 @@ impl Top {
         tmux.current_dir(&self.dir)
             .args(["-u", "-f", "/dev/null", "-S"])
             .arg(self.dir.join("tmux"));
-        run(tmux.args(args), TIMEOUT)?.ok()
+        stdout_of(tmux.args(args))
     }
 
     fn wait_for(&self, what: &str, is_shown: impl Fn(&str) -> bool) -> Result<()> {
@@ -90,28 +85,21 @@ fn top_shows_traffic(lab: &Lab, director: &Director) -> Result<Top> {
         let other = Top::start(lab.dir().join(signal), director)?;
         other.wait_for("the view", |screen| screen.contains("DIRECTORS"))?;
         let pid = std::fs::read_to_string(other.dir.join("pid"))?;
-        run(Command::new("kill").args(["-s", signal, pid.trim()]), TIMEOUT)?.ok()?;
+        holdfast_tests::signal(pid.trim().parse()?, signal)?;
         other.expect_restored().context(signal)?;
     }
-    let piped = run(
-        Command::new(binary("holdfast")).args(["--socket", &director.admin_socket, "top"]),
-        TIMEOUT,
-    )?;
-    ensure!(piped.code == 2 && piped.stderr.contains("needs a terminal"), "{piped:?}");
+    run(&mut director.command("top"), TIMEOUT)?.expect(2, "needs a terminal")?;
     Ok(top)
 }
 
 /// Adds health checks that fail and quote their secrets.
-fn plant_secrets(lab: &Lab, cluster: &Cluster<'_>, address: &str) -> Result<()> {
-    let server =
-        in_netns(&lab.text("/backends/0/netns")?, || Ok(TcpListener::bind((address, 7080))?))?;
-    std::thread::spawn(move || {
-        for mut stream in server.incoming().map_while(Result::ok) {
-            let mut request = [0; 1_024];
-            let length = stream.read(&mut request).unwrap_or(0);
-            stream.write_all(&[b"HTTP/1.0 200 OK\r\n\r\n", &request[..length]].concat()).ok();
-        }
-    });
+fn plant_secrets(lab: &Lab, cluster: &Cluster<'_>) -> Result<()> {
+    let address = lab.backends[0].addr;
+    net::serve(lab.backend(), lab.server(0, 7080), |mut stream| {
+        let mut request = [0; 1_024];
+        let length = stream.read(&mut request)?;
+        stream.write_all(&[b"HTTP/1.0 200 OK\r\n\r\n", &request[..length]].concat())
+    })?;
     let exchange = format!("send = \"AUTH {SECRET}-1\", expect = \"{SECRET}-2\"");
     let checks = [
         format!("port = 7080, {exchange}"),
@@ -139,24 +127,25 @@ fn plant_secrets(lab: &Lab, cluster: &Cluster<'_>, address: &str) -> Result<()> 
 /// Writes and unpacks a bundle, checks that it has no secret, and returns its folder. The daemon's log stands in for
 /// the journal, because the lab has no systemd.
 fn bundle(lab: &Lab, director: &Director, name: &str) -> Result<PathBuf> {
-    let home = Path::new(&director.admin_socket).parent().context("the socket has no folder")?;
-    let (dir, log) = (lab.dir().join(name), home.join("holdfastd.log"));
+    let (dir, log) = (lab.dir().join(name), director.file("holdfastd.log"));
     ensure!(std::fs::read_to_string(&log)?.contains(SECRET), "the log must quote a secret");
     std::fs::create_dir_all(dir.join("bundle"))?;
     script(&dir.join("journalctl"), &format!("#!/bin/sh\ncat {}\n", log.display()))?;
     let programs = binary("holdfast").with_file_name("");
     let path = format!("{}:{}:{}", dir.display(), programs.display(), std::env::var("PATH")?);
-    let mut command = lab.command_in(&director.netns, binary("holdfast"));
+    let mut command = command_in(&director.netns, binary("holdfast"));
     command.current_dir(&dir).env("PATH", path).args(["--socket", &director.admin_socket]);
-    command.args(["support-bundle", "b.tar.gz", "--node-file"]).arg(home.join("node.toml"));
-    run(command.arg("--bird-config").arg(home.join("bird.conf")), TIMEOUT)?.ok()?;
+    command.args(["support-bundle", "b.tar.gz", "--node-file"]).arg(director.file("node.toml"));
+    stdout_of(command.arg("--bird-config").arg(director.file("bird.conf")))?;
     ensure!(dir.join("b.tar.gz").metadata()?.permissions().mode() & 0o777 == 0o600);
     let mut tar = Command::new("tar");
-    run(
-        tar.current_dir(&dir).args(["-xzf", "b.tar.gz", "-C", "bundle", "--strip-components=1"]),
-        TIMEOUT,
-    )?
-    .ok()?;
+    stdout_of(tar.current_dir(&dir).args([
+        "-xzf",
+        "b.tar.gz",
+        "-C",
+        "bundle",
+        "--strip-components=1",
+    ]))?;
     let mut grep = Command::new("grep");
     let found =
         run(grep.args(["-r", "-e", SECRET, "-e", "PRIVATE KEY"]).arg(dir.join("bundle")), TIMEOUT)?;
@@ -176,17 +165,13 @@ fn expect_texts(bundle: &Path, expected: &[(&str, &str)]) -> Result<()> {
 
 #[test]
 fn top_and_bundle_work_with_and_without_daemon() -> Result<()> {
-    let lab = Lab::up(2, 1, 1)?;
-    let mut cluster = Cluster::of(&lab)?;
+    let lab = Lab::serving(2, 1, 1, &[])?;
+    let mut cluster = Cluster::of(&lab);
     let d1 = cluster.live()[0].clone();
-    let (vip, address) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
-    Echo::start(&lab.text("/backends/0/netns")?, SocketAddr::new(address.parse()?, 7070))?;
-    listen(&lab, "mirror", &vip, "7070", &format!("{address}:7070"))?;
-    cluster.wait_until_applied(&[])?;
-    cluster.wait_until_routed(&vip)?;
-    plant_secrets(&lab, &cluster, &address)?;
-    let traffic =
-        Exchange::tcp(&lab.text("/clients/0/netns")?, SocketAddr::new(vip.parse()?, 7070))?;
+    lab.listen("mirror", lab.front(7070), lab.echo(0, 7070)?, "")?;
+    cluster.wait_until_served()?;
+    plant_secrets(&lab, &cluster)?;
+    let traffic = Exchange::tcp(lab.client(), lab.front(7070))?;
     let top = top_shows_traffic(&lab, &d1)?;
     drop(traffic);
 

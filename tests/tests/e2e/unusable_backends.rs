@@ -1,26 +1,23 @@
 //! Tests that operators see a backend that passes its health check, but that the proxies cannot use.
 
-use anyhow::{Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Lab, binary, eventually, proxies, run, web};
+use holdfast_tests::prelude::*;
 
 #[test]
 fn unusable_backend_fails_the_service_check_until_repaired() -> Result<()> {
-    let lab = Lab::up_with(1, 1, 1, &["--proxies"])?;
-    let cluster = Cluster::of(&lab)?;
-    let (vip, backend) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
-    cluster.extend_configuration(&proxies::https_listener("site", &vip, &[&backend]))?;
+    let lab = Lab::serving(1, 1, 1, &["--proxies"])?;
+    let cluster = Cluster::of(&lab);
+    let (vip, backend) = (lab.spare_vips[0], lab.backends[0].addr);
+    cluster.extend_configuration(&proxies::https_listener("site", vip, &[backend]))?;
     cluster.wait_until_applied(&[])?;
-    let holdfast = |words: &[&str]| lab.holdfast(&cluster.live()[0], words);
 
     // The backend speaks plain HTTP.
     cluster.holdfast("group set site --backend-tls true")?;
     let problem = "cannot use any backend of group site; backend site/b1: ";
     eventually("the check fails", TIMEOUT, || {
-        let mut curl = proxies::curl(&lab)?;
+        let mut curl = proxies::curl(&lab);
         curl.arg("--insecure");
         drop(web::get(curl, &format!("https://{vip}/"), &[]));
-        let check = holdfast(&["status", "--check-services"])?;
+        let check = lab.directors[0].attempt("status --check-services")?;
         ensure!(check.code == 5 && check.stderr.contains(problem), "{}", check.stdout);
         Ok(())
     })?;
@@ -28,7 +25,7 @@ fn unusable_backend_fails_the_service_check_until_repaired() -> Result<()> {
     ensure!(listed["healthy"] == true && listed["unusable_by"][0] == "d1", "{listed}");
     ensure!(listed["reason"].to_string().contains("the TLS handshake failed"), "{listed}");
     let director = &cluster.live()[0];
-    let mut doctor = lab.command_in(&director.netns, binary("holdfast"));
+    let mut doctor = command_in(&director.netns, binary("holdfast"));
     doctor.arg("--socket").arg(&director.admin_socket).arg("doctor");
     let doctor = run(&mut doctor, TIMEOUT)?.stdout;
     ensure!(doctor.contains(problem) && !doctor.contains("every listener has"), "{doctor}");
@@ -37,7 +34,7 @@ fn unusable_backend_fails_the_service_check_until_repaired() -> Result<()> {
 
     cluster.holdfast("group set site --unset backend-tls")?;
     cluster.wait_for_value("holdfast_backend_unusable", &["\"site\""], 0.0)?;
-    eventually("the check passes", TIMEOUT, || holdfast(&["status", "--check-services"])?.ok())?;
+    eventually("the check passes", TIMEOUT, || lab.holdfast("status --check-services"))?;
     drop(cluster);
     lab.down()
 }

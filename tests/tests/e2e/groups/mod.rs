@@ -7,9 +7,7 @@ mod single_active;
 
 use std::net::SocketAddr;
 
-use anyhow::Result;
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Lab, run};
+use holdfast_tests::prelude::*;
 
 const VIP: [u8; 4] = [203, 0, 113, 100];
 const FAST_CHECKS: &str = "interval = '200ms', timeout = '200ms', rise = 1, fall = 5";
@@ -17,12 +15,6 @@ const NO_CHECKS: &str = "health = { type = 'none' }";
 
 fn front(port: u16) -> SocketAddr {
     (VIP, port).into()
-}
-
-/// The namespace and the address of the backend with this number.
-fn backend(lab: &Lab, number: u8, port: u16) -> Result<(String, SocketAddr)> {
-    let text = |key: &str| lab.text(&format!("/backends/{}/{key}", number - 1));
-    Ok((text("netns")?, SocketAddr::new(text("addr")?.parse()?, port)))
 }
 
 /// A listener and its group, each with further keys.
@@ -34,11 +26,11 @@ fn service(name: &str, port: u16, listener: &str, group: &str) -> String {
 }
 
 /// The backends `b1` to `b3`. Their number replaces `#` in `keys`.
-fn backends(lab: &Lab, port: u16, keys: &str) -> Result<String> {
-    let table = |number: u8| {
+fn backends(lab: &Lab, port: u16, keys: &str) -> String {
+    let table = |number: usize| {
         let (address, keys) =
-            (backend(lab, number, port)?.1, keys.replace('#', &number.to_string()));
-        Ok(format!("[[group.backend]]\nname = 'b{number}'\naddress = '{address}'\n{keys}\n"))
+            (lab.server(number - 1, port), keys.replace('#', &number.to_string()));
+        format!("[[group.backend]]\nname = 'b{number}'\naddress = '{address}'\n{keys}\n")
     };
     (1..=3).map(table).collect()
 }
@@ -46,21 +38,13 @@ fn backends(lab: &Lab, port: u16, keys: &str) -> Result<String> {
 fn apply(cluster: &Cluster, text: &str, unhealthy: &[&str]) -> Result<()> {
     cluster.extend_configuration(text)?;
     cluster.wait_until_applied(unhealthy)?;
-    cluster.wait_until_routed(&front(0).ip().to_string())
-}
-
-/// Replaces the test's firewall rules for the packets that a namespace receives.
-fn filter(lab: &Lab, netns: &str, rules: &str) -> Result<()> {
-    let script = format!(
-        "add table inet groups; flush table inet groups; table inet groups {{ chain input {{ type filter hook input priority 0; {rules} }}; }}"
-    );
-    run(lab.command_in(netns, "nft").arg(script), TIMEOUT)?.ok().map(drop)
+    cluster.wait_until_routed(VIP.into())
 }
 
 #[test]
 fn groups_order_drain_retry_and_route_quic() -> Result<()> {
-    let lab = Lab::up(3, 3, 1)?;
-    let mut cluster = Cluster::of(&lab)?;
+    let lab = Lab::serving(3, 3, 1, &[])?;
+    let mut cluster = Cluster::of(&lab);
     let clients = holdfast_tests::numbered::Clients::new(&lab)?;
     ordering::check_first_and_deadline(&lab, &cluster, &clients)?;
     ordering::check_srv_priorities(&lab, &cluster, &clients)?;

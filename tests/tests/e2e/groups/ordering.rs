@@ -1,33 +1,25 @@
 //! Tests which backend serves after another one is full, drained or unreachable.
 
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 
-use anyhow::{Result, bail, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
 use holdfast_tests::numbered::{Clients, Connection, Server, Target, serve_udp};
-use holdfast_tests::{Background, Lab, eventually};
+use holdfast_tests::prelude::*;
 
-use super::{NO_CHECKS, apply, backend, backends, filter, front, service};
-
-pub fn servers(lab: &Lab, port: u16) -> Result<Vec<Server>> {
-    (1..=3).map(|number| Server::start(lab, number, port)).collect()
-}
+use super::{NO_CHECKS, apply, backends, front, service};
 
 /// Waits for a reset without sending anything.
 pub fn ensure_reset(connection: Connection) -> Result<()> {
-    let Connection::Tcp(mut stream) = connection else { bail!("{connection:?} is not TCP") };
-    let result = stream.read(&mut [0]).map_err(|error| error.kind());
-    ensure!(result == Err(ErrorKind::ConnectionReset), "{result:?}");
-    Ok(())
+    let Connection::Tcp(stream) = connection else { bail!("{connection:?} is not TCP") };
+    net::expect_end(&stream, ErrorKind::ConnectionReset)
 }
 
 pub fn check_first_and_deadline(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Result<()> {
-    let _servers = servers(lab, 9000)?;
-    (1..=3).try_for_each(|number| serve_udp(lab, number, backend(lab, number, 9000)?.1))?;
+    let servers = Server::on_all(lab, 9000)?;
+    (1..).zip(&servers).try_for_each(|(number, server)| serve_udp(lab, number, server.address))?;
     let text = service("fill", 9000, "scheduler = 'first'", NO_CHECKS)
-        + &backends(lab, 9000, "max-connections = 1")?
+        + &backends(lab, 9000, "max-connections = 1")
         + &service("flows", 9000, "protocol = 'udp'", NO_CHECKS)
-        + &backends(lab, 9000, "backup = true\npriority = #")?;
+        + &backends(lab, 9000, "backup = true\npriority = #");
     apply(cluster, &text, &[])?;
     let mut held = Vec::new();
     for number in 1..=3 {
@@ -57,18 +49,13 @@ pub fn check_first_and_deadline(lab: &Lab, cluster: &Cluster, clients: &Clients)
 }
 
 pub fn check_srv_priorities(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Result<()> {
-    let (servers, target) = (servers(lab, 9001)?, Target::Tcp(front(9001)));
-    let (netns, resolver) = backend(lab, 1, 53)?;
-    let mut dnsmasq = lab.command_in(&netns, "dnsmasq");
-    dnsmasq.args(
-        "--keep-in-foreground --conf-file=/dev/null --pid-file --no-resolv --no-hosts".split(' '),
-    );
-    dnsmasq.args("--user=root --group=root --log-facility=- --local=/test/".split(' '));
+    let (servers, target) = (Server::on_all(lab, 9001)?, Target::Tcp(front(9001)));
+    let (resolver, mut records) = (lab.server(0, 53), String::new());
     for (n, server) in (1..).zip(&servers) {
-        dnsmasq.arg(format!("--host-record=b{n}.test,{}", server.address.ip()));
-        dnsmasq.arg(format!("--srv-host=_app._tcp.test,b{n}.test,9001,{n}0,1"));
+        records += &format!(" --host-record=b{n}.test,{}", server.address.ip());
+        records += &format!(" --srv-host=_app._tcp.test,b{n}.test,9001,{n}0,1");
     }
-    let _dnsmasq = Background::start(&mut dnsmasq)?;
+    let _dnsmasq = net::dnsmasq(lab.backend(), resolver.ip(), &records)?;
     let source = format!(
         "[[group.discovery]]\nname = 'app'\ntype = 'srv'\nhost = '_app._tcp.test'\nresolvers = ['{resolver}']\n"
     );
@@ -94,11 +81,11 @@ pub fn check_srv_priorities(lab: &Lab, cluster: &Cluster, clients: &Clients) -> 
 }
 
 pub fn check_retries(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Result<()> {
-    let _servers = servers(lab, 9002)?;
-    filter(lab, &backend(lab, 1, 0)?.0, "tcp dport 9002 reject with icmpx type admin-prohibited;")?;
-    filter(lab, &backend(lab, 2, 0)?.0, "tcp dport 9002 drop;")?;
+    let _servers = Server::on_all(lab, 9002)?;
+    net::filter(lab.backend(), "input", "tcp dport 9002 reject with icmpx type admin-prohibited;")?;
+    net::filter(&lab.backends[1].netns, "input", "tcp dport 9002 drop;")?;
     let text = service("retry", 9002, "scheduler = 'first'\nretries = 2", NO_CHECKS);
-    apply(cluster, &(text + &backends(lab, 9002, "")?), &[])?;
+    apply(cluster, &(text + &backends(lab, 9002, "")), &[])?;
     let from = [(); 12].map(|()| clients.new_address());
     for connection in clients.begin(&from, Target::Tcp(front(9002)))? {
         ensure!(connection.backend()? == 3);

@@ -2,13 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::numbered::{Clients, Target};
-use holdfast_tests::{Lab, eventually};
+use holdfast_tests::numbered::{Clients, Server, Target};
+use holdfast_tests::prelude::*;
 
-use super::ordering::{ensure_reset, servers};
-use super::{FAST_CHECKS, NO_CHECKS, apply, backend, backends, filter, front, service};
+use super::ordering::ensure_reset;
+use super::{FAST_CHECKS, NO_CHECKS, apply, backends, front, service};
 
 fn backend_of(clients: &Clients, port: u16) -> Result<u8> {
     eventually("the listener serves", TIMEOUT, || {
@@ -17,24 +15,23 @@ fn backend_of(clients: &Clients, port: u16) -> Result<u8> {
 }
 
 fn wait_for_backend(clients: &Clients, port: u16, number: u8) -> Result<()> {
-    eventually(&format!("b{number} serves port {port}"), TIMEOUT, || {
-        ensure!(clients.backend_of(clients.new_address(), Target::Tcp(front(port)))? == number);
-        Ok(())
+    until(&format!("b{number} serves port {port}"), TIMEOUT, || {
+        Ok(clients.backend_of(clients.new_address(), Target::Tcp(front(port)))? == number)
     })
 }
 
 #[test]
 fn choices_survive_a_crash_of_the_only_director() -> Result<()> {
-    let lab = Lab::up(1, 3, 1)?;
+    let lab = Lab::serving(1, 3, 1, &[])?;
     let (mut cluster, clients, _servers) =
-        (Cluster::of(&lab)?, Clients::new(&lab)?, servers(&lab, 9000)?);
+        (Cluster::of(&lab), Clients::new(&lab)?, Server::on_all(&lab, 9000)?);
     let groups = [
         ("tiers", 9000, "failback-delay = '1h'", "priority = #"),
         ("ranked", 9001, "single-active = true\nfailback-delay = '1h'", "priority = #"),
         ("equal", 9002, "single-active = true", ""),
     ];
     for (name, port, group, keys) in groups {
-        apply(&cluster, &(service(name, port, "", group) + &backends(&lab, 9000, keys)?), &[])?;
+        apply(&cluster, &(service(name, port, "", group) + &backends(&lab, 9000, keys)), &[])?;
         cluster.holdfast(&format!("backend drain {name} b1"))?;
         wait_for_backend(&clients, port, 2)?;
         cluster.holdfast(&format!("backend undrain {name} b1"))?;
@@ -49,13 +46,13 @@ fn choices_survive_a_crash_of_the_only_director() -> Result<()> {
 #[test]
 fn restart_neither_skips_nor_restarts_a_drain_deadline() -> Result<()> {
     const DEADLINE: Duration = Duration::from_secs(20);
-    let lab = Lab::up(1, 3, 1)?;
+    let lab = Lab::serving(1, 3, 1, &[])?;
     let (mut cluster, clients, _servers) =
-        (Cluster::of(&lab)?, Clients::new(&lab)?, servers(&lab, 9000)?);
+        (Cluster::of(&lab), Clients::new(&lab)?, Server::on_all(&lab, 9000)?);
     let open = |name, port| {
         apply(
             &cluster,
-            &(service(name, port, "scheduler = 'first'", NO_CHECKS) + &backends(&lab, 9000, "")?),
+            &(service(name, port, "scheduler = 'first'", NO_CHECKS) + &backends(&lab, 9000, "")),
             &[],
         )?;
         anyhow::Ok(clients.open(clients.new_address(), Target::Tcp(front(port)))?.0)
@@ -85,20 +82,19 @@ fn restart_neither_skips_nor_restarts_a_drain_deadline() -> Result<()> {
 
 #[test]
 fn dead_backend_leaves_service_without_a_leader() -> Result<()> {
-    let lab = Lab::up(2, 3, 1)?;
+    let lab = Lab::serving(2, 3, 1, &[])?;
     let (mut cluster, clients, _servers) =
-        (Cluster::of(&lab)?, Clients::new(&lab)?, servers(&lab, 9000)?);
+        (Cluster::of(&lab), Clients::new(&lab)?, Server::on_all(&lab, 9000)?);
     let health = format!("health = {{ type = 'tcp', {FAST_CHECKS} }}");
     apply(
         &cluster,
-        &(service("app", 9000, "", &health) + &backends(&lab, 9000, "priority = #")?),
+        &(service("app", 9000, "", &health) + &backends(&lab, 9000, "priority = #")),
         &[],
     )?;
     cluster.kill(&cluster.leader()?)?;
-    let netns = backend(&lab, 1, 9000)?.0;
-    filter(&lab, &netns, "tcp dport 9000 reject with tcp reset;")?;
+    net::filter(lab.backend(), "input", "tcp dport 9000 reject with tcp reset;")?;
     wait_for_backend(&clients, 9000, 2)?;
-    filter(&lab, &netns, "")?;
+    net::filter(lab.backend(), "input", "")?;
     wait_for_backend(&clients, 9000, 1)?;
     lab.down()
 }

@@ -1,18 +1,16 @@
 //! Changes the writer among three Redis servers. All of them accept writes throughout, so only the directors keep
 //! clients away from a former writer. Each write stores the time of its execution, and the servers share one clock.
 
-use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::{BufRead, BufReader, ErrorKind, Write};
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
 use holdfast_tests::numbered::paced;
-use holdfast_tests::{Background, Director, Lab, eventually, in_netns, run};
+use holdfast_tests::prelude::*;
 
-use super::{FAST_CHECKS, apply, backend, backends, filter, front, service};
+use super::{FAST_CHECKS, apply, backends, front, service};
 
 const PORT: u16 = 6379;
 
@@ -22,15 +20,15 @@ const WRITE: &str = "EVAL \"local t = redis.call('TIME'); \
     return tonumber(redis.call('GET', 'number'))\" 0\r\n";
 
 fn redis(lab: &Lab, number: u8, command: &str) -> Result<String> {
-    let mut cli = lab.command_in(&backend(lab, number, PORT)?.0, "redis-cli");
-    Ok(run(cli.args(command.split(' ')), TIMEOUT)?.ok()?.trim().to_owned())
+    let netns = &lab.backends[usize::from(number - 1)].netns;
+    Ok(run_in(netns, &format!("redis-cli {command}"))?.trim().to_owned())
 }
 
 /// Starts the servers and adds their listener. Server 1 is the writer.
 fn start(lab: &Lab, cluster: &Cluster) -> Result<Vec<Background>> {
     let mut servers = Vec::new();
-    for number in 1..=3 {
-        let mut server = lab.command_in(&backend(lab, number, PORT)?.0, "redis-server");
+    for (number, machine) in (1..).zip(&lab.backends) {
+        let mut server = command_in(&machine.netns, "redis-server");
         server.args(["--protected-mode", "no", "--save", ""]).current_dir(lab.dir());
         servers.push(Background::start(&mut server)?);
         eventually("Redis has started", TIMEOUT, || {
@@ -43,18 +41,14 @@ fn start(lab: &Lab, cluster: &Cluster) -> Result<Vec<Background>> {
     );
     apply(
         cluster,
-        &(service("db", PORT, "", &group) + &backends(lab, PORT, "")?),
+        &(service("db", PORT, "", &group) + &backends(lab, PORT, "")),
         &["db/b2", "db/b3"],
     )?;
     Ok(servers)
 }
 
 fn connect(lab: &Lab) -> Result<TcpStream> {
-    let stream = in_netns(&lab.text("/clients/0/netns")?, || {
-        Ok(TcpStream::connect_timeout(&front(PORT), TIMEOUT)?)
-    })?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    Ok(stream)
+    net::connect(lab.client(), front(PORT), TIMEOUT)
 }
 
 /// Writes once, and returns the number of the server.
@@ -86,18 +80,14 @@ fn keep_writing(netns: String) -> Arc<AtomicU8> {
     last
 }
 
-fn wait_for_status(lab: &Lab, director: &Director, text: &str) -> Result<()> {
-    eventually(&format!("the status of {} has {text:?}", director.id), TIMEOUT, || {
-        let listeners = lab.query(director, &["status"])?["cluster"]["listeners"].to_string();
-        ensure!(listeners.contains(text), "{listeners}");
-        Ok(())
-    })
+fn wait_for_status(director: &Director, text: &str) -> Result<()> {
+    wait_for_text(&[text], TIMEOUT, || Ok(json!(director.cluster()?.listeners)))
 }
 
-fn wait_until_active(lab: &Lab, cluster: &Cluster, number: usize) -> Result<()> {
+fn wait_until_active(cluster: &Cluster, number: usize) -> Result<()> {
     eventually(&format!("b{number} is active on all directors"), TIMEOUT, || {
         cluster.live().iter().try_for_each(|director| {
-            let list = lab.query(director, &["backend", "list", "db"])?;
+            let list = director.holdfast("backend list db")?;
             ensure!(list["backends"][number - 1]["active"] == true, "{}: {list}", director.id);
             Ok(())
         })
@@ -105,45 +95,35 @@ fn wait_until_active(lab: &Lab, cluster: &Cluster, number: usize) -> Result<()> 
 }
 
 fn wait_until_blocked(lab: &Lab, clients: u32) -> Result<()> {
-    eventually("Redis has the expected number of idle clients", TIMEOUT, || {
-        let info = redis(lab, 1, "INFO clients")?;
-        ensure!(info.contains(&format!("blocked_clients:{clients}")), "{info}");
-        Ok(())
+    wait_for_text(&[&format!("blocked_clients:{clients}")], TIMEOUT, || {
+        redis(lab, 1, "INFO clients")
     })
 }
 
 /// Cuts the leader off from the other directors. Static copies of the router's routes keep its traffic on it.
 fn isolate_leader(lab: &Lab, cluster: &Cluster) -> Result<Director> {
-    let router = lab.text("/routers/0/netns")?;
-    let ip = |command: &str| {
-        run(lab.command_in(&router, "ip").args(command.split_whitespace()), TIMEOUT)?.ok()
-    };
+    lab.settle()?;
+    let ip = |command: &str| run_in(lab.router(), &format!("ip {command}"));
     for route in ip("-oneline route show proto bird")?.lines() {
         ip(&format!("route add {}", route.replace('\\', " ").replace("metric 32", "metric 1")))?;
     }
-    let (name, status) = (cluster.leader()?, cluster.holdfast("status")?);
-    let leader = cluster.live().iter().find(|director| director.id == name).context("no leader")?;
-    for director in cluster.live() {
-        let mut rules = String::new();
-        for node in status["cluster"]["nodes"].as_array().context("no nodes")? {
-            let peer: SocketAddr = node["address"].as_str().context("no address")?.parse()?;
-            if (node["name"] == name) != (director.id == name) {
-                rules += &format!("ip saddr {} drop;", peer.ip());
-            }
-        }
-        filter(lab, &director.netns, &rules)?;
+    let leader = lab.director(&cluster.leader()?)?;
+    for director in &lab.directors {
+        let cut =
+            lab.directors.iter().filter(|d| (d.id == leader.id) != (director.id == leader.id));
+        let rules = Vec::from_iter(cut.map(|peer| format!("ip saddr {} drop", peer.addr)));
+        net::filter(&director.netns, "input", &rules.join(";"))?;
     }
     Ok(leader.clone())
 }
 
 #[test]
 fn no_write_reaches_a_former_writer() -> Result<()> {
-    let lab = Lab::up(3, 3, 1)?;
-    let cluster = Cluster::of(&lab)?;
+    let lab = Lab::serving(3, 3, 1, &[])?;
+    let cluster = Cluster::of(&lab);
     let _servers = start(&lab, &cluster)?;
-    wait_until_active(&lab, &cluster, 1)?;
-    let netns = lab.text("/clients/0/netns")?;
-    let writers = [(); 16].map(|()| keep_writing(netns.clone()));
+    wait_until_active(&cluster, 1)?;
+    let writers = [(); 16].map(|()| keep_writing(lab.client().to_owned()));
     let wait_for_writes = |number: u8| {
         eventually(&format!("all clients write to b{number}"), TIMEOUT, || {
             ensure!(writers.iter().all(|last| last.load(Relaxed) == number), "{writers:?}");
@@ -158,21 +138,18 @@ fn no_write_reaches_a_former_writer() -> Result<()> {
     redis(&lab, 2, "SET role writer")?;
     redis(&lab, 1, "DEL role")?;
     wait_for_writes(2)?;
-    let result = idle.read(&mut [0]).map_err(|error| error.kind());
-    ensure!(result == Err(ErrorKind::ConnectionReset), "the idle client got {result:?}");
+    net::expect_end(&idle, ErrorKind::ConnectionReset)?;
     wait_until_blocked(&lab, 0)?;
 
     let isolated = isolate_leader(&lab, &cluster)?;
     redis(&lab, 3, "SET role writer")?;
     redis(&lab, 2, "DEL role")?;
     wait_for_writes(3)?;
-    wait_for_status(&lab, &isolated, "a majority of the directors")?;
-    let stopped = cluster
-        .metrics(&isolated)?
-        .sum("holdfast_dropped_packets_total", &["reason=\"no_lease\""])?;
+    wait_for_status(&isolated, "a majority of the directors")?;
+    let stopped = isolated.metric("holdfast_dropped_packets_total", &["reason=\"no_lease\""])?;
     ensure!(stopped > 0.0, "no client has used the isolated director");
-    cluster.live().iter().try_for_each(|director| filter(&lab, &director.netns, ""))?;
-    wait_until_active(&lab, &cluster, 3)?;
+    cluster.live().iter().try_for_each(|director| net::filter(&director.netns, "input", ""))?;
+    wait_until_active(&cluster, 3)?;
 
     let time = |number, index: i8| -> Result<i64> {
         Ok(redis(&lab, number, &format!("LINDEX writes {index}"))?.parse()?)
@@ -191,12 +168,12 @@ fn no_write_reaches_a_former_writer() -> Result<()> {
 
 #[test]
 fn pair_keeps_its_writer_without_a_leader() -> Result<()> {
-    let lab = Lab::up(2, 3, 1)?;
-    let mut cluster = Cluster::of(&lab)?;
+    let lab = Lab::serving(2, 3, 1, &[])?;
+    let mut cluster = Cluster::of(&lab);
     let _servers = start(&lab, &cluster)?;
     redis(&lab, 2, "SET role writer")?;
     cluster.holdfast("backend drain db b1")?;
-    wait_until_active(&lab, &cluster, 2)?;
+    wait_until_active(&cluster, 2)?;
     cluster.holdfast("backend undrain db b1")?;
     let stream = connect(&lab)?;
     ensure!(write(&stream)? == 2);
@@ -208,22 +185,16 @@ fn pair_keeps_its_writer_without_a_leader() -> Result<()> {
         ensure!(write(&stream)? == 2);
     }
     cluster.restart(leader)?;
-    wait_until_active(&lab, &cluster, 2)?;
+    wait_until_active(&cluster, 2)?;
     ensure!(write(&stream)? == 2);
 
-    let leader = cluster.leader()?;
-    let other = cluster
-        .live()
-        .iter()
-        .find(|director| director.id != leader)
-        .context("no second director")?
-        .id
-        .clone();
-    cluster.kill(&other)?;
+    lab.settle()?;
+    let other = if cluster.leader()? == "d1" { "d2" } else { "d1" };
+    cluster.kill(other)?;
     redis(&lab, 2, "DEL role")?;
-    wait_for_status(&lab, &cluster.live()[0], "without the second director")?;
+    wait_for_status(&cluster.live()[0], "without the second director")?;
     cluster.holdfast(&format!("node remove {other} --force stopped"))?;
-    wait_until_active(&lab, &cluster, 1)?;
+    wait_until_active(&cluster, 1)?;
     ensure!(write(&stream).is_err() && write(&connect(&lab)?)? == 1);
     lab.down()
 }

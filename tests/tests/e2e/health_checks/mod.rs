@@ -3,21 +3,11 @@
 
 mod servers;
 
-use std::fs;
-use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::Command;
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::service::counter_value;
-use holdfast_tests::{
-    Background, Director, Lab, binary, eventually, in_netns, run, script, temp_dir,
-};
+use holdfast_tests::prelude::*;
 
 use self::servers::{Machine, create_databases};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The name, the backend's address and the check of each group. `ADDR` stands for the backend machine.
 const GROUPS: [(&str, &str, &str); 17] = [
@@ -65,27 +55,26 @@ exit 2
 
 /// Replaces the director's daemon by one that has the restrictions of the systemd unit, and may run check programs.
 /// Its password files are in the folder `passwords` beside them.
-fn restart_as_in_unit(lab: &Lab, director: &Director, programs: &Path) -> Result<Background> {
+fn restart_as_in_unit(director: &Director, programs: &Path) -> Result<Background> {
     let unit = include_str!("../../../../deploy/systemd/holdfastd.service");
     let lines = unit.lines().filter_map(|line| line.strip_prefix("CapabilityBoundingSet="));
     let capabilities: String = lines.flat_map(str::split_whitespace).collect();
     let capabilities = capabilities.replace("CAP_", ",+").to_lowercase();
-    director.stop_daemon(TIMEOUT)?;
-    let file = Path::new(&director.admin_socket).with_file_name("node.toml");
+    director.stop()?;
     let passwords = programs.with_file_name("passwords");
-    let key = format!("check-programs = {programs:?}\ncheck-passwords = {passwords:?}\n[announce]");
-    fs::write(&file, fs::read_to_string(&file)?.replace("[announce]", &key))?;
-    let mut command = lab.command_in(&director.netns, "setpriv");
+    director.add_node_keys(&format!(
+        "check-programs = {programs:?}\ncheck-passwords = {passwords:?}"
+    ))?;
+    let mut command = command_in(&director.netns, "setpriv");
     command.args(["--no-new-privs", &format!("--bounding-set=-all{capabilities}")]);
-    let daemon = Background::start(command.arg(binary("holdfastd")).arg("--config").arg(file))?;
-    lab.wait_until_settled(director, TIMEOUT)?;
-    Ok(daemon)
+    command.arg(binary("holdfastd")).arg("--config").arg(director.file("node.toml"));
+    let daemon = Background::start(&mut command)?;
+    director.wait_until_serving().map(|()| daemon)
 }
 
 /// Adds [`GROUPS`] to the lab's configuration, and a listener that sends PROXY headers to the group `proxied`.
-fn configure(lab: &Lab, director: &Director) -> Result<()> {
-    let lab_dir = Path::new(&director.admin_socket).ancestors().nth(2).context("no directory")?;
-    let mut text = fs::read_to_string(lab_dir.join("cluster.toml"))?;
+fn configure(lab: &Lab) -> Result<()> {
+    let mut text = String::new();
     for (name, address, check) in GROUPS {
         text += &format!(
             "\n[[group]]\nname = '{name}'\nbackend = [{{ name = 'b', address = '{address}' }}]\n\
@@ -94,25 +83,18 @@ fn configure(lab: &Lab, director: &Director) -> Result<()> {
     }
     text += &format!(
         "[[listener]]\nname = 'proxied'\nvip = '{}'\nport = 7443\ngroup = 'proxied'\nclient-address = 'proxy-v1'\n",
-        lab.text("/spare_vips/0")?
+        lab.spare_vips[0]
     );
-    let text = text.replace("ADDR6", &lab.text("/backends/0/addr6")?);
-    let file = lab.dir().join("checks.toml");
-    fs::write(&file, text.replace("ADDR", &lab.text("/backends/0/addr")?))?;
-    lab.holdfast(director, &["apply", "-f", &file.display().to_string()])?.ok().map(drop)
+    let [four, six] = [lab.backends[0].addr, lab.backends[0].addr6].map(|ip| ip.to_string());
+    Cluster::of(lab).extend_configuration(&text.replace("ADDR6", &six).replace("ADDR", &four))
 }
 
 /// Waits until `backend list` shows each group's backend with this health, and with a reason that contains the text.
 /// The empty text requires that there is no reason.
-fn expect(
-    lab: &Lab,
-    director: &Director,
-    healthy: Option<bool>,
-    groups: &[(&str, &str)],
-) -> Result<()> {
+fn expect(director: &Director, healthy: Option<bool>, groups: &[(&str, &str)]) -> Result<()> {
     for (group, text) in groups {
         eventually(&format!("{group} is {healthy:?} with \"{text}\""), TIMEOUT, || {
-            let backend = &lab.query(director, &["backend", "list", group])?["backends"][0];
+            let backend = &director.holdfast(&format!("backend list {group}"))?["backends"][0];
             let reason = backend["reason"].as_str().unwrap_or_default();
             let is_explained = reason.contains(text) && reason.is_empty() == text.is_empty();
             ensure!(backend["healthy"].as_bool() == healthy && is_explained, "{backend}");
@@ -127,13 +109,13 @@ fn real_servers_pass_and_fail_their_checks() -> Result<()> {
     let temporary = temp_dir()?;
     let dir = temporary.path();
     let mut databases = create_databases(dir)?;
-    let lab = Lab::up_with(1, 1, 1, &["--families", "both"])?;
-    let director = lab.directors()?.remove(0);
-    let machine = Machine::new(&lab, dir)?;
+    let lab = Lab::serving(1, 1, 1, &["--families=both"])?;
+    let director = &lab.directors[0];
+    let machine = Machine { lab: &lab, dir };
     machine.run("mkdir -m 755 programs passwords")?;
     let programs = dir.join("programs");
     script(&programs.join("probe"), PROBE)?;
-    let _daemon = restart_as_in_unit(&lab, &director, &programs)?;
+    let _daemon = restart_as_in_unit(director, &programs)?;
 
     let redis = "redis-server --save '' --protected-mode no --replica-serve-stale-data no";
     let _servers = [
@@ -151,29 +133,26 @@ fn real_servers_pass_and_fail_their_checks() -> Result<()> {
     let smtp = machine.start("/usr/bin/python3 -m aiosmtpd --nosetuid --listen $ADDR:2525")?;
     ensure!(databases.wait(TIMEOUT)? == 0, "cannot create the databases");
     let postgresql = machine.postgresql()?;
-    let _mariadb = machine.mariadb(&lab.text("/directors/0/addr")?)?;
-    configure(&lab, &director)?;
-    let expect = |healthy, groups: &[(&str, &str)]| expect(&lab, &director, healthy, groups);
+    let _mariadb = machine.mariadb(lab.directors[0].addr)?;
+    configure(&lab)?;
+    let expect = |healthy, groups: &[(&str, &str)]| expect(director, healthy, groups);
 
     // A missing password file or program is shown, and does not keep the director from becoming ready.
     expect(None, &[("redis-password", "passwords/redis: No such file")])?;
     machine.run("echo secret >passwords/redis")?;
     expect(Some(true), &[("redis-password", "")])?;
     expect(None, &[("missing", "programs/later: No such file")])?;
-    lab.wait_until_settled(&director, TIMEOUT)?;
-    let mut status = Command::new(binary("holdfast"));
-    let shown = run(status.args(["--socket", &director.admin_socket, "status"]), TIMEOUT)?;
-    ensure!((shown.stdout + &shown.stderr).contains("backend missing/b: cannot use"), "no warning");
-    let metric = |name| counter_value(&lab, &director.netns, &director.metrics, name);
-    assert_eq!((metric("holdfast_uncheckable_backends ")?, metric("holdfast_ready ")?), (1, 1));
+    director.wait_until_settled(TIMEOUT)?;
+    let shown = run(&mut director.command("status"), TIMEOUT)?;
+    ensure_contains(shown.text(), &["backend missing/b: cannot use"])?;
+    let metric = |name| director.metric(name, &[]);
+    assert_eq!((metric("holdfast_uncheckable_backends")?, metric("holdfast_ready")?), (1.0, 1.0));
     script(&programs.join("later"), "#!/bin/sh\n")?;
 
     expect(Some(false), &[("tracking", "Connection refused")])?;
-    lab.holdfast(&director, &["backend", "set", "tracking", "b", "--track", "exchange/b"])?.ok()?;
-    let steps = r#"{ send = "PING\r\n", expect = "PONG" }"#;
-    lab.holdfast(&director, &["group", "set", "exchange", "--steps", steps])?.ok()?;
-    let removal = lab.holdfast(&director, &["backend", "remove", "exchange", "b"])?;
-    ensure!(removal.ok().is_err_and(|error| error.to_string().contains("not a declared backend")));
+    director.holdfast("backend set tracking b --track exchange/b")?;
+    lab.holdfast(r#"group set exchange --steps '{ send = "PING\r\n", expect = "PONG" }'"#)?;
+    ensure_refused(lab.holdfast("backend remove exchange b"), "not a declared backend")?;
 
     // MariaDB must not block the director, although no login succeeds.
     expect(Some(false), &[("mysql-login", "Access denied for user 'probe'")])?;
@@ -193,12 +172,11 @@ fn real_servers_pass_and_fail_their_checks() -> Result<()> {
     postgresql.signal("TERM")?;
     smtp.signal("STOP")?;
     drop((dnsmasq, protected_redis));
-    lab.holdfast(&director, &["backend", "set", "grpc", "b", "--service", "other"])?.ok()?;
-    lab.holdfast(&director, &["backend", "set", "proxied", "b", "--proxy-header", "none"])?.ok()?;
+    director.holdfast("backend set grpc b --service other")?;
+    director.holdfast("backend set proxied b --proxy-header none")?;
     // Incomplete handshakes do make MariaDB block the director.
-    let mariadb: SocketAddr = format!("{}:3306", machine.addr).parse()?;
     for _ in 0..5 {
-        in_netns(&director.netns, || Ok(TcpStream::connect_timeout(&mariadb, TIMEOUT)?))?;
+        net::connect(&director.netns, lab.server(0, 3306), TIMEOUT)?;
     }
     expect(
         Some(false),

@@ -1,14 +1,12 @@
 //! Starts real servers on a backend machine of a lab.
 
 use std::fs;
+use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::{Background, Lab, eventually, run, web};
-
-use super::TIMEOUT;
+use holdfast_tests::prelude::*;
 
 /// Runs the rest of a command line as an unprivileged user, which PostgreSQL requires.
 const UNPRIVILEGED: &str = "setpriv --reuid=nobody --regid=nogroup --clear-groups";
@@ -39,28 +37,24 @@ pub fn create_databases(dir: &Path) -> Result<Background> {
 
 /// The first backend machine of a lab.
 pub struct Machine<'l> {
-    lab: &'l Lab,
+    pub lab: &'l Lab,
     /// The directory in which all commands run.
-    dir: &'l Path,
-    netns: String,
-    pub addr: String,
+    pub dir: &'l Path,
 }
 
-impl<'l> Machine<'l> {
-    pub fn new(lab: &'l Lab, dir: &'l Path) -> Result<Machine<'l>> {
-        let (netns, addr) = (lab.text("/backends/0/netns")?, lab.text("/backends/0/addr")?);
-        Ok(Machine { lab, dir, netns, addr })
-    }
-
+impl Machine<'_> {
     fn shell(&self, line: &str) -> Command {
-        let mut command = self.lab.command_in(&self.netns, "sh");
-        command.args(["-c", line]).env("ADDR", &self.addr).current_dir(self.dir);
+        let mut command = command_in(self.lab.backend(), "sh");
+        command
+            .args(["-c", line])
+            .env("ADDR", self.lab.backends[0].addr.to_string())
+            .current_dir(self.dir);
         command
     }
 
     /// Runs a shell command, in which `$ADDR` is the machine's address.
     pub fn run(&self, line: &str) -> Result<String> {
-        run(&mut self.shell(line), TIMEOUT)?.ok()
+        stdout_of(&mut self.shell(line))
     }
 
     pub fn start(&self, line: &str) -> Result<Background> {
@@ -79,7 +73,7 @@ impl<'l> Machine<'l> {
             "ssl_certificate {0}; ssl_certificate_key {0}; ssi on; ssi_types *;",
             pem.display()
         );
-        web::nginx(self.lab, &self.netns, &www, &format!("{}:8443 ssl", self.addr), &tls)
+        web::nginx(self.lab, self.lab.backend(), &www, "8443 ssl", &tls)
     }
 
     /// Requires a PROXY header on port 7443, followed by TLS with the certificate of [`Machine::nginx`].
@@ -111,7 +105,7 @@ impl<'l> Machine<'l> {
 
     /// Starts a MariaDB server that blocks a client after two incomplete handshakes. The server counts them only if it
     /// can resolve the client's address, so it gets a private /etc/hosts.
-    pub fn mariadb(&self, client: &str) -> Result<Background> {
+    pub fn mariadb(&self, client: IpAddr) -> Result<Background> {
         fs::write(self.dir.join("hosts"), format!("127.0.0.1 localhost\n{client} director\n"))?;
         let server = Background::start(&mut self.shell(
             "mount --bind hosts /etc/hosts && exec mariadbd --no-defaults --user=root --datadir=$PWD/mysql \

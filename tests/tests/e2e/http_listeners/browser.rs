@@ -2,15 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, Result, ensure};
 use holdfast_tests::browser::Browser;
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
+use holdfast_tests::http::field;
 use holdfast_tests::manual::{Page, repository};
+use holdfast_tests::prelude::*;
 use holdfast_tests::proxies::{curl, wait_until_served};
-use holdfast_tests::service::session_owner;
-use holdfast_tests::{Lab, eventually, run, web};
-
-use super::field;
 
 /// Opens a WebSocket. The page never opens another one, so `echo` fails once this socket has been closed.
 const OPEN_WEBSOCKET: &str = r"new Promise((opened, failed) => {
@@ -48,25 +44,17 @@ fn ensure_echo(browser: &mut Browser, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// The local addresses of the client's connections to a VIP.
-fn connections(lab: &Lab, vip: &str) -> Result<BTreeSet<String>> {
-    let mut ss = lab.command_in(&lab.text("/clients/0/netns")?, "ss");
-    let text = run(ss.args(["-Htn", "state", "established", "dst", vip]), TIMEOUT)?.ok()?;
-    Ok(text.lines().filter_map(|line| line.split_whitespace().nth(2)).map(String::from).collect())
-}
-
 #[test]
 fn browser_keeps_backend_and_websocket_while_daemons_are_killed() -> Result<()> {
-    let lab = Lab::up_with(3, 3, 1, &["--proxies"])?;
-    let mut cluster = Cluster::of(&lab)?;
+    let lab = Lab::serving(3, 3, 1, &["--proxies"])?;
+    let mut cluster = Cluster::of(&lab);
     let (text, file) = (documented_file()?, lab.dir().join("site.toml"));
     ensure!(text.lines().count() <= 20, "the file has more than 20 lines:\n{text}");
     std::fs::write(&file, text)?;
     cluster.holdfast(&format!("apply {}", file.display()))?;
-    let vip = lab.text("/spare_vips/0")?;
+    let vip = lab.spare_vips[0];
     let url = format!("https://{vip}/");
-    cluster.wait_until_applied(&[])?;
-    cluster.wait_until_routed(&vip)?;
+    cluster.wait_until_served()?;
     wait_until_served(&lab, &url)?;
 
     let mut browser = Browser::start(&lab)?;
@@ -81,38 +69,32 @@ fn browser_keeps_backend_and_websocket_while_daemons_are_killed() -> Result<()> 
         "requests without a cookie use both backends"
     );
 
-    let before = connections(&lab, &vip)?;
+    let before = net::connections(lab.client(), lab.front(443))?;
     browser.evaluate(OPEN_WEBSOCKET)?;
     ensure_echo(&mut browser, "before the crash")?;
-    let after = connections(&lab, &vip)?;
-    let websocket = after.difference(&before).next().context("the WebSocket has no connection")?;
-    let owner =
-        eventually("the session is replicated", TIMEOUT, || session_owner(&lab, websocket))?;
+    let after = net::connections(lab.client(), lab.front(443))?;
+    let websocket = after.into_iter().find(|client| !before.contains(client));
+    let owner = lab.replicated_owner(websocket.context("the WebSocket has no connection")?)?;
     cluster.wait_until_replicated("site")?;
     cluster.kill(&owner.id)?;
     ensure_echo(&mut browser, "after the crash")?;
-    cluster.wait_until_routed(&vip)?;
+    cluster.wait_until_routed(vip)?;
     ensure_echo(&mut browser, "through another director")?;
     assert_eq!(backends(&mut browser, "same-origin")?, backend);
 
     let second = cluster.live()[1].id.clone();
     cluster.kill(&second)?;
-    eventually("the cluster has no leader", TIMEOUT, || {
-        let status = lab.holdfast(&cluster.live()[0], &["status"])?.stdout;
-        let status: serde_json::Value = serde_json::from_str(&status)?;
-        ensure!(status["cluster"].get("leader").is_some_and(|l| l.is_null()), "{status}");
-        Ok(())
-    })?;
+    until("the cluster has no leader", TIMEOUT, || Ok(cluster.status()?.leader.is_none()))?;
     ensure_echo(&mut browser, "without a quorum")?;
     assert_eq!(backends(&mut browser, "same-origin")?, backend);
     // New connections reach every proxy, including those whose own director is dead, and each accepts the cookie.
     let cookie = format!("Cookie: {}", {
-        let head = run(curl(&lab)?.args(["-sSfI", &url]), TIMEOUT)?.ok()?;
+        let head = stdout_of(curl(&lab).args(["-sSfI", &url]))?;
         field(&head, "set-cookie")?.split(';').next().unwrap_or_default().to_owned()
     });
     let (mut proxies, mut chosen) = (BTreeSet::new(), BTreeSet::new());
     for _ in 0..60 {
-        let mut curl = curl(&lab)?;
+        let mut curl = curl(&lab);
         curl.args(["--include", "-H", &cookie]);
         let response = web::get(curl, &url, &[])?;
         proxies.insert(field(&response, "x-peer")?.to_owned());

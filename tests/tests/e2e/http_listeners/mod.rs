@@ -5,23 +5,14 @@ mod clients;
 mod machine_loss;
 mod sites;
 
-use anyhow::{Context, Result};
-use holdfast_tests::Lab;
-use holdfast_tests::cluster::Cluster;
-
-/// Finds a line of the form `name: value` in a response's head, or in the page of a lab's backend.
-fn field<'t>(text: &'t str, name: &str) -> Result<&'t str> {
-    let mut fields = text.lines().filter_map(|line| line.split_once(": "));
-    let found = fields.find(|(key, _)| key.eq_ignore_ascii_case(name));
-    Ok(found.with_context(|| format!("{name} is not in:\n{text}"))?.1)
-}
+use holdfast_tests::prelude::*;
 
 #[test]
 fn real_clients_are_served_and_survive_loss_of_other_machine() -> Result<()> {
-    let lab = Lab::up_with(3, 2, 1, &["--proxies", "--families", "both"])?;
-    let cluster = Cluster::of(&lab)?;
+    let lab = Lab::serving(3, 2, 1, &["--proxies", "--families=both", "--sysctls=rhel"])?;
+    let cluster = Cluster::of(&lab);
     let _etcd = clients::start_etcd(&lab)?;
-    cluster.extend_configuration(&clients::configuration(&lab)?)?;
+    cluster.extend_configuration(&clients::configuration(&lab))?;
     cluster.wait_until_applied(&[])?;
     clients::ensure_proxies_are_unprivileged(&lab)?;
     clients::curl_is_named_in_forwarded_headers(&lab)?;

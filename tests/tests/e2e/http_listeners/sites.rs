@@ -1,37 +1,26 @@
 //! Tests rules with real programs: an application under a prefix, a CDN, a rate limit, and Redis behind TLS.
 
 use std::fs;
+use std::net::IpAddr;
 use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Background, Lab, binary, eventually, proxies, run, web};
-
-use super::field;
+use holdfast_tests::http::field;
+use holdfast_tests::prelude::*;
 
 struct Site<'a> {
     lab: &'a Lab,
     cluster: Cluster<'a>,
-    vip: String,
-    backend: String,
+    vip: IpAddr,
+    backend: IpAddr,
     /// The second client's address.
-    cdn: String,
-}
-
-/// The source address of a client's connections.
-fn client_address(lab: &Lab, client: u8) -> Result<String> {
-    let mut ip = lab.command_in(&lab.text(&format!("/clients/{client}/netns"))?, "ip");
-    let route = run(ip.args(["route", "get", &lab.text("/spare_vips/0")?]), TIMEOUT)?.ok()?;
-    let source = route.split_whitespace().skip_while(|word| *word != "src").nth(1);
-    Ok(source.context("the route has no source")?.to_owned())
+    cdn: IpAddr,
 }
 
 #[test]
 fn real_programs_work_behind_rules() -> Result<()> {
-    let lab = Lab::up_with(3, 1, 2, &["--proxies"])?;
-    let (vip, backend, cdn) =
-        (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?, client_address(&lab, 1)?);
-    let site = Site { lab: &lab, cluster: Cluster::of(&lab)?, vip, backend, cdn };
+    let lab = Lab::serving(3, 1, 2, &["--proxies", "--sysctls=debian"])?;
+    let (vip, backend, cdn) = (lab.spare_vips[0], lab.backends[0].addr, lab.client_address(1)?);
+    let site = Site { lab: &lab, cluster: Cluster::of(&lab), vip, backend, cdn };
     let servers = site.start()?;
     site.prometheus_works_under_a_prefix()?;
     site.backend_sees_the_client_behind_the_cdn()?;
@@ -57,23 +46,16 @@ impl Site<'_> {
                     proxy_pass http://{vip}; proxy_bind {cdn}; proxy_cache cdn; add_header X-Cache $upstream_cache_status;
                     proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
                 }} }} }}",
-                ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path {dir}/cdn;")).concat()
+                web::temp_paths(&dir)
             ),
         )?;
-        let commands = [
-            (
-                "backends/0",
-                "prometheus",
-                "--config.file=prometheus.yml --storage.tsdb.path=series".to_owned(),
-            ),
-            ("backends/0", "redis-server", "--protected-mode no".to_owned()),
-            ("clients/1", "nginx", format!("-e stderr -c {dir}/cdn.conf")),
+        let options =
+            format!("--config.file={dir}/prometheus.yml --storage.tsdb.path={dir}/series");
+        let servers = vec![
+            start_in(lab.backend(), &format!("prometheus {options}"))?,
+            start_in(lab.backend(), &format!("redis-server --protected-mode no --dir {dir}"))?,
+            start_in(&lab.clients[1].netns, &format!("nginx -e stderr -c {dir}/cdn.conf"))?,
         ];
-        let servers = commands.into_iter().map(|(machine, program, arguments)| {
-            let mut command = lab.command_in(&lab.text(&format!("/{machine}/netns"))?, program);
-            Background::start(command.args(arguments.split_whitespace()).current_dir(lab.dir()))
-        });
-        let servers = servers.collect::<Result<_>>()?;
         let groups = [("pages", proxies::HTTP_PORT), ("prometheus", 9090), ("redis", 6379)].map(|(name, port)| {
             format!("[[group]]\nname = '{name}'\nbackend = [{{ name = 'b1', address = '{backend}:{port}' }}]\n")
         });
@@ -89,13 +71,12 @@ impl Site<'_> {
             {}",
             groups.concat()
         ))?;
-        cluster.wait_until_applied(&[])?;
-        cluster.wait_until_routed(vip)?;
+        cluster.wait_until_served()?;
         Ok(servers)
     }
 
     fn curl(&self, url: &str, options: &[&str]) -> Result<String> {
-        let mut curl = proxies::curl(self.lab)?;
+        let mut curl = proxies::curl(self.lab);
         curl.args(["--include", "--location"]).args(options);
         web::get(curl, url, &[])
     }
@@ -110,9 +91,7 @@ impl Site<'_> {
             field(&page, "location")?.starts_with("/graphs/") && page.contains("<title>Prometheus"),
             "{page}"
         );
-        let mut explain = std::process::Command::new(binary("holdfast"));
-        explain.arg("--socket").arg(&self.cluster.live()[0].admin_socket).args(["explain", &query]);
-        let text = run(&mut explain, TIMEOUT)?.ok()?;
+        let text = self.lab.directors[0].text(&format!("explain {query}"))?;
         let expected = [
             "rule      graphs\n",
             "request   GET /api/v1/query?query=40%2B2\n",
@@ -123,12 +102,12 @@ impl Site<'_> {
     }
 
     fn backend_sees_the_client_behind_the_cdn(&self) -> Result<()> {
-        let client = client_address(self.lab, 0)?;
+        let client = self.lab.client_address(0)?.to_string();
         let options = ["--interface", &client, "--header", "X-Forwarded-For: 192.0.2.66"];
         for (host, cache) in [
             (format!("{}:8080", self.cdn), Some("MISS")),
             (format!("{}:8080", self.cdn), Some("HIT")),
-            (self.vip.clone(), None),
+            (self.vip.to_string(), None),
         ] {
             let page = self.curl(&format!("http://{host}/cached"), &options)?;
             ensure!(
@@ -139,52 +118,40 @@ impl Site<'_> {
         Ok(())
     }
 
-    fn on_client(&self, program: &str, arguments: &[&str]) -> Result<String> {
-        run(
-            self.lab.command_in(&self.lab.text("/clients/0/netns")?, program).args(arguments),
-            TIMEOUT,
-        )?
-        .ok()
-    }
-
     fn redis_is_reached_over_tls(&self) -> Result<()> {
-        let ca = self.lab.text("/certificate/ca")?;
+        let (ca, vip) = (self.lab.certificate().ca.display(), self.vip);
         let reply =
-            self.on_client("redis-cli", &["--tls", "--cacert", &ca, "-h", &self.vip, "ping"])?;
+            run_in(self.lab.client(), &format!("redis-cli --tls --cacert {ca} -h {vip} ping"))?;
         ensure!(reply.trim() == "PONG", "{reply}");
         Ok(())
     }
 
     fn three_proxies_share_one_rate(&self) -> Result<()> {
         let (url, start) = (format!("http://{}/limited", self.vip), Instant::now());
-        let report =
-            self.on_client("h2load", &["--clients=48", "--rps=15", "--duration=10", &url])?;
+        let report = run_in(
+            self.lab.client(),
+            &format!("h2load --clients=48 --rps=15 --duration=10 {url}"),
+        )?;
         let admitted: f64 =
             field(&report, "status codes")?.split(' ').next().context("no count")?.parse()?;
         println!("a limit of 100 requests a second admitted {admitted} in 10 s");
         ensure!((900.0..=120.0 * start.elapsed().as_secs_f64()).contains(&admitted), "{report}");
-        for proxy in proxies::of(self.lab)? {
-            ensure!(
-                proxy.metrics(self.lab)?.sum("holdfast_proxy_refusals_total", &["rate_limited"])?
-                    > 0.0
-            );
-        }
+        let refusals =
+            proxies::values(self.lab, "holdfast_proxy_refusals_total", &["rate_limited"])?;
+        ensure!(!refusals.contains(&0.0), "{refusals:?}");
         Ok(())
     }
 
     fn missing_password_file_is_a_problem(&self) -> Result<()> {
         self.cluster.holdfast("listener set rules --basic-auth absent-file")?;
         eventually("the check fails", TIMEOUT, || {
-            let check =
-                self.lab.holdfast(&self.cluster.live()[0], &["status", "--check-services"])?;
-            ensure!(check.code == 5 && check.stdout.contains("absent-file"), "{}", check.stdout);
-            Ok(())
+            self.lab.directors[0].attempt("status --check-services")?.expect(5, "absent-file")
         })?;
         self.cluster.holdfast("listener set rules --unset basic-auth").map(drop)
     }
 
     fn only_the_cdn_can_connect(&self) -> Result<()> {
-        let client = client_address(self.lab, 0)?;
+        let client = self.lab.client_address(0)?.to_string();
         self.cluster
             .holdfast(&format!("listener set rules --trusted-only true --allow {client}"))?;
         self.cluster.wait_until_applied(&[])?;
@@ -201,7 +168,7 @@ impl Site<'_> {
                 self.vip
             ))
         };
-        ensure!(explain(&self.cdn)?["status"] == 403);
+        ensure!(explain(&self.cdn.to_string())?["status"] == 403);
         ensure!(explain(&client)?["error"] == "Directors drop the packets of this source.");
         Ok(())
     }

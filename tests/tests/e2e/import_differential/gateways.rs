@@ -15,10 +15,7 @@ fn some(dice: &mut Dice, lines: &[&str]) -> String {
 }
 
 pub fn nginx(dice: &mut Dice, addresses: &Addresses, name: &str) -> String {
-    let dir = addresses.dir.display();
-    let temp = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
-        .map(|kind| format!("{kind}_temp_path {dir}/{kind}; "))
-        .concat();
+    let temp = holdfast_tests::web::temp_paths(&addresses.dir.display());
     let mut server = format!(
         "listen 80; server_name {name};\n  if ($host = old.test) {{ return 301 http://a.test$request_uri; }}\n  \
          location /up {{ return 200 up; }}\n  location /old {{ {} }}\n",

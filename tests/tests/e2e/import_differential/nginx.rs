@@ -155,9 +155,7 @@ impl Grammar<'_> {
     }
 
     fn http(&mut self, ports: &[u16]) -> String {
-        let dir = self.addresses.dir.display();
-        let temp = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-        let mut text: String = temp.map(|kind| format!("{kind}_temp_path {dir}/{kind}; ")).concat();
+        let mut text = holdfast_tests::web::temp_paths(&self.addresses.dir.display());
         text += "access_log off;\n";
         text += &self.upstreams();
         if self.hazard > 0 {

@@ -6,9 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
-use holdfast_tests::cluster::TIMEOUT;
-use holdfast_tests::in_netns;
+use holdfast_tests::prelude::*;
 use socket2::{Domain, Socket, Type};
 
 use super::dice::Dice;

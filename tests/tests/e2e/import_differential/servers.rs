@@ -7,8 +7,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, TcpListener};
 use std::sync::{Arc, Mutex};
 
-use anyhow::Result;
-use holdfast_tests::in_netns;
+use holdfast_tests::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Runtime;
 
@@ -87,10 +86,7 @@ async fn serve(mut stream: tokio::net::TcpStream, pool: usize, arrivals: Arrival
             continue;
         }
         let target = request.and_then(|(start, _)| start.rsplit(' ').next());
-        let header = |name: &str| {
-            let mut fields = text.lines().filter_map(|line| line.split_once(": "));
-            fields.find(|field| field.0.eq_ignore_ascii_case(name)).map(|field| field.1.to_owned())
-        };
+        let header = |name: &str| http::field(&text, name).ok().map(str::to_owned);
         if let Some(number) = number.filter(|_| target != Some(VERIFY)) {
             let path = target.map(normalize).unwrap_or_default();
             arrivals.lock().unwrap().insert(number, Arrival { pool, path, seen: header("X-Seen") });

@@ -6,19 +6,16 @@
 use std::fmt::{self, Write};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
 use holdfast_schema::config::{ClusterSpec, parse_cluster};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Lab, binary, eventually, in_netns, proxies, run};
-use serde_json::Value;
+use holdfast_tests::prelude::*;
 use socket2::Socket;
 
 use super::Program;
@@ -32,7 +29,7 @@ const ORIGINAL_PATIENCE: Duration = Duration::from_secs(3);
 /// The addresses that a generated file may use.
 pub struct Addresses {
     /// A wildcard address stands for both VIPs.
-    pub vips: [Ipv4Addr; 2],
+    pub vips: [IpAddr; 2],
     /// The servers' machine. A server on a loopback address is imported with this address.
     pub backend: IpAddr,
     /// The folder of the generated file.
@@ -48,48 +45,33 @@ impl Addresses {
 pub struct Site {
     pub addresses: Addresses,
     servers: Servers,
-    client_netns: String,
     original_netns: String,
-    lip_pool: Vec<Prefix>,
     lab: Lab,
-}
-
-fn ip(netns: &str, command: &str) -> Result<()> {
-    run(Command::new("ip").args(["-n", netns]).args(command.split(' ')), TIMEOUT)?.ok().map(drop)
 }
 
 impl Site {
     pub fn up() -> Result<Site> {
-        let lab = Lab::up_with(1, 1, 2, &["--proxies"])?;
+        let lab = Lab::serving(1, 1, 2, &["--proxies"])?;
         let addresses = Addresses {
-            vips: [lab.text("/spare_vips/0")?.parse()?, lab.text("/spare_vips/1")?.parse()?],
-            backend: lab.text("/backends/0/addr")?.parse()?,
+            vips: [lab.spare_vips[0], lab.spare_vips[1]],
+            backend: lab.backends[0].addr,
             dir: lab.dir().to_owned(),
         };
         // The lab's proxies read their files from the folder that holds the machines' folders.
-        for dir in [&addresses.dir, &proxies::of(&lab)?[0].state_dir.join("../..")] {
+        for dir in [&addresses.dir, &lab.proxies[0].state_dir.join("../..")] {
             fs::write(dir.join("staff"), probes::USERS)?;
             fs::set_permissions(dir.join("staff"), PermissionsExt::from_mode(0o644))?;
         }
-        let (client_netns, original_netns) =
-            (lab.text("/clients/0/netns")?, lab.text("/clients/1/netns")?);
-        let router = lab.text("/routers/0/netns")?;
-        let gateway = in_netns(&client_netns, || {
-            let socket = UdpSocket::bind("0.0.0.0:0")?;
-            socket.connect((addresses.backend, 7))?;
-            Ok(socket.local_addr()?.ip())
-        })?;
+        let (original_netns, gateway) = (lab.clients[1].netns.clone(), lab.client_address(0)?);
         for client in CLIENTS {
-            ip(&client_netns, &format!("address add {client}/32 dev lo"))?;
-            ip(&router, &format!("route add {client}/32 via {gateway}"))?;
+            run_in(lab.client(), &format!("ip address add {client}/32 dev lo"))?;
+            run_in(lab.router(), &format!("ip route add {client}/32 via {gateway}"))?;
         }
-        for address in CLIENTS.iter().chain(&addresses.vips) {
-            ip(&original_netns, &format!("address add {address}/32 dev lo"))?;
+        for address in CLIENTS.map(IpAddr::V4).iter().chain(&addresses.vips) {
+            run_in(&original_netns, &format!("ip address add {address}/32 dev lo"))?;
         }
-        let config = Cluster::of(&lab)?.holdfast("config show")?;
-        let lip_pool = serde_json::from_value(config["spec"]["lip_pool"].clone())?;
-        let servers = Servers::start(&lab.text("/backends/0/netns")?, addresses.backend)?;
-        Ok(Site { addresses, servers, client_netns, original_netns, lip_pool, lab })
+        let servers = Servers::start(lab.backend(), addresses.backend)?;
+        Ok(Site { addresses, servers, original_netns, lab })
     }
 
     pub fn down(self) -> Result<()> {
@@ -108,7 +90,7 @@ impl Site {
         fs::write(self.file(program), text)?;
         fs::write(&pid_file, "")?;
         let words = (program.command)(&self.file(program), &pid_file);
-        let mut command = self.lab.command_in(&self.original_netns, &words[0]);
+        let mut command = command_in(&self.original_netns, &words[0]);
         // The output goes to a file, because the background process would keep a pipe open.
         command
             .args(&words[1..])
@@ -132,10 +114,10 @@ impl Site {
         let mut import = Command::new(binary("holdfast"));
         import.args(["--output", "json", "import", "--from", program.name]).arg(self.file(program));
         import.args(vips.map(|vip| format!("--vip={vip}"))).arg(format!("--loopback={backend}"));
-        import.args(self.lip_pool.iter().map(|prefix| format!("--lip-pool={prefix}")));
+        import.args(self.lab.lip_pools.iter().map(|prefix| format!("--lip-pool={prefix}")));
         let output = run(&mut import, TIMEOUT)?;
         if output.code != 0 && output.stderr.contains("that can become a listener") {
-            let pool = Vec::from_iter(self.lip_pool.iter().map(Prefix::to_string));
+            let pool = &self.lab.lip_pools;
             let text = format!("kind = \"cluster\"\nlip-pool = {pool:?}\n");
             return self.apply(text, vec![format!("left-out: {}", output.stderr)]);
         }
@@ -167,23 +149,17 @@ impl Site {
         }
         let file = dir.join("imported.toml");
         fs::write(&file, &applied)?;
-        let cluster = Cluster::of(&self.lab)?;
+        let cluster = Cluster::of(&self.lab);
         cluster.holdfast(&format!("apply {} --force test", file.display()))?;
-        vips.iter().try_for_each(|vip| cluster.wait_until_routed(&vip.to_string()))?;
-        let proxy = proxies::of(&self.lab)?.remove(0);
+        vips.iter().try_for_each(|vip| cluster.wait_until_routed(*vip))?;
         eventually("the director and the proxy serve the file", TIMEOUT, || {
-            let status = &cluster.holdfast("status")?["cluster"];
-            for backend in status["backends"].as_array().context("the status has no backends")? {
-                ensure!(!backend["healthy"].is_null(), "{backend} has not been checked");
-            }
+            let status = cluster.status()?;
+            ensure!(status.backends.iter().all(|b| b.healthy.is_some()), "a backend is unchecked");
             let revisions = [
                 cluster.total("holdfast_config_revision", &[])?,
-                proxy.metrics(&self.lab)?.sum("holdfast_proxy_config_revision", &[])?,
+                proxies::values(&self.lab, "holdfast_proxy_config_revision", &[])?[0],
             ];
-            ensure!(
-                revisions.iter().all(|r| Some(*r) == status["revision"].as_f64()),
-                "{revisions:?}"
-            );
+            ensure!(revisions == [status.revision as f64; 2], "{revisions:?}");
             Ok(())
         })?;
         Ok(Imported { spec: parse_cluster(&applied, "imported.toml")?, text, notes })
@@ -195,7 +171,7 @@ impl Site {
 
     /// Fails unless each probe gets a response or is closed, so that a slow reply never counts as a refusal.
     pub fn ask_holdfast(&self, probes: &[Probe]) -> Result<Vec<Reply>> {
-        let replies = probes::send(&self.client_netns, &self.servers, probes, TIMEOUT)?;
+        let replies = probes::send(self.lab.client(), &self.servers, probes, TIMEOUT)?;
         for (probe, reply) in probes.iter().zip(&replies) {
             ensure!(!reply.is_silent, "Holdfast does not respond to {probe}");
         }
@@ -204,7 +180,7 @@ impl Site {
 
     /// Sends a request to the program and then to Holdfast, and returns both responses.
     pub fn exchange(&self, endpoint: Endpoint, request: &str) -> Result<[String; 2]> {
-        let [theirs, ours] = [&self.original_netns, &self.client_netns].map(|netns| {
+        let [theirs, ours] = [self.original_netns.as_str(), self.lab.client()].map(|netns| {
             let mut socket = in_netns(netns, || endpoint.socket())?;
             socket.connect_timeout(&endpoint.front.into(), TIMEOUT)?;
             socket.set_read_timeout(Some(TIMEOUT))?;
@@ -223,15 +199,12 @@ impl Site {
             socket.connect(&endpoint.front.into()).ok();
             Ok((*endpoint, socket))
         };
-        let sockets = in_netns(&self.client_netns, || endpoints.iter().map(connect).collect())?;
+        let sockets = in_netns(self.lab.client(), || endpoints.iter().map(connect).collect())?;
         Ok(Drops { site: self, before, sockets })
     }
 
     fn dropped_packets(&self) -> Result<f64> {
-        let cluster = Cluster::of(&self.lab)?;
-        let metrics = cluster.metrics(&cluster.live()[0])?;
-        let count =
-            |reason| metrics.sum("holdfast_dropped_packets_total", &[&format!("\"{reason}\"")]);
+        let count = |reason| Cluster::of(&self.lab).drops(reason);
         ["xdp_client_denied", "client_denied", "no_listener"].into_iter().map(count).sum()
     }
 }
@@ -270,13 +243,9 @@ pub struct Original<'s> {
 impl Original<'_> {
     /// Kills the program, and waits until its ports are free.
     pub fn stop(self) -> Result<()> {
-        run(Command::new("kill").args(["-KILL", &self.pid.to_string()]), TIMEOUT)?.ok()?;
-        eventually("the program's ports are free", TIMEOUT, || {
-            let mut ss = self.site.lab.command_in(&self.site.original_netns, "ss");
-            let sockets = run(ss.arg("-Htln"), TIMEOUT)?.ok()?;
-            ensure!(sockets.is_empty(), "{sockets}");
-            Ok(())
-        })
+        signal(self.pid, "KILL")?;
+        let sockets = || run_in(&self.site.original_netns, "ss -Htln");
+        until("the program's ports are free", TIMEOUT, || Ok(sockets()?.is_empty()))
     }
 }
 

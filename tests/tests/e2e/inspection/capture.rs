@@ -6,34 +6,24 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::TIMEOUT;
-use holdfast_tests::exchange::Exchange;
 use holdfast_tests::numbered::Target::Tcp;
-use holdfast_tests::{Background, binary, eventually, run};
-use serde_json::json;
+use holdfast_tests::prelude::*;
 
-use super::{ECHO, HASHED, Setup, ensure_contains};
+use super::{ECHO, HASHED, Setup};
 
 /// Returns the given fields of each packet that matches a display filter. Fails if the file is damaged.
 fn tshark(file: &Path, filter: &str, fields: &str) -> Result<Vec<Vec<String>>> {
     let mut tshark = Command::new("tshark");
-    tshark.arg("-nr").arg(file).args([
-        "-Y",
-        filter,
-        "-T",
-        "fields",
-        "-o",
-        "tcp.check_checksum:TRUE",
-    ]);
+    tshark.arg("-nr").arg(file).args(["-Y", filter]);
+    tshark.args(["-T", "fields", "-o", "tcp.check_checksum:TRUE"]);
     tshark.args(fields.split(' ').flat_map(|field| ["-e", field]));
-    let text = run(&mut tshark, TIMEOUT)?.ok()?;
+    let text = stdout_of(&mut tshark)?;
     Ok(text.lines().map(|line| line.split('\t').map(str::to_owned).collect()).collect())
 }
 
 fn start(setup: &Setup<'_>, filter: &str, file: &Path) -> Result<Background> {
     let words = format!("capture {filter} --duration 10m -w {}", file.display());
-    let mut capture = Background::start(&mut setup.command(&words))?;
+    let mut capture = Background::start(&mut setup.lab.directors[0].command(&words))?;
     capture.wait_for_line(TIMEOUT, |line| line.starts_with("capturing on d1, d2").then_some(()))?;
     Ok(capture)
 }
@@ -59,14 +49,6 @@ fn wait_for_fast_lane(setup: &Setup<'_>, client: SocketAddr, expected: bool) -> 
     })
 }
 
-fn wait_for_rounds(exchange: &Exchange, rounds: u64) -> Result<()> {
-    let target = exchange.rounds() + rounds;
-    eventually("the exchange continues", TIMEOUT, || {
-        ensure!(exchange.rounds() >= target);
-        Ok(())
-    })
-}
-
 pub fn both_sides_are_captured_from_fast_lane(setup: &Setup<'_>) -> Result<()> {
     let (busy, other) = (setup.exchange()?, setup.exchange()?);
     wait_for_fast_lane(setup, busy.client, true)?;
@@ -75,16 +57,16 @@ pub fn both_sides_are_captured_from_fast_lane(setup: &Setup<'_>) -> Result<()> {
     std::fs::write(&file, "an older file")?;
     let capture =
         start(setup, &format!("host {short} or (port {port} and listener mirror)"), &file)?;
-    wait_for_rounds(&busy, 2)?;
+    wait_for_rounds([&busy], 2)?;
     let backend = setup.clients.backend_of(short, Tcp(setup.service(HASHED)))?;
     setup.send_unserved(short)?;
     eventually("the drop is recorded", TIMEOUT, || {
         let words = format!("explain {short} {} --protocol udp", setup.service(super::UNSERVED));
-        ensure_contains(&setup.cluster.holdfast(&words)?.to_string(), &["\"packets\":1"])
+        ensure_contains(setup.cluster.holdfast(&words)?, &["\"packets\":1"])
     })?;
     wait_for_fast_lane(setup, busy.client, false)?;
     wait_for_fast_lane(setup, other.client, true)?;
-    ensure_contains(&interrupt(capture)?, &["lost 0; interrupted"])?;
+    ensure_contains(interrupt(capture)?, &["lost 0; interrupted"])?;
     wait_for_fast_lane(setup, busy.client, true)?;
     ensure!(std::fs::metadata(&file)?.permissions().mode() & 0o777 == 0o600);
 
@@ -98,7 +80,7 @@ pub fn both_sides_are_captured_from_fast_lane(setup: &Setup<'_>) -> Result<()> {
     // The SYN and the SYN-ACK of the short connection, each before and after translation.
     let handshake: Vec<_> = of(format!("session tcp {short}:")).take(4).collect();
     let lip = &handshake.get(1).context("the handshake is missing")?[2];
-    let (vip, address) = (setup.vip, setup.lab.text(&format!("/backends/{}/addr", backend - 1))?);
+    let (vip, address) = (setup.vip, setup.lab.backends[usize::from(backend - 1)].addr);
     let seen: Vec<_> =
         handshake.iter().map(|p| format!("{} {} > {} {}", stage(p), p[2], p[3], p[4])).collect();
     let expected = [
@@ -215,10 +197,8 @@ pub fn lost_director_is_reported(setup: &mut Setup<'_>) -> Result<()> {
     let (file, client) = (setup.lab.dir().join("failover.pcapng"), setup.clients.new_address());
     let mut capture = start(setup, &format!("host {client}"), &file)?;
     setup.cluster.kill("d2")?;
-    capture.wait_for_line(TIMEOUT, |line| {
-        line.contains("the capture on d2 has ended").then_some(())
-    })?;
-    setup.cluster.wait_until_routed(&setup.vip.to_string())?;
+    capture.wait_for_text(TIMEOUT, "the capture on d2 has ended")?;
+    setup.cluster.wait_until_routed(setup.vip)?;
     setup.clients.backend_of(client, Tcp(setup.service(HASHED)))?;
     interrupt(capture)?;
     ensure!(

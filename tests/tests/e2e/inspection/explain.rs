@@ -2,14 +2,10 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::TIMEOUT;
-use holdfast_tests::exchange::Exchange;
 use holdfast_tests::numbered::Target::Tcp;
-use holdfast_tests::{eventually, proxies};
-use serde_json::Value;
+use holdfast_tests::prelude::*;
 
-use super::{DENIED, ECHO, HASHED, LIMITED, ROTATING, STICKY, Setup, UNSERVED, ensure_contains};
+use super::{DENIED, ECHO, HASHED, LIMITED, ROTATING, STICKY, Setup, UNSERVED};
 
 fn explain(setup: &Setup<'_>, client: impl std::fmt::Display, port: u16) -> Result<Value> {
     setup.cluster.holdfast(&format!("explain {client} {}", setup.service(port)))
@@ -28,7 +24,7 @@ pub fn choices_match_backends(setup: &Setup<'_>) -> Result<()> {
     };
     let client = setup.clients.new_address();
     ensure_contains(
-        &text(setup, client, HASHED)?,
+        text(setup, client, HASHED)?,
         &["No director has a session", "without the client's port"],
     )?;
     let mut backend = String::new();
@@ -52,15 +48,12 @@ pub fn choices_match_backends(setup: &Setup<'_>) -> Result<()> {
         "cannot be predicted",
         "d2 would choose",
     ];
-    ensure_contains(&text(setup, client, ROTATING)?, &parts)?;
+    ensure_contains(text(setup, client, ROTATING)?, &parts)?;
 
     let bound = connect(client, STICKY)?;
     eventually("both directors have the persistence entry", TIMEOUT, || {
         let would_go = format!("would go to {bound}, because the client's persistence entry");
-        ensure_contains(
-            &text(setup, client, STICKY)?,
-            &[&would_go, &format!("is bound to {bound}")],
-        )
+        ensure_contains(text(setup, client, STICKY)?, &[&would_go, &format!("is bound to {bound}")])
     })?;
     connect(client, STICKY)?;
     let sticky = explain(setup, client, STICKY)?;
@@ -79,7 +72,7 @@ pub fn choices_match_backends(setup: &Setup<'_>) -> Result<()> {
         "no: it is a backup",
         "gateway",
     ];
-    ensure_contains(&text(setup, client, HASHED)?, &parts)
+    ensure_contains(text(setup, client, HASHED)?, &parts)
 }
 
 pub fn refusals_have_reasons(setup: &Setup<'_>) -> Result<()> {
@@ -87,14 +80,14 @@ pub fn refusals_have_reasons(setup: &Setup<'_>) -> Result<()> {
     let _open = setup.clients.open(client, limited)?;
     eventually("both directors count the connection", TIMEOUT, || {
         ensure_contains(
-            &text(setup, client, LIMITED)?,
+            text(setup, client, LIMITED)?,
             &["would be dropped (client_connection_limit)", "1 of 1, reached"],
         )
     })?;
     let denied: IpAddr = DENIED.replace("0/24", "7").parse()?;
     let _refused = setup.clients.begin(&[client, denied], limited)?;
     eventually("the refused SYN is recorded", TIMEOUT, || {
-        ensure_contains(&text(setup, client, LIMITED)?, &["client_connection_limit client"])
+        ensure_contains(text(setup, client, LIMITED)?, &["client_connection_limit client"])
     })?;
     let shown = text(setup, denied, LIMITED)?;
     ensure_contains(
@@ -108,7 +101,7 @@ pub fn refusals_have_reasons(setup: &Setup<'_>) -> Result<()> {
         let shown = setup
             .holdfast(&format!("explain {client} {} --protocol udp", setup.service(UNSERVED)))?;
         ensure_contains(
-            &shown.ok()?,
+            shown.ok()?,
             &["No listener serves udp port 9009", "hashed (tcp", "no_listener client 1"],
         )
     })?;
@@ -120,9 +113,9 @@ pub fn refusals_have_reasons(setup: &Setup<'_>) -> Result<()> {
 pub fn proxies_and_datagrams_are_shown(setup: &Setup<'_>) -> Result<()> {
     proxies::wait_until_served(setup.lab, &format!("https://{}/", setup.vip))?;
     let parts = ["went to proxy d", "rules (groups: site)", "https, served by proxies"];
-    ensure_contains(&text(setup, "10.72.1.2".parse()?, 443)?, &parts)?;
+    ensure_contains(text(setup, "10.72.1.2".parse()?, 443)?, &parts)?;
 
-    let flow = Exchange::udp(&setup.client_netns, (setup.vip6, ECHO).into())?;
+    let flow = Exchange::udp(setup.lab.client(), (setup.vip6, ECHO).into())?;
     let words = format!("explain {} {}", flow.client, setup.vip6);
     eventually("both directors have the session", TIMEOUT, || {
         let explanation = setup.cluster.holdfast(&words)?;
@@ -135,7 +128,7 @@ pub fn proxies_and_datagrams_are_shown(setup: &Setup<'_>) -> Result<()> {
         Ok(())
     })?;
     ensure_contains(
-        &setup.holdfast(&words)?.ok()?,
+        setup.holdfast(&words)?.ok()?,
         &["went to mirror/b1", "d1 established", "d2 established"],
     )?;
     flow.finish()

@@ -5,14 +5,9 @@ mod explain;
 
 use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::path::Path;
-use std::process::Command;
 
-use anyhow::{Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::exchange::{Echo, Exchange};
 use holdfast_tests::numbered::{Clients, Server};
-use holdfast_tests::{CommandOutput, Lab, binary, in_netns, older_release, proxies, run};
+use holdfast_tests::prelude::*;
 
 /// The ports of the listeners. The backends of the first four reply with their numbers.
 const HASHED: u16 = 9001;
@@ -30,7 +25,6 @@ struct Setup<'l> {
     lab: &'l Lab,
     cluster: Cluster<'l>,
     clients: Clients,
-    client_netns: String,
     vip: IpAddr,
     vip6: IpAddr,
     _servers: [Server; 2],
@@ -40,12 +34,8 @@ impl Setup<'_> {
     fn new(lab: &Lab) -> Result<Setup<'_>> {
         let servers = [Server::start(lab, 1, HASHED)?, Server::start(lab, 2, HASHED)?];
         let (first, second) = (servers[0].address, servers[1].address);
-        let echo = SocketAddr::new(first.ip(), ECHO);
-        Echo::start(&lab.text("/backends/0/netns")?, echo)?;
-        let (vip, vip6): (IpAddr, IpAddr) =
-            (lab.text("/spare_vips/0")?.parse()?, lab.text("/spare_vips6/0")?.parse()?);
-        let mut text =
-            proxies::https_listener("site", &vip.to_string(), &[&first.ip().to_string()]);
+        let (echo, vip, vip6) = (lab.echo(0, ECHO)?, lab.spare_vips[0], lab.spare_vips6[0]);
+        let mut text = proxies::https_listener("site", vip, &[first.ip()]);
         let backend = |name: &str, address: SocketAddr| {
             format!("[[group.backend]]\nname = \"{name}\"\naddress = \"{address}\"\n")
         };
@@ -71,58 +61,36 @@ impl Setup<'_> {
                 "[[listener]]\nname = \"{name}\"\nvip = \"{vip}\"\nport = {port}\ngroup = \"{group}\"\n{keys}"
             )?;
         }
-        let cluster = Cluster::of(lab)?;
+        let cluster = Cluster::of(lab);
         cluster.extend_configuration(&text)?;
-        cluster.wait_until_applied(&[])?;
-        cluster.wait_until_routed(&vip.to_string())?;
-        let (clients, client_netns) = (Clients::new(lab)?, lab.text("/clients/0/netns")?);
-        Ok(Setup { lab, cluster, clients, client_netns, vip, vip6, _servers: servers })
+        cluster.wait_until_served()?;
+        Ok(Setup { lab, cluster, clients: Clients::new(lab)?, vip, vip6, _servers: servers })
     }
 
     fn service(&self, port: u16) -> SocketAddr {
         SocketAddr::new(self.vip, port)
     }
 
-    /// Builds a `holdfast` command for the first director. `words` is split at white space.
-    fn command(&self, words: &str) -> Command {
-        let mut command = Command::new(binary("holdfast"));
-        command
-            .env("HOLDFAST_SOCKET", &self.cluster.live()[0].admin_socket)
-            .args(words.split_whitespace());
-        command
-    }
-
     fn holdfast(&self, words: &str) -> Result<CommandOutput> {
-        let output = run(&mut self.command(words), TIMEOUT)?;
-        println!("$ holdfast {words}\n{}{}", output.stderr, output.stdout);
-        Ok(output)
+        run(&mut self.lab.directors[0].command(words), TIMEOUT)
     }
 
     /// Sends a datagram that no listener accepts.
     fn send_unserved(&self, from: IpAddr) -> Result<()> {
         let to = self.service(UNSERVED);
-        in_netns(&self.client_netns, || {
+        in_netns(self.lab.client(), || {
             Ok(UdpSocket::bind((from, 0))?.send_to(b"lost", to).map(drop)?)
         })
     }
 
     fn exchange(&self) -> Result<Exchange> {
-        Exchange::tcp(&self.client_netns, self.service(ECHO))
+        Exchange::tcp(self.lab.client(), self.service(ECHO))
     }
-}
-
-/// Fails unless `text` contains all `parts`. Line breaks and runs of spaces count as one space.
-fn ensure_contains(text: &str, parts: &[&str]) -> Result<()> {
-    let joined = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    for part in parts {
-        ensure!(joined.contains(part), "`{part}` is missing from:\n{text}");
-    }
-    Ok(())
 }
 
 #[test]
 fn explain_and_capture_show_real_connections() -> Result<()> {
-    let lab = Lab::up_with(2, 2, 1, &["--families", "both", "--proxies"])?;
+    let lab = Lab::serving(2, 2, 1, &["--families=both", "--proxies"])?;
     let mut setup = Setup::new(&lab)?;
     capture::both_sides_are_captured_from_fast_lane(&setup)?;
     capture::bounds_and_pipe_end_capture(&setup)?;
@@ -134,7 +102,7 @@ fn explain_and_capture_show_real_connections() -> Result<()> {
     capture::abandoned_capture_ends(&setup, abandoned)?;
     capture::lost_director_is_reported(&mut setup)?;
     ensure_contains(
-        &setup.holdfast(&format!("explain 10.80.0.1 {}", setup.service(HASHED)))?.ok()?,
+        setup.holdfast(&format!("explain 10.80.0.1 {}", setup.service(HASHED)))?.ok()?,
         &["note: d2 is missing"],
     )?;
     drop(setup);
@@ -143,25 +111,21 @@ fn explain_and_capture_show_real_connections() -> Result<()> {
 
 #[test]
 fn director_of_older_release_is_reported() -> Result<()> {
-    let older = older_release()?;
-    let guard = Path::new(&older).join("holdfast-guard");
-    let lab = Lab::up_with_guard(2, 1, 1, &["--older-bin-dir", &older], &guard)?;
-    let mut cluster = Cluster::of(&lab)?;
+    let lab = Lab::of_release(2, &older_release()?)?;
+    let mut cluster = Cluster::of(&lab);
     let upgraded = cluster.kill("d2")?;
-    // This only waits for the daemon's exit. It fails if the process is already gone.
-    upgraded.stop_daemon(TIMEOUT).ok();
     cluster.restart(upgraded.clone())?;
-    let listeners = lab.query(&upgraded, &["config", "show"])?;
+    let listeners = upgraded.holdfast("config show")?;
     let listener = &listeners["spec"]["listeners"][0];
     let service = format!("{}:{}", listener["vip"], listener["port"]).replace('"', "");
-    let explanation = lab.query(&upgraded, &["explain", "10.72.1.2", &service])?;
+    let explanation = upgraded.holdfast(&format!("explain 10.72.1.2 {service}"))?;
     ensure!(explanation["listener"]["name"] == listener["name"], "{explanation:#}");
     ensure!(explanation["directors"].as_array().map(Vec::len) == Some(2), "{explanation:#}");
     let file = lab.dir().join("mixed.pcapng").display().to_string();
-    let capture = lab.query(&upgraded, &["capture", "tcp", "--duration", "100ms", "-w", &file])?;
+    let capture = upgraded.holdfast(&format!("capture tcp --duration 100ms -w {file}"))?;
     ensure!(capture["directors"] == serde_json::json!(["d2"]), "{capture:#}");
     for missing in [&explanation["missing"], &capture["missing"]] {
-        ensure_contains(&missing.to_string(), &["\"d1\"", "release 0.3.0"])?;
+        ensure_contains(missing, &["\"d1\"", "release 0.3.0"])?;
     }
     drop(cluster);
     lab.down()

@@ -1,10 +1,9 @@
 //! Cases that edit a running Service.
 
-use anyhow::{Context, Result, ensure};
-use serde_json::{Value, json};
+use holdfast_tests::prelude::*;
 
 use super::testbed::Protocol::Tcp;
-use super::testbed::{CLASS, Policy, Testbed, annotation, concurrently, merged, ports};
+use super::testbed::{CLASS, Policy, Testbed, annotation, merged, ports};
 
 pub fn type_change_adds_and_removes_load_balancer(bed: &Testbed) -> Result<()> {
     let _pod = bed.pod("type", 1)?;

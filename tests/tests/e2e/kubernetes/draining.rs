@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
-use serde_json::{Value, json};
+use holdfast_tests::prelude::*;
 
 use super::testbed::Protocol::Tcp;
-use super::testbed::{Flow, Pod, Policy, Service, Testbed, concurrently, throughout};
+use super::testbed::{Flow, Pod, Policy, Service, Testbed, throughout};
 
 /// The number of clients for each Service under load, and a client's pause between two connections.
 const CLIENTS: usize = 2;

@@ -1,17 +1,13 @@
 //! Cases in which a node, the controller, the API server or a director fails.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{binary, eventually, run};
+use holdfast_tests::prelude::*;
 use nix::sys::signal::Signal;
-use serde_json::json;
 
 use super::draining::{open_connections, wait_for_nodes};
 use super::testbed::Protocol::Tcp;
-use super::testbed::{OWNER, Policy, Testbed, annotation, concurrently, merged, ports, throughout};
+use super::testbed::{OWNER, Policy, Testbed, annotation, merged, ports, throughout};
 
 /// How long a case observes that the controller changes nothing.
 const OBSERVATION: Duration = Duration::from_secs(3);
@@ -25,17 +21,14 @@ pub fn failed_health_check_excludes_node(bed: &Testbed) -> Result<()> {
     wait_for_nodes(bed, &cluster, 3)?;
 
     // Only the checked ports fail, and Kubernetes still reports that the node and its pod are ready.
-    let netns = bed.lab.text("/backends/2/netns")?;
-    let nft = |script: &str| run(bed.lab.command_in(&netns, "nft").arg(script), TIMEOUT)?.ok();
-    let block = |port: &str| {
-        nft(&format!("add rule ip checks input tcp dport {port} reject with tcp reset"))
-    };
-    nft("add table ip checks; add chain ip checks input { type filter hook input priority 0; }")?;
-    block(&local.object()?["spec"]["healthCheckNodePort"].to_string())?;
+    let filter = |rule: &str| net::filter(&bed.lab.backends[2].netns, "input", rule);
+    let block = |ports: &str| filter(&format!("tcp dport {{ {ports} }} reject with tcp reset"));
+    let port = local.object()?["spec"]["healthCheckNodePort"].to_string();
+    block(&port)?;
     local.wait_for_pods(&pods[..2])?;
-    block("10256")?;
+    block(&format!("{port}, 10256"))?;
     wait_for_nodes(bed, &cluster, 2)?;
-    nft("delete table ip checks")?;
+    filter("")?;
     local.wait_for_pods(&pods)?;
     wait_for_nodes(bed, &cluster, 3)
 }
@@ -75,7 +68,7 @@ pub fn lost_service_returns_with_its_address(bed: &Testbed) -> Result<()> {
         if !is_running {
             bed.take_controller()?.stop()?;
         }
-        bed.holdfast(&format!("service remove {OWNER}/{}", before.name))?;
+        bed.lab.holdfast(&format!("service remove {OWNER}/{}", before.name))?;
         let competitor = bed.service("competitor", Policy::Cluster)?;
         if !is_running {
             bed.start_controller("")?;
@@ -162,11 +155,10 @@ pub fn connections_survive_holder_of_vip(bed: &Testbed) -> Result<()> {
     })?;
     let connections = concurrently(&services, |service| open_connections(bed, service))?;
     let vip = services[0].address()?.ip().to_string();
-    let mut cluster = Cluster::of(&bed.lab)?;
+    let mut cluster = Cluster::of(&bed.lab);
     eventually("one director holds the VIP", TIMEOUT, || {
-        let mut holders = Command::new(binary("holdfast-chaos"));
-        holders.args(["lab", "holders", &vip, "--lab"]).arg(bed.lab.file());
-        cluster.kill(run(&mut holders, TIMEOUT)?.ok()?.trim_start_matches(&vip).trim())
+        let holders = stdout_of(&mut bed.lab.chaos(&format!("lab holders {vip}")))?;
+        cluster.kill(holders.trim_start_matches(vip.as_str()).trim())
     })?;
 
     let killed = Instant::now();

@@ -3,15 +3,10 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::eventually;
-use serde_json::json;
+use holdfast_tests::prelude::*;
 
 use super::testbed::Protocol::Tcp;
-use super::testbed::{
-    Pod, Policy, SERVICES, Testbed, annotation, concurrently, ip, ports, throughout,
-};
+use super::testbed::{Pod, Policy, SERVICES, Testbed, annotation, ip, ports, throughout};
 
 const SERVICE_COUNT: usize = 500;
 const FIRST_REQUEST_TARGET: Duration = Duration::from_secs(2);
@@ -48,11 +43,11 @@ fn pod_change_reaches_all_directors_promptly(bed: &Testbed) -> Result<()> {
     let vip =
         bed.service_with("change", Policy::Pods, json!({"spec": {"ports": list}}))?.address()?.ip();
     for (index, port) in port_numbers.iter().enumerate() {
-        let director = bed.lab.text(&format!("/directors/{index}/addr"))?;
+        let director = bed.lab.directors[index].addr;
         let commands = format!(
             "route add {vip} via {director} table {port}\nrule add to {vip} dport {port} lookup {port}"
         );
-        ip(&bed.lab, &bed.lab.text("/routers/0/netns")?, &commands)?;
+        ip(&bed.lab, bed.lab.router(), &commands)?;
     }
 
     let client = bed.client.with_timeout_ms(100);
@@ -81,7 +76,7 @@ fn pod_change_reaches_all_directors_promptly(bed: &Testbed) -> Result<()> {
 }
 
 fn controller_restart_changes_nothing(bed: &Testbed) -> Result<()> {
-    let cluster = Cluster::of(&bed.lab)?;
+    let cluster = Cluster::of(&bed.lab);
     let tables = || cluster.values("holdfast_tables_installed_total", &[]);
     let installed = eventually("the tables are stable", 2 * TIMEOUT, || {
         let installed = tables()?;

@@ -1,10 +1,9 @@
 //! Cases for the fields that determine which pod a client reaches, and which source address the pod sees.
 
-use anyhow::{Result, ensure};
-use serde_json::{Value, json};
+use holdfast_tests::prelude::*;
 
 use super::testbed::Protocol::{Tcp, Udp};
-use super::testbed::{Pod, Policy, Testbed, annotation, concurrently, merged, ports};
+use super::testbed::{Pod, Policy, Testbed, annotation, merged, ports};
 
 pub fn every_policy_serves_both_protocols_and_families(bed: &Testbed) -> Result<()> {
     let pods = bed.pods("basic", [1, 2])?;

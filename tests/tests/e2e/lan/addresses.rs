@@ -2,39 +2,33 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Director, Lab, eventually, proxies, run};
-use serde_json::Value;
+use holdfast_schema::admin::{AddressState, LanAddress};
+use holdfast_tests::prelude::*;
 
 use super::traffic::{Traffic, open_all};
 use super::{holders, lab, on_switch, sh, wait_for_holders, wait_until_steady};
 
 /// The addresses in a director's status.
-fn reported(lab: &Lab, director: &Director) -> Result<Vec<Value>> {
-    let status = lab.query(director, &["status"])?;
-    status["lan"]["addresses"].as_array().cloned().context("the status has no addresses")
+fn reported(director: &Director) -> Result<Vec<LanAddress>> {
+    Ok(director.status()?.lan.context("the status has no addresses")?.addresses)
 }
 
 /// Waits until a director reports that it holds all addresses, or none.
-fn wait_until_holding(lab: &Lab, director: &Director, all: bool) -> Result<()> {
-    eventually(
-        &format!("{} holds {}", director.id, if all { "all" } else { "nothing" }),
-        TIMEOUT,
-        || {
-            let addresses = reported(lab, director)?;
-            ensure!(!addresses.is_empty(), "no address is reported");
-            let wrong = addresses.iter().find(|a| (a["holder"] == *director.id) != all);
-            ensure!(wrong.is_none(), "{wrong:?}");
-            Ok(())
-        },
-    )
+fn wait_until_holding(director: &Director, all: bool) -> Result<()> {
+    let expected = if all { "all" } else { "nothing" };
+    eventually(&format!("{} holds {expected}", director.id), TIMEOUT, || {
+        let addresses = reported(director)?;
+        ensure!(!addresses.is_empty(), "no address is reported");
+        let wrong = addresses.iter().find(|a| (a.holder.as_ref() == Some(&director.id)) != all);
+        ensure!(wrong.is_none(), "{wrong:?}");
+        Ok(())
+    })
 }
 
 #[test]
 fn one_holder_remains_after_partition_link_loss_and_conflict() -> Result<()> {
-    let lab = lab(&["--proxies"])?;
-    let cluster = Cluster::of(&lab)?;
+    let lab = lab(&["--proxies", "--sysctls=rhel"])?;
+    let cluster = Cluster::of(&lab);
     let mut traffic = Traffic::start(open_all(&lab)?);
     partition(&lab, &cluster, &mut traffic).context("partition")?;
     loss_of_lan(&lab, &cluster, &mut traffic, ["down", "up"]).context("without a carrier")?;
@@ -55,7 +49,7 @@ fn partition(lab: &Lab, cluster: &Cluster, traffic: &mut Traffic) -> Result<()> 
             .try_for_each(|port| on_switch(lab, &format!("link set {port} master {bridge}")))
     };
     move_to("split")?;
-    cluster.live().iter().try_for_each(|director| wait_until_holding(lab, director, true))?;
+    cluster.live().iter().try_for_each(|director| wait_until_holding(director, true))?;
     move_to("lan")?;
     wait_until_steady(lab, cluster)?;
     traffic.add(open_all(lab)?)
@@ -70,7 +64,7 @@ fn loss_of_lan(
 ) -> Result<()> {
     wait_until_steady(lab, cluster)?;
     on_switch(lab, &format!("link set d1 {lost}"))?;
-    wait_until_holding(lab, &cluster.live()[0], false)?;
+    wait_until_holding(&cluster.live()[0], false)?;
     wait_for_holders(lab, &[], &["d2"])?;
     traffic.verify()?;
     on_switch(lab, &format!("link set d1 {restored}"))?;
@@ -80,14 +74,13 @@ fn loss_of_lan(
 
 /// Proxies run on the directors' machines, so one of them replies to a LIP that its own machine holds.
 fn https_through_both_proxies(lab: &Lab, cluster: &Cluster) -> Result<()> {
-    let (vip, backend) = (lab.text("/spare_vips/1")?, lab.text("/backends/0/addr")?);
-    cluster.extend_configuration(&proxies::https_listener("site", &vip, &[&backend]))?;
+    let (vip, backend) = (lab.spare_vips[1], lab.backends[0].addr);
+    cluster.extend_configuration(&proxies::https_listener("site", vip, &[backend]))?;
     let url = format!("https://{vip}/");
     proxies::wait_until_served(lab, &url)?;
     let mut peers = BTreeSet::new();
     for _ in 0..30 {
-        let head =
-            run(proxies::curl(lab)?.args(["--noproxy", "*", "-fsSI", &url]), TIMEOUT)?.ok()?;
+        let head = stdout_of(proxies::curl(lab).args(["--noproxy", "*", "-fsSI", &url]))?;
         peers.extend(
             head.to_lowercase().lines().filter(|line| line.starts_with("x-peer")).map(String::from),
         );
@@ -97,8 +90,8 @@ fn https_through_both_proxies(lab: &Lab, cluster: &Cluster) -> Result<()> {
 }
 
 fn conflict(lab: &Lab, cluster: &Cluster) -> Result<()> {
-    let (host, client) = (lab.text("/backends/0/netns")?, lab.text("/clients/1/netns")?);
-    let vips = [lab.text("/spare_vips/0")?, lab.text("/spare_vips6/0")?];
+    let (host, client) = (lab.backend(), &lab.clients[1].netns);
+    let vips = [lab.spare_vips[0], lab.spare_vips6[0]].map(|vip| vip.to_string());
     let vips = [vips[0].as_str(), vips[1].as_str()];
     for (index, vip) in vips.iter().enumerate() {
         // The host must not use the address as a source, because it is also a backend.
@@ -108,12 +101,15 @@ fn conflict(lab: &Lab, cluster: &Cluster) -> Result<()> {
     }
     for director in cluster.live() {
         eventually("the conflict is reported", TIMEOUT, || {
-            let addresses = reported(lab, director)?;
-            let warnings = lab.query(director, &["status"])?["warnings"].to_string();
+            let addresses = reported(director)?;
+            let warnings = director.warnings()?;
             for vip in vips {
-                let entry = addresses.iter().find(|a| a["address"] == vip).context("not listed")?;
-                ensure!(entry["state"] == "conflict", "{entry}");
-                ensure!(entry["foreign_mac"] == "02:00:0a:49:01:02", "{entry}");
+                let entry = addresses
+                    .iter()
+                    .find(|a| a.address.to_string() == vip)
+                    .context("not listed")?;
+                ensure!(entry.state == AddressState::Conflict, "{entry:?}");
+                ensure!(entry.foreign_mac.as_deref() == Some("02:00:0a:49:01:02"), "{entry:?}");
                 ensure!(warnings.contains(vip), "{warnings}");
             }
             Ok(())

@@ -70,7 +70,7 @@ fn survive_single_failures(interfaces: &str, measurements: usize) -> Result<()> 
 
 fn survive_faults(of_voter: bool) -> Result<()> {
     let lab = lab(&["--modes"])?;
-    let mut cluster = Cluster::of(&lab)?;
+    let mut cluster = Cluster::of(&lab);
     let mut traffic = Traffic::start(open_all(&lab)?);
     // Draining comes last, because it moves the votes.
     for fault in [Fault::Hang, Fault::Kill, Fault::LoseMachine, Fault::Drain] {

@@ -9,35 +9,30 @@ mod traffic;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
-use anyhow::{Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Lab, binary, eventually, run};
+use holdfast_tests::prelude::*;
 
 /// For each address, the machines that answer for it, separated by spaces. `-` stands for none.
 type Holders = BTreeMap<String, String>;
 
 fn lab(options: &[&str]) -> Result<Lab> {
-    let common = ["--lan", "--families", "both", "--replicate-after", "1s"];
-    Lab::up_with(2, 2, 1, &[&common, options].concat())
+    Lab::serving(2, 2, 1, &[&["--lan", "--families=both"], options].concat())
 }
 
 /// Runs a command whose arguments are separated by spaces.
 fn sh(command: &str) -> Result<String> {
     let words: Vec<&str> = command.split(' ').collect();
-    run(Command::new(words[0]).args(&words[1..]), TIMEOUT)?.ok()
+    stdout_of(Command::new(words[0]).args(&words[1..]))
 }
 
 /// Runs `ip` in the bridge's namespace.
 fn on_switch(lab: &Lab, arguments: &str) -> Result<()> {
-    sh(&format!("ip -n {} {arguments}", lab.text("/switch")?)).map(drop)
+    run_in(lab.switch.as_ref().context("the lab has no bridge")?, &format!("ip {arguments}"))
+        .map(drop)
 }
 
 /// Queries the holders of `addresses`, or of all VIPs and LIPs if there are none.
 fn holders(lab: &Lab, addresses: &[&str]) -> Result<Holders> {
-    let mut command = Command::new(binary("holdfast-chaos"));
-    let text =
-        run(command.args(["lab", "holders", "--lab"]).arg(lab.file()).args(addresses), TIMEOUT)?
-            .ok()?;
+    let text = stdout_of(lab.chaos("lab holders").args(addresses))?;
     let pairs = text.lines().filter_map(|line| line.split_once(' '));
     Ok(pairs.map(|(address, machines)| (address.into(), machines.trim().into())).collect())
 }
@@ -54,9 +49,12 @@ fn wait_for_holders(lab: &Lab, addresses: &[&str], expected: &[&str]) -> Result<
 
 /// Waits until the cluster has settled, both directors hold addresses, and all sessions are replicated.
 fn wait_until_steady(lab: &Lab, cluster: &Cluster) -> Result<Holders> {
+    lab.settle()?;
     for director in cluster.live() {
-        lab.wait_until_settled(director, TIMEOUT)?;
+        director.wait_until_settled(TIMEOUT)?;
     }
-    cluster.wait_for_value("holdfast_listener_sessions_unreplicated", &[], 0.0)?;
+    until("all sessions are replicated", TIMEOUT, || {
+        Ok(cluster.live()[0].sessions("--state established")?.iter().all(|s| s.replicated))
+    })?;
     wait_for_holders(lab, &[], &["d1", "d2"])
 }

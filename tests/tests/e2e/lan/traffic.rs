@@ -1,17 +1,15 @@
 //! Keeps connections to the lab's echo services busy, from the on-link client and from the client behind the gateway.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
-use holdfast_tests::cluster::TIMEOUT;
-use holdfast_tests::{Lab, in_netns};
+use holdfast_chaos::wire::{Frame, HEADER_LEN, Kind};
+use holdfast_chaos::{ECHO_PORT, UDP_PORT};
+use holdfast_tests::prelude::*;
 
-const TCP_PORT: u16 = 7001;
-const UDP_PORT: u16 = 7004;
 /// The pause between two rounds of exchanges, and the time after which a datagram is sent again.
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -32,28 +30,17 @@ pub struct Connection {
 impl Connection {
     /// Opens a connection from the namespace `client`, and exchanges data once.
     fn open(client: &str, to: SocketAddr) -> Result<Connection> {
-        let socket = in_netns(client, || {
-            if to.port() == TCP_PORT {
-                let stream = TcpStream::connect_timeout(&to, TIMEOUT)?;
-                stream.set_read_timeout(Some(TIMEOUT))?;
-                return Ok(Socket::Tcp(stream));
-            }
-            let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-            socket.connect(to)?;
-            socket.set_read_timeout(Some(INTERVAL))?;
-            Ok(Socket::Udp(socket))
-        })?;
+        let socket = match to.port() {
+            ECHO_PORT => Socket::Tcp(net::connect(client, to, TIMEOUT)?),
+            _ => Socket::Udp(net::udp(client, to, INTERVAL)?),
+        };
         let mut connection = Connection { socket, sequence: 0, first_answer: None };
         connection.send()?;
         connection.receive().map(|()| connection)
     }
 
-    /// A request without payload, in the format of `chaos/src/workload/wire.rs`.
     fn request(&self) -> Vec<u8> {
-        let mut frame = [&b"HFW1\x01\0\0\0"[..], &self.sequence.to_be_bytes(), &[0; 40]].concat();
-        let fnv = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-        frame.extend(frame.iter().fold(0xcbf2_9ce4_8422_2325, fnv).to_be_bytes());
-        frame
+        Frame::from_client(Kind::Request, self.sequence, Vec::new()).encode()
     }
 
     fn send(&mut self) -> Result<()> {
@@ -66,12 +53,12 @@ impl Connection {
     }
 
     fn receive(&mut self) -> Result<()> {
-        let (request, mut reply, began) = (self.request(), [0; 64], Instant::now());
-        while reply[8..16] != request[8..16] {
+        let (request, mut reply, began) = (self.request(), [0; HEADER_LEN], Instant::now());
+        while !Frame::decode(&reply).is_ok_and(|frame| frame.seq == self.sequence) {
             ensure!(began.elapsed() < TIMEOUT, "no reply");
             match &mut self.socket {
                 Socket::Tcp(stream) => stream.read_exact(&mut reply)?,
-                Socket::Udp(socket) => match socket.recv(&mut reply) {
+                Socket::Udp(socket) => match net::receive(socket, &mut reply) {
                     Err(error) if error.kind() == ErrorKind::WouldBlock => {
                         _ = socket.send(&request)?
                     }
@@ -80,7 +67,8 @@ impl Connection {
             }
         }
         // Comparing the source detects a UDP flow that has got a new session on the same backend.
-        let answer = format!("{} from {:x?}", reply[16..18].escape_ascii(), &reply[32..50]);
+        let answer =
+            Frame::decode(&reply).map(|frame| format!("{} from {}", frame.name, frame.source))?;
         let first = self.first_answer.get_or_insert_with(|| answer.clone());
         ensure!(*first == answer, "now answered by {answer}");
         Ok(())
@@ -89,21 +77,19 @@ impl Connection {
 
 /// Opens a connection from each client to each echo listener of the lab.
 pub fn open_all(lab: &Lab) -> Result<Vec<Connection>> {
-    let json = lab.json()?;
     let mut connections = Vec::new();
-    for family in ["vips", "vips6"] {
-        for (index, vip) in json[family].as_array().into_iter().flatten().enumerate() {
-            let vip: IpAddr = vip.as_str().unwrap_or_default().parse()?;
+    for vips in [&lab.vips, &lab.vips6] {
+        for (index, vip) in vips.iter().enumerate() {
             // Full NAT has a VIP for each protocol. The last two modes pass the client's address, which needs TCP.
             let ports: &[u16] = match index {
-                0 | 7 | 8 => &[TCP_PORT],
+                0 | 7 | 8 => &[ECHO_PORT],
                 1 => &[UDP_PORT],
-                _ => &[TCP_PORT, UDP_PORT],
+                _ => &[ECHO_PORT, UDP_PORT],
             };
             for port in ports {
-                for client in ["/clients/0/netns", "/clients/1/netns"] {
-                    let (client, to) = (lab.text(client)?, SocketAddr::new(vip, *port));
-                    let opened = Connection::open(&client, to);
+                for client in &lab.clients {
+                    let (client, to) = (&client.netns, SocketAddr::new(*vip, *port));
+                    let opened = Connection::open(client, to);
                     connections.push(opened.with_context(|| format!("from {client} to {to}"))?);
                 }
             }

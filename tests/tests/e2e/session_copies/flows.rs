@@ -7,9 +7,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result};
 use holdfast_tests::numbered::{Clients, paced};
-use holdfast_tests::{Lab, in_netns};
+use holdfast_tests::prelude::*;
 use nix::libc::{in_addr, in_pktinfo};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrStorage,
@@ -17,7 +16,7 @@ use nix::sys::socket::{
 use nix::sys::socket::{recvmsg, sendmsg, setsockopt, sockopt};
 use nix::sys::time::TimeSpec;
 
-use super::{BACKENDS, SERVICE, backend_address};
+use super::SERVICE;
 
 /// The flows begin over this many seconds.
 const RAMP_SECONDS: usize = 8;
@@ -109,11 +108,8 @@ pub fn run<T>(
     action: impl FnOnce(&Sender) -> Result<T>,
 ) -> Result<(Vec<Vec<Datagram>>, T)> {
     Clients::new(lab)?;
-    let client = bind(&lab.text("/clients/0/netns")?, (Ipv4Addr::UNSPECIFIED, 0).into())?;
-    let server = |number| {
-        bind(&lab.text(&format!("/backends/{}/netns", number - 1))?, backend_address(lab, number)?)
-    };
-    let servers = (1..=BACKENDS).map(server).collect::<Result<Vec<_>>>()?;
+    let client = bind(lab.client(), (Ipv4Addr::UNSPECIFIED, 0).into())?;
+    let servers = concurrently(&lab.backends, |b| bind(&b.netns, (b.addr, SERVICE.port()).into()))?;
     let (log, has_ended) =
         (vec![vec![Datagram::default(); seconds]; flows], &AtomicBool::new(false));
     let datagram = |index: usize| &log[index % flows][index / flows];

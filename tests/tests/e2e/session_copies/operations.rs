@@ -4,25 +4,20 @@ use std::collections::HashSet;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_schema::admin::{DrainStatus, SessionList};
+use holdfast_schema::admin::DrainStatus;
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::flow::FlowKey;
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
 use holdfast_tests::numbered::{Clients, Held, Server, Target, serve_udp};
-use holdfast_tests::{Director, Lab, eventually, previous_release};
+use holdfast_tests::prelude::*;
 
-use super::{
-    BACKENDS, SERVICE, backend_address, listen, parse_status, set_copies, wait_for_shares,
-};
+use super::{BACKENDS, SERVICE, listen, set_copies, wait_for_shares};
 
 /// The number of sessions. Half of them use TCP, and fill their listener's `max-connections`.
 const SESSIONS: usize = 320;
 /// The pause between two exchanges of a busy session.
 const PAUSE: Duration = Duration::from_millis(250);
 
-struct Traffic<'a> {
-    lab: &'a Lab,
+struct Traffic {
     clients: Clients,
     /// TCP and UDP sessions that exchange data during the operations.
     busy: [Held; 2],
@@ -33,31 +28,26 @@ struct Traffic<'a> {
     _servers: Vec<Server>,
 }
 
-fn list_keys(lab: &Lab, director: &Director) -> Result<HashSet<(FlowKey, FlowKey)>> {
-    let list = lab.query(director, &["session", "list", "--vip", &SERVICE.to_string()])?;
-    let SessionList { sessions, .. } = serde_json::from_value(list)?;
+fn list_keys(director: &Director) -> Result<HashSet<(FlowKey, FlowKey)>> {
+    let sessions = director.sessions(&format!("--vip {SERVICE}"))?;
     ensure!(sessions.len() == SESSIONS, "{} lists {} sessions", director.id, sessions.len());
     ensure!(sessions.iter().all(|session| session.replicated), "a session is not replicated");
     Ok(sessions.iter().map(|session| (session.record.key, session.record.reply)).collect())
 }
 
-impl<'a> Traffic<'a> {
-    fn open(lab: &'a Lab, cluster: &Cluster) -> Result<Self> {
-        let mut servers = Vec::new();
-        for number in 1..=BACKENDS {
-            servers.push(Server::start(lab, number, SERVICE.port())?);
-            serve_udp(lab, number, backend_address(lab, number)?)?;
-        }
+impl Traffic {
+    fn open(lab: &Lab, cluster: &Cluster) -> Result<Self> {
+        let servers = Server::on_all(lab, SERVICE.port())?;
+        (1..).zip(&servers).try_for_each(|(number, each)| serve_udp(lab, number, each.address))?;
         listen(lab, cluster, "tcp", &format!("--max-connections {}", SESSIONS / 2))?;
         listen(lab, cluster, "udp", "")?;
         let clients = Clients::new(lab)?;
         let hold = |target| clients.hold(target, SESSIONS / 4);
         let both = || anyhow::Ok([hold(Target::Tcp(SERVICE))?, hold(Target::Udp(SERVICE))?]);
         let (busy, idle) = (both()?, both()?);
-        let keys = eventually("all sessions are replicated", TIMEOUT, || {
-            list_keys(lab, &cluster.live()[0])
-        })?;
-        Ok(Traffic { lab, clients, busy, idle, keys, _servers: servers })
+        let keys =
+            eventually("all sessions are replicated", TIMEOUT, || list_keys(&cluster.live()[0]))?;
+        Ok(Traffic { clients, busy, idle, keys, _servers: servers })
     }
 
     /// Runs an operation under traffic, and then checks the sessions, their counts and the limit.
@@ -80,7 +70,8 @@ impl<'a> Traffic<'a> {
             drop(running);
             exchanges.join().expect("the thread panicked")?;
             self.check_reports(cluster)?;
-            self.check_limit(cluster)
+            let from = [(); 30].map(|()| self.clients.new_address());
+            self.clients.ensure_dropped(cluster, &from, Target::Tcp(SERVICE), "connection_limit")
         })
         .with_context(|| name.to_owned())
     }
@@ -88,37 +79,23 @@ impl<'a> Traffic<'a> {
     fn check_reports(&self, cluster: &Cluster) -> Result<()> {
         cluster.live().iter().try_for_each(|director| {
             eventually(&format!("{} reports all sessions", director.id), TIMEOUT, || {
-                let changed = list_keys(self.lab, director)?.difference(&self.keys).count();
+                let changed = list_keys(director)?.difference(&self.keys).count();
                 ensure!(changed == 0, "{changed} sessions have another backend or local port");
-                let status = parse_status(self.lab.query(director, &["status"])?)?;
+                let status = director.cluster()?;
                 let stored: u64 = status.groups.iter().map(|group| group.sessions).sum();
                 ensure!(stored == SESSIONS as u64, "the status has {stored} sessions");
-                let count = self.lab.query(director, &["session", "count"])?;
+                let count = director.holdfast("session count")?;
                 ensure!(count["total"] == SESSIONS, "{count}");
                 Ok(())
             })
         })
-    }
-
-    fn check_limit(&self, cluster: &Cluster) -> Result<()> {
-        let drops =
-            || cluster.total("holdfast_dropped_packets_total", &["reason=\"connection_limit\""]);
-        let (before, from) = (drops()?, [(); 30].map(|()| self.clients.new_address()));
-        let attempts = self.clients.begin(&from, Target::Tcp(SERVICE))?;
-        eventually("the limit refuses connections", TIMEOUT, || {
-            ensure!(drops()? >= before + from.len() as f64, "too few SYNs were dropped");
-            Ok(())
-        })?;
-        let admitted = attempts.iter().filter(|attempt| attempt.is_connected()).count();
-        ensure!(admitted == 0, "{admitted} connections beyond the limit");
-        Ok(())
     }
 }
 
 /// Requests a director's removal as soon as its traffic has left, when its replicas may still be moving.
 fn drain_and_remove(cluster: &Cluster, name: &str) -> Result<()> {
     let ensure_moved = |command: &str| -> Result<()> {
-        for shard in &parse_status(cluster.holdfast("status")?)?.groups[1..] {
+        for shard in &cluster.status()?.groups[1..] {
             let others = shard.voters.iter().filter(|voter| *voter != name).count();
             ensure!(
                 others >= 3 && others == shard.voters.len(),
@@ -144,12 +121,13 @@ fn drain_and_remove(cluster: &Cluster, name: &str) -> Result<()> {
 
 #[test]
 fn shared_sessions_survive_moves_drain_and_crash() -> Result<()> {
-    let lab = Lab::up_with(5, BACKENDS.into(), 1, &["--session-copies", "3"])?;
-    let mut cluster = Cluster::of(&lab)?;
+    let lab = Lab::serving(5, BACKENDS.into(), 1, &["--session-copies", "3"])?;
+    let mut cluster = Cluster::of(&lab);
     let mut traffic = Traffic::open(&lab, &cluster)?;
     // A director stores three fifths of the sessions, and forwards a fifth of the others: 68 %.
     let has_shares = |cluster: &mut Cluster| wait_for_shares(cluster, 3, SESSIONS, 50.0..=85.0);
     traffic.survives(&mut cluster, "3 copies", has_shares)?;
+    lab.settle()?;
     traffic.survives(&mut cluster, "more copies", |cluster| {
         set_copies(cluster, "\"all\"")?;
         wait_for_shares(cluster, 5, SESSIONS, 100.0..=100.0)
@@ -160,8 +138,9 @@ fn shared_sessions_survive_moves_drain_and_crash() -> Result<()> {
     })?;
     traffic.survives(&mut cluster, "drain and removal", |cluster| {
         drain_and_remove(cluster, "d5")?;
-        cluster.kill("d5")?;
-        lab.wait_until_settled(&cluster.live()[0], TIMEOUT)?;
+        // The removed daemon may already have exited.
+        cluster.remove("d5")?.kill().ok();
+        cluster.live()[0].wait_until_settled(TIMEOUT)?;
         wait_for_shares(cluster, 3, SESSIONS, 60.0..=100.0)
     })?;
     traffic.survives(&mut cluster, "crash", |cluster| cluster.kill("d1").map(drop))?;
@@ -175,11 +154,11 @@ fn shared_sessions_survive_moves_drain_and_crash() -> Result<()> {
 #[test]
 #[ignore = "takes five minutes"]
 fn upgrade_and_new_copies_lose_no_session() -> Result<()> {
-    let lab = Lab::up_with(6, BACKENDS.into(), 1, &["--older-bin-dir", &previous_release()?])?;
-    let mut cluster = Cluster::of(&lab)?;
+    let lab = Lab::serving(6, BACKENDS.into(), 1, &["--older-bin-dir", &previous_release()?])?;
+    let mut cluster = Cluster::of(&lab);
     let traffic = Traffic::open(&lab, &cluster)?;
     traffic.survives(&mut cluster, "upgrade", |cluster| {
-        for director in lab.directors()? {
+        for director in &lab.directors {
             let stopped = cluster.stop(&director.id)?;
             cluster.restart(stopped)?;
         }

@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Lab, eventually};
+use holdfast_tests::prelude::*;
 
 use super::flows::{self, Datagram};
 use super::{BACKENDS, listen, set_copies, wait_for_shares};
@@ -15,7 +13,7 @@ use super::{BACKENDS, listen, set_copies, wait_for_shares};
 fn share_of_eight_directors_follows_copies() -> Result<()> {
     const FLOWS: usize = 8_000;
     let lab = Lab::up(8, BACKENDS.into(), 1)?;
-    let cluster = Cluster::of(&lab)?;
+    let cluster = Cluster::of(&lab);
     listen(&lab, &cluster, "udp", "")?;
     flows::run(&lab, FLOWS, 12, |_| wait_for_shares(&cluster, 5, FLOWS, 64.0..=70.0))?;
     set_copies(&cluster, "3")?;
@@ -42,7 +40,7 @@ fn takeover_of_many_flows_is_complete_and_quick() -> Result<()> {
     const FLOWS: usize = 20_000;
     const OBSERVED: Duration = Duration::from_secs(8);
     let lab = Lab::up_with(6, BACKENDS.into(), 1, &["--session-copies", "3"])?;
-    let mut cluster = Cluster::of(&lab)?;
+    let mut cluster = Cluster::of(&lab);
     listen(&lab, &cluster, "udp", "")?;
     let (log, (crash, lag)) = flows::run(&lab, FLOWS, 90, |sender| {
         wait_for_shares(&cluster, 3, FLOWS, 50.0..=65.0)?;

@@ -1,9 +1,5 @@
 //! Sets up two directors behind a router that runs first FRR and then BIRD.
 
-use anyhow::{Result, ensure};
-use holdfast_tests::eventually;
-use holdfast_tests::site::{Machine, Site};
-
 use super::*;
 
 const CLUSTER_FILE: &str = r#"kind = "cluster"
@@ -32,7 +28,7 @@ const SETUP: &str = "holdfast setup --router 192.0.2.1 --router-as 65000 --local
 
 #[test]
 fn directors_serve_behind_generated_frr_and_bird_routers() -> Result<()> {
-    let site = Site::new("bgp")?;
+    let site = Site::new("bgp", Sysctls::Rhel)?;
     let (d1, d2) = (site.on_lan("d1", 11)?, site.on_lan("d2", 12)?);
     let (backend, client) = (site.behind_router("backend", 1)?, site.behind_router("client", 2)?);
     let _server = serve_http(&backend)?;

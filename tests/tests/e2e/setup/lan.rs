@@ -1,8 +1,5 @@
 //! Sets up two directors on a plain LAN, one on a terminal and one without systemd, and then breaks them.
 
-use anyhow::Result;
-use holdfast_tests::site::{Machine, Site};
-
 use super::*;
 
 const CLUSTER_FILE: &str = r#"kind = "cluster"
@@ -28,7 +25,7 @@ const BLOCK_PORT: &str = "nft 'add table inet block; add chain inet block input 
 
 #[test]
 fn directors_serve_on_a_lan_and_doctor_finds_their_faults() -> Result<()> {
-    let site = Site::new("lan")?;
+    let site = Site::new("lan", Sysctls::Ubuntu)?;
     let (d1, d2) = (site.on_lan("d1", 11)?, site.on_lan("d2", 12)?);
     let host = site.on_lan("host", 21)?;
     let _server = serve_http(&host)?;
@@ -127,7 +124,7 @@ fn join_without_systemd(d2: &Machine, command: &str) -> Result<Background> {
     let (_, instructions) = output.split_once("does not run systemd").context("no instructions")?;
     let script: Vec<&str> = instructions.lines().filter(|line| line.starts_with("  ")).collect();
     let mut daemon = Background::start(&mut d2.command(&script.join("\n")))?;
-    daemon.wait_for_line(DEADLINE, |line| line.contains("holdfastd is running").then_some(()))?;
+    daemon.wait_for_text(DEADLINE, "holdfastd is running")?;
     assert_contains(&d2.expect(0, "holdfast setup --yes")?, "d2 is ready");
     assert_eq!(
         d2.ok("ls /etc/holdfast /etc/systemd")?,

@@ -1,13 +1,10 @@
 //! Tests `holdfast doctor` and the files of `holdfast setup` on a machine without a daemon.
 
-use anyhow::Result;
-use holdfast_tests::site::Site;
-
 use super::*;
 
 #[test]
 fn doctor_finds_each_fault_before_setup() -> Result<()> {
-    let site = Site::new("doctor")?;
+    let site = Site::new("doctor", Sysctls::Debian)?;
     let machine = site.on_lan("d1", 11)?;
     machine.expect(0, "holdfast doctor")?;
     let second_link = "ip link add name eth2 type veth peer name end2; ip link set eth2 up; ip link set end2 up; \
@@ -122,7 +119,7 @@ fn doctor_finds_each_fault_before_setup() -> Result<()> {
 
 #[test]
 fn setup_replaces_no_edited_file_unasked() -> Result<()> {
-    let site = Site::new("files")?;
+    let site = Site::new("files", Sysctls::Rhel)?;
     let machine = site.on_lan("d1", 11)?;
     let setup = "holdfast setup --yes --router 192.0.2.1 --router-as 65000 --local-as 65100";
     machine.ok("echo '# my routes' >>/etc/bird/bird.conf; cp /etc/bird/bird.conf /run/mine")?;
@@ -184,8 +181,7 @@ fn setup_replaces_no_edited_file_unasked() -> Result<()> {
     assert_eq!(snapshot(&machine)?, edited);
 
     machine.ok("ip link set eth1 down; ip link set eth1 name 'e\";x'; ip link set 'e\";x' up; rm -r /etc/holdfast")?;
-    eventually("the name is rejected", DEADLINE, || {
-        ensure!(machine.expect(2, "holdfast setup --yes --lan")?.contains("rename it"));
-        Ok(())
+    until("the name is rejected", DEADLINE, || {
+        Ok(machine.expect(2, "holdfast setup --yes --lan")?.contains("rename it"))
     })
 }

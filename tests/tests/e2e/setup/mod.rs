@@ -7,10 +7,8 @@ mod readme;
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::site::Machine;
-use holdfast_tests::{Background, eventually};
-use serde_json::Value;
+use holdfast_tests::prelude::*;
+use holdfast_tests::site::{Machine, Site, Sysctls};
 
 const DEADLINE: Duration = Duration::from_secs(90);
 

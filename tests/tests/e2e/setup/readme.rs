@@ -1,8 +1,5 @@
 //! Installs two directors with the commands and the file of README.md, and lets each of them run the cluster alone.
 
-use anyhow::Result;
-use holdfast_tests::site::{Machine, Site};
-
 use super::*;
 
 const README: &str = include_str!("../../../../README.md");
@@ -29,11 +26,7 @@ fn run_block(machine: &Machine, block: &[&str], token: &str) -> Result<String> {
 }
 
 fn wait_for(machine: &Machine, command: &str, text: &str) -> Result<()> {
-    eventually(&format!("`{command}` prints {text:?}"), DEADLINE, || {
-        let output = machine.ok(command)?;
-        anyhow::ensure!(output.contains(text), "{output}");
-        Ok(())
-    })
+    wait_for_text(&[text], DEADLINE, || machine.ok(command)).with_context(|| command.to_owned())
 }
 
 fn wait_until_settled(director: &Machine) -> Result<()> {
@@ -58,7 +51,7 @@ fn install(site: &Site) -> Result<([Machine; 3], Background)> {
 
 #[test]
 fn readme_installs_two_equal_directors() -> Result<()> {
-    let site = Site::new("readme")?;
+    let site = Site::new("readme", Sysctls::Debian)?;
     let ([d1, d2, host], _server) = install(&site)?;
     assert_contains(&d2.expect(6, "holdfast cluster take-over")?, "d1 is running");
 
@@ -71,6 +64,7 @@ fn readme_installs_two_equal_directors() -> Result<()> {
     d1.ok("holdfast listener set web --preferred-holder d1 --return-after 1s")?;
     wait_for(&d2, "holdfast status | grep 192.0.2.100.*VIP", "d1")?;
 
+    d2.ok("sed -i '/^director d1 down/d' /run/events")?;
     d1.ok("ip link set eth1 down")?;
     wait_for(&d2, "cat /run/events", "director d1 down")?;
     wait_for(&d2, "grep address /run/events | tail -n 1", "address 192.0.2.100 held")?;
@@ -102,7 +96,7 @@ fn readme_installs_two_equal_directors() -> Result<()> {
 
 #[test]
 fn two_machines_run_a_site_without_a_gateway() -> Result<()> {
-    let site = Site::new("alone")?;
+    let site = Site::new("alone", Sysctls::Rhel)?;
     let ([d1, d2, host], server) = install(&site)?;
     drop(server);
     let _server = serve_http(&d2)?;

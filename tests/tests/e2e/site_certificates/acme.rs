@@ -1,16 +1,11 @@
 //! Tests ACME against Pebble, a CA for tests, which runs on the lab's client and validates through the VIP.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Background, Lab, eventually, proxies, run, web};
-use serde_json::{Value, json};
+use holdfast_tests::prelude::*;
 
-use super::{
-    Files, add_listeners, expect_refusal, fetch, key_file, listed, start_daemon,
-    wait_until_presented,
-};
+use super::{Files, add_listeners, fetch, key_file, listed, wait_until_presented};
 
 /// The lifetime of Pebble's certificates. They are renewed after two thirds of it.
 const LIFETIME_S: u32 = 45;
@@ -32,32 +27,15 @@ pub(super) struct Pebble {
 
 impl Pebble {
     /// Starts a CA for which `site.test` and its subdomains resolve to `vip`.
-    pub fn start(lab: &Lab, vip: &str, lifetime_s: u32) -> Result<Pebble> {
-        let netns = lab.text("/clients/0/netns")?;
-        let mut dnsmasq = lab.command_in(&netns, "dnsmasq");
-        dnsmasq.args([
-            "--keep-in-foreground",
-            "--conf-file=/dev/null",
-            "--pid-file",
-            "--no-resolv",
-        ]);
-        dnsmasq.args([
-            "--no-hosts",
-            "--user=root",
-            "--group=root",
-            "--log-facility=-",
-            "--local=/test/",
-        ]);
-        dnsmasq.args(["--bind-interfaces", "--listen-address=127.0.0.1"]);
-        let mut dnsmasq =
-            Background::start(dnsmasq.arg(format!("--host-record=site.test,www.site.test,{vip}")))?;
-        dnsmasq.wait_for_line(TIMEOUT, |line| line.contains("started").then_some(()))?;
+    pub fn start(lab: &Lab, vip: IpAddr, lifetime_s: u32) -> Result<Pebble> {
+        let record = format!("--host-record=site.test,www.site.test,{vip}");
+        let dnsmasq = net::dnsmasq(lab.client(), [127, 0, 0, 1].into(), &record)?;
         Pebble::with_name_server(lab, dnsmasq, lifetime_s)
     }
 
     /// Starts a CA that uses the name server on the client's loopback interface.
     pub fn with_name_server(lab: &Lab, server: Background, lifetime_s: u32) -> Result<Pebble> {
-        let (netns, address) = (lab.text("/clients/0/netns")?, CLIENT);
+        let (netns, address) = (lab.client(), CLIENT);
         let own = Files::create(lab, "pebble", address)?;
         let [config, log, root] =
             ["pebble.json", "pebble.log", "root.pem"].map(|n| lab.dir().join(n));
@@ -67,14 +45,14 @@ impl Pebble {
             "certificateValidityPeriod": lifetime_s,
         }});
         std::fs::write(&config, settings.to_string())?;
-        let mut pebble = lab.command_in(&netns, "sh");
+        let mut pebble = command_in(netns, "sh");
         pebble.args(["-c", "exec pebble -dnsserver 127.0.0.1:53 -config \"$0\" >\"$1\" 2>&1"]);
         pebble.args([&config, &log]).env("PEBBLE_VA_NOSLEEP", "1");
         // By default, Pebble rejects some nonces and skips some validations at random.
         pebble.env("PEBBLE_WFE_NONCEREJECT", "0").env("PEBBLE_AUTHZREUSE", "0");
         let pebble = Background::start(&mut pebble)?;
         let pem = eventually("Pebble responds", TIMEOUT, || {
-            let mut curl = lab.command_in(&netns, "curl");
+            let mut curl = command_in(netns, "curl");
             curl.arg("--cacert").arg(&own.chain);
             web::get(curl, &format!("https://{address}:15000/roots/0"), &[])
         })?;
@@ -92,12 +70,6 @@ impl Pebble {
     }
 }
 
-/// Runs `nft` on the machine of the last proxy.
-fn nft(lab: &Lab, commands: &str) -> Result<()> {
-    let netns = proxies::of(lab)?.pop().context("the lab has no proxy")?.netns;
-    run(lab.command_in(&netns, "nft").arg(commands), TIMEOUT)?.ok().map(drop)
-}
-
 pub(super) fn wait_for(
     cluster: &Cluster<'_>,
     name: &str,
@@ -113,71 +85,59 @@ pub(super) fn wait_for(
 
 #[test]
 fn certificate_is_issued_across_a_change_of_leader_and_renewed() -> Result<()> {
-    let lab = Lab::up_with(3, 1, 1, &["--proxies"])?;
-    let mut cluster = Cluster::of(&lab)?;
-    let pebble = Pebble::start(&lab, &lab.text("/spare_vips/0")?, LIFETIME_S)?;
+    let lab = Lab::serving(3, 1, 1, &["--proxies"])?;
+    let mut cluster = Cluster::of(&lab);
+    let pebble = Pebble::start(&lab, lab.spare_vips[0], LIFETIME_S)?;
     let add = |name, hosts| {
         format!("certificate add {name} --acme {hosts} {} --agree-terms", pebble.options)
     };
     let site = add("site", "www.site.test,site.test") + " --contact ops@site.test";
-    expect_refusal(cluster.holdfast(&site.replace(" --agree-terms", "")), "terms of service")?;
+    ensure_refused(cluster.holdfast(&site.replace(" --agree-terms", "")), "terms of service")?;
     cluster.holdfast(&site)?;
     let waiting = listed(&cluster, "site")?;
     ensure!(waiting["problems"].to_string().contains("needs an `http` listener"), "{waiting}");
 
     // One proxy receives no configuration. It is healthy, so the CA's request could reach it.
-    let status = cluster.holdfast("status")?;
-    let peer = status["cluster"]["nodes"][0]["address"].as_str().context("no peer address")?;
-    let port = peer.rsplit(':').next().context("no port")?;
-    nft(
-        &lab,
-        &format!(
-            "add table inet feed; add chain inet feed in {{ type filter hook input priority 0; }}; \
-         add rule inet feed in tcp sport {port} drop"
-        ),
-    )?;
+    lab.settle()?;
+    let filter = |rule: &str| net::filter(&lab.proxies[2].netns, "input", rule);
+    filter(&format!("tcp sport {} drop", holdfast_chaos::PEER_PORT))?;
     let vip = add_listeners(&lab, &cluster)?;
     eventually("the listener without a certificate fails the check", TIMEOUT, || {
-        expect_refusal(cluster.holdfast("status --check-services"), "is not issued yet")
+        ensure_refused(cluster.holdfast("status --check-services"), "is not issued yet")
     })?;
     wait_for(&cluster, "site", "/acme/order_in_progress", true.into())?;
     let leader = cluster.leader()?;
     let mut stopped = vec![cluster.kill(&leader)?];
-    eventually("the new leader reads the order", TIMEOUT, || {
-        ensure!(pebble.count("POST /my-order/")? > 0);
-        Ok(())
-    })?;
+    until("the new leader reads the order", TIMEOUT, || Ok(pebble.count("POST /my-order/")? > 0))?;
     ensure!(pebble.count("POST /chalZ/")? == 0, "validation was requested too early");
-    cluster.wait_until_routed(&vip)?;
-    nft(&lab, "delete table inet feed")?;
+    cluster.wait_until_routed(vip)?;
+    filter("")?;
     let issued = wait_for(&cluster, "site", "/state", "valid".into())?;
     ensure!(issued["names"].as_array().map(Vec::len) == Some(2), "{issued}");
     let counts =
         ["POST /sign-me-up", "POST /order-plz", "POST /chalZ/"].map(|text| pebble.count(text).ok());
     ensure!(counts == [Some(1), Some(1), Some(2)], "accounts, orders, challenges: {counts:?}");
-    let serial = wait_until_presented(&lab, &vip, &pebble.root)?;
+    let serial = wait_until_presented(&lab, vip, &pebble.root)?;
 
     // A failing order is reported, and does not delay the renewal.
     cluster.holdfast(&add("typo", "absent.test"))?;
     let failed = wait_for(&cluster, "typo", "/state", "failing".into())?;
     ensure!(failed["acme"]["next_attempt_in_s"].as_u64() > Some(0), "{failed}");
-    let warnings = cluster.holdfast("status")?["warnings"].to_string();
-    ensure!(warnings.contains("the CA could not validate absent.test: "), "{warnings}");
-    println!("{warnings}");
+    ensure_contains(cluster.live()[0].warnings()?, &["the CA could not validate absent.test: "])?;
     cluster.wait_for_value("holdfast_site_certificate_renewal_failures", &["\"typo\""], 1.0)?;
     let untrusted = pebble.options.split(" --directory-ca").next().context("no directory")?;
     cluster.holdfast(&format!(
         "certificate replace typo --acme site.test --agree-terms {untrusted}"
     ))?;
-    let error =
-        wait_for(&cluster, "typo", "/state", "failing".into())?["acme"]["error"].to_string();
-    ensure!(error.contains("certificate"), "{error}");
-    println!("{error}");
+    eventually("the order fails for another reason", TIMEOUT, || {
+        let error = &wait_for(&cluster, "typo", "/state", "failing".into())?["acme"]["error"];
+        ensure!(*error != failed["acme"]["error"], "{error}");
+        ensure_contains(error, &["certificate"])
+    })?;
     cluster.holdfast("certificate remove typo")?;
 
-    eventually("the renewed certificate is presented", TIMEOUT, || {
-        ensure!(fetch(&lab, &vip, &pebble.root)? != serial);
-        Ok(())
+    until("the renewed certificate is presented", TIMEOUT, || {
+        Ok(fetch(&lab, vip, &pebble.root)? != serial)
     })?;
     ensure!(listed(&cluster, "site")?["acme"]["failures"] == 0);
     ensure!(pebble.count("POST /sign-me-up")? == 2, "the renewal must use the stored account");
@@ -191,17 +151,17 @@ fn certificate_is_issued_across_a_change_of_leader_and_renewed() -> Result<()> {
         std::fs::remove_file(key_file(director)?)?;
     }
     for director in &stopped {
-        daemons.push(start_daemon(&lab, director, None)?);
+        daemons.push(director.start(None)?);
     }
     eventually("the certificate is obtained again", 2 * TIMEOUT, || {
         ensure!(pebble.count("POST /sign-me-up")? == 3);
-        let list = lab.query(&stopped[0], &["certificate", "list"])?;
+        let list = stopped[0].holdfast("certificate list")?;
         let site = &list["certificates"][1];
         ensure!(site["name"] == "site" && site["state"] == "valid", "{list}");
         ensure!(site["problems"] == json!([]), "{site}");
         Ok(())
     })?;
-    wait_until_presented(&lab, &vip, &pebble.root)?;
+    wait_until_presented(&lab, vip, &pebble.root)?;
     drop((daemons, pebble, cluster));
     lab.down()
 }

@@ -4,14 +4,10 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Background, Lab, eventually, run, script, temp_dir};
+use holdfast_tests::prelude::*;
 
 use super::acme::{CLIENT, Pebble, wait_for};
-use super::{
-    add_listeners, data_dir, expect_refusal, files_in, start_daemon, wait_until_presented,
-};
+use super::{add_listeners, files_in, wait_until_presented};
 
 const NAMED_CONF: &str = r#"
 options { listen-on-v6 { none; }; recursion no; notify no; pid-file none; dnssec-validation no; session-keyfile none; };
@@ -43,8 +39,8 @@ struct Zone<'t> {
 
 impl Zone<'_> {
     fn shell(&self, line: &str) -> Result<String> {
-        let mut shell = self.lab.command_in(&self.lab.text("/clients/0/netns")?, "sh");
-        run(shell.args(["-c", line]).current_dir(self.dir), TIMEOUT)?.ok()
+        let mut shell = command_in(self.lab.client(), "sh");
+        stdout_of(shell.args(["-c", line]).current_dir(self.dir))
     }
 
     /// Starts the name server and the CA.
@@ -53,7 +49,7 @@ impl Zone<'_> {
         fs::write(self.dir.join("named.conf"), NAMED_CONF)?;
         fs::write(self.dir.join("zone"), ZONE.replace("CLIENT", CLIENT))?;
         self.shell("tsig-keygen acme >key && tsig-keygen acme >wrong && chmod 644 key")?;
-        let mut named = self.lab.command_in(&self.lab.text("/clients/0/netns")?, "named");
+        let mut named = command_in(self.lab.client(), "named");
         named.args(["-g", "-n", "1", "-c", "named.conf"]).current_dir(self.dir);
         let mut named = Background::start(&mut named)?;
         named.wait_for_line(TIMEOUT, |line| line.ends_with(" running").then_some(()))?;
@@ -71,8 +67,8 @@ impl Zone<'_> {
 
 #[test]
 fn wildcard_is_issued_by_updates_across_a_change_of_leader() -> Result<()> {
-    let (lab, dir) = (Lab::up_with(3, 1, 1, &["--proxies"])?, temp_dir()?);
-    let (mut cluster, zone) = (Cluster::of(&lab)?, Zone { lab: &lab, dir: dir.path() });
+    let (lab, dir) = (Lab::serving(3, 1, 1, &["--proxies"])?, temp_dir()?);
+    let (mut cluster, zone) = (Cluster::of(&lab), Zone { lab: &lab, dir: dir.path() });
     let pebble = zone.serve()?;
     let order = |verb: &str, key: &str| {
         format!(
@@ -81,7 +77,7 @@ fn wildcard_is_issued_by_updates_across_a_change_of_leader() -> Result<()> {
             dir.path().join(key).display()
         )
     };
-    expect_refusal(cluster.holdfast(&order("add", "zone")), "tsig-keygen")?;
+    ensure_refused(cluster.holdfast(&order("add", "zone")), "tsig-keygen")?;
     cluster.holdfast(&order("add", "wrong"))?;
     let failed = wait_for(&cluster, "site", "/state", "failing".into())?;
     ensure!(failed["problems"].to_string().contains("BADSIG"), "{failed}");
@@ -92,15 +88,13 @@ fn wildcard_is_issued_by_updates_across_a_change_of_leader() -> Result<()> {
     cluster.holdfast("certificate remove site")?;
     zone.wait_for_values("_acme-challenge", 0)?;
 
+    lab.settle()?;
     cluster.holdfast(&order("add", "key"))?;
     zone.wait_for_values("_acme-challenge", 2)?;
     let vip = add_listeners(&lab, &cluster)?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    eventually("the new leader reads the order", TIMEOUT, || {
-        ensure!(pebble.count("POST /my-order/")? > 0);
-        Ok(())
-    })?;
+    until("the new leader reads the order", TIMEOUT, || Ok(pebble.count("POST /my-order/")? > 0))?;
     ensure!(pebble.count("POST /chalZ/")? == 0, "validation was requested too early");
     zone.shell(&format!(
         "printf 'server {CLIENT}\nupdate delete site.test NS late.site.test\nsend\n' | nsupdate -k key"
@@ -108,15 +102,15 @@ fn wildcard_is_issued_by_updates_across_a_change_of_leader() -> Result<()> {
     let issued = wait_for(&cluster, "site", "/state", "valid".into())?;
     ensure!(pebble.count("POST /order-plz")? == 3, "the order was not continued");
     zone.wait_for_values("_acme-challenge", 0)?;
-    wait_until_presented(&lab, &vip, &pebble.root)?;
+    wait_until_presented(&lab, vip, &pebble.root)?;
 
     let key = fs::read_to_string(dir.path().join("key"))?;
     let secret = key.split('"').nth(3).context("no secret")?;
     ensure!(!format!("{issued} {}", cluster.holdfast("status")?).contains(secret));
-    for director in lab.directors()? {
-        let log = data_dir(&director).with_file_name("holdfastd.log");
+    for director in &lab.directors {
+        let log = director.file("holdfastd.log");
         let mut has_settings = false;
-        for path in files_in(&data_dir(&director))?.into_iter().chain([log]) {
+        for path in files_in(&director.file("data"))?.into_iter().chain([log]) {
             // RocksDB may have deleted the file since it was listed.
             let bytes = fs::read(&path).unwrap_or_default();
             let text = String::from_utf8_lossy(&bytes);
@@ -131,18 +125,16 @@ fn wildcard_is_issued_by_updates_across_a_change_of_leader() -> Result<()> {
 
 #[test]
 fn wildcard_is_issued_by_a_program_through_an_alias() -> Result<()> {
-    let (lab, dir) = (Lab::up(1, 1, 1)?, temp_dir()?);
-    let (cluster, zone) = (Cluster::of(&lab)?, Zone { lab: &lab, dir: dir.path() });
-    let (pebble, director) = (zone.serve()?, lab.directors()?.remove(0));
+    let (lab, dir) = (Lab::serving(1, 1, 1, &[])?, temp_dir()?);
+    let (cluster, zone) = (Cluster::of(&lab), Zone { lab: &lab, dir: dir.path() });
+    let (pebble, director) = (zone.serve()?, &lab.directors[0]);
     script(&dir.path().join("update"), &PROGRAM.replace("CLIENT", CLIENT))?;
     script(&dir.path().join("broken"), "#!/bin/sh\necho \"no access to $2\"; exit 3\n")?;
     script(&dir.path().join("idle"), "#!/bin/sh\n")?;
-    director.stop_daemon(TIMEOUT)?;
-    let file = data_dir(&director).with_file_name("node.toml");
-    let key = format!("check-programs = {:?}\n[announce]", dir.path());
-    fs::write(&file, fs::read_to_string(&file)?.replace("[announce]", &key))?;
-    let daemon = start_daemon(&lab, &director, None)?;
-    lab.wait_until_settled(&director, TIMEOUT)?;
+    director.stop()?;
+    director.add_node_keys(&format!("check-programs = {:?}", dir.path()))?;
+    let daemon = director.start(None)?;
+    director.wait_until_serving()?;
     for (program, state, detail) in [
         ("broken", "failing", "exited with 3: no access to delegated.site.test."),
         ("idle", "failing", "the CA could not validate *.alias.site.test"),

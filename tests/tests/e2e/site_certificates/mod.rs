@@ -5,14 +5,11 @@ mod dns;
 mod renewal_info;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Background, Director, Lab, binary, eventually, proxies, run};
-use serde_json::Value;
+use holdfast_tests::prelude::*;
 
 /// The number of successive connections that must present a certificate. They reach every proxy, almost certainly.
 const CONNECTIONS: usize = 12;
@@ -38,10 +35,9 @@ impl Files {
 }
 
 /// Adds an `https` listener with the certificate `site` and an `http` listener on one VIP. Returns the VIP.
-fn add_listeners(lab: &Lab, cluster: &Cluster<'_>) -> Result<String> {
-    let (vip, backend) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
-    let https =
-        proxies::https_listener("site", &vip, &[&backend]).replace("[\"lab\"]", "[\"site\"]");
+fn add_listeners(lab: &Lab, cluster: &Cluster<'_>) -> Result<IpAddr> {
+    let (vip, backend) = (lab.spare_vips[0], lab.backends[0].addr);
+    let https = proxies::https_listener("site", vip, &[backend]).replace("[\"lab\"]", "[\"site\"]");
     cluster.extend_configuration(&format!(
         "{https}\n[[listener]]\nname = \"plain\"\nvip = \"{vip}\"\nport = 80\nprotocol = \"http\"\nredirect = \"https\"\n"
     ))?;
@@ -49,17 +45,17 @@ fn add_listeners(lab: &Lab, cluster: &Cluster<'_>) -> Result<String> {
 }
 
 /// Fetches `https://www.site.test/` from the VIP, trusting only `ca`. Returns the certificate's serial number.
-fn fetch(lab: &Lab, vip: &str, ca: &Path) -> Result<String> {
-    let mut curl = lab.command_in(&lab.text("/clients/0/netns")?, "curl");
+fn fetch(lab: &Lab, vip: IpAddr, ca: &Path) -> Result<String> {
+    let mut curl = command_in(lab.client(), "curl");
     curl.args(["-sSf", "--noproxy", "*", "--max-time", "5", "-w", "%{certs}", "--cacert"]).arg(ca);
     curl.args(["--resolve", &format!("www.site.test:443:{vip}"), "https://www.site.test/"]);
-    let output = run(&mut curl, TIMEOUT)?.ok()?;
+    let output = stdout_of(&mut curl)?;
     let serial = output.lines().find_map(|line| line.strip_prefix("Serial Number:"));
     Ok(serial.with_context(|| format!("no certificate in {output}"))?.to_owned())
 }
 
 /// Waits until all connections present the same certificate, which `ca` has signed. Returns its serial number.
-fn wait_until_presented(lab: &Lab, vip: &str, ca: &Path) -> Result<String> {
+fn wait_until_presented(lab: &Lab, vip: IpAddr, ca: &Path) -> Result<String> {
     eventually("all proxies present the certificate", TIMEOUT, || {
         let mut serials: BTreeSet<String> =
             (0..CONNECTIONS).map(|_| fetch(lab, vip, ca)).collect::<Result<_>>()?;
@@ -74,19 +70,9 @@ fn listed(cluster: &Cluster<'_>, name: &str) -> Result<Value> {
     all.find(|entry| entry["name"] == name).cloned().with_context(|| format!("no {name} in {list}"))
 }
 
-fn expect_refusal(result: Result<Value>, expected: &str) -> Result<()> {
-    let error = format!("{:#}", result.err().with_context(|| format!("not refused: {expected}"))?);
-    ensure!(error.contains(expected), "{error}");
-    Ok(())
-}
-
-fn data_dir(director: &Director) -> PathBuf {
-    Path::new(&director.admin_socket).with_file_name("data")
-}
-
 /// The file of a director's only storage key.
 fn key_file(director: &Director) -> Result<PathBuf> {
-    let mut files = files_in(&data_dir(director))?;
+    let mut files = files_in(&director.file("data"))?;
     files.retain(|path| path.to_string_lossy().contains("/storage-key-"));
     ensure!(files.len() == 1 && files[0].extension().is_none(), "{}: {files:?}", director.id);
     Ok(files.remove(0))
@@ -112,8 +98,8 @@ fn check_secrecy(director: &Director, files: &Files) -> Result<()> {
     };
     let (storage_key, private, public) =
         (std::fs::read(&key_file)?, line(&files.key)?, line(&files.chain)?);
-    let mut paths = files_in(&data_dir(director))?;
-    paths.push(Path::new(&director.admin_socket).with_file_name("holdfastd.log"));
+    let mut paths = files_in(&director.file("data"))?;
+    paths.push(director.file("holdfastd.log"));
     let mut has_certificate = false;
     for path in paths.into_iter().filter(|path| *path != key_file) {
         // RocksDB may have deleted the file since it was listed.
@@ -126,28 +112,18 @@ fn check_secrecy(director: &Director, files: &Files) -> Result<()> {
     Ok(())
 }
 
-fn start_daemon(lab: &Lab, director: &Director, token: Option<&str>) -> Result<Background> {
-    let mut daemon = lab.command_in(&director.netns, binary("holdfastd"));
-    daemon.arg("--config").arg(Path::new(&director.admin_socket).with_file_name("node.toml"));
-    daemon.envs(token.map(|token| ("HOLDFAST_JOIN_TOKEN", token)));
-    let daemon = Background::start(&mut daemon)?;
-    eventually("the daemon responds", TIMEOUT, || lab.query(director, &["status"]))?;
-    Ok(daemon)
-}
-
 /// Enrols and starts a proxy without any cached configuration on a director's machine.
 fn start_new_proxy(lab: &Lab, director: &Director) -> Result<Background> {
-    let added = lab.query(director, &["proxy", "add", &director.id])?;
+    let token = director.token(&format!("proxy add {}", director.id))?;
     // The lab has made the directory of the first machine accessible to the proxy's user.
-    let state_dir = PathBuf::from(lab.text("/proxies/0/state_dir")?).with_file_name("new-proxy");
+    let state_dir = director.file("new-proxy");
     let proxy = |verb| {
-        let mut command = lab.command_in(&director.netns, binary("holdfast-proxy"));
+        let mut command = command_in(&director.netns, binary("holdfast-proxy"));
         command.args([verb, "--user", "nobody", "--state-dir"]).arg(&state_dir);
         command
     };
-    let (token, address) =
-        (added["token"].as_str().context("no token")?, lab.text("/proxies/0/address")?);
-    run(proxy("enrol").args(["--token", token, "--address", &address]), TIMEOUT)?.ok()?;
+    let address = lab.proxies[0].address.to_string();
+    stdout_of(proxy("enrol").args(["--token", &token, "--address", &address]))?;
     Background::start(
         proxy("run")
             .args(["--threads", "1", "--log-dir"])
@@ -157,32 +133,32 @@ fn start_new_proxy(lab: &Lab, director: &Director) -> Result<Background> {
 
 #[test]
 fn uploaded_certificate_survives_lost_directors_and_a_restore() -> Result<()> {
-    let lab = Lab::up_with(3, 1, 1, &["--proxies"])?;
-    let mut cluster = Cluster::of(&lab)?;
+    let lab = Lab::serving(3, 1, 1, &["--proxies"])?;
+    let mut cluster = Cluster::of(&lab);
     let [first, second, third] =
         ["first", "second", "third"].map(|n| Files::create(&lab, n, "www.site.test"));
     let (first, second, third) = (first?, second?, third?);
-    expect_refusal(add_listeners(&lab, &cluster).map(Value::from), "certificate add site")?;
+    ensure_refused(add_listeners(&lab, &cluster), "certificate add site")?;
     cluster.holdfast(&format!("certificate add site {}", first.options()))?;
     let vip = add_listeners(&lab, &cluster)?;
-    wait_until_presented(&lab, &vip, &first.chain)?;
+    wait_until_presented(&lab, vip, &first.chain)?;
 
     let mismatch = Files { chain: second.chain.clone(), key: first.key.clone() };
     let replace = |files: &Files| format!("certificate replace site {}", files.options());
-    expect_refusal(cluster.holdfast(&replace(&mismatch)), "the key does not match")?;
+    ensure_refused(cluster.holdfast(&replace(&mismatch)), "the key does not match")?;
     let foreign = replace(&Files::create(&lab, "foreign", "other.test")?);
-    expect_refusal(
+    ensure_refused(
         cluster.holdfast(&foreign),
         "site would lose the certificate for www.site.test",
     )?;
-    expect_refusal(cluster.holdfast("certificate remove site"), "is used by listener site")?;
-    fetch(&lab, &vip, &first.chain)?;
+    ensure_refused(cluster.holdfast("certificate remove site"), "is used by listener site")?;
+    fetch(&lab, vip, &first.chain)?;
     cluster.holdfast(&format!("{foreign} --force move"))?;
     let started = std::time::Instant::now();
     cluster.holdfast(&format!("{} --force return", replace(&second)))?;
-    eventually("the replacement is presented", TIMEOUT, || fetch(&lab, &vip, &second.chain))?;
+    eventually("the replacement is presented", TIMEOUT, || fetch(&lab, vip, &second.chain))?;
     println!("the replacement was presented after {:?}", started.elapsed());
-    wait_until_presented(&lab, &vip, &second.chain)?;
+    wait_until_presented(&lab, vip, &second.chain)?;
     ensure!(cluster.total("holdfast_site_certificate_expires_seconds", &["\"site\""])? > 0.0);
     cluster.live().iter().try_for_each(|director| check_secrecy(director, &second))?;
     let message = cluster.holdfast("cluster rotate-ca")?["message"].to_string();
@@ -193,15 +169,15 @@ fn uploaded_certificate_survives_lost_directors_and_a_restore() -> Result<()> {
     for path in &blocked {
         std::fs::remove_file(path).and_then(|()| std::fs::create_dir(path))?;
     }
-    expect_refusal(cluster.holdfast(&replace(&third)), "2 directors must hold the storage key")?;
+    ensure_refused(cluster.holdfast(&replace(&third)), "2 directors must hold the storage key")?;
     blocked.iter().try_for_each(std::fs::remove_dir)?;
-    fetch(&lab, &vip, &second.chain)?;
+    fetch(&lab, vip, &second.chain)?;
 
     // The director that has created the storage key fails and loses its copy.
     let lost = cluster.kill("d1")?;
     std::fs::remove_file(key_file(&lost)?)?;
     eventually("the others accept a change", TIMEOUT, || cluster.holdfast(&replace(&third)))?;
-    let serial = wait_until_presented(&lab, &vip, &third.chain)?;
+    let serial = wait_until_presented(&lab, vip, &third.chain)?;
     cluster.restart(lost.clone())?;
     check_secrecy(&lost, &third)?;
 
@@ -209,47 +185,36 @@ fn uploaded_certificate_survives_lost_directors_and_a_restore() -> Result<()> {
     let [backup, passphrase] =
         ["backup", "passphrase"].map(|name| lab.dir().join(name).display().to_string());
     std::fs::write(&passphrase, "correct horse\n")?;
-    lab.query(&lost, &["cluster", "backup", &backup, "--passphrase-file", &passphrase])?;
-    for proxy in proxies::of(&lab)? {
-        run(Command::new("kill").args(["-KILL", &proxy.pid()?.to_string()]), TIMEOUT)?.ok()?;
-    }
+    lost.holdfast(&format!("cluster backup {backup} --passphrase-file {passphrase}"))?;
+    lab.proxies.iter().try_for_each(|proxy| signal(proxy.pid()?, "KILL"))?;
     let mut directors = Vec::new();
     for name in ["d1", "d2", "d3"] {
         let director = cluster.kill(name)?;
-        eventually("the data is deleted", TIMEOUT, || {
-            Ok(std::fs::remove_dir_all(data_dir(&director))?)
-        })?;
+        director.wait_for_exit()?;
+        std::fs::remove_dir_all(director.file("data"))?;
         directors.push(director);
     }
     let (founder, newcomer) = (&directors[0], &directors[1]);
-    let daemon = start_daemon(&lab, founder, None)?;
-    lab.query(founder, &["cluster", "init", "--from", &backup, "--passphrase-file", &passphrase])?;
+    let daemon = founder.start(None)?;
+    founder.holdfast(&format!("cluster init --from {backup} --passphrase-file {passphrase}"))?;
     let proxy = start_new_proxy(&lab, founder)?;
-    ensure!(wait_until_presented(&lab, &vip, &third.chain)? == serial);
+    ensure!(wait_until_presented(&lab, vip, &third.chain)? == serial);
 
     // The only copy of the storage key is lost. Replacing the certificate repairs the cluster.
     drop(daemon);
     std::fs::remove_file(key_file(founder)?)?;
-    let daemon = start_daemon(&lab, founder, None)?;
-    eventually("the missing key is reported", TIMEOUT, || {
-        let warnings = lab.query(founder, &["status"])?["warnings"].to_string();
-        ensure!(warnings.contains("director d1 lacks a storage key"), "{warnings}");
-        ensure!(
-            warnings.contains("cannot decrypt the private key of certificate site"),
-            "{warnings}"
-        );
-        Ok(())
-    })?;
-    wait_until_presented(&lab, &vip, &third.chain)?;
+    let daemon = founder.start(None)?;
+    let texts = ["d1 lacks a storage key", "cannot decrypt the private key of certificate site"];
+    wait_for_text(&texts, TIMEOUT, || founder.warnings())?;
+    wait_until_presented(&lab, vip, &third.chain)?;
     let refused =
-        lab.query(founder, &["cluster", "backup", &backup, "--passphrase-file", &passphrase]);
-    expect_refusal(refused, "lacks the storage key")?;
-    lab.query(founder, &["certificate", "remove", "lab"])?;
-    lab.query(founder, &Vec::from_iter(replace(&first).split(' ')))?;
-    wait_until_presented(&lab, &vip, &first.chain)?;
+        founder.holdfast(&format!("cluster backup {backup} --passphrase-file {passphrase}"));
+    ensure_refused(refused, "lacks the storage key")?;
+    founder.holdfast("certificate remove lab")?;
+    founder.holdfast(&replace(&first))?;
+    wait_until_presented(&lab, vip, &first.chain)?;
 
-    let added = lab.query(founder, &["node", "add", &newcomer.id])?;
-    let joined = start_daemon(&lab, newcomer, added["token"].as_str())?;
+    let joined = newcomer.start(Some(&founder.token("node add d2")?))?;
     let received = eventually("the new director has the key", TIMEOUT, || key_file(newcomer))?;
     ensure!(std::fs::read(received)? == std::fs::read(key_file(founder)?)?);
     drop((joined, daemon, proxy, cluster));

@@ -1,20 +1,15 @@
 //! Tests ACME Renewal Information and `Retry-After`. Debian's Pebble has neither, so a relay in front of it adds them.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex};
 
-use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Lab, eventually, in_netns, run};
+use holdfast_tests::prelude::*;
 use quinn::rustls::pki_types::pem::PemObject;
 use quinn::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use quinn::rustls::{ServerConfig, ServerConnection, StreamOwned};
-use serde_json::{Value, json};
 
 use super::acme::{CLIENT, Pebble, wait_for};
 use super::{add_listeners, listed, wait_until_presented};
@@ -35,7 +30,8 @@ struct Log {
 struct Relay {
     tls: Arc<ServerConfig>,
     log: Mutex<Log>,
-    stop: AtomicBool,
+    /// The namespace in which Pebble runs.
+    netns: String,
 }
 
 impl Relay {
@@ -43,15 +39,9 @@ impl Relay {
         stream.set_read_timeout(Some(TIMEOUT))?;
         let connection = ServerConnection::new(self.tls.clone())?;
         let mut stream = BufReader::new(StreamOwned::new(connection, stream));
-        let mut head = String::new();
-        while !head.ends_with("\r\n\r\n") {
-            ensure!(stream.read_line(&mut head)? > 0, "the connection was closed");
-        }
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-        let mut body = vec![0; length.map_or(Ok(0), str::parse)?];
-        stream.read_exact(&mut body)?;
+        let (head, body) = http::read_message(&mut stream)?;
         let words: Vec<&str> = head.splitn(3, ' ').collect();
-        let (head, body) = self.respond(words[0], words[1], &String::from_utf8(body)?)?;
+        let (head, body) = self.respond(words[0], words[1], &body)?;
         let length = body.len();
         write!(
             stream.get_mut(),
@@ -91,7 +81,7 @@ impl Relay {
             }
             addition = replaces.map(|id| ("replaces", id));
         }
-        let (head, mut body) = forward(method, path, body)?;
+        let (head, mut body) = forward(&self.netns, method, path, body)?;
         if let Some((key, value)) = addition {
             let mut object: Value = serde_json::from_str(&body)?;
             object[key] = value.into();
@@ -102,8 +92,8 @@ impl Relay {
 }
 
 /// Sends a request to Pebble, which builds its URLs from the `Host` field.
-fn forward(method: &str, path: &str, body: &str) -> Result<(String, String)> {
-    let mut curl = Command::new("curl");
+fn forward(netns: &str, method: &str, path: &str, body: &str) -> Result<(String, String)> {
+    let mut curl = command_in(netns, "curl");
     curl.args(["-qsSik", "--http1.1", "--noproxy", "*", "-H", "Expect:", "--connect-to"]);
     curl.args([format!("::{CLIENT}:14000"), format!("https://{CLIENT}:{PORT}{path}")]);
     match method {
@@ -111,7 +101,7 @@ fn forward(method: &str, path: &str, body: &str) -> Result<(String, String)> {
         "HEAD" => curl.arg("--head"),
         _ => &mut curl,
     };
-    let response = run(&mut curl, TIMEOUT)?.ok()?;
+    let response = stdout_of(&mut curl)?;
     let (head, body) = response.split_once("\r\n\r\n").context("the response has no head")?;
     let is_framing =
         |l: &&str| l.starts_with("Content-Length") || l.starts_with("Transfer-Encoding");
@@ -119,48 +109,27 @@ fn forward(method: &str, path: &str, body: &str) -> Result<(String, String)> {
     Ok((lines.join("\r\n"), body.to_owned()))
 }
 
-/// Stops the relay when the test ends or panics.
-struct Stop<'r>(&'r Relay, &'r str);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.stop.store(true, Ordering::Relaxed);
-        let address = SocketAddr::new(CLIENT.parse().expect("it is an address"), PORT);
-        drop(in_netns(self.1, || Ok(TcpStream::connect(address)?)));
-    }
-}
-
 #[test]
 fn ca_can_advance_a_renewal_and_delay_a_retry() -> Result<()> {
-    let lab = Lab::up_with(1, 1, 1, &["--proxies"])?;
-    let netns = lab.text("/clients/0/netns")?;
-    let pebble = Pebble::start(&lab, &lab.text("/spare_vips/0")?, 90 * 86_400)?;
+    let lab = Lab::serving(1, 1, 1, &["--proxies"])?;
+    let pebble = Pebble::start(&lab, lab.spare_vips[0], 90 * 86_400)?;
     let tls = ServerConfig::builder().with_no_client_auth().with_single_cert(
         vec![CertificateDer::from_pem_file(&pebble.own.chain)?],
         PrivateKeyDer::from_pem_file(&pebble.own.key)?,
     )?;
-    let relay = Relay { tls: Arc::new(tls), log: Mutex::default(), stop: false.into() };
-    let listener = in_netns(&netns, || Ok(TcpListener::bind((CLIENT, PORT))?))?;
-    std::thread::scope(|scope| {
-        let _stop = Stop(&relay, &netns);
-        scope.spawn(|| {
-            in_netns(&netns, || {
-                for stream in
-                    listener.incoming().take_while(|_| !relay.stop.load(Ordering::Relaxed))
-                {
-                    relay.serve(stream?).unwrap_or_else(|error| println!("relay: {error:#}"));
-                }
-                Ok(())
-            })
-        });
-        order_certificates(&lab, &pebble, &relay)
+    let netns = lab.client().to_owned();
+    let relay = Arc::new(Relay { tls: Arc::new(tls), log: Mutex::default(), netns });
+    let shared = relay.clone();
+    net::serve(lab.client(), SocketAddr::new(CLIENT.parse()?, PORT), move |stream| {
+        shared.serve(stream).unwrap_or_else(|error| println!("relay: {error:#}"));
     })?;
+    order_certificates(&lab, &pebble, &relay)?;
     drop(pebble);
     lab.down()
 }
 
 fn order_certificates(lab: &Lab, pebble: &Pebble, relay: &Relay) -> Result<()> {
-    let cluster = Cluster::of(lab)?;
+    let cluster = Cluster::of(lab);
     let options = pebble.options.replace(":14000/", &format!(":{PORT}/"));
     for (name, host) in
         [("site", "www.site.test"), ("apex", "site.test"), ("limited", "limited.test")]
@@ -180,7 +149,7 @@ fn order_certificates(lab: &Lab, pebble: &Pebble, relay: &Relay) -> Result<()> {
         }
         Ok(())
     })?;
-    wait_until_presented(lab, &vip, &pebble.root)?;
+    wait_until_presented(lab, vip, &pebble.root)?;
     let log = relay.log.lock().expect("no thread has panicked");
     ensure!(log.queries.len() == 2, "a window in the past must not cause a loop of orders");
     let replaced = |name: &str| -> Vec<bool> {

@@ -3,9 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpStream};
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::agent::Agent;
-use holdfast_tests::{eventually, proxies, web};
+use holdfast_tests::prelude::*;
 
 use super::testbed::{ALWAYS, FAMILIES, TIMEOUT, Testbed, accept, converse, expect};
 use super::transfer::exchange_blocks;
@@ -61,14 +59,14 @@ pub fn server_speaks_first_with_and_without_proxy_header(bed: &Testbed<'_>) -> R
 }
 
 pub fn toa_names_the_client(bed: &Testbed<'_>) -> Result<()> {
-    let agent = Agent::start(bed.lab, &bed.backend, &[])?;
+    let agent = Agent::start(bed.lab, &[])?;
     for families in FAMILIES {
         let service = bed.add(families, &format!("{ALWAYS}client-address = \"toa\""))?;
         let (port, page) = (service.vip.port(), "return 200 '$remote_addr $remote_port';");
         let (nginx, listen) = (agent.command("nginx"), format!("[::]:{port} ipv6only=off"));
         let _nginx = web::nginx_with_command(bed.lab, nginx, bed.lab.dir(), &listen, page)?;
         eventually("nginx listens", TIMEOUT, || {
-            bed.shell(&bed.backend, &format!("ss -Hltn sport = :{port} | grep ."))
+            run_in(bed.backend, &format!("ss -Hltn sport = :{port} | grep ."))
         })?;
         let (mut client, mut response) = (bed.connect(&service)?, String::new());
         client.write_all(format!("GET /{} HTTP/1.0\r\n\r\n", "x".repeat(3_000)).as_bytes())?;
@@ -82,8 +80,8 @@ pub fn toa_names_the_client(bed: &Testbed<'_>) -> Result<()> {
 }
 
 pub fn http_listener_names_the_client(bed: &Testbed<'_>) -> Result<()> {
-    let (vip, backend) = (bed.lab.text("/vips/0")?, bed.lab.text("/backends/0/addr")?);
-    let site = proxies::https_listener("site", &vip, &[&backend]);
+    let (vip, backend) = (bed.lab.vips[0], bed.lab.backends[0].addr);
+    let site = proxies::https_listener("site", vip, &[backend]);
     bed.cluster.extend_configuration(&site.replace("[[group]]", &format!("{ALWAYS}[[group]]")))?;
     let page = proxies::wait_until_served(bed.lab, &format!("https://{vip}/"))?;
     ensure!(page.to_lowercase().contains("x-forwarded-for: 10.72.1.2"), "{page}");

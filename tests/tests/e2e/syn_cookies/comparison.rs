@@ -3,9 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::flood::Filter;
-use holdfast_tests::{Lab, eventually, in_netns};
+use holdfast_tests::prelude::*;
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -95,24 +93,21 @@ fn compare(bed: &Testbed<'_>, row @ (name, keys, clients, _, fault): Row) -> Res
     let add = |setting| bed.add(IPV4, &format!("syn-cookies = \"{setting}\"\n{keys}"));
     let services = SETTINGS.into_iter().map(add).collect::<Result<Vec<_>>>()?;
     let ports = format!("{}-{}", services[0].vip.port(), services[2].vip.port());
-    let filter = |netns, rule| Filter::add(bed.lab, netns, &format!("{rule} {ports} counter drop"));
+    let filter = |netns, rule| Filter::add(netns, &format!("{rule} {ports} counter drop"));
     let filter = match fault {
-        Fault::Stall => Some((filter(&bed.backend, "tcp dport")?, 2)),
-        Fault::Loss(rule) => Some((filter(&bed.router, rule)?, 1)),
+        Fault::Stall => Some((filter(bed.backend, "tcp dport")?, 2)),
+        Fault::Loss(rule) => Some((filter(bed.router, rule)?, 1)),
         _ => None,
     };
     let mtu = if let Fault::Mtu(mtu) = fault { mtu } else { 1_500 };
-    bed.shell(
-        &bed.backend,
-        &format!("ip link set $(ip route show default | grep -o 'dev [^ ]*') mtu {mtu}"),
-    )?;
+    run_in(bed.backend, &format!("ip link set data0 mtu {mtu}"))?;
     let window = if let Fault::SmallWindow = fault { 1_200 } else { 0 };
     let route = "$(ip route show default | cut -d ' ' -f 1-3)";
-    bed.shell(&bed.backend, &format!("ip route change {route} window {window}"))?;
+    run_in(bed.backend, &format!("ip route change {route} window {window}"))?;
 
     let (mut threads, mut failures) = (Vec::new(), Vec::new());
     for service in &services {
-        let (listener, vip, netns) = (bed.listen(service)?, service.vip, bed.client.clone());
+        let (listener, vip, netns) = (bed.listen(service)?, service.vip, bed.client.to_owned());
         SockRef::from(&listener).listen(4_096)?;
         if let Fault::SmallWindow = fault {
             // A fixed size keeps the kernel from enlarging the window.
@@ -145,10 +140,10 @@ fn compare(bed: &Testbed<'_>, row @ (name, keys, clients, _, fault): Row) -> Res
 #[test]
 fn every_setting_serves_all_real_clients() -> Result<()> {
     let lab = Lab::up(1, 1, 1)?;
-    let (bed, mut failures) = (Testbed::new(&lab)?, Vec::new());
+    let (bed, mut failures) = (Testbed::new(&lab), Vec::new());
     // The storms need more sockets than the usual soft limit allows.
     let pid = std::process::id();
-    bed.shell(&bed.client, &format!("prlimit --pid {pid} --nofile=$(ulimit -Hn)"))?;
+    run_in(bed.client, &format!("prlimit --pid {pid} --nofile=$(ulimit -Hn)"))?;
     for row in ROWS {
         failures.extend(compare(&bed, row).context(row.0)?);
     }

@@ -4,9 +4,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::eventually;
-use holdfast_tests::flood::Filter;
+use holdfast_tests::prelude::*;
 use socket2::SockRef;
 
 use super::addresses::proxy_header;
@@ -18,18 +16,18 @@ pub fn refusal_resets_or_is_retried(bed: &Testbed<'_>) -> Result<()> {
     let read = bed.connect(&service).and_then(|mut client| {
         // A director would also reset the client after 15 s without an answer.
         client.set_read_timeout(Some(Duration::from_secs(10)))?;
-        Ok(client.read(&mut [0])?)
+        Ok(client.read_exact(&mut [0])?)
     });
     let kind = read.as_ref().err().and_then(|error| error.downcast_ref().map(io::Error::kind));
     ensure!(kind == Some(ErrorKind::ConnectionReset), "the client was not reset: {read:?}");
 
-    let (name, backend) = (&service.name, bed.lab.text("/backends/0/addr")?);
+    let (name, backend) = (&service.name, bed.lab.backends[0].addr);
     let listener = bed.listen(&service)?;
     bed.cluster.holdfast(&format!("backend add {name} closed {backend}:9"))?;
     bed.cluster.holdfast(&format!("listener set {name} --retries 1"))?;
     bed.cluster.wait_until_applied(&[])?;
     for action in ["reject with tcp reset", "reject", "drop"] {
-        let filter = Filter::add(bed.lab, &bed.backend, &format!("tcp dport 9 counter {action}"))?;
+        let filter = Filter::add(bed.backend, &format!("tcp dport 9 counter {action}"))?;
         for attempt in 0.. {
             let mut client = bed.connect(&service).context(action)?;
             client.write_all(b"request").context(action)?;
@@ -51,22 +49,22 @@ pub fn client_reuses_its_port(bed: &Testbed<'_>) -> Result<()> {
     let (listener, from) = (bed.listen(&service)?, SocketAddr::from(([0; 4], 5_000)));
     let connect_and_end = |ending| {
         eventually("the client's port is free", TIMEOUT, || {
-            bed.shell(&bed.client, &format!("! ss -Htan sport = :{} | grep .", from.port()))
+            run_in(bed.client, &format!("! ss -Htan sport = :{} | grep .", from.port()))
         })?;
-        let mut client = bed.connect_with(&service, |socket| socket.bind(&from.into()))?;
+        let client = bed.connect_with(&service, |socket| socket.bind(&from.into()))?;
         let server = accept(&listener)?;
         (0..10).try_for_each(|_| converse(&server, &client))?;
         if ending == "FIN" {
             server.shutdown(Shutdown::Write)?;
-            ensure!(client.read(&mut [0])? == 0, "data follow the last message");
+            net::expect_end(&client, ErrorKind::UnexpectedEof)?;
         } else {
             let action = if ending == "lost reset" { "drop" } else { "accept" };
             let rule = format!("tcp sport {} {action}", from.port());
-            let _filter = Filter::add(bed.lab, &bed.router, &rule)?;
+            let _filter = Filter::add(bed.router, &rule)?;
             SockRef::from(&client).set_linger(Some(Duration::ZERO))?;
             drop(client);
         }
-        Ok(server)
+        anyhow::Ok(server)
     };
     // The servers' sockets stay open, so that a session whose reset was lost remains established.
     let mut servers = Vec::new();
@@ -82,16 +80,16 @@ pub fn each_segment_may_reach_another_director(bed: &Testbed<'_>) -> Result<()> 
     let service = bed.add(IPV4, ALWAYS)?;
     let (listener, port) = (bed.listen(&service)?, service.vip.port());
     for n in 1..=3 {
-        let director = bed.lab.text(&format!("/directors/{}/addr", n - 1))?;
+        let director = bed.lab.directors[n - 1].addr;
         let route = format!("ip route add default via {director} table 20{n}");
-        bed.shell(&bed.router, &format!("{route}; ip rule add fwmark {n} table 20{n}"))?;
+        run_in(bed.router, &format!("{route}; ip rule add fwmark {n} table 20{n}"))?;
     }
     for n in 1..=3 {
         let rules = format!(
             "iif c1 tcp dport {port} meta mark set 2; iif c1 tcp dport {port} tcp flags syn meta mark set 1; \
              iif b1 tcp sport {port} meta mark set {n}"
         );
-        let _filter = Filter::add(bed.lab, &bed.router, &rules)?;
+        let _filter = Filter::add(bed.router, &rules)?;
         let client = bed.connect(&service)?;
         let served = accept(&listener).and_then(|server| {
             converse(&server, &client)?;
@@ -115,15 +113,15 @@ pub fn lost_segments_are_repeated(bed: &Testbed<'_>) -> Result<()> {
     let mut open = Vec::new();
     let (syn, other) = ("tcp flags & syn != 0", "tcp flags & syn == 0");
     for (lost, netns, (end, flags), count, request) in [
-        ("the SYN to the backend", &bed.backend, ("tcp dport", syn), 1, ""),
-        ("the backend's SYN-ACK", &bed.router, ("iif b1 tcp sport", syn), 1, ""),
-        ("the ACK with the PROXY header", &bed.backend, ("tcp dport", other), 1, ""),
-        ("the window update", &bed.client, ("tcp sport", other), 1, "abc"),
+        ("the SYN to the backend", bed.backend, ("tcp dport", syn), 1, ""),
+        ("the backend's SYN-ACK", bed.router, ("iif b1 tcp sport", syn), 1, ""),
+        ("the ACK with the PROXY header", bed.backend, ("tcp dport", other), 1, ""),
+        ("the window update", bed.client, ("tcp sport", other), 1, "abc"),
         // A director that accepted the cookie in the second byte's segment would cut off the first byte.
-        ("the client's ACK and first byte", &bed.router, ("iif c1 tcp dport", other), 2, "abc"),
+        ("the client's ACK and first byte", bed.router, ("iif c1 tcp dport", other), 2, "abc"),
     ] {
         let rule = format!("{end} {port} {flags} numgen inc mod 1000 lt {count} counter drop");
-        let filter = Filter::add(bed.lab, netns, &rule)?;
+        let filter = Filter::add(netns, &rule)?;
         let mut client = bed.connect(&service).context(lost)?;
         request.bytes().try_for_each(|byte| client.write_all(&[byte])).context(lost)?;
         let server = accept(&listener).context(lost)?;
@@ -132,7 +130,7 @@ pub fn lost_segments_are_repeated(bed: &Testbed<'_>) -> Result<()> {
         converse(&server, &client).context(lost)?;
         // This sends any delayed ACK.
         SockRef::from(&server).set_tcp_quickack(true)?;
-        ensure!(filter.packets()? == count, "the filter did not drop {lost}");
+        until(&format!("the filter drops {lost}"), TIMEOUT, || Ok(filter.packets()? == count))?;
         open.push((client, server));
     }
     Ok(())

@@ -2,16 +2,16 @@
 
 use std::net::TcpStream;
 
-use anyhow::{Context, Result, ensure};
+use holdfast_tests::prelude::*;
 use socket2::SockRef;
 
 use super::testbed::{ALWAYS, IPV4, Testbed, accept, converse};
 use super::transfer::exchange_blocks;
 
 /// Checks that a sender sees a window that matches the receiver's buffer. A wrong scale multiplies or divides it.
-fn check_window(bed: &Testbed<'_>, netns: &str, from: &TcpStream, to: &TcpStream) -> Result<()> {
+fn check_window(netns: &str, from: &TcpStream, to: &TcpStream) -> Result<()> {
     let (local, peer) = (from.local_addr()?.port(), from.peer_addr()?.port());
-    let info = bed.shell(netns, &format!("ss -Htin sport = :{local} dport = :{peer}"))?;
+    let info = run_in(netns, &format!("ss -Htin sport = :{local} dport = :{peer}"))?;
     let window = info.split_whitespace().find_map(|word| word.strip_prefix("snd_wnd:"));
     let window: usize = window.with_context(|| format!("no window in {info}"))?.parse()?;
     let buffer = SockRef::from(to).recv_buffer_size()?;
@@ -28,18 +28,18 @@ pub fn windows_keep_their_size(bed: &Testbed<'_>) -> Result<()> {
         // A worker forwards the first messages, and the fast lane the later ones.
         for messages in [1, 20] {
             (0..messages).try_for_each(|_| converse(&client, &server))?;
-            check_window(bed, &bed.client, &client, &server)?;
-            check_window(bed, &bed.backend, &server, &client)?;
+            check_window(bed.client, &client, &server)?;
+            check_window(bed.backend, &server, &client)?;
         }
         exchange_blocks(&client, &server)
     };
     check(Some(100_000)).context("a backend with a small scale")?;
-    for netns in [&bed.backend, &bed.client] {
+    for netns in [bed.backend, bed.client] {
         for (key, value) in
             [("tcp_window_scaling", "0"), ("tcp_rmem", "4096 131072 200000000"), ("tcp_sack", "0")]
         {
-            let set = |value| bed.shell(netns, &format!("sysctl -w 'net.ipv4.{key}={value}'"));
-            let before = bed.shell(netns, &format!("sysctl -n net.ipv4.{key}"))?;
+            let set = |value| run_in(netns, &format!("sysctl -w 'net.ipv4.{key}={value}'"));
+            let before = run_in(netns, &format!("sysctl -n net.ipv4.{key}"))?;
             set(value.to_owned())?;
             check(None).with_context(|| format!("{key} = {value} in {netns}"))?;
             set(before.trim().to_owned())?;
@@ -74,7 +74,7 @@ pub fn senders_learn_the_path_mtu(bed: &Testbed<'_>) -> Result<()> {
     let (client, server) = (bed.connect(&service)?, accept(&listener)?);
     for (end, link) in [(&client, "c1"), (&server, "b1")] {
         let address = end.local_addr()?.ip().to_canonical();
-        bed.shell(&bed.router, &format!("ip route add {address} dev {link} mtu lock 1300"))?;
+        run_in(bed.router, &format!("ip route add {address} dev {link} mtu lock 1300"))?;
     }
     exchange_blocks(&client, &server)?;
     let sizes = [SockRef::from(&client).tcp_mss()?, SockRef::from(&server).tcp_mss()?];

@@ -2,10 +2,7 @@
 
 use std::net::SocketAddr;
 
-use anyhow::{Result, ensure};
-use holdfast_tests::cluster::TIMEOUT;
-use holdfast_tests::flood::{Filter, syn_flood};
-use holdfast_tests::{Background, Lab, eventually, previous_release, run};
+use holdfast_tests::prelude::*;
 
 use super::testbed::{IPV4, Testbed, accept, converse};
 use super::transfer::exchange_blocks;
@@ -16,7 +13,7 @@ const RATE: u32 = 4_000;
 #[test]
 fn auto_issues_cookies_only_during_a_flood() -> Result<()> {
     let lab = Lab::up(2, 1, 1)?;
-    let bed = Testbed::new(&lab)?;
+    let bed = Testbed::new(&lab);
     let (flooded, calm) = (bed.add(IPV4, "")?, bed.add(IPV4, "")?);
     check_flood_limits(&lab, flooded.vip)?;
     let (listener, calm_listener) = (bed.listen(&flooded)?, bed.listen(&calm)?);
@@ -26,14 +23,11 @@ fn auto_issues_cookies_only_during_a_flood() -> Result<()> {
     let sent = || anyhow::Ok(bed.cookies(&flooded.name, "sent")?.iter().sum::<f64>());
     let before = connect()?;
 
-    let flood = Background::start(&mut syn_flood(&lab, flooded.vip, RATE, 60))?;
+    let flood = Background::start(&mut lab.syn_flood(flooded.vip, RATE, 60))?;
     wait_for_gauge(1.0)?;
     let rule = format!("tcp dport {} tcp flags syn counter", flooded.vip.port());
-    let (syns, sent_before) = (Filter::add(&lab, &bed.backend, &rule)?, sent()?);
-    eventually("the flood is answered with cookies", TIMEOUT, || {
-        ensure!(sent()? > sent_before + 1_000.0, "too few cookies were sent");
-        Ok(())
-    })?;
+    let (syns, sent_before) = (Filter::add(bed.backend, &rule)?, sent()?);
+    until("the flood is answered with cookies", TIMEOUT, || Ok(sent()? > sent_before + 1_000.0))?;
     ensure!(syns.packets()? == 0, "forged SYNs reach the backend");
     let during = connect()?;
     converse(&before.0, &before.1)?;
@@ -52,11 +46,11 @@ fn auto_issues_cookies_only_during_a_flood() -> Result<()> {
 }
 
 fn check_flood_limits(lab: &Lab, vip: SocketAddr) -> Result<()> {
-    let backend = SocketAddr::new(lab.text("/backends/0/addr")?.parse()?, vip.port());
+    let backend = lab.server(0, vip.port());
     for (to, rate, seconds, error) in
         [(backend, 1, 1, "not a VIP"), (vip, 0, 1, "--rate must"), (vip, 1, 121, "--seconds must")]
     {
-        let output = run(&mut syn_flood(lab, to, rate, seconds), TIMEOUT)?;
+        let output = run(&mut lab.syn_flood(to, rate, seconds), TIMEOUT)?;
         ensure!(output.code == 1 && output.stderr.contains(error), "{}", output.stderr);
     }
     Ok(())
@@ -65,13 +59,13 @@ fn check_flood_limits(lab: &Lab, vip: SocketAddr) -> Result<()> {
 #[test]
 fn cookies_work_beside_the_previous_release() -> Result<()> {
     let lab = Lab::up_with(2, 1, 1, &["--older-bin-dir", &previous_release()?])?;
-    let mut bed = Testbed::new(&lab)?;
+    let mut bed = Testbed::new(&lab);
     let service = bed.add(IPV4, "")?;
     let listener = bed.listen(&service)?;
     let director = bed.cluster.stop("d2")?;
     bed.cluster.restart(director)?;
-    bed.cluster.wait_until_routed(&service.vip.ip().to_string())?;
-    let flood = Background::start(&mut syn_flood(&lab, service.vip, RATE, 60))?;
+    bed.cluster.wait_until_routed(service.vip.ip())?;
+    let flood = Background::start(&mut lab.syn_flood(service.vip, RATE, 60))?;
     eventually("both directors issue cookies", TIMEOUT, || {
         let sent = bed.cookies(&service.name, "sent")?;
         ensure!(!sent.contains(&0.0), "{sent:?}");

@@ -5,17 +5,15 @@ use std::io::{Read, Write};
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::Cluster;
-use holdfast_tests::{Lab, eventually, in_netns, run};
+use holdfast_tests::prelude::*;
 use socket2::{Domain, SockRef, Socket, Type};
 
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The families of a VIP and its backend, as the suffixes of their keys in the lab's description.
-pub type Families = (&'static str, &'static str);
-pub const IPV4: Families = ("", "");
-pub const FAMILIES: [Families; 4] = [IPV4, ("6", "6"), ("6", ""), ("", "6")];
+/// The IP versions of a VIP and its backend.
+pub type Families = (u8, u8);
+pub const IPV4: Families = (4, 4);
+pub const FAMILIES: [Families; 4] = [IPV4, (6, 6), (6, 4), (4, 6)];
 
 pub const ALWAYS: &str = "syn-cookies = \"always\"\n";
 
@@ -23,9 +21,9 @@ pub const ALWAYS: &str = "syn-cookies = \"always\"\n";
 pub struct Testbed<'a> {
     pub lab: &'a Lab,
     pub cluster: Cluster<'a>,
-    pub client: String,
-    pub router: String,
-    pub backend: String,
+    pub client: &'a str,
+    pub router: &'a str,
+    pub backend: &'a str,
     next_port: Cell<u16>,
 }
 
@@ -36,36 +34,32 @@ pub struct Service {
 }
 
 impl<'a> Testbed<'a> {
-    pub fn new(lab: &'a Lab) -> Result<Testbed<'a>> {
-        Ok(Testbed {
-            lab,
-            cluster: Cluster::of(lab)?,
-            client: lab.text("/clients/0/netns")?,
-            router: lab.text("/routers/0/netns")?,
-            backend: lab.text("/backends/0/netns")?,
-            next_port: Cell::new(9_000),
-        })
+    pub fn new(lab: &'a Lab) -> Testbed<'a> {
+        let (client, router, backend) = (lab.client(), lab.router(), lab.backend());
+        Testbed { lab, cluster: Cluster::of(lab), client, router, backend, next_port: 9_000.into() }
     }
 
     /// Adds a listener with further `keys`. It uses one of the lab's own VIPs, which is already routed.
     pub fn add(&self, (front, back): Families, keys: &str) -> Result<Service> {
         let port = self.next_port.replace(self.next_port.get() + 1);
-        let (name, vip) = (format!("port-{port}"), self.lab.text(&format!("/vips{front}/0"))?);
-        let backend = self.lab.text(&format!("/backends/0/addr{back}"))?;
-        let backend = SocketAddr::new(backend.parse()?, port);
+        let (name, b1) = (format!("port-{port}"), &self.lab.backends[0]);
+        let vip = if front == 4 { self.lab.vips[0] } else { self.lab.vips6[0] };
+        let backend = SocketAddr::new(if back == 4 { b1.addr } else { b1.addr6 }, port);
         self.cluster.extend_configuration(&format!(
             "\n[[listener]]\nname = \"{name}\"\nvip = \"{vip}\"\nport = {port}\ngroup = \"{name}\"\n{keys}\n\
              [[group]]\nname = \"{name}\"\nhealth = {{ type = \"none\" }}\n\
              [[group.backend]]\nname = \"b1\"\naddress = \"{backend}\"\n"
         ))?;
         self.cluster.wait_until_applied(&[])?;
-        Ok(Service { name, vip: SocketAddr::new(vip.parse()?, port) })
+        Ok(Service { name, vip: SocketAddr::new(vip, port) })
     }
 
     /// Opens the backend's socket for a service.
     pub fn listen(&self, service: &Service) -> Result<TcpListener> {
         let address = (Ipv6Addr::UNSPECIFIED, service.vip.port());
-        let listener = in_netns(&self.backend, || Ok(TcpListener::bind(address)?))?;
+        // A process that another test is starting may still hold a copy of the previous socket.
+        let bind = || in_netns(self.backend, || Ok(TcpListener::bind(address)?));
+        let listener = eventually("the port is free", TIMEOUT, bind)?;
         // Accepted sockets inherit these settings.
         configure(&SockRef::from(&listener))?;
         Ok(listener)
@@ -81,10 +75,12 @@ impl<'a> Testbed<'a> {
         prepare: impl FnOnce(&Socket) -> std::io::Result<()>,
     ) -> Result<TcpStream> {
         let domain = Domain::for_address(service.vip);
-        let socket = in_netns(&self.client, || Ok(Socket::new(domain, Type::STREAM, None)?))?;
+        let socket = in_netns(self.client, || Ok(Socket::new(domain, Type::STREAM, None)?))?;
         configure(&socket)?;
         prepare(&socket)?;
-        socket.connect(&service.vip.into()).context("the client cannot connect")?;
+        socket
+            .connect_timeout(&service.vip.into(), TIMEOUT)
+            .context("the client cannot connect")?;
         Ok(socket.into())
     }
 
@@ -101,11 +97,6 @@ impl<'a> Testbed<'a> {
             ensure!(accepted.iter().sum::<f64>() >= count.into(), "{accepted:?}");
             Ok(())
         })
-    }
-
-    /// Runs a shell command in a namespace.
-    pub fn shell(&self, netns: &str, command: &str) -> Result<String> {
-        run(self.lab.command_in(netns, "sh").args(["-ec", command]), TIMEOUT)?.ok()
     }
 }
 

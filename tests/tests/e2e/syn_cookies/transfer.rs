@@ -1,6 +1,6 @@
 //! Transfers verified data in both directions of a connection at once.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::LazyLock;
 use std::sync::atomic::AtomicBool;
@@ -8,10 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::channel;
 use std::thread::scope;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::eventually;
-use holdfast_tests::flood::Filter;
-use holdfast_tests::takeover::Takeover;
+use holdfast_tests::prelude::*;
 
 use super::testbed::{ALWAYS, IPV4, TIMEOUT, Testbed, accept, converse};
 
@@ -40,10 +37,11 @@ fn send(mut stream: &TcpStream, continues: Continues<'_>) -> Result<usize> {
 }
 
 fn receive(stream: &TcpStream) -> Result<usize> {
-    let (mut stream, mut bytes, mut count) = (BufReader::new(stream), vec![0; BLOCK_BYTES], 0);
-    while !stream.fill_buf().with_context(|| format!("waiting for block {count}"))?.is_empty() {
-        stream.read_exact(&mut bytes).with_context(|| format!("receiving block {count}"))?;
+    let (mut bytes, mut count) = (Vec::new(), 0);
+    let read = |bytes: &mut Vec<u8>| stream.take(BLOCK_BYTES as u64).read_to_end(bytes);
+    while read(&mut bytes).with_context(|| format!("receiving block {count}"))? > 0 {
         ensure!(bytes == block(count), "block {count} is damaged");
+        bytes.clear();
         count += 1;
     }
     Ok(count)
@@ -91,7 +89,7 @@ pub fn survives_loss_and_takeover(bed: &Testbed<'_>, mib: usize) -> Result<()> {
 
     let lose = "numgen random mod 100 == 0 drop";
     let rules = format!("iif c1 tcp dport {port} {lose}; iif b1 tcp sport {port} {lose}");
-    let _filter = Filter::add(bed.lab, &bed.router, &rules)?;
+    let _filter = Filter::add(bed.router, &rules)?;
     let before = sack_recoveries(bed)?;
     let (blocks, has_moved) = (mib * BLOCKS_PER_MIB, &AtomicBool::new(false));
     let (halfway, is_halfway) = channel();
@@ -118,9 +116,6 @@ pub fn survives_loss_and_takeover(bed: &Testbed<'_>, mib: usize) -> Result<()> {
 
 /// The number of losses that the client and the backend have repaired with SACK. Linux ignores untranslated blocks.
 fn sack_recoveries(bed: &Testbed<'_>) -> Result<[u64; 2]> {
-    let count = |netns| -> Result<u64> {
-        let text = bed.shell(netns, "nstat -asz TcpExtTCPSackRecovery")?;
-        text.split_whitespace().find_map(|word| word.parse().ok()).context("nstat has no count")
-    };
-    Ok([count(&bed.client)?, count(&bed.backend)?])
+    let count = |netns| net::kernel_counter(netns, "TcpExtTCPSackRecovery");
+    Ok([count(bed.client)?, count(bed.backend)?])
 }

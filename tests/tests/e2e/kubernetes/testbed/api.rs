@@ -3,14 +3,9 @@
 use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex};
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::TIMEOUT;
-use holdfast_tests::in_netns;
+use holdfast_tests::prelude::*;
 use quinn::rustls::pki_types::CertificateDer;
 use quinn::rustls::{self, ClientConfig, ClientConnection, RootCertStore, StreamOwned};
-use serde_json::Value;
-
-use super::http;
 
 type Connection = StreamOwned<ClientConnection, TcpStream>;
 
@@ -58,27 +53,21 @@ impl Api {
 
     /// Fails unless a `GET` request receives this status.
     pub fn expect_status(&self, path: &str, expected: u16) -> Result<()> {
-        let (status, body) = self.send("GET", path, "")?;
+        let http::Response { status, body, .. } = self.send("GET", path, Value::Null)?;
         ensure!(status == expected, "{path}: {status} {body}");
         Ok(())
     }
 
     fn json(&self, method: &str, path: &str, body: Value) -> Result<Value> {
-        let body = if body.is_null() { String::new() } else { body.to_string() };
-        let (status, text) = self.send(method, path, &body).context(format!("{method} {path}"))?;
+        let http::Response { status, body: text, .. } = self.send(method, path, body)?;
         ensure!(status < 300, "{method} {path}: {status} {text}");
         Ok(serde_json::from_str(&text)?)
     }
 
-    fn send(&self, method: &str, path: &str, body: &str) -> Result<(u16, String)> {
+    fn send(&self, method: &str, path: &str, body: Value) -> Result<http::Response> {
         let format = if method == "PATCH" { "merge-patch+json" } else { "json" };
-        let headers = [
-            format!("Authorization: Bearer {}", self.token),
-            format!("Content-Type: application/{format}"),
-        ];
-        let mut connection = self.connection()?;
-        let response =
-            http::exchange(&mut connection, &format!("{method} {path}"), &headers, body)?;
+        let (mut connection, line) = (self.connection()?, format!("{method} {path}"));
+        let response = http::json(&mut connection, &line, Some(&self.token), format, body)?;
         self.idle.lock().unwrap().push(connection);
         Ok(response)
     }
@@ -92,8 +81,7 @@ impl Api {
                 return Ok(connection);
             }
         }
-        let socket = in_netns(&self.netns, || Ok(TcpStream::connect(self.address)?))?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
+        let socket = net::connect(&self.netns, self.address, TIMEOUT)?;
         socket.set_nodelay(true)?;
         Ok(StreamOwned::new(
             ClientConnection::new(self.tls.clone(), self.address.ip().into())?,

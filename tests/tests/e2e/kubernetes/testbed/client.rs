@@ -4,10 +4,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use holdfast_tests::in_netns;
-
-use super::http;
+use holdfast_tests::prelude::*;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Protocol {
@@ -47,19 +44,19 @@ impl Client {
 
     pub fn open(&self, protocol: Protocol, to: SocketAddr) -> Result<Flow> {
         match protocol {
-            Protocol::Tcp => self.connect(to).map(Flow::Tcp),
-            Protocol::Udp => self.bind(to).map(Flow::Udp),
+            Protocol::Tcp => net::connect(&self.netns, to, self.timeout).map(Flow::Tcp),
+            Protocol::Udp => net::udp(&self.netns, to, self.timeout).map(Flow::Udp),
         }
     }
 
     /// The client's own address in the family of `to`.
     pub fn address(&self, to: SocketAddr) -> Result<IpAddr> {
-        Ok(self.bind(to)?.local_addr()?.ip())
+        Ok(net::udp(&self.netns, to, self.timeout)?.local_addr()?.ip())
     }
 
     /// Fetches a page from any HTTP server.
     pub fn get(&self, to: SocketAddr, path: &str) -> Result<String> {
-        get(&self.connect(to)?, path)
+        Ok(http::get(net::connect(&self.netns, to, self.timeout)?, path)?.body)
     }
 
     /// Fails unless a request receives a reset or an ICMP error.
@@ -69,20 +66,6 @@ impl Client {
             Err(error) if kind(&error) == Some(ErrorKind::ConnectionRefused) => Ok(()),
             other => bail!("expected a refusal: {other:?}"),
         }
-    }
-
-    fn connect(&self, to: SocketAddr) -> Result<TcpStream> {
-        let stream = in_netns(&self.netns, || Ok(TcpStream::connect_timeout(&to, self.timeout)?))?;
-        stream.set_read_timeout(Some(self.timeout))?;
-        Ok(stream)
-    }
-
-    fn bind(&self, to: SocketAddr) -> Result<UdpSocket> {
-        let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-        let socket = in_netns(&self.netns, || Ok(UdpSocket::bind(any)?))?;
-        socket.connect(to)?;
-        socket.set_read_timeout(Some(self.timeout))?;
-        Ok(socket)
     }
 }
 
@@ -95,11 +78,11 @@ pub enum Flow {
 impl Flow {
     pub fn request(&self) -> Result<Reply> {
         let text = match self {
-            Flow::Tcp(stream) => get(stream, "/")?,
+            Flow::Tcp(stream) => http::get(stream, "/")?.body,
             Flow::Udp(socket) => {
                 let mut reply = [0; 256];
                 socket.send(b"?")?;
-                let length = socket.recv(&mut reply)?;
+                let length = net::receive(socket, &mut reply)?;
                 String::from_utf8_lossy(&reply[..length]).into_owned()
             }
         };
@@ -107,10 +90,4 @@ impl Flow {
             text.split_once(' ').with_context(|| format!("unexpected reply {text:?}"))?;
         Ok(Reply { pod: pod.into(), peer: peer.parse()? })
     }
-}
-
-fn get(stream: &TcpStream, path: &str) -> Result<String> {
-    let (status, body) = http::exchange(stream, &format!("GET {path}"), &[], "")?;
-    ensure!(status == 200, "{path}: {status} {body}");
-    Ok(body)
 }

@@ -3,10 +3,7 @@
 use std::fs::write;
 use std::sync::Mutex;
 
-use anyhow::Result;
-use holdfast_tests::cluster::TIMEOUT;
-use holdfast_tests::{Lab, run};
-use serde_json::json;
+use holdfast_tests::prelude::*;
 
 use super::api::Api;
 use super::client::Client;
@@ -25,7 +22,7 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// Starts a cluster whose nodes `n1`, `n2`, ... are the lab's backends.
     pub fn start(lab: &Lab, nodes: u32) -> Result<ControlPlane> {
-        let netns = lab.text("/clients/0/netns")?;
+        let netns = lab.client().to_owned();
         let server = rcgen::generate_simple_self_signed([ADDRESS.to_owned()])?;
         let api = Api::new(&netns, format!("{ADDRESS}:6443").parse()?, server.cert.der().clone())?;
         write(lab.dir().join("server.pem"), server.cert.pem())?;
@@ -98,7 +95,7 @@ impl ControlPlane {
     }
 
     fn add_node(&mut self, lab: &Lab, number: u32) -> Result<()> {
-        let [netns, four, six] = machine(lab, number)?;
+        let [netns, four, six] = machine(lab, number);
         let node = json!({
             "metadata": {"name": format!("n{number}")},
             "status": {
@@ -108,7 +105,7 @@ impl ControlPlane {
         });
         self.api.create("/api/v1/nodes", node)?;
         let forward = "-qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1";
-        run(&mut command(lab, &netns, "sysctl", forward), TIMEOUT)?.ok()?;
+        stdout_of(&mut command(lab, &netns, "sysctl", forward))?;
 
         // The zeros keep kube-proxy from changing the connection tracking table, which all namespaces share.
         let arguments = format!(
@@ -127,19 +124,19 @@ impl ControlPlane {
 }
 
 /// A node's namespace, IPv4 address and IPv6 address.
-pub fn machine(lab: &Lab, node: u32) -> Result<[String; 3]> {
-    let text = |key| lab.text(&format!("/backends/{}/{key}", node - 1));
-    Ok([text("netns")?, text("addr")?, text("addr6")?])
+pub fn machine(lab: &Lab, node: u32) -> [String; 3] {
+    let machine = &lab.backends[node as usize - 1];
+    [machine.netns.clone(), machine.addr.to_string(), machine.addr6.to_string()]
 }
 
 /// Adds the routes to a node's pods to the other nodes, and to the router, through which the directors reach them.
 fn route_pods(lab: &Lab, node: u32, nodes: u32) -> Result<()> {
-    let [netns, four, six] = machine(lab, node)?;
+    let [netns, four, six] = machine(lab, node);
     let (pods, pods6) = (format!("10.244.{node}.0/24"), format!("fd00:244:{node}::/64"));
     ip(lab, &netns, &format!("route add blackhole {pods}\nroute add blackhole {pods6}"))?;
     let routes = format!("route add {pods} via {four}\nroute add {pods6} via {six}");
     for other in (1..=nodes).filter(|other| *other != node) {
-        ip(lab, &machine(lab, other)?[0], &routes)?;
+        ip(lab, &machine(lab, other)[0], &routes)?;
     }
-    ip(lab, &lab.text("/routers/0/netns")?, &routes)
+    ip(lab, lab.router(), &routes)
 }

@@ -3,11 +3,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::TIMEOUT;
 use holdfast_tests::manual::repository;
-use holdfast_tests::{binary, eventually, run};
-use serde_json::json;
+use holdfast_tests::prelude::*;
 
 use super::Testbed;
 use super::process::{Process, command};

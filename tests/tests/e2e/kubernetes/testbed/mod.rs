@@ -4,27 +4,22 @@ mod api;
 mod client;
 mod control_plane;
 mod controller;
-mod http;
 mod pod;
 mod process;
 mod service;
 
-use std::os::unix::net::UnixStream;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU32;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
 use holdfast_schema::admin::OwnerDocument;
-use holdfast_tests::cluster::TIMEOUT;
-use holdfast_tests::{Lab, binary, run};
-use serde_json::Value;
+use holdfast_tests::prelude::*;
 
 pub use client::{Client, Flow, Protocol, Reply};
 use control_plane::ControlPlane;
 pub use pod::Pod;
+use process::Process;
 pub use process::ip;
-use process::{Process, command};
 pub use service::{CLASS, Policy, SERVICES, Service, annotation, merged, ports};
 
 pub const OWNER: &str = "k8s";
@@ -57,53 +52,35 @@ impl Testbed {
             Network::Lan => ("--lan", 1, "10.75.4.0/22,fd00:4b:4::/118"),
             Network::Bgp => ("--bridge", 2, "198.18.4.0/22,2001:db8:1::400/118"),
         };
-        // A pause of the machine must not withdraw the routes, because several cases may fail no request.
-        let lab = Lab::up_with(
-            3,
-            nodes,
-            clients,
-            &[topology, "--families", "both", "--guard-timeout", "2000"],
-        )?;
+        let lab = Lab::serving(3, nodes, clients, &[topology, "--families=both"])?;
         let bed = Testbed {
-            client: Client::new(&lab.text("/clients/0/netns")?),
-            second_client: Client::new(&lab.text("/clients/1/netns")?),
+            client: Client::new(lab.client()),
+            second_client: Client::new(&lab.clients[1].netns),
             controller: Mutex::default(),
             next_pod: AtomicU32::new(2),
             failed: Mutex::default(),
             plane: ControlPlane::start(&lab, nodes)?,
             lab,
         };
-        bed.holdfast(&format!("owner add {OWNER} --vip-pool {pool} --max-listeners 900"))?;
-        let added = bed.holdfast(&format!("token add controller --role owner --owner {OWNER}"))?;
-        let token = added["token"].as_str().context("no token was printed")?;
+        bed.lab.holdfast(&format!("owner add {OWNER} --vip-pool {pool} --max-listeners 900"))?;
+        let add = format!("token add controller --role owner --owner {OWNER}");
+        let token = bed.lab.directors[0].token(&add)?;
         std::fs::write(bed.lab.dir().join("token"), format!("{token}\n"))?;
         bed.install_chart()?;
         bed.start_controller("")?;
-        Ok(bed)
+        bed.lab.settle().map(|()| bed)
     }
 
     pub fn api(&self) -> &api::Api {
         &self.plane.api
     }
 
-    /// Runs `holdfast` on the first director.
-    pub fn holdfast(&self, arguments: &str) -> Result<Value> {
-        let director = &self.lab.directors()?[0];
-        let arguments = format!("--socket {} --output json {arguments}", director.admin_socket);
-        let program = std::path::absolute(binary("holdfast"))?;
-        let output = run(&mut command(&self.lab, &director.netns, program, &arguments), TIMEOUT)?;
-        Ok(serde_json::from_str(&output.ok()?)?)
-    }
-
     /// Reads the owner's services from the first director that is running.
     pub fn owner(&self) -> Result<OwnerDocument> {
-        let directors = self.lab.directors()?;
-        let stream =
-            directors.iter().find_map(|director| UnixStream::connect(&director.admin_socket).ok());
-        let stream = stream.context("no director is running")?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        let (_, body) = http::exchange(stream, &format!("GET /v1/owners/{OWNER}"), &[], "")?;
-        serde_json::from_str(&body).context(body)
+        let get =
+            |d: &Director| d.request(&format!("GET /v1/owners/{OWNER}"), None, Value::Null).ok();
+        let document = self.lab.directors.iter().find_map(get).context("no director is running")?;
+        Ok(serde_json::from_value(document)?)
     }
 
     /// Runs the cases in order, `threads` at a time. [`Testbed::finish`] reports their failures.
@@ -154,15 +131,4 @@ pub fn throughout(duration: Duration, mut condition: impl FnMut() -> Result<()>)
         std::thread::sleep(Duration::from_millis(200));
     }
     condition()
-}
-
-/// Runs `work` for all items at once, and returns the results in order.
-pub fn concurrently<I: Send, T: Send>(
-    items: impl IntoIterator<Item = I>,
-    work: impl Fn(I) -> Result<T> + Sync,
-) -> Result<Vec<T>> {
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
-    })
 }

@@ -5,9 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use holdfast_tests::{eventually, in_netns};
-use serde_json::json;
+use holdfast_tests::prelude::*;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::runtime::Runtime;
@@ -68,7 +66,7 @@ impl Testbed {
     /// Creates a pod's namespace, and returns its name and addresses.
     fn connect_pod(&self, node: u32, number: u32) -> Result<(String, [String; 2])> {
         // The lab removes every namespace that is named like one of its machines.
-        let netns = format!("hf-{}-b{}", self.lab.text("/run")?, 1000 + number);
+        let netns = format!("hf-{}-b{}", self.lab.run, 1000 + number);
         holdfast_tests::netns::ip(&format!("netns add {netns}"));
         let (four, six) = (format!("10.244.{node}.{number}"), format!("fd00:244:{node}::{number}"));
         let (link, gateway) = (format!("pod{number}"), format!("10.244.{node}.1"));
@@ -79,7 +77,7 @@ impl Testbed {
             route add {four} dev {link}
             route add {six} dev {link}"
         );
-        ip(&self.lab, &machine(&self.lab, node)?[0], &outside)?;
+        ip(&self.lab, &machine(&self.lab, node)[0], &outside)?;
         let inside = format!(
             "link set lo up
             link set eth0 up

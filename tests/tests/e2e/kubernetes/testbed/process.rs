@@ -5,16 +5,14 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
-use holdfast_tests::cluster::TIMEOUT;
-use holdfast_tests::{Lab, eventually, run};
+use holdfast_tests::prelude::*;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 /// Builds a command. `arguments` is split at white space.
 pub fn command(lab: &Lab, netns: &str, program: impl AsRef<OsStr>, arguments: &str) -> Command {
     // A session of its own gives the program a fair share of the processors.
-    let mut command = lab.command_in(netns, "setsid");
+    let mut command = command_in(netns, "setsid");
     command.arg(program).args(arguments.split_whitespace()).current_dir(lab.dir());
     // The user's variables could select a proxy or another cluster.
     command
@@ -28,7 +26,7 @@ pub fn command(lab: &Lab, netns: &str, program: impl AsRef<OsStr>, arguments: &s
 pub fn ip(lab: &Lab, netns: &str, lines: &str) -> Result<()> {
     let file = tempfile::NamedTempFile::new_in(lab.dir())?;
     std::fs::write(&file, lines)?;
-    run(Command::new("ip").args(["-n", netns, "-batch"]).arg(file.path()), TIMEOUT)?.ok().map(drop)
+    stdout_of(Command::new("ip").args(["-n", netns, "-batch"]).arg(file.path())).map(drop)
 }
 
 /// A server that writes to a log file, and is killed when this value is dropped.
@@ -74,9 +72,7 @@ impl Process {
     }
 
     pub fn log_tail(&self) -> String {
-        let log = self.log();
-        let lines: Vec<&str> = log.lines().collect();
-        format!("{}:\n{}", self.log.display(), lines[lines.len().saturating_sub(20)..].join("\n"))
+        format!("{}:\n{}", self.log.display(), holdfast_chaos::last_lines(&self.log, 20))
     }
 }
 

@@ -3,11 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Context, Result, ensure};
 use holdfast_schema::admin::ServiceDocument;
-use holdfast_tests::cluster::TIMEOUT;
-use holdfast_tests::eventually;
-use serde_json::{Value, json};
+use holdfast_tests::prelude::*;
 
 use super::{Client, Pod, Protocol, Reply, Testbed};
 
