@@ -28,7 +28,7 @@ impl DistantClient {
         let (wire, router) = (Namespace::unnamed(), lab.router());
         let shell =
             |netns: &str, script: &str| stdout_of(command_in(netns, "sh").args(["-ec", script]));
-        for (netns, n) in [(router.as_str(), 1), (client, 2)] {
+        for (netns, n) in [(router, 1), (client, 2)] {
             wire.ip(&format!("link add end{n} up type veth peer name slow netns {netns}"));
             shell(netns, &format!("ip address add 10.72.200.{n}/24 dev slow"))?;
             shell(netns, "ethtool -K slow tx off; ip link set slow up")?;

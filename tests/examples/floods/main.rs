@@ -63,7 +63,7 @@ struct Measurement {
 fn request(netns: &str, vip: SocketAddr) -> Result<Duration> {
     in_netns(netns, || {
         let started = Instant::now();
-        let mut stream = TcpStream::connect_timeout(vip, LIMIT)?;
+        let mut stream = TcpStream::connect_timeout(&vip, LIMIT)?;
         stream.set_read_timeout(Some(LIMIT))?;
         stream.write_all(b"?")?;
         stream.read_exact(&mut [0])?;

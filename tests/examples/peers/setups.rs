@@ -195,7 +195,7 @@ impl Bench {
         let (client, hop) = (address(client)?.to_string(), address(hop)?.to_string());
         let backend = self.backend.0.ip().to_string();
         ip(&["route", change, "default", "via", &hop, "table", TABLE])?;
-        ip(&["rule", change, "iif", from, "to", backend, "table", TABLE])?;
+        ip(&["rule", change, "iif", from, "to", &backend, "table", TABLE])?;
         ip(&["rule", change, "iif", to, "to", &client, "table", TABLE])
     }
 

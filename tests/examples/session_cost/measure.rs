@@ -188,7 +188,7 @@ pub fn measure(programs: &Path, case: Case) -> Result<Cost> {
     let directors = cluster.live();
     let (idle, idle_bytes) = (idle_shares(directors)?, resident_bytes(directors)?);
     let start = CpuTimes::now(directors)?;
-    flows::open(lab.client(), vip, sent, case.per_s)?;
+    flows::open(lab.client(), vip.to_string().parse()?, sent, case.per_s)?;
     let sent_per_s = f64::from(sent) / start.at.elapsed().as_secs_f64();
     let held = wait_for_replication(&cluster, sent.into())?;
     let (busy, elapsed_us) = (start.shares(directors)?, start.at.elapsed().as_secs_f64() * 1e6);

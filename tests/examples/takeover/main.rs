@@ -123,7 +123,7 @@ impl Bench {
             let mac = machine_mac(&director.netns)?;
             let tap = holdfast_tests::in_netns(&router, || Tap::open(&director.id, mac))?;
             directors.push(Director { tap, metrics: director.metrics.clone() });
-            namespaces.push(director.netns);
+            namespaces.push(director.netns.clone());
         }
         let opener = Opener::new(format!("{}:{ECHO_PORT}", lab.vips[0]).parse()?);
         let bare = BareForwarder::start(&lab, &router)?;
