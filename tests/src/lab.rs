@@ -13,7 +13,8 @@ use tempfile::TempDir;
 use crate::prelude::*;
 
 /// Parts of the warnings that daemons print at every start.
-const ROUTINE_WARNINGS: [&str; 2] = ["cannot connect to peer", "locked-memory"];
+const ROUTINE_WARNINGS: [&str; 3] =
+    ["cannot connect to peer", "refused a connection", "locked-memory"];
 
 /// Creates a temporary directory for a test. The directory's name contains the process ID, so that leftovers can be
 /// identified.

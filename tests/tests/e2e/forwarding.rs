@@ -26,6 +26,8 @@ const SERVE_ENV_VAR: &str = "HOLDFAST_TEST_SERVE";
 struct Flows<'a> {
     lab: &'a Lab,
     takeover: Takeover<'a>,
+    /// The name, the protocol and the address of each listener that has no connection yet.
+    listeners: Vec<(String, &'static str, SocketAddr)>,
     /// Each exchange has the name of its listener and group.
     exchanges: Vec<(String, Exchange)>,
     downloads: Vec<Download>,
@@ -35,22 +37,22 @@ struct Flows<'a> {
 impl<'a> Flows<'a> {
     fn new(lab: &'a Lab) -> Result<Flows<'a>> {
         let (takeover, file) = (Takeover::new(lab), random_file(lab, 32)?);
-        Ok(Flows { lab, takeover, exchanges: Vec::new(), downloads: Vec::new(), file })
+        let (listeners, exchanges, downloads) = Default::default();
+        Ok(Flows { lab, takeover, listeners, exchanges, downloads, file })
     }
 
-    /// Adds a TCP and a UDP listener, and starts an exchange through each.
+    /// Adds a TCP and a UDP listener for an echo server.
     fn exchange(&mut self, name: &str, at: SocketAddr, to: SocketAddr, mode: &str) -> Result<()> {
         for protocol in ["tcp", "udp"] {
             let name = format!("{name}-{protocol}");
             let options = format!("{REPLICATE_IMMEDIATELY} --protocol {protocol} --mode {mode}");
             self.lab.listen(&name, at, to, &options)?;
-            let start = || Exchange::over(protocol, self.lab.client(), at);
-            self.exchanges.push((name.clone(), self.takeover.exchange(&name, start)?));
+            self.listeners.push((name, protocol, at));
         }
         Ok(())
     }
 
-    /// Adds a listener for an [`nginx`], and starts a download through it.
+    /// Adds a listener for an [`nginx`].
     fn download(
         &mut self,
         name: &str,
@@ -59,13 +61,27 @@ impl<'a> Flows<'a> {
         options: &str,
     ) -> Result<()> {
         self.lab.listen(name, at, to, &format!("{REPLICATE_IMMEDIATELY} {options}"))?;
-        let start = || Download::start(self.lab.client(), at).map(|new| (new.client, new));
-        self.downloads.push(self.takeover.open(name, start)?);
+        self.listeners.push((name.to_owned(), "http", at));
+        Ok(())
+    }
+
+    /// Opens a connection through each new listener.
+    fn open(&mut self) -> Result<()> {
+        for (name, protocol, at) in self.listeners.drain(..) {
+            if protocol == "http" {
+                let start = || Download::start(self.lab.client(), at).map(|new| (new.client, new));
+                self.downloads.push(self.takeover.open(&name, start)?);
+            } else {
+                let start = || Exchange::over(protocol, self.lab.client(), at);
+                self.exchanges.push((name.clone(), self.takeover.exchange(&name, start)?));
+            }
+        }
         Ok(())
     }
 
     /// Kills the director. Checks that all connections survive, and that nginx logs the downloading clients.
-    fn survive(self) -> Result<()> {
+    fn survive(mut self) -> Result<()> {
+        self.open()?;
         // Without a backend for new sessions, a UDP flow can continue only if its session survives.
         for (group, _) in &self.exchanges {
             self.lab.holdfast(&format!("backend drain {group} b1"))?;
@@ -114,6 +130,7 @@ fn dnat_preserves_client_address_and_survives_takeover() -> Result<()> {
     for &(name, front, server) in &lab.families(PORT)[..2] {
         let echo = Echo::start(lab.backend(), server)?;
         flows.exchange(name, front, server, "dnat")?;
+        flows.open()?;
         for (name, exchange) in flows.exchanges.iter().rev().take(2) {
             ensure!(echo.has_seen(exchange.client), "{name}: the backend saw {:?}", echo.clients());
         }

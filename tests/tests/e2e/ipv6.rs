@@ -11,20 +11,25 @@ const PORT: u16 = 9000;
 #[test]
 fn connections_of_all_address_family_combinations_survive_director_crash() -> Result<()> {
     let lab = Lab::serving(3, 2, 1, &["--families=both"])?;
-    lab_workload_uses_ipv4_and_ipv6(&lab)?;
     for &(.., server) in &lab.families(PORT)[..2] {
         Echo::start(lab.backend(), server)?;
     }
-    // The sessions must be replicated because of their age.
-    lab.settle()?;
-    let (mut takeover, mut exchanges) = (Takeover::new(&lab), Vec::new());
+    let mut listeners = Vec::new();
     for (name, front, server) in lab.families(PORT) {
         for protocol in ["tcp", "udp"] {
             let name = format!("{name}-{protocol}");
             lab.listen(&name, front, server, &format!("--protocol {protocol}"))?;
-            let start = || Exchange::over(protocol, lab.client(), front);
-            exchanges.push((name.clone(), takeover.exchange(&name, start)?));
+            listeners.push((name, protocol, front));
         }
+    }
+    lab_workload_uses_ipv4_and_ipv6(&lab)?;
+
+    // The sessions must be replicated because of their age.
+    lab.settle()?;
+    let (mut takeover, mut exchanges) = (Takeover::new(&lab), Vec::new());
+    for (name, protocol, front) in &listeners {
+        let start = || Exchange::over(protocol, lab.client(), *front);
+        exchanges.push((name, takeover.exchange(name, start)?));
     }
     takeover.kill()?.finish(exchanges)?;
     lab.down()

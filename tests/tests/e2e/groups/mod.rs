@@ -49,6 +49,7 @@ fn groups_order_drain_retry_and_route_quic() -> Result<()> {
     ordering::check_first_and_deadline(&lab, &cluster, &clients)?;
     ordering::check_srv_priorities(&lab, &cluster, &clients)?;
     ordering::check_retries(&lab, &cluster, &clients)?;
+    lab.settle()?;
     quic::check_migration(&lab, &mut cluster, &clients)?;
     lab.down()
 }

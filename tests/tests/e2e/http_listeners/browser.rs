@@ -69,6 +69,7 @@ fn browser_keeps_backend_and_websocket_while_daemons_are_killed() -> Result<()> 
         "requests without a cookie use both backends"
     );
 
+    lab.settle()?;
     let before = net::connections(lab.client(), lab.front(443))?;
     browser.evaluate(OPEN_WEBSOCKET)?;
     ensure_echo(&mut browser, "before the crash")?;

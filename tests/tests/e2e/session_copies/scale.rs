@@ -9,7 +9,7 @@ use super::flows::{self, Datagram};
 use super::{BACKENDS, listen, set_copies, wait_for_shares};
 
 #[test]
-#[ignore = "runs eight directors"]
+#[ignore = "make test-all: runs eight directors"]
 fn share_of_eight_directors_follows_copies() -> Result<()> {
     const FLOWS: usize = 8_000;
     let lab = Lab::up(8, BACKENDS.into(), 1)?;
