@@ -1,6 +1,6 @@
 //! Opens sockets and filters packets on the machines of a lab.
 //!
-//! The exit of any test's child process can interrupt a call on a socket with a timeout, so such calls must be repeated.
+//! The exit of any test's child process can interrupt a call on a socket with a timeout. Such a call must be repeated.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};

@@ -102,7 +102,7 @@ fn confirmation_keeps_the_change(lab: &Lab, cluster: &Cluster<'_>) -> Result<()>
     expect(d3, "group add meanwhile", 6, "awaits confirmation")?;
     expect(d3, "config confirm", 0, "is confirmed")?;
     cluster.wait_for_value("holdfast_config_pending", &[], 0.0)?;
-    expect(d1, "config history -n 1", 0, "confirmed by ada as root  added group kept")
+    expect(d1, "config history -n 1", 0, "confirmed by ada as root added group kept")
 }
 
 /// Makes a rollback impossible by replacing the CA that it needs with a server certificate, and then possible again.
