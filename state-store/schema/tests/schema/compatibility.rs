@@ -1,9 +1,9 @@
 //! Checks that the public names of earlier Holdfast releases still exist: commands, flags, configuration keys, metrics
 //! and API routes. docs/compatibility.md promises that these names stay.
 //!
-//! Each file `promised/COMMIT.txt` lists the names that the reference pages (docs/cli.md, docs/configuration.md,
-//! docs/metrics.md, docs/proxy-metrics.md) and the admin API had at that commit. `HOLDFAST_WRITE_PROMISED=COMMIT` records
-//! a release. Separate tests check that the pages match the program.
+//! Each file `promised/COMMIT.txt` lists the names that a release added to the reference pages (docs/cli.md,
+//! docs/configuration.md, docs/metrics.md, docs/proxy-metrics.md) and the admin API. `HOLDFAST_WRITE_PROMISED=COMMIT`
+//! records a release. Separate tests check that the pages match the program.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -59,22 +59,15 @@ fn public_names_of_earlier_releases_still_exist() {
         ["cli.md", "configuration.md", "metrics.md", "proxy-metrics.md"].into_iter().flat_map(rows),
     );
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/promised");
-    if let Ok(commit) = std::env::var("HOLDFAST_WRITE_PROMISED") {
-        let text: String = existing.iter().map(|name| format!("{name}\n")).collect();
-        std::fs::write(dir.join(format!("{commit}.txt")), text).unwrap();
+    let new = std::env::var("HOLDFAST_WRITE_PROMISED").ok().map(|commit| dir.join(commit + ".txt"));
+    let files = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
+    let lists: String = files.filter(|file| Some(file) != new.as_ref()).map(read).collect();
+    let promised: BTreeSet<String> = lists.lines().map(str::to_owned).collect();
+    let lines = |names: BTreeSet<String>| String::from_iter(names.into_iter().map(|n| n + "\n"));
+    assert!(promised.len() >= 1_364, "the list of promised names is incomplete");
+    let missing = lines(&promised - &existing);
+    assert!(missing.is_empty(), "names promised in docs/compatibility.md are missing:\n{missing}");
+    if let Some(file) = new {
+        std::fs::write(file, lines(&existing - &promised)).unwrap();
     }
-    let mut releases = 0;
-    for file in std::fs::read_dir(dir).unwrap() {
-        let promised = std::fs::read_to_string(file.unwrap().path()).unwrap();
-        assert!(promised.lines().count() > 250, "the list of promised names is incomplete");
-        let missing: Vec<&str> =
-            promised.lines().filter(|line| !existing.contains(*line)).collect();
-        assert!(
-            missing.is_empty(),
-            "names promised in docs/compatibility.md are missing:\n{}",
-            missing.join("\n")
-        );
-        releases += 1;
-    }
-    assert!(releases >= 4);
 }

@@ -4,16 +4,17 @@
 //! The fixtures in `tests/frames/1` were written by release 9c75bef and never change. `HOLDFAST_WRITE_FRAMES=1`
 //! regenerates the fixtures of the newest format. Regenerate them only if no published release writes that format yet.
 
+mod fixtures;
 pub(crate) mod history;
 pub(crate) mod values;
 
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::PathBuf;
 
 use holdfast_schema::format::Format;
 
-use super::{Framed, Kind, decode, encode, layout};
+use super::{Framed, decode, encode, layout};
+use fixtures::Fixtures;
 use values::Samples;
 
 trait Value: Framed + PartialEq + Debug + 'static {}
@@ -41,93 +42,43 @@ impl Frame {
     }
 }
 
-/// The frames of one kind by name, as stored in one fixture file.
-type Fixtures = BTreeMap<String, Vec<u8>>;
-
-fn file(format: u16, kind: Kind) -> PathBuf {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/frames");
-    folder.join(format!("{format}/{kind:?}.hex"))
-}
-
-fn read(format: u16, kind: Kind) -> Fixtures {
-    let mut stored = Fixtures::new();
-    let mut name = String::new();
-    for line in std::fs::read_to_string(file(format, kind)).unwrap_or_default().lines() {
-        match line.strip_suffix(':') {
-            Some(label) => name = label.to_owned(),
-            None => {
-                let byte = |at| {
-                    u8::from_str_radix(&line[at..at + 2], 16)
-                        .expect("a fixture line contains only hex digits")
-                };
-                let bytes = (0..line.len()).step_by(2).map(byte);
-                stored.entry(name.clone()).or_default().extend(bytes);
-            }
-        }
-    }
-    stored
-}
-
-fn write(format: u16, kind: Kind, frames: &Fixtures) {
-    let (file, mut text) = (file(format, kind), String::new());
-    for (name, bytes) in frames {
-        text += &format!("{name}:\n");
-        for line in bytes.chunks(48) {
-            text.extend(line.iter().map(|byte| format!("{byte:02x}")));
-            text.push('\n');
-        }
-    }
-    match text.is_empty() {
-        true => drop(std::fs::remove_file(file)),
-        false => {
-            std::fs::create_dir_all(file.parent().expect("the path has a parent"))
-                .expect("cannot create the fixture directory");
-            std::fs::write(file, text).expect("cannot write the fixture file");
-        }
-    }
-}
-
 #[test]
 fn frames_match_fixtures_of_every_format() {
-    let mut problems = Vec::new();
+    let (mut stored, mut problems) = (Fixtures::new(), Vec::new());
     for format in 1..=Format::NEWEST.0 {
+        let (mut frames, mut current) = (Vec::new(), Fixtures::new());
         for kind in Samples(format).kinds() {
-            let frames = Samples(format).frames(kind);
-            let (older, current): (Vec<_>, Vec<_>) =
-                frames.iter().partition(|frame| layout(&frame.bytes) < Some(format));
-            if format == Format::NEWEST.0 && std::env::var_os("HOLDFAST_WRITE_FRAMES").is_some() {
-                let current =
-                    current.iter().map(|frame| (frame.name.to_owned(), frame.bytes.clone()));
-                write(format, kind, &current.collect());
-            }
-            let mut stored = read(format, kind);
-            for frame in current {
-                let problem = match stored.remove(frame.name) {
-                    None => Some("has no fixture in this format".to_owned()),
-                    Some(bytes) if bytes != frame.bytes => {
-                        Some("is encoded differently from its fixture".to_owned())
-                    }
-                    Some(bytes) => (frame.verify)(&bytes),
-                };
-                problems.extend(
-                    problem.map(|p| format!("format {format}, {kind:?} {}: {p}", frame.name)),
-                );
-            }
-            // If a frame's header names an older layout, the frame must match the fixture that the older release wrote.
-            for frame in older {
-                let claimed = layout(&frame.bytes).unwrap_or_default();
-                if read(claimed, kind).get(frame.name) != Some(&frame.bytes) {
-                    problems.push(format!(
-                        "{kind:?} {} contains data of format {format}, but `Framed::layout` returns {claimed}",
-                        frame.name
-                    ));
+            for frame in Samples(format).frames(kind) {
+                // If a frame's header names an older layout, the frame must match the fixture that the older release wrote.
+                let claimed = layout(&frame.bytes).unwrap_or_default().min(format);
+                let name = format!("{claimed}/{kind:?}/{}", frame.name);
+                if claimed == format {
+                    current.insert(name.clone(), frame.bytes.clone());
                 }
+                frames.push((name, frame));
             }
-            let obsolete = stored
-                .keys()
-                .map(|name| format!("format {format}, {kind:?} {name} is no longer written"));
-            problems.extend(obsolete);
         }
+        let folder = PathBuf::from(format!("{}/tests/frames/{format}", env!("CARGO_MANIFEST_DIR")));
+        let file = folder.join("frames.txt");
+        if format == Format::NEWEST.0 && std::env::var_os("HOLDFAST_WRITE_FRAMES").is_some() {
+            std::fs::create_dir_all(folder).unwrap();
+            std::fs::write(&file, fixtures::format(&current, &stored)).unwrap();
+        }
+        fixtures::parse(&std::fs::read_to_string(file).unwrap_or_default(), &mut stored);
+        for (name, frame) in frames {
+            let problem = match stored.get(&name) {
+                Some(bytes) if *bytes == frame.bytes => (frame.verify)(bytes),
+                _ if !current.contains_key(&name) => {
+                    Some(format!("contains data of format {format}; see `Framed::layout`"))
+                }
+                Some(_) => Some("is encoded differently from its fixture".to_owned()),
+                None => Some("has no fixture".to_owned()),
+            };
+            problems.extend(problem.map(|problem| format!("{name}: {problem}")));
+        }
+        let own = stored.keys().filter(|name| name.starts_with(&format!("{format}/")));
+        let obsolete = own.filter(|name| !current.contains_key(*name));
+        problems.extend(obsolete.map(|name| format!("{name} is no longer written")));
     }
     assert!(
         problems.is_empty(),
