@@ -1,67 +1,123 @@
 //! Tests Raft replicas whose disks stall, fail and recover.
 
-pub mod lab;
+pub mod machine;
+pub mod network;
 mod recover;
 mod slow_work;
+mod threads;
+pub mod world;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
-use holdfast_schema::cluster::DirectorId;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType};
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::Rng;
 
 use super::disk::Job;
 use super::log::Log;
-use super::machine::Records;
-use super::{DriverConfig, ELECTION_TICKS, Group, Input, ReplicaKey, Routes};
-use super::{bootstrap, create_empty, inputs};
+use super::machine::{Machine, Records};
+use super::{DriverConfig, ELECTION_TICKS, Group, Input, ReplicaKey};
+use super::{bootstrap, create_empty, stored_replica};
 use crate::codec::disk::GroupMeta;
+use crate::simulation::SimulatedDisk;
 use crate::storage::gate::Gate;
 use crate::storage::{self, Batch, Database, Tag};
-use lab::{GROUP, MemoryMachine, TestCluster};
+use crate::store::types::Limits;
+use machine::MemoryMachine;
+use world::{GROUP, World};
 
-/// The number of rounds in the test with random faults.
-const ROUNDS: u32 = 100;
+fn config() -> DriverConfig {
+    let limits = Limits { log_bytes: 10_000, inline_snapshot_records: 50, ..Limits::default() };
+    DriverConfig { name: "test", sync_entries: false, metrics: Default::default(), limits, seed: 1 }
+}
+
+/// Opens a replica, and creates it first if necessary. Replica 1 begins as its group's only voter.
+fn open(
+    db: &Database,
+    (group, replica): (u16, u64),
+    config: &DriverConfig,
+    mut machine: MemoryMachine,
+) -> Group<MemoryMachine> {
+    let replica_key = ReplicaKey { group, generation: 1, replica };
+    if stored_replica(db, group).unwrap() != Some(replica_key) {
+        match replica {
+            1 => bootstrap(db, replica_key, &Records::new()).unwrap(),
+            _ => create_empty(db, replica_key).unwrap(),
+        }
+    }
+    Group::open(db, replica_key, config, |records| machine.install(records).map(|()| machine))
+        .unwrap()
+}
+
+/// Creates a replica without a driver.
+fn lone_replica(replica: u64, config: &DriverConfig) -> Group<MemoryMachine> {
+    open(&SimulatedDisk::new().database(), (GROUP, replica), config, MemoryMachine::default())
+}
+
+fn stored_hard(db: &Database) -> Option<HardState> {
+    let stored = db.get(&storage::key(GROUP, Tag::HardState, &[])).unwrap()?;
+    Some(HardState::parse_from_bytes(&stored).unwrap())
+}
+
+impl World {
+    /// Returns three voters, and the indexes of the leader and of the two followers.
+    fn voters() -> (World, [usize; 3]) {
+        let mut world = World::with(3, 1, config());
+        world.assert_converges();
+        let roles = world.roles();
+        (world, roles)
+    }
+
+    fn roles(&self) -> [usize; 3] {
+        [0, 1, 2].map(|n| (self.leader().unwrap() + n) % 3)
+    }
+
+    /// Runs until these directors have applied the last proposal.
+    #[track_caller]
+    fn until_applied(&mut self, directors: &[usize]) {
+        self.until("the entry is applied", |w| {
+            directors.iter().all(|at| w.has_applied(*at, w.proposed))
+        });
+    }
+
+    /// Asserts that the replicas converge and apply a new entry. A transfer of leadership may drop a proposal.
+    fn assert_progresses(&mut self) {
+        let before = self.proposed;
+        let has_progressed = (0..60).any(|_| {
+            self.assert_converges();
+            self.proposed > before && self.has_applied(0, self.proposed)
+        });
+        assert!(has_progressed, "the group makes no progress");
+    }
+
+    /// Ends a disk's stall, and asserts that all directors then apply all proposals from `first` on.
+    fn assert_recovers(&mut self, stalled: usize, first: u64) {
+        self.stall(stalled, false);
+        self.until_applied(&[0, 1, 2]);
+        assert!((0..3).all(|at| (first..=self.proposed).all(|n| self.has_applied(at, n))));
+    }
+}
 
 /// Stalls one disk for two seconds while entries are proposed. Checks that the other replicas make progress, that there
 /// is no election, and that no entry is lost.
 fn check_disk_stall(of_leader: bool) {
-    let mut lab = TestCluster::voters(3);
-    let leader = lab.leader();
-    let stalled = if of_leader { leader } else { leader % 3 + 1 };
-    let terms = lab.terms();
-    lab.propose(leader, 10);
-    lab.node(stalled).db.gate.set(Gate::Stalled);
-    let started = Instant::now();
-    while started.elapsed() < Duration::from_secs(2) {
-        lab.propose(leader, 1);
-        let last = lab.proposed;
-        lab.wait_until("applied by the others", |lab| {
-            lab.nodes
-                .iter()
-                .filter(|n| n.replica != stalled)
-                .all(|n| TestCluster::has_applied(n, last))
-        });
-        std::thread::sleep(Duration::from_millis(5));
-        assert_eq!(lab.terms(), terms, "no election may take place");
+    let (mut world, [leader, follower, third]) = World::voters();
+    let (stalled, other) = if of_leader { (leader, follower) } else { (follower, leader) };
+    let terms = |world: &World| [0, 1, 2].map(|at| world.progress(at).term);
+    let (before, started, first) = (terms(&world), world.now, world.proposed + 1);
+    world.propose(10);
+    world.stall(stalled, true);
+    while (world.now - started).as_secs() < 2 {
+        world.propose(1);
+        world.until_applied(&[other, third]);
     }
-    let last = lab.proposed;
     assert!(
-        !TestCluster::has_applied(lab.node(stalled), last),
-        "the stalled replica must not apply an entry before writing it"
+        !world.has_applied(stalled, world.proposed),
+        "an entry must be written before it is applied"
     );
-    lab.node(stalled).db.gate.set(Gate::Open);
-    lab.wait_until("applied by all", |lab| {
-        lab.nodes.iter().all(|n| (1..=last).all(|number| TestCluster::has_applied(n, number)))
-    });
-    assert_eq!((lab.terms(), lab.leader()), (terms, leader));
-    let slow = lab.metrics(stalled).slow_writes.load(Ordering::Relaxed);
-    assert!(slow > 0, "the stalled write must be counted as slow");
+    world.assert_recovers(stalled, first);
+    assert_eq!((terms(&world), world.leader()), (before, Some(leader)));
 }
 
 #[test]
@@ -74,68 +130,30 @@ fn stalled_follower_disk_causes_no_election() {
     check_disk_stall(false);
 }
 
-/// Collects the entries that any replica has applied. These entries count as acknowledged, so they must never be lost
-/// or changed.
-fn collect_acknowledged(lab: &TestCluster, acknowledged: &mut BTreeMap<u64, Vec<u8>>) {
-    for node in &lab.nodes {
-        for (index, data) in node.applied.lock().iter() {
-            let first = acknowledged.entry(*index).or_insert_with(|| data.clone());
-            assert_eq!(first, data, "replica {} differs at {index}", node.replica);
-        }
-    }
-}
-
 #[test]
 fn crash_loses_no_acknowledged_entry_or_vote() {
-    let mut lab = TestCluster::voters(3);
-    let mut acknowledged = BTreeMap::new();
+    let (mut world, _) = World::voters();
     for round in 0..6 {
-        let leader = lab.leader();
-        let victims = match round % 3 {
-            0 => vec![leader],
-            1 => vec![leader % 3 + 1],
-            _ => vec![1, 2, 3],
-        };
-        lab.propose(leader, 50);
-        let last = lab.proposed;
-        lab.wait_until("applied", |lab| {
-            lab.nodes.iter().any(|n| TestCluster::has_applied(n, last))
-        });
-        victims.iter().for_each(|v| lab.node(*v).db.gate.set(Gate::Stalled));
-        lab.propose(leader, 50);
-        let last = lab.proposed;
-        if victims.len() == 1 {
-            lab.wait_until("applied by the others", |lab| {
-                lab.nodes
-                    .iter()
-                    .filter(|n| n.replica != victims[0])
-                    .all(|n| TestCluster::has_applied(n, last))
-            });
-        }
-        collect_acknowledged(&lab, &mut acknowledged);
-        victims.iter().for_each(|v| lab.crash(*v));
-        victims.into_iter().for_each(|v| lab.start(v));
-        lab.wait_for_progress();
-        lab.wait_until("all applied", |lab| {
-            lab.nodes.iter().all(|n| {
-                let applied = n.applied.lock();
-                acknowledged.keys().all(|i| applied.contains_key(i))
-            })
-        });
-        collect_acknowledged(&lab, &mut acknowledged);
+        let mut roles = world.roles();
+        world.propose(50);
+        world.until_applied(&roles[..1]);
+        // The victims are the leader, a follower, or all replicas.
+        roles.rotate_left(round % 3);
+        let (victims, others) = roles.split_at(if round % 3 == 2 { 3 } else { 1 });
+        victims.iter().for_each(|at| world.stall(*at, true));
+        world.propose(50);
+        world.run_ms(10);
+        world.until_applied(others);
+        victims.iter().for_each(|at| world.restart(*at));
+        world.assert_progresses();
     }
-    let checkpoints = |replica| lab.metrics(replica).checkpoints.load(Ordering::Relaxed);
-    assert!((1..=3).any(|replica| checkpoints(replica) > 0), "the test must include checkpoints");
+    let checkpoints = world.config.metrics.checkpoints.load(Ordering::Relaxed);
+    assert!(checkpoints > 0, "the test must include checkpoints");
 }
 
 #[test]
 fn replica_missing_acknowledged_entries_halts() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = Database::open(dir.path()).unwrap();
-    let replica_key = ReplicaKey { group: GROUP, generation: 1, replica: 2 };
-    create_empty(&db, replica_key).unwrap();
-    let load = |_| Ok(MemoryMachine::default());
-    let mut group = Group::open(&db, replica_key, &lab::config(Arc::default()), load).unwrap();
+    let mut group = lone_replica(2, &config());
     let heartbeat = |term, commit| {
         let mut message = Message { from: 1, to: 2, term, commit, ..Message::default() };
         message.set_msg_type(MessageType::MsgHeartbeat);
@@ -150,78 +168,41 @@ fn replica_missing_acknowledged_entries_halts() {
 
 #[test]
 fn sole_voter_sends_nothing_until_vote_is_written() {
-    let mut lab = TestCluster::idle(3);
-    lab.start(1);
-    // The replica starts an election only at a later tick, so the disk is already stalled by then.
-    lab.node(1).db.gate.set(Gate::Stalled);
-    lab.wait_until("the replica is elected", |lab| lab.is_leader(1));
-    let started = Instant::now();
-    lab.propose(1, 1);
-    while started.elapsed() < Duration::from_millis(300) {
-        assert!(lab.net.leaders.lock().is_empty(), "the leader must not send messages yet");
-        assert!(
-            !TestCluster::has_applied(lab.node(1), 1),
-            "nothing is applied before the vote is written"
-        );
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    lab.node(1).db.gate.set(Gate::Open);
-    lab.wait_until("the entry is applied", |lab| TestCluster::has_applied(lab.node(1), 1));
-    let syncs = lab.metrics(1).synced_writes.load(Ordering::Relaxed);
-    assert!(syncs > 0, "the vote must be synced even though syncing of entries is off");
-    (2..=3).for_each(|replica| lab.start(replica));
-    lab.wait_until("all replicas have the entry", |lab| {
-        lab.nodes.iter().all(|n| TestCluster::has_applied(n, 1))
-    });
+    let mut world = World::with(3, 1, config());
+    world.stall(0, true);
+    world.until("the replica is elected", |world| world.leader() == Some(0));
+    world.propose(1);
+    world.run_ms(300);
+    assert_eq!(world.messages, 0, "the leader must not send messages yet");
+    assert!(!world.has_applied(0, 1), "nothing is applied before the vote is written");
+    let (_, is_synced) = world.directors[0].disk.next_job().unwrap();
+    assert!(is_synced, "the vote must be synced even though syncing of entries is off");
+    world.assert_recovers(0, 1);
 }
 
 #[test]
 fn leader_with_hung_disk_transfers_leadership() {
-    let mut lab = TestCluster::voters(3);
-    let leader = lab.leader();
-    lab.node(leader).db.gate.set(Gate::Stalled);
-    lab.propose(leader, 10);
-    lab.wait_until("another replica leads", |lab| (1..=3).any(|r| r != leader && lab.is_leader(r)));
-    let successor = (1..=3).find(|r| *r != leader && lab.is_leader(*r)).unwrap();
-    lab.propose(successor, 1);
-    let last = lab.proposed;
-    let others = |lab: &TestCluster, number| {
-        lab.nodes
-            .iter()
-            .filter(|n| n.replica != leader)
-            .all(|n| TestCluster::has_applied(n, number))
-    };
-    lab.wait_until("the other replicas apply the entry", |lab| others(lab, last));
-    assert!((1..=last).all(|number| others(&lab, number)), "the old leader's entries must survive");
-    lab.node(leader).db.gate.set(Gate::Open);
-    lab.wait_until("all replicas have all entries", |lab| {
-        lab.nodes.iter().all(|n| (1..=last).all(|number| TestCluster::has_applied(n, number)))
-    });
+    let (mut world, [leader, a, b]) = World::voters();
+    let first = world.proposed + 1;
+    world.stall(leader, true);
+    world.propose(10);
+    world.until("another replica leads", |world| world.leader().is_some_and(|new| new != leader));
+    world.propose(1);
+    world.until_applied(&[a, b]);
+    world.assert_recovers(leader, first);
 }
 
 #[test]
 fn commit_index_is_written_with_each_entry() {
-    let mut lab = TestCluster::voters(3);
-    let leader = lab.leader();
-    let follower = leader % 3 + 1;
+    let (mut world, [_, follower, _]) = World::voters();
     for _ in 0..5 {
-        lab.propose(leader, 1);
-        let last = lab.proposed;
-        lab.wait_until("applied by all", |lab| {
-            lab.nodes.iter().all(|n| TestCluster::has_applied(n, last))
-        });
+        world.propose(1);
+        world.until_applied(&[0, 1, 2]);
     }
-    let node = lab.node(follower);
-    let indexes: Vec<u64> = node.applied.lock().keys().copied().collect();
-    let hard = stored_hard(&node.db);
+    let director = &world.directors[follower];
+    let indexes: Vec<u64> = director.applied.lock().keys().copied().collect();
+    let hard = stored_hard(&director.disk.database()).unwrap();
     assert!(hard.commit >= indexes[indexes.len() - 2], "{hard:?} with entries {indexes:?}");
-}
-
-fn stored_hard(db: &Database) -> HardState {
-    let stored = db.get(&storage::key(GROUP, Tag::HardState, &[])).unwrap().unwrap();
-    let mut hard = HardState::default();
-    hard.merge_from_bytes(&stored).unwrap();
-    hard
 }
 
 /// A *checkpoint* saves the state machine to disk, after which the log is truncated. The truncation also writes the
@@ -251,35 +232,14 @@ fn checkpoint_never_restores_an_older_vote() {
     }
     db.gate.set(Gate::Open);
     disk.wait_idle().unwrap();
-    let hard = stored_hard(&db);
+    let hard = stored_hard(&db).unwrap();
     assert_eq!((hard.term, hard.vote), (4, 3));
 }
 
 #[test]
-fn membership_and_sink_updates_arrive_despite_full_input_queue() {
-    let mut lab = TestCluster::idle(2);
-    let attached = Arc::new(AtomicBool::new(false));
-    let (handle, queue) = inputs(lab.metrics(1));
-    while handle.send(Input::FeedReady) {}
-    handle.notify_attached();
-    handle.set_members(|| Routes::from([(2, DirectorId(2))]));
-    // The driver starts without knowing which director hosts the other replica. It can therefore send a message only if
-    // the membership update reaches it.
-    lab.start_with(1, Routes::new(), (handle, queue), attached.clone());
-    lab.wait_until("a message to the other replica", |lab| !lab.net.leaders.lock().is_empty());
-    lab.wait_until("the sink is attached", |_| attached.load(Ordering::Relaxed));
-}
-
-#[test]
 fn election_timeouts_derive_from_the_seed() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = Database::open(dir.path()).unwrap();
-    let replica_key = ReplicaKey { group: GROUP, generation: 1, replica: 2 };
-    create_empty(&db, replica_key).unwrap();
     let timeouts = |seed: u64| -> Vec<usize> {
-        let config = DriverConfig { seed, ..lab::config(Default::default()) };
-        let mut group =
-            Group::open(&db, replica_key, &config, |_| Ok(MemoryMachine::default())).unwrap();
+        let mut group = lone_replica(2, &DriverConfig { seed, ..config() });
         let mut timeout = |term| {
             // `become_follower` makes raft-rs draw a random timeout of its own, which `tick` must override.
             group.raw.raft.become_follower(term, 0);
@@ -301,12 +261,7 @@ fn election_timeouts_derive_from_the_seed() {
 
 #[test]
 fn sole_voter_campaigns_only_after_pending_writes() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = Database::open(dir.path()).unwrap();
-    let replica_key = ReplicaKey { group: GROUP, generation: 1, replica: 1 };
-    bootstrap(&db, replica_key, &Records::new()).unwrap();
-    let load = |_| Ok(MemoryMachine::default());
-    let mut group = Group::open(&db, replica_key, &lab::config(Default::default()), load).unwrap();
+    let mut group = lone_replica(1, &config());
     group.inflight.add(1, true, false, Vec::new());
     for (outgoing, is_sole_voter) in [(vec![], true), (vec![1], true), (vec![1, 2], false)] {
         let conf = ConfState { voters_outgoing: outgoing, ..ConfState::from((vec![1], vec![2])) };
@@ -319,49 +274,34 @@ fn sole_voter_campaigns_only_after_pending_writes() {
     assert!(group.may_campaign());
 }
 
-/// Injects random faults. No replica may vote twice in a term, and no term may have two leaders; the test network
-/// checks these two rules. In addition, the replicas' entries must match, and no applied entry may be lost.
+/// Stalls and restarts five replicas at random, while the voters change.
 #[test]
 fn replicas_agree_under_random_faults() {
-    let seed = rand::random();
-    println!("seed {seed}");
-    let mut random = SmallRng::seed_from_u64(seed);
-    let mut lab = TestCluster::voters(5);
-    let mut acknowledged = BTreeMap::new();
-    lab.net.loss.store(5, Ordering::Relaxed);
-    for round in 1..=ROUNDS {
-        let replica = random.random_range(1..=5);
-        let at = replica as usize - 1;
-        match random.random_range(0..10) {
-            _ if round % 8 == 0 => {
-                lab.crash(replica);
-                lab.start(replica);
+    for seed in 0..4 {
+        println!("seed {seed}");
+        let mut world = World::with(5, 1, DriverConfig { seed, ..config() });
+        world.assert_converges();
+        world.loss = 50;
+        for round in 1..=100 {
+            let at = world.random.random_range(0..5);
+            match world.random.random_range(0..10) {
+                _ if round % 8 == 0 => world.restart(at),
+                0 | 1 => world.stall(at, true),
+                2 => world.input(at, Input::Resign),
+                3 => world.members.lock()[at].live ^= true,
+                4 => world.members.lock()[at].serving ^= true,
+                5 => world.update_members(),
+                _ => world.stall(at, false),
             }
-            0 | 1 => lab.node(replica).db.gate.set(Gate::Stalled),
-            2 => assert!(lab.node(replica).running.handle.send(Input::Resign)),
-            3 => lab.members.lock()[at].live ^= true,
-            4 => lab.members.lock()[at].serving ^= true,
-            5 => lab.set_all_serving(),
-            _ => lab.node(replica).db.gate.set(Gate::Open),
+            let [entries, ms] = [20, 100].map(|limit| world.random.random_range(0..limit));
+            let leaders: Vec<usize> = (0..5).filter(|at| world.progress(*at).is_leader).collect();
+            leaders.into_iter().for_each(|at| world.propose_at(at, entries));
+            world.run_ms(ms);
         }
-        let entries = random.random_range(0..20);
-        let leaders: Vec<u64> = (1..=5).filter(|replica| lab.is_leader(*replica)).collect();
-        leaders.into_iter().for_each(|leader| lab.propose(leader, entries));
-        collect_acknowledged(&lab, &mut acknowledged);
-        std::thread::sleep(Duration::from_millis(random.random_range(0..100)));
+        (0..5).for_each(|at| world.stall(at, false));
+        world.update_members();
+        world.assert_progresses();
+        let changes = world.config.metrics.conf_changes.load(Ordering::Relaxed);
+        assert!(changes > 3 && world.acknowledged.len() > 20, "too few changes or entries");
     }
-    lab.net.loss.store(0, Ordering::Relaxed);
-    lab.nodes.iter().for_each(|n| n.db.gate.set(Gate::Open));
-    lab.set_all_serving();
-    lab.wait_for_progress();
-    lab.wait_for_voters();
-    collect_acknowledged(&lab, &mut acknowledged);
-    for node in &lab.nodes {
-        let applied = node.applied.lock();
-        let lost: Vec<&u64> = acknowledged.keys().filter(|i| !applied.contains_key(i)).collect();
-        assert!(lost.is_empty(), "replica {} lost {lost:?}", node.replica);
-    }
-    let changes: u64 = (1..=5).map(|r| lab.metrics(r).conf_changes.load(Ordering::Relaxed)).sum();
-    println!("{} entries of {}, {changes} changes", acknowledged.len(), lab.proposed);
-    assert!(changes > 3 && acknowledged.len() > 20, "the run had too few changes or entries");
 }

@@ -3,20 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use holdfast_schema::cluster::DirectorId;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Entry, HardState};
 use tokio::sync::oneshot;
 
-use super::lab;
+use super::network::TestPeers;
 use crate::codec;
 use crate::codec::disk::{ControlRecord, GroupMeta};
 use crate::codec::wire::{Address, ControlEntry, Proposal, RaftEnvelope};
 use crate::control::recovery::recover;
 use crate::control::tests::Cluster;
-use crate::peer::TrafficClass;
-use crate::raft::{Driver, Group, Input, Peers, Rebuild, ReplicaKey, Routes, stored_replica};
+use crate::raft::{Driver, Group, Input, Rebuild, ReplicaKey, Routes, stored_replica};
 use crate::simulation::SimulatedDisk;
 use crate::storage::{self, Batch, Tag};
 use crate::store::machines::{ControlMachine, control_record, control_records};
@@ -24,13 +22,6 @@ use crate::store::published::Published;
 use holdfast_schema::cluster::{ControlCommand, JoinSlot, RequestId};
 
 const ME: u64 = 1;
-
-struct NoPeers;
-
-impl Peers for NoPeers {
-    fn send(&self, _: DirectorId, _: TrafficClass, _: Bytes) {}
-    fn send_snapshot(&self, _: DirectorId, _: Address, _: Bytes, _: Bytes) {}
-}
 
 /// Creates the disk of one replica in a group of three voters. The replica's log ends with an unapplied entry, whose
 /// command issues a join token.
@@ -69,13 +60,13 @@ fn disk() -> SimulatedDisk {
 fn start(disk: &SimulatedDisk) -> (Driver<ControlMachine>, Arc<Published>) {
     let (db, published) = (disk.database(), Arc::<Published>::default());
     let replica_key = stored_replica(&db, Address::CONTROL).unwrap().unwrap();
-    let config = lab::config(Arc::default());
+    let config = super::config();
     let machine_published = published.clone();
     let load = |records| ControlMachine::load(records, machine_published);
     let group = Group::open(&db, replica_key, &config, load).unwrap();
     let routes = Routes::from([1, 2, 3].map(|n| (n, DirectorId(n as u32))));
     let disk_queue = disk.start_process();
-    let peers = Arc::new(NoPeers);
+    let peers = Arc::<TestPeers>::default();
     (Driver::new(config, vec![group], disk_queue, peers, routes, None, Duration::ZERO), published)
 }
 

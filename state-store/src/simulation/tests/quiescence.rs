@@ -7,29 +7,8 @@ use super::*;
 const NOTICE_MS: u64 = 230;
 
 impl World {
-    fn run_ms(&mut self, ms: u64) {
-        self.run_for(Duration::from_millis(ms));
-    }
-
-    fn input(&mut self, at: usize, input: Input) {
-        self.schedule(0, at, Event::Input(input));
-    }
-
     fn set_steady(&mut self, steady: bool) {
         (0..3).for_each(|at| self.input(at, Input::Steady(steady)));
-    }
-
-    fn driver(&self, at: usize) -> &Driver<MemoryMachine> {
-        self.directors[at].driver.as_ref().unwrap()
-    }
-
-    fn progress(&self, at: usize) -> crate::raft::Progress {
-        self.driver(at).states()[0].progress()
-    }
-
-    fn cut_link(&mut self, a: usize, b: usize) {
-        let (a, b) = (self.directors[a].id, self.directors[b].id);
-        self.cut.extend([(a, b), (b, a)]);
     }
 
     /// Asserts that all replicas become quiescent with the same state, and then send nothing.
