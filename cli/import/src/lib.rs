@@ -29,7 +29,7 @@ mod keepalived;
 mod model;
 mod nginx;
 mod notes;
-#[cfg(any(test, feature = "fuzz"))]
+#[doc(hidden)]
 pub mod properties;
 mod routing;
 mod statement;

@@ -7,8 +7,6 @@ mod access_lists;
 mod admission;
 mod arbitrary_input;
 mod backend_counters;
-#[path = "../../fuzz/checks/mod.rs"]
-mod checks;
 mod client_address;
 mod dead_backends;
 mod delivery_probes;
@@ -27,7 +25,6 @@ mod forged_misses;
 mod forged_segments;
 mod fragments;
 mod full_nat;
-mod fuzz_replay;
 mod half_closed;
 mod hashed_syns;
 mod icmp;

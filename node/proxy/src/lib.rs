@@ -30,5 +30,9 @@ mod server;
 mod timer;
 pub mod tls;
 
+#[doc(hidden)]
+pub use connection::scan_properties::check as check_scanner;
 pub use limits::Limits;
+#[doc(hidden)]
+pub use routing::trust_properties::check as check_trust;
 pub use server::{Handle, Load, Options, Server};

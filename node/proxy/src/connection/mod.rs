@@ -9,6 +9,7 @@ mod postgresql;
 mod proxy_header;
 mod relay;
 mod scan;
+pub(crate) mod scan_properties;
 mod socket;
 mod stream;
 

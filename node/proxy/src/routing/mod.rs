@@ -15,6 +15,7 @@ mod restrictions;
 mod rewrite;
 mod target;
 mod trust;
+pub(crate) mod trust_properties;
 mod url;
 mod usability;
 mod variables;
