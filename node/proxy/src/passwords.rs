@@ -116,7 +116,8 @@ impl Passwords {
     }
 }
 
-/// Computes MD5-crypt with the variant and the salt of `hash`. It is still the default of `htpasswd`.
+/// Computes MD5-crypt with the variant and the salt of `hash`. It is still the default of `htpasswd`. The crates
+/// `md5crypt` and `pwhash` lack that program's variant `apr1`.
 fn md5_crypt(password: &[u8], hash: &str) -> Option<String> {
     const ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let (setting, _) = hash.rsplit_once('$')?;

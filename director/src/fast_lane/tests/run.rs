@@ -1,5 +1,6 @@
 //! Runs an XDP program on a frame, without an interface.
 
+use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// The result of a run.
@@ -13,8 +14,19 @@ pub(crate) struct RunResult {
 }
 
 /// Runs a program `times` times on the same buffer (`BPF_PROG_TEST_RUN`).
-#[allow(unsafe_code)]
 pub(crate) fn run(program: BorrowedFd<'_>, frame: &[u8], times: u32) -> RunResult {
+    try_run(program, frame, frame.len(), times).unwrap()
+}
+
+/// Like [`run`], for a frame whose first buffer has `linear` bytes.
+#[allow(unsafe_code)]
+pub(crate) fn try_run(
+    program: BorrowedFd<'_>,
+    frame: &[u8],
+    linear: usize,
+    times: u32,
+) -> io::Result<RunResult> {
+    /// The `test` member of `union bpf_attr`.
     #[repr(C)]
     #[derive(Default)]
     struct Attributes {
@@ -26,8 +38,9 @@ pub(crate) fn run(program: BorrowedFd<'_>, frame: &[u8], times: u32) -> RunResul
         data_out: u64,
         repeat: u32,
         duration: u32,
-        context: [u64; 3],
-        flags: [u32; 4],
+        context_size_in: u32,
+        context_size_out: u32,
+        context_in: u64,
     }
     let mut out = vec![0; frame.len() + 64];
     let mut attributes = Attributes {
@@ -39,6 +52,12 @@ pub(crate) fn run(program: BorrowedFd<'_>, frame: &[u8], times: u32) -> RunResul
         repeat: times,
         ..Attributes::default()
     };
+    // `struct xdp_md`; its second member is `data_end`.
+    let context = [0, linear as u32, 0, 0, 0, 0];
+    if linear < frame.len() {
+        attributes.context_size_in = size_of_val(&context) as u32;
+        attributes.context_in = context.as_ptr() as u64;
+    }
     const BPF_PROG_TEST_RUN: i32 = 10;
     // SAFETY: `attributes` has the layout that `BPF_PROG_TEST_RUN` expects, and points to buffers that outlive the
     // call.
@@ -50,7 +69,9 @@ pub(crate) fn run(program: BorrowedFd<'_>, frame: &[u8], times: u32) -> RunResul
             size_of::<Attributes>(),
         )
     };
-    assert_eq!(result, 0, "{}", std::io::Error::last_os_error());
+    if result != 0 {
+        return Err(io::Error::last_os_error());
+    }
     out.truncate(attributes.size_out as usize);
-    RunResult { verdict: attributes.verdict, frame: out, ns: attributes.duration }
+    Ok(RunResult { verdict: attributes.verdict, frame: out, ns: attributes.duration })
 }

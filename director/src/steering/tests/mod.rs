@@ -2,13 +2,13 @@
 //!
 //! A steering program is the XDP program that directs each frame to a worker or to the kernel. One program handles
 //! single-buffer frames, and the other handles jumbo frames.
-#![allow(unsafe_code)] // the bpf system call
+#![allow(unsafe_code)] // capget and capset
 
 mod syns;
 
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, Icmpv6Type, IpHeaders, PacketBuilder, PacketBuilderStep};
@@ -16,6 +16,7 @@ use holdfast_schema::flow::{Addr, Protocol};
 use holdfast_test_support::{privileged, skipped};
 
 use super::{MAX_ADDRESSES, Steering};
+use crate::fast_lane::tests::run::try_run;
 use crate::xdp::{FrameLayout, MAX_QUEUES};
 
 pub(super) const XDP_DROP: u32 = 1;
@@ -37,45 +38,7 @@ fn address(host: u8, is_v6: bool) -> IpAddr {
 
 /// Runs a program over a frame whose first buffer has `linear` bytes.
 pub(super) fn run(program: &OwnedFd, frame: &[u8], linear: usize) -> io::Result<u32> {
-    /// The `test` member of `union bpf_attr`.
-    #[repr(C)]
-    #[derive(Default)]
-    struct Attributes {
-        program: u32,
-        verdict: u32,
-        size_in: u32,
-        size_out: u32,
-        data_in: u64,
-        data_out: u64,
-        repeat: u32,
-        duration: u32,
-        context_size_in: u32,
-        context_size_out: u32,
-        context_in: u64,
-    }
-    // `struct xdp_md`; its second member is `data_end`.
-    let context = [0, linear as u32, 0, 0, 0, 0];
-    let mut attributes = Attributes {
-        program: program.as_raw_fd().cast_unsigned(),
-        size_in: frame.len() as u32,
-        data_in: frame.as_ptr() as u64,
-        ..Attributes::default()
-    };
-    if linear < frame.len() {
-        attributes.context_size_in = size_of_val(&context) as u32;
-        attributes.context_in = context.as_ptr() as u64;
-    }
-    const BPF_PROG_TEST_RUN: i32 = 10;
-    // SAFETY: the attributes have the layout that this command expects, and point to buffers that outlive the call.
-    let result = unsafe {
-        libc::syscall(
-            libc::SYS_bpf,
-            BPF_PROG_TEST_RUN,
-            &raw mut attributes,
-            size_of::<Attributes>(),
-        )
-    };
-    if result == 0 { Ok(attributes.verdict) } else { Err(io::Error::last_os_error()) }
+    Ok(try_run(program.as_fd(), frame, linear, 1)?.verdict)
 }
 
 fn packet(from: u8, to: u8, is_v6: bool) -> PacketBuilderStep<IpHeaders> {
