@@ -132,6 +132,9 @@ fn result_names_directors_that_are_down() {
 
 #[test]
 fn terminal_shows_each_count_in_one_line() {
+    if !holdfast_test_support::installed(&["script"]) {
+        return;
+    }
     let fake =
         director(&[BUSY, |_, count| count.by_state = states(&[("established", 1)]), DRAINED]);
     let (code, screen) = run_in_terminal(&fake, &DRAIN.join(" "), "no prompt", "");
@@ -153,6 +156,9 @@ fn timeout_exits_with_7_and_gives_the_reason() {
 
 #[test]
 fn interruption_leaves_the_backend_draining() {
+    if !holdfast_test_support::installed(&["kill"]) {
+        return;
+    }
     for signal in ["-INT", "-TERM"] {
         let fake = director(&[BUSY]);
         let child = fake.command(&[&["--output", "json"], &DRAIN[..]].concat()).spawn().unwrap();

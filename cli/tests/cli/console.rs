@@ -134,6 +134,9 @@ fn site() -> ClusterSpec {
 
 #[test]
 fn link_works_once_and_login_needs_both_secrets() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
     let (director, _) = director(&fake::example());
     let mut console = Console::start(&director, &[]);
     let (document, code) = (console.get("/listeners"), format!("code={}", console.code));
@@ -161,6 +164,9 @@ fn link_works_once_and_login_needs_both_secrets() {
 
 #[test]
 fn foreign_hosts_origins_and_large_forms_are_refused() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
     let (director, _) = director(&fake::example());
     let console = Console::logged_in(&director);
     has(&console.curl("/", &["-Hhost: rebound.example"]), " 421 ");
@@ -174,6 +180,9 @@ fn foreign_hosts_origins_and_large_forms_are_refused() {
 
 #[test]
 fn form_has_the_effect_of_its_command() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
     let cases: [(&str, &[&str]); 12] = [
         (
             "listener",
@@ -251,6 +260,9 @@ fn form_has_the_effect_of_its_command() {
 
 #[test]
 fn invalid_field_is_named_and_changes_nothing() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
     let (director, _) = director(&fake::example());
     let console = Console::logged_in(&director);
     for (path, fields, field, cause) in [
@@ -271,6 +283,9 @@ fn invalid_field_is_named_and_changes_nothing() {
 
 #[test]
 fn review_mentions_sessions_that_cannot_be_counted() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
     let (director, _) = director(&fake::example());
     let console = Console::logged_in(&director);
     has(&console.post("/review/listener?name=web", &["key.idle-timeout=1h"]), "No session ends");
@@ -285,6 +300,9 @@ fn review_mentions_sessions_that_cannot_be_counted() {
 
 #[test]
 fn fifth_review_discards_the_oldest() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
     let (director, _) = director(&fake::example());
     let console = Console::logged_in(&director);
     let review = |_| console.post("/review/listener?name=web", &["key.idle-timeout=1h"]);
@@ -295,6 +313,9 @@ fn fifth_review_discards_the_oldest() {
 
 #[test]
 fn every_key_has_a_field() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
     let (director, _) = director(&site());
     let console = Console::logged_in(&director);
     for (path, prefix, section) in [
@@ -316,6 +337,9 @@ fn every_key_has_a_field() {
 
 #[test]
 fn long_lists_are_paged_and_searched() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
     let (mut spec, mut status) = (fake::example(), fake::status());
     let backends = &mut status.cluster.as_mut().unwrap().backends;
     for index in 0..120 {
@@ -342,6 +366,9 @@ fn long_lists_are_paged_and_searched() {
 
 #[test]
 fn frozen_director_is_visible_within_two_seconds() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
     let (spec, gate) = (Mutex::new(json!(fake::example())), Arc::new(Mutex::new(())));
     let shared = gate.clone();
     let director = FakeDirector::start(move |request| {
@@ -363,6 +390,9 @@ fn frozen_director_is_visible_within_two_seconds() {
 
 #[test]
 fn team_member_has_the_rights_of_a_valid_token() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
     let (spec, removed) = (Mutex::new(json!(fake::example())), Arc::new(AtomicBool::new(false)));
     let shared = removed.clone();
     let director = FakeDirector::start(move |request| match request.path.as_str() {
@@ -411,6 +441,9 @@ fn team_member_has_the_rights_of_a_valid_token() {
 
 #[test]
 fn flooded_listener_shows_its_defence_and_counts() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
     let spec = Mutex::new(json!(fake::example()));
     let director = FakeDirector::start(move |request| match request.line().as_str() {
         "GET /v1/status" => ok(&crate::syn_floods::flooded()),

@@ -103,6 +103,9 @@ fn drain_timeout_exits_with_7() {
 
 #[test]
 fn interruption_reports_that_the_drain_continues() {
+    if !holdfast_test_support::installed(&["kill"]) {
+        return;
+    }
     for signal in ["-INT", "-TERM"] {
         let fake = steps(&[|| drain_reply("flushing", 9)]);
         let child = fake.command(&["--output", "json", "node", "drain", "d2"]).spawn().unwrap();

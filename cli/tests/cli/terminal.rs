@@ -49,6 +49,9 @@ fn run_with_prompts(fake: &FakeDirector, args: &str, answers: &[(&str, &str)]) -
 
 #[test]
 fn apply_prompts_for_confirmation() {
+    if !holdfast_test_support::installed(&["script"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("c.toml");
     std::fs::write(&file, EXAMPLE_CLUSTER.replace("port = 443", "port = 444")).unwrap();
@@ -74,6 +77,9 @@ fn apply_prompts_for_confirmation() {
 
 #[test]
 fn json_apply_shows_the_difference_before_prompting() {
+    if !holdfast_test_support::installed(&["script"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("c.toml");
     std::fs::write(&file, EXAMPLE_CLUSTER.replace("port = 443", "port = 444")).unwrap();
@@ -91,6 +97,9 @@ fn json_apply_shows_the_difference_before_prompting() {
 
 #[test]
 fn drain_progress_overwrites_one_terminal_line() {
+    if !holdfast_test_support::installed(&["script"]) {
+        return;
+    }
     let fake = FakeDirector::start(|request| {
         let drained = request.method == "GET";
         ok(&DrainStatus {
@@ -115,6 +124,9 @@ fn drain_progress_overwrites_one_terminal_line() {
 
 #[test]
 fn new_passphrase_is_read_twice_without_echo() {
+    if !holdfast_test_support::installed(&["script"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup");
     let backup = format!("cluster backup '{}'", file.display());

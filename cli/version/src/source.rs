@@ -64,6 +64,9 @@ mod tests {
 
     #[test]
     fn new_commit_changes_an_input() {
+        if !holdfast_test_support::installed(&["git"]) {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         let first = commit(dir.path(), "first");
         git(dir.path(), &["pack-refs", "--all"]).unwrap();
@@ -79,6 +82,9 @@ mod tests {
 
     #[test]
     fn variable_and_archive_do_not_watch_git() {
+        if !holdfast_test_support::installed(&["git"]) {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         commit(dir.path(), "first");
         let archived = "0123456789abcdef0123456789abcdef01234567\n";
@@ -90,6 +96,9 @@ mod tests {
 
     #[test]
     fn enclosing_repository_is_ignored() {
+        if !holdfast_test_support::installed(&["git"]) {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         commit(dir.path(), "first");
         let copy = dir.path().join("copy");

@@ -164,7 +164,7 @@ fn new_program_replaces_the_previous_one() {
 
 #[test]
 fn queue_count_changes_are_detected() {
-    if !privileged() {
+    if !privileged() || !holdfast_test_support::installed(&["ethtool"]) {
         return;
     }
     let link = Link::new(2);

@@ -26,6 +26,9 @@ fn promtool(arguments: &[&str], path: &str) {
 
 #[test]
 fn promtool_accepts_config_and_rules() {
+    if !holdfast_test_support::installed(&["promtool"]) {
+        return;
+    }
     promtool(&["check", "config"], "deploy/prometheus/prometheus.yml");
     promtool(&["check", "rules"], "deploy/prometheus/holdfast-rules.yml");
     promtool(&["test", "rules"], "deploy/prometheus/holdfast-rules-test.yml");

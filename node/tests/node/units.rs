@@ -28,6 +28,9 @@ fn owner(program: &str) -> String {
 
 #[test]
 fn programs_of_units_are_dependencies() {
+    if !holdfast_test_support::installed(&["dpkg-query", "/bin/kill", "/sbin/sysctl"]) {
+        return;
+    }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut checked = 0;
     for stanza in read(&root.join("deploy/debian/control")).split("\nPackage: ").skip(1) {

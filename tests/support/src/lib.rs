@@ -9,4 +9,4 @@ pub mod poll;
 pub mod rounds;
 mod skip;
 
-pub use skip::{privileged, skipped};
+pub use skip::{installed, privileged, skipped};

@@ -28,7 +28,7 @@ fn assert_check(world: &World, expected_code: i32, fragment: &str) {
 
 #[test]
 fn agent_attaches_first_or_reports_earlier_programs() {
-    let mut world = World::new();
+    let Some(mut world) = World::new() else { return };
     world.write_config("tcx = false");
     world.start();
     world.serve();
@@ -66,7 +66,7 @@ fn agent_attaches_first_or_reports_earlier_programs() {
 
 #[test]
 fn ingress_qdisc_requires_tcx() {
-    let mut world = World::new();
+    let Some(mut world) = World::new() else { return };
     world.shell(&format!(
         "tc qdisc add dev b0 ingress && tc filter add dev b0 ingress {ACCEPT_ALL}"
     ));
@@ -88,7 +88,7 @@ fn ingress_qdisc_requires_tcx() {
 
 #[test]
 fn getsockopt_hook_leaves_other_options_alone() {
-    let mut world = World::new();
+    let Some(mut world) = World::new() else { return };
     world.start();
     world.run_test("coexistence::short_buffer_receives_required_length");
 }

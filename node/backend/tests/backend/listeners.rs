@@ -39,7 +39,7 @@ fn wait_for_status(world: &World, key: &str, expected: &Value) {
 
 #[test]
 fn check_reports_wrong_dnat_source_address() {
-    let world = World::new();
+    let Some(world) = World::new() else { return };
     write_facts(&world, &[listener(VIP4, 80, "dnat", "here")]);
     let route = |source: &str| {
         world.shell(&format!("ip route replace {VIP4} via {DIRECTOR4} src {source}"));
@@ -55,7 +55,7 @@ fn check_reports_wrong_dnat_source_address() {
 
 #[test]
 fn backend_adds_only_vips_of_its_groups_to_loopback() {
-    let mut world = World::new();
+    let Some(mut world) = World::new() else { return };
     let foreign = listener(VIP6, 80, "dsr-tunnel", "elsewhere");
     write_facts(&world, std::slice::from_ref(&foreign));
     let (code, output, _) = world.run_command(&["check"]);
@@ -72,7 +72,7 @@ fn backend_adds_only_vips_of_its_groups_to_loopback() {
 
 #[test]
 fn connections_survive_change_of_mode_or_group() {
-    let mut world = World::new();
+    let Some(mut world) = World::new() else { return };
     let facts = |world: &World, [first, second]: [(&str, &str); 2], timeout_ms: u32| {
         let listeners = [(VIP4, first), (VIP6, second)].map(|(vip, (mode, group))| {
             with_field(listener(vip, DUAL_PORT, mode, group), "idle-timeout-ms", timeout_ms)
@@ -115,7 +115,7 @@ fn connections_survive_change_of_mode_or_group() {
 
 #[test]
 fn syn_ack_obeys_listener_mss() {
-    let mut world = World::new();
+    let Some(mut world) = World::new() else { return };
     let limited =
         |vip, port, mode, mss: u16| with_field(listener(vip, port, mode, "here"), "mss", mss);
     write_facts(
@@ -149,7 +149,7 @@ fn syn_ack_obeys_listener_mss() {
 
 #[test]
 fn full_nat_listener_at_gue_port_turns_gue_off() {
-    let mut world = World::new();
+    let Some(mut world) = World::new() else { return };
     let tunnelled = listener(VIP4, 80, "dsr-tunnel", "here");
     write_facts(&world, std::slice::from_ref(&tunnelled));
     world.start();
@@ -167,7 +167,7 @@ fn full_nat_listener_at_gue_port_turns_gue_off() {
 
 #[test]
 fn syn_ack_obeys_mss_of_port_range() {
-    let mut world = World::new();
+    let Some(mut world) = World::new() else { return };
     let (low, high) = (IPV4_PORT.min(DUAL_PORT), IPV4_PORT.max(DUAL_PORT));
     let range = |vip, first: u16, last: u16| {
         let listener = with_field(listener(vip, first, "dsr-l2", "no-port"), "mss", 1200);
@@ -197,7 +197,7 @@ fn syn_ack_obeys_mss_of_port_range() {
 
 #[test]
 fn full_nat_range_with_gue_port_is_refused() {
-    let world = World::new();
+    let Some(world) = World::new() else { return };
     let refused = |ports: &str, backend_port: Option<u16>| {
         let udp = with_field(listener(VIP6, 6000, "full-nat", "no-port"), "protocol", "udp");
         let udp = with_field(with_field(udp, "ports", ports), "backend-port", backend_port);

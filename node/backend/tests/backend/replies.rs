@@ -58,7 +58,7 @@ pub fn send_request(port: &mut Port, wrap: Wrap, from: SocketAddr, to: SocketAdd
 
 #[test]
 fn reply_source_is_the_destination_of_the_request() {
-    let mut world = World::new();
+    let Some(mut world) = World::new() else { return };
     world.start();
     world.serve();
     let mut port = world.port();
@@ -86,7 +86,7 @@ fn reply_source_is_the_destination_of_the_request() {
 
 #[test]
 fn server_in_container_replies_from_vip() {
-    let mut world = World::new();
+    let Some(mut world) = World::new() else { return };
     world.start();
     world.serve_in_container();
     let vip = at(VIP4, IPV4_PORT);

@@ -130,6 +130,9 @@ mod tests {
 
     #[test]
     fn refused_openssl_certificates_have_specific_causes() {
+        if !holdfast_test_support::installed(&["openssl"]) {
+            return;
+        }
         let folder = tempfile::tempdir().unwrap();
         let openssl = |arguments: &str| {
             let output = Command::new("openssl")

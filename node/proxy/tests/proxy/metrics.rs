@@ -33,6 +33,9 @@ async fn requests_are_counted_by_rule_and_backend() {
     drop(client);
     eventually(|| proxy.metric("open_connections", "web") == 0).await;
 
+    if !holdfast_test_support::installed(&["promtool"]) {
+        return;
+    }
     let mut promtool = Command::new("promtool");
     let promtool = promtool.args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut promtool = promtool.spawn().expect("promtool is installed (deploy/packages.sh)");

@@ -71,7 +71,7 @@ fn challenges(domain: &str) -> BTreeMap<String, String> {
 
 #[test]
 fn txt_values_are_added_and_removed_individually() {
-    with_site("none", 53, async |site| {
+    with_site("none", 53, &["named", "dig"], async |site| {
         let _primary = start_primary(site);
         let publisher = publisher(&site.run("cat key"));
         for (domain, name, foreign) in [
@@ -100,7 +100,7 @@ fn txt_values_are_added_and_removed_individually() {
 
 #[test]
 fn failed_dns_update_reports_its_cause() {
-    with_site("none", 53, async |site| {
+    with_site("none", 53, &["named", "dig"], async |site| {
         let _primary = start_primary(site);
         for (key, domain, expected) in [
             ("tsig-keygen -a hmac-sha512 Acme", "site.test", "another secret"),
@@ -119,7 +119,7 @@ fn failed_dns_update_reports_its_cause() {
 
 #[test]
 fn txt_record_is_unconfirmed_until_secondary_has_it() {
-    with_site("none", 53, async |site| {
+    with_site("none", 53, &["named", "dig"], async |site| {
         site.run(&format!("ip address add {SECONDARY}/32 dev lo"));
         let _primary = start_primary(site);
         let zone = format!("zone slow.test {{ type secondary; primaries {{ {ADDRESS}; }}; }};");

@@ -29,7 +29,7 @@ server.wait_for_termination()
 
 #[test]
 fn grpc_server_passes_only_while_it_serves() {
-    with_site("grpc", 50051, async |site| {
+    with_site("grpc", 50051, &["/usr/lib/python3/dist-packages/grpc"], async |site| {
         site.write("server.py", SERVER);
         let server = site.start("/usr/bin/python3 server.py");
         site.expect("", "NOT_SERVING").await;

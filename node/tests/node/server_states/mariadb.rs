@@ -35,7 +35,7 @@ fn sql(site: &Site, statements: &str) {
 
 #[test]
 fn mariadb_passes_only_while_it_serves_and_is_not_harmed() {
-    with_site("mysql", 3306, async |site| {
+    with_site("mysql", 3306, &["mariadbd"], async |site| {
         let server = start(site);
         site.wait_for_port();
         let target = site.target(HASTY);

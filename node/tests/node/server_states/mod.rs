@@ -20,7 +20,7 @@ use holdfast_node::backends::health::target::Target;
 use holdfast_schema::config::parse_cluster;
 use holdfast_test_support::netns::Namespace;
 use holdfast_test_support::poll::retry;
-use holdfast_test_support::privileged;
+use holdfast_test_support::{installed, privileged};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -45,8 +45,13 @@ struct Site {
     port: u16,
 }
 
-fn with_site(kind: &'static str, port: u16, test: impl AsyncFnOnce(&Site) + Send + 'static) {
-    if !privileged() {
+fn with_site(
+    kind: &'static str,
+    port: u16,
+    programs: &[&str],
+    test: impl AsyncFnOnce(&Site) + Send + 'static,
+) {
+    if !privileged() || !installed(programs) {
         return;
     }
     Namespace::unnamed().run(move || {

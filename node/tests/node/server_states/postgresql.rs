@@ -38,7 +38,7 @@ fn sql(site: &Site, statements: &[&str]) {
 
 #[test]
 fn postgresql_passes_only_while_it_serves_and_is_not_harmed() {
-    with_site("postgresql", 5432, async |site| {
+    with_site("postgresql", 5432, &["pg_ctlcluster", "nft"], async |site| {
         site.run(&format!(
             "install -d -o nobody pg && {UNPRIVILEGED} {PROGRAMS}/initdb --no-sync --no-locale -E UTF8 -U admin pg \
              && install -o nobody -m 600 cert.pem pg/server.crt && install -o nobody -m 600 key.pem pg/server.key"

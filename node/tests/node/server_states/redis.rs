@@ -19,7 +19,7 @@ fn call(site: &Site, command: &str) -> String {
 
 #[test]
 fn redis_passes_only_while_it_serves() {
-    with_site("redis", 6379, async |site| {
+    with_site("redis", 6379, &["redis-server"], async |site| {
         let server = start(site, "");
         call(site, "ACL SETUSER probe on \">$PASSWORD\" +ping");
         let writer = format!("{LOGIN}, writable = true");
@@ -76,7 +76,7 @@ fn redis_passes_only_while_it_serves() {
 /// Redis repeats the arguments of a command that it does not know.
 #[test]
 fn password_in_redis_error_is_not_shown() {
-    with_site("redis", 6379, async |site| {
+    with_site("redis", 6379, &["redis-server"], async |site| {
         let _server = start(site, "--rename-command AUTH other");
         site.expect(LOGIN, "-ERR unknown command").await;
     });
@@ -84,7 +84,7 @@ fn password_in_redis_error_is_not_shown() {
 
 #[test]
 fn dialogue_passes_only_the_redis_primary() {
-    with_site("tcp", 6379, async |site| {
+    with_site("tcp", 6379, &["redis-server"], async |site| {
         let _server = start(site, "");
         let steps = |password: &str, negation: &str| {
             format!(

@@ -28,7 +28,7 @@ asyncio.run(main())
 
 #[test]
 fn smtp_server_passes_only_while_it_serves() {
-    with_site("smtp", 25, async |site| {
+    with_site("smtp", 25, &["/usr/lib/python3/dist-packages/aiosmtpd"], async |site| {
         site.write("server.py", SERVER);
         let server = site.start("/usr/bin/python3 server.py");
         for keys in ["", "starttls = true", "tls = true, port = 465", "port = 26"] {

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use holdfast_test_support::netns::Namespace;
+use holdfast_test_support::{installed, privileged};
 use serde_json::{Value, json};
 
 use super::client::Port;
@@ -60,9 +61,10 @@ pub fn terminate(child: &mut Child) {
 }
 
 impl World {
-    /// Creates the namespaces. Nothing runs in them yet.
-    pub fn new() -> World {
+    /// Creates the namespaces. Nothing runs in them yet. Returns `None` if the test is skipped.
+    pub fn new() -> Option<World> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
+        (privileged() && installed(&["ethtool", "nft", "sysctl"])).then_some(())?;
         let n = NEXT.fetch_add(1, Ordering::Relaxed);
         let [backend, network, container] =
             ["be", "net", "ct"].map(|role| Namespace::named(&format!("b{n}-{role}")));
@@ -99,7 +101,7 @@ impl World {
         ));
         world.write_facts("dsr-tunnel");
         world.write_config("");
-        world
+        Some(world)
     }
 
     pub fn pins(&self) -> PathBuf {

@@ -88,6 +88,9 @@ async fn server_name_selects_exact_then_wildcard() {
 
 #[tokio::test]
 async fn ecdsa_is_preferred_where_client_supports_it() {
+    if !holdfast_test_support::installed(&["openssl"]) {
+        return;
+    }
     let (ca, names) = (Ca::new("ca"), ["a.test", "192.0.2.1"]);
     let (rsa, ecdsa) = (ca.issue_rsa(&names), ca.issue(&names));
     let configs = applied(&config(&[("rsa", &rsa), ("ecdsa", &ecdsa)]));

@@ -121,6 +121,9 @@ fn der(certificate: &Certificate) -> Option<Vec<u8>> {
 
 #[tokio::test]
 async fn acceptable_certificate_is_presented_in_any_order() {
+    if !holdfast_test_support::installed(&["openssl"]) {
+        return;
+    }
     let fixture = Fixture::new();
     let mut pool = Vec::new();
     for names in ["a.b.test", "*.b.test"] {
@@ -158,6 +161,9 @@ async fn acceptable_certificate_is_presented_in_any_order() {
 
 #[tokio::test]
 async fn client_without_the_curve_receives_rsa() {
+    if !holdfast_test_support::installed(&["openssl"]) {
+        return;
+    }
     let fixture = Fixture::new();
     let pair = [&fixture.ecdsa, &fixture.rsa].map(|key| fixture.issue("a.test", key, EARLY));
     let (server, [modern, .., without_curve]) = (fixture.server(&pair), fixture.clients());
@@ -167,6 +173,9 @@ async fn client_without_the_curve_receives_rsa() {
 
 #[tokio::test]
 async fn client_without_server_name_receives_a_substitute() {
+    if !holdfast_test_support::installed(&["openssl"]) {
+        return;
+    }
     let fixture = Fixture::new();
     let certificates = [
         fixture.issue("192.0.2.1", &fixture.ecdsa, EARLY),
@@ -183,6 +192,9 @@ async fn client_without_server_name_receives_a_substitute() {
 
 #[tokio::test]
 async fn chain_with_expired_intermediate_is_avoided() {
+    if !holdfast_test_support::installed(&["openssl"]) {
+        return;
+    }
     let fixture = Fixture::new();
     let mut params = dated("issuer", EARLY);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -203,6 +215,9 @@ async fn chain_with_expired_intermediate_is_avoided() {
 
 #[tokio::test]
 async fn replaced_certificate_serves_until_its_successor_is_valid() {
+    if !holdfast_test_support::installed(&["openssl"]) {
+        return;
+    }
     let fixture = Fixture::new();
     let mut configs = TlsConfigs::default();
     let versions = [(2000, 3000), (2900, 3000), (2800, 3000)].map(|years| {
@@ -217,6 +232,9 @@ async fn replaced_certificate_serves_until_its_successor_is_valid() {
 
 #[test]
 fn wildcard_in_place_of_expired_certificate_is_not_misdirected() {
+    if !holdfast_test_support::installed(&["openssl"]) {
+        return;
+    }
     let fixture = Fixture::new();
     let certificates = [("x.b.test alias.test", EARLY), ("*.b.test", (2030, 2050))]
         .map(|(names, years)| fixture.issue(names, &fixture.ecdsa, years));

@@ -129,6 +129,9 @@ fn consensus<'r>(peers: &'r Record, row: &Row, route: Route) -> [Option<BTreeSet
 
 #[test]
 fn holdfast_behaves_like_the_peers() {
+    if !holdfast_test_support::privileged() {
+        return;
+    }
     let rows: &[Row] = rows::all().leak();
     let [peers, own] = ["peers.txt", "holdfast.txt"].map(|file| Record::parse(&read(file), rows));
     let results = run(Product::Holdfast, &selected(rows));

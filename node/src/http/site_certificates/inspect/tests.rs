@@ -77,6 +77,9 @@ const P256: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
 
 #[test]
 fn supported_keys_are_accepted_in_each_format() {
+    if !holdfast_test_support::installed(&["openssl"]) {
+        return;
+    }
     for (key, name, traditional) in [
         ("rsa:2048", "RSA 2048", Some("RSA PRIVATE KEY")),
         (P256, "ECDSA P-256", Some("EC PRIVATE KEY")),
@@ -98,6 +101,9 @@ fn supported_keys_are_accepted_in_each_format() {
 
 #[test]
 fn unsupported_key_is_named() {
+    if !holdfast_test_support::installed(&["openssl"]) {
+        return;
+    }
     for (key, name) in [
         ("rsa:1024", "RSA 1024"),
         ("ec -pkeyopt ec_paramgen_curve:P-521", "ECDSA P-521"),
@@ -110,6 +116,9 @@ fn unsupported_key_is_named() {
 
 #[test]
 fn wrong_kind_of_file_is_named() {
+    if !holdfast_test_support::installed(&["openssl"]) {
+        return;
+    }
     let dir = self_signed(P256);
     for command in [
         "pkey -in key -aes256 -passout pass:secret -out locked",
