@@ -13,7 +13,7 @@ RUSTC_WORKSPACE_WRAPPER=$PWD/director/fuzz/instrument.sh \
     tests/cargo.sh build -p holdfast-fuzz --bin holdfast-fuzz --features holdfast-fuzz/libfuzzer-sys
 
 names=${*:2}
-[ -n "$names" ] || names=$("$fuzzer")
+[ -n "$names" ] || names=$("$fuzzer" 2>/dev/null)
 status=0
 for name in $names; do
     folder=$target_dir/fuzz/$name
