@@ -2,60 +2,18 @@
 //!
 //! A rule that permits too many losses hides real bugs, and only the number of losses reveals such a rule. Each
 //! combination of cause and kind of loss therefore has a budget: twice the measured rate. An exceeded budget means that
-//! there is a new bug, or that the rates in `BUDGETS` must be measured again.
+//! there is a new bug, or that the rates in `holdfast-losses` must be measured again.
 
 use std::collections::BTreeMap;
 
 use crate::world::losses::{Cause, Loss, LossCounts};
 
-/// The measured rate of one cause and kind of loss.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Budget {
-    cause: Cause,
-    loss: Loss,
-    /// The number of losses per ten thousand seeds.
-    losses: u64,
-    /// The highest number of losses in a single seed.
-    max_per_seed: u64,
-}
-
-const fn budget(cause: Cause, loss: Loss, losses: u64, max_per_seed: u64) -> Budget {
-    Budget { cause, loss, losses, max_per_seed }
-}
-
-/// The rates that were measured over three thousand seeds, over 1,200 for SYN cookies, or over 2,000 for lost shards. The
-/// entries with at most 20 losses are so rare that their figures are guesses.
-const BUDGETS: &[Budget] = &[
-    budget(Cause::Orphaned, Loss::TimedOut, 790, 12),
-    budget(Cause::Orphaned, Loss::Reset, 160, 5),
-    budget(Cause::Stranded, Loss::TimedOut, 150, 5),
-    budget(Cause::Stranded, Loss::Reset, 40, 3),
-    budget(Cause::Unserved, Loss::TimedOut, 40, 12),
-    budget(Cause::Unarbitrated, Loss::Duplicated, 600, 5),
-    budget(Cause::ShardLost, Loss::TimedOut, 60, 6),
-    budget(Cause::ShardLost, Loss::Reset, 5, 2),
-    budget(Cause::Forgotten, Loss::Duplicated, 40, 2),
-    budget(Cause::Unregistered, Loss::TimedOut, 20, 3),
-    budget(Cause::Unregistered, Loss::Reset, 20, 3),
-    budget(Cause::KeyLost, Loss::Reset, 10, 2),
-    budget(Cause::KeyLost, Loss::TimedOut, 10, 2),
-    budget(Cause::Flooded, Loss::TimedOut, 5, 6),
-    budget(Cause::Orphaned, Loss::Stalled, 5, 6),
-    budget(Cause::Unreachable, Loss::Reset, 5, 6),
-];
-
-/// `losses` and `max_per_seed` for a cause and kind of loss that is not in `BUDGETS`.
-const UNLISTED: (u64, u64) = (0, 1);
-
-impl Budget {
-    /// The maximum number of losses permitted in `seeds` seeds. Losses cluster in a few seeds, so the limit always
-    /// leaves room for two worst-case seeds.
-    fn limit(cause: Cause, loss: Loss, seeds: u64) -> u64 {
-        let found = BUDGETS.iter().find(|budget| (budget.cause, budget.loss) == (cause, loss));
-        let (losses, max_per_seed) =
-            found.map_or(UNLISTED, |budget| (budget.losses, budget.max_per_seed));
-        2 * losses * seeds / 10_000 + 2 * max_per_seed
-    }
+/// The maximum number of losses permitted in `seeds` seeds. Losses cluster in a few seeds, so the limit always leaves room
+/// for two worst-case seeds. A loss without a measured rate may occur twice.
+fn limit(cause: Cause, loss: Loss, seeds: u64) -> u64 {
+    let rate = cause.row().rates.iter().find(|rate| rate.0 == loss);
+    let (_, losses, max_per_seed) = rate.copied().unwrap_or((loss, 0, 1));
+    2 * losses * seeds / 10_000 + 2 * max_per_seed
 }
 
 /// Permitted losses of one cause and kind.
@@ -88,7 +46,7 @@ impl LossReport {
     }
 
     fn exceeds(&self, (cause, loss): (Cause, Loss), item: &LossTotals) -> bool {
-        item.losses > Budget::limit(cause, loss, self.seeds)
+        item.losses > limit(cause, loss, self.seeds)
     }
 
     /// Whether no budget is exceeded.
@@ -100,7 +58,7 @@ impl LossReport {
     pub fn table(&self) -> String {
         let line = |(key, item): (&(Cause, Loss), &LossTotals)| {
             let (name, max_losses) =
-                (format!("{:?} {:?}", key.0, key.1), Budget::limit(key.0, key.1, self.seeds));
+                (format!("{:?} {:?}", key.0, key.1), limit(key.0, key.1, self.seeds));
             let LossTotals { losses, seeds, worst_seed: (max_per_seed, seed) } = item;
             let status = if self.exceeds(*key, item) { "OVER BUDGET" } else { "permitted" };
             format!(
@@ -124,7 +82,8 @@ mod tests {
 
     #[test]
     fn budget_is_twice_the_measured_rate() {
-        for Budget { cause, loss, losses, max_per_seed } in BUDGETS {
+        let rates = Cause::ALL.iter().flat_map(|c| c.row().rates.iter().map(move |rate| (c, rate)));
+        for (cause, (loss, losses, max_per_seed)) in rates {
             for seeds in [1, 300, 10_000] {
                 let max_losses = 2 * losses * seeds / 10_000 + 2 * max_per_seed;
                 let is_within = |losses| report(seeds, losses, (*cause, *loss)).is_within_budget();

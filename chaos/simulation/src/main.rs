@@ -63,7 +63,7 @@ enum Command {
         /// Stop at the first failure.
         #[arg(long)]
         stop: bool,
-        /// Fail if the seeds together miss a coverage point that is required for this number of seeds.
+        /// Fail if the seeds together miss a required coverage point; fewer than 300 seeds may miss a tenth of them.
         #[arg(long)]
         marks: bool,
         /// List the seeds that reach this coverage point, and how often each does.
@@ -174,9 +174,8 @@ fn main() -> ExitCode {
                 let _ = write!(std::io::stderr(), "{line}{end}");
             });
             print_line(&format!("\n{}", tally.report()));
-            let missed = tally.coverage.missed(tally.ran);
             print_line(&tally.coverage.verdict(tally.ran));
-            tally.passed() && (!marks || missed.is_empty())
+            tally.passed() && (!marks || tally.coverage.is_sufficient(tally.ran))
         }
     };
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }

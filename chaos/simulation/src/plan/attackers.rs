@@ -48,9 +48,9 @@ mod tests {
             let (plan, base) = (Plan::routed(seed), Plan::without_attacks(seed));
             let attackers = plan.faults[base.faults.len()..].to_vec();
             let faults = base.faults.clone();
-            let Plan { scheduling, syn_cookies, replays, .. } = base;
+            let Plan { scheduling, syn_cookies, replays, greetings, .. } = base;
             assert_eq!(
-                Plan { faults, scheduling, syn_cookies, replays, ..plan },
+                Plan { faults, scheduling, syn_cookies, replays, greetings, ..plan },
                 base.clone().with_forwarding(plan.forwarding)
             );
             floods += attackers.iter().filter(|p| matches!(p.fault, Fault::Flood(_))).count();

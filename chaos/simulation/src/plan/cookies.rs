@@ -46,31 +46,7 @@ impl Plan {
     /// Draws whether the servers speak first, from a separate random stream.
     #[must_use]
     pub(super) fn with_drawn_greetings(self) -> Plan {
-        let greetings = Rng::new(self.seed, "greetings").chance(1, 3);
-        Plan { greetings: greetings && !self.may_forget_cookies(), ..self }
-    }
-
-    /// Whether a director that issues cookies may lose its memory. If the ACK is lost too, no machine knows of the
-    /// connection, so no protocol could reach a client that stays silent.
-    fn may_forget_cookies(&self) -> bool {
-        let has =
-            |is_kind: fn(&Fault) -> bool| self.faults.iter().any(|planned| is_kind(&planned.fault));
-        let issues = match self.syn_cookies {
-            SynCookies::Auto => has(|fault| matches!(fault, Fault::Flood(_))),
-            setting => setting == SynCookies::Always,
-        };
-        issues
-            && self.forwarding.mode == ForwardingMode::FullNat
-            && has(|fault| {
-                matches!(
-                    fault,
-                    Fault::Kill(_)
-                        | Fault::Crash(_)
-                        | Fault::Upgrade(_)
-                        | Fault::FailInMove(_)
-                        | Fault::FailReplicas(..)
-                )
-            })
+        Plan { greetings: Rng::new(self.seed, "greetings").chance(1, 3), ..self }
     }
 
     /// Makes every TCP connection begin with a SYN cookie, and replays the clients' first segments.

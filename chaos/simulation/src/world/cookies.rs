@@ -17,6 +17,9 @@ use crate::director::{Director, frame};
 use crate::endpoint::segment::{Flags, Segment};
 use crate::plan::forwarding;
 
+/// The time for which the issuer of a cookie probes a silent client, in microseconds.
+const PROBING_US: u64 = 15_000_000;
+
 /// A claim that was granted.
 struct Grant {
     at_us: u64,
@@ -29,8 +32,8 @@ struct Grant {
 pub(super) struct Cookies {
     /// The cookie for each client socket and initial sequence number.
     accepted: BTreeMap<(FlowId, u32), u32>,
-    /// For each client socket and cookie, the origin of the issuer's clock and the time in microseconds.
-    issued: BTreeMap<(FlowId, u32), (u64, u64)>,
+    /// For each client socket and cookie, the origin of the issuer's clock, the time in microseconds, and the issuer.
+    issued: BTreeMap<(FlowId, u32), (u64, u64, u32)>,
     /// The directors that have claimed the cookie of each socket's latest connection, and were not refused.
     claimants: BTreeSet<(FlowId, u32)>,
     /// The fingerprint and the director of each undecided claim.
@@ -77,7 +80,7 @@ impl World {
             && let (Fingerprint::Segment(cookie, ..), Some(origin)) =
                 (fingerprint(reply), self.clock_origin(id))
         {
-            self.cookies.issued.insert((flow, cookie), (origin, self.queue.now_us()));
+            self.cookies.issued.insert((flow, cookie), (origin, self.queue.now_us(), id));
         }
     }
 
@@ -85,7 +88,7 @@ impl World {
     /// kept a starting director from learning the cluster's clock.
     pub(super) fn note_unverified(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
         let Fingerprint::Segment(seq, ack, ..) = fingerprint(packet) else { return };
-        if let Some((origin, at_us)) = self.cookies.issued.get(&(flow, ack.wrapping_sub(1)))
+        if let Some((origin, at_us, _)) = self.cookies.issued.get(&(flow, ack.wrapping_sub(1)))
             && self.clock_origin(id) != Some(*origin)
             && self.calm.entries_kept_until(*at_us) <= self.queue.now_us()
             && self.oracle.latest(flow) == Some(seq.wrapping_sub(1))
@@ -93,6 +96,17 @@ impl World {
         {
             self.losses.permit_if_first(flow, Cause::KeyLost);
         }
+    }
+
+    /// Whether a client waits for a greeting with an unclaimed cookie, whose issuer died before its last probe.
+    pub(super) fn is_cookie_lost(&self, flow: FlowId) -> bool {
+        let cookie = self.oracle.latest(flow).and_then(|isn| self.cookies.of(flow, isn));
+        let issued = cookie.and_then(|cookie| self.cookies.issued.get(&(flow, cookie)));
+        let Some(&(_, at_us, issuer)) = issued else { return false };
+        let mut deaths = self.directors[issuer as usize - 1].ended_us.values();
+        self.plan.greetings
+            && deaths.any(|death_us| (at_us..at_us + PROBING_US).contains(death_us))
+            && self.cookies.claimants.iter().all(|(other, _)| *other != flow)
     }
 
     /// If a director has generated `packet` as the SYN of a client that has accepted a cookie, returns the client's SYN.

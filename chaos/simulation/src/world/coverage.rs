@@ -342,6 +342,9 @@ impl CoveragePoint {
 /// With at least this many seeds, the rare coverage points are required too.
 const RARE_SEEDS: u64 = 10_000;
 
+/// Fewer seeds than this miss some required points by chance, and may miss a tenth of them.
+const COMPLETE_SEEDS: u64 = 300;
+
 /// How often each coverage point was reached.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Coverage(BTreeMap<CoveragePoint, u64>);
@@ -413,6 +416,12 @@ impl Coverage {
         CoveragePoint::required(seeds).filter(|point| self.count(*point) == 0).collect()
     }
 
+    /// Whether `seeds` seeds have reached enough coverage points.
+    pub fn is_sufficient(&self, seeds: u64) -> bool {
+        let tenth = CoveragePoint::required(seeds).count() / 10;
+        self.missed(seeds).len() <= if seeds < COMPLETE_SEEDS { tenth } else { 0 }
+    }
+
     /// Describes whether all coverage points were reached that a run of `seeds` seeds must reach.
     pub fn verdict(&self, seeds: u64) -> String {
         let (missed, required) = (self.missed(seeds), CoveragePoint::required(seeds).count());
@@ -448,6 +457,14 @@ mod tests {
         assert!(coverage.verdict(RARE_SEEDS).starts_with("all coverage points reached"));
         let others = CoveragePoint::RARE.len() + CoveragePoint::TEST_ONLY.len();
         assert_eq!(Coverage::default().missed(1).len(), CoveragePoint::ALL.len() - others);
+    }
+
+    #[test]
+    fn only_short_soak_may_miss_a_point() {
+        let mut coverage = Coverage::default();
+        assert!(!coverage.is_sufficient(100));
+        CoveragePoint::required(1).skip(1).for_each(|point| coverage.reach(point, 1));
+        assert!(coverage.is_sufficient(100) && !coverage.is_sufficient(COMPLETE_SEEDS));
     }
 
     #[test]

@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use holdfast_schema::config::ClientAddress;
 
 use super::coverage::CoveragePoint;
-use super::losses::Loss;
 use super::rules::Rule;
 use super::trace_event::{Location, TraceEvent};
 use super::wraps::Wraps;
@@ -324,7 +323,7 @@ impl World {
         if !event.kind.is_fault() {
             return;
         }
-        if let (Some(flow), Some(loss)) = (flow, Loss::from_event(&event.kind))
+        if let (Some(flow), Some(loss)) = (flow, event.kind.loss())
             && self.permits_loss(location, flow, event.connection, loss)
         {
             return;

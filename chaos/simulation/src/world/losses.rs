@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use holdfast_losses::{Cause, Loss};
 use holdfast_schema::session::{SessionRecord, SessionSink};
 
 use super::World;
@@ -34,53 +35,11 @@ const RETRY_US: u64 = 3_000_000;
 /// The interval, in microseconds, between searches for sessions that only one director has.
 const SCAN_INTERVAL_US: u64 = 100_000;
 
-/// The reason why a loss is permitted.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Cause {
-    /// The last director that had the session died before it could pass the session on.
-    Orphaned,
-    /// The only director that has the session is partitioned or frozen, and could not pass the session on.
-    Stranded,
-    /// No director announced the destination address. Either the outage was recent, or it lasted so long that the
-    /// session expired.
-    Unserved,
-    /// A SYN flood evicted the half-open session of a TCP connection before its client completed the handshake.
-    Flooded,
-    /// Until the session expired, its packets reached only directors that did not have the session. Those directors
-    /// were cut off from every director that had the session.
-    Unreachable,
-    /// A director died or froze after it had claimed a SYN cookie, and before another director had the session.
-    Unregistered,
-    /// A SYN cookie was granted twice, because the network kept one claim from all directors with the other.
-    Unarbitrated,
-    /// A SYN cookie was granted twice, because every arbiter had missed or lost the first claim in an outage.
-    Forgotten,
-    /// A SYN cookie expired early, because a director started while it could reach no director with the cookie's key.
-    KeyLost,
-    /// The packets reached a director outside the session's shard, which could reach none of the shard's replicas.
-    ShardUnreachable,
-    /// Most voters of a placed shard failed together, and no other director or disk had the replicated session.
-    ShardLost,
-}
-
-/// How an endpoint loses its connection.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Loss {
-    /// The connection was reset.
-    Reset,
-    /// The other end did not respond.
-    TimedOut,
-    /// Expected data did not arrive.
-    Stalled,
-    /// The connection may have got a second backend connection.
-    Duplicated,
-}
-
-impl Loss {
+impl EventKind {
     /// Returns the kind of loss that an event reports. Returns `None` for all other events, including worse faults such
     /// as corrupt data.
-    pub fn from_event(kind: &EventKind) -> Option<Loss> {
-        match kind {
+    pub fn loss(&self) -> Option<Loss> {
+        match self {
             EventKind::Reset { .. } | EventKind::Refused => Some(Loss::Reset),
             EventKind::TimedOut { .. } => Some(Loss::TimedOut),
             EventKind::Stalled => Some(Loss::Stalled),
@@ -448,6 +407,9 @@ impl World {
             return lost_at_client;
         }
         let (now_us, known) = (self.queue.now_us(), self.is_known(flow));
+        if loss == Loss::Stalled && !known && self.is_cookie_lost(flow) {
+            self.losses.permit_if_first(flow, Cause::CookieLost);
+        }
         let idle_us =
             u64::from(self.plan.idle_timeout_ms.max(self.plan.udp_idle_timeout_ms)) * 1_000;
         let permits_loss = self.losses.check_loss(now_us, flow, loss, known, idle_us);
@@ -515,9 +477,9 @@ mod tests {
     #[test]
     fn corruption_and_backend_change_do_not_count_as_losses() {
         let fault = EventKind::Corrupt { offset: 0, belongs_to: None };
-        assert_eq!(Loss::from_event(&fault), None);
-        assert_eq!(Loss::from_event(&EventKind::BackendChanged { from: 1, to: 2 }), None);
-        assert_eq!(Loss::from_event(&EventKind::Stalled), Some(Loss::Stalled));
+        assert_eq!(fault.loss(), None);
+        assert_eq!(EventKind::BackendChanged { from: 1, to: 2 }.loss(), None);
+        assert_eq!(EventKind::Stalled.loss(), Some(Loss::Stalled));
     }
 
     #[test]

@@ -327,7 +327,7 @@ impl World {
             unclean,
             workers,
             fast_lane,
-            assumes_heavy_flood: !greetings,
+            assumes_heavy_flood: !losses::Cause::SilentInFlood.applies_if(greetings),
             seed: seed.wrapping_add(u64::from(director.boot_count)),
             unix_ms_at_zero: director.clock.unix_ms_at_zero(),
             disks: director.disks.clone(),

@@ -19,7 +19,7 @@ use holdfast_schema::session::{SessionRecord, SessionSink};
 
 use super::World;
 use super::coverage::CoveragePoint;
-use super::losses::is_open;
+use super::losses::{Cause, is_open};
 use super::rules::Rule;
 use super::trace::FlowId;
 use crate::director::{Director, frame};
@@ -112,7 +112,10 @@ impl World {
         if !session(&self.directors[id as usize - 1], &key).is_some_and(|r| is_established(&r)) {
             return;
         }
-        let stays_calm = |from_us| self.calm.calm_until(from_us) > now_us + SPREAD_US;
+        let stays_calm = |from_us| {
+            !Cause::PersistenceLapsed
+                .applies_if(self.calm.calm_until(from_us) <= now_us + SPREAD_US)
+        };
         let until_us = expires_us.min(self.calm.entries_kept_until(now_us));
         let opened_us = self.promises.opened_us.remove(&flow);
         let is_current = |at_us: &u64| client.streak.0 == backend && client.streak.1 <= *at_us;
@@ -172,8 +175,10 @@ impl World {
                 && u64::from(record.created_age_ms) * 1_000 > SPREAD_US
         };
         self.oracle.has_moved(flow)
-            || self.is_cut_off_from_shard(id, packet)
-            || self.calm.calm_until(now_us) == now_us
-            || !self.directors.iter().filter_map(|d| session(d, &key)).any(can_be_found)
+            || Cause::UdpWithoutCopy.applies_if(self.is_cut_off_from_shard(id, packet))
+            || Cause::UdpRescheduled.applies_if(
+                self.calm.calm_until(now_us) == now_us
+                    || !self.directors.iter().filter_map(|d| session(d, &key)).any(can_be_found),
+            )
     }
 }

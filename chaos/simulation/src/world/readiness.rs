@@ -10,6 +10,7 @@ use holdfast_schema::session::{SessionLookup, SessionSink};
 
 use super::World;
 use super::coverage::CoveragePoint;
+use super::losses::Cause;
 use super::rules::Rule;
 use crate::director::process::Process;
 use crate::plan::forwarding;
@@ -102,7 +103,7 @@ impl World {
                 };
                 // A flooded director does not flush half-open sessions.
                 let connected_late = |at_us: &u64| now_us - at_us < older_ms * 1_000;
-                let was_exempt = process.table.is_flooded()
+                let was_exempt = Cause::Unflushed.applies_if(process.table.is_flooded())
                     && self.losses.connected_us.get(&flow).is_some_and(connected_late);
                 if open
                     && !was_exempt

@@ -11,11 +11,10 @@ const S: u64 = 1_000_000;
 
 #[test]
 fn same_seed_gives_same_trace() {
-    for seed in 1..=4 {
-        let (first, second) = (run::seed(seed, None), run::seed(seed, None));
-        assert_eq!(first.hash, second.hash, "seed {seed}");
-    }
-    assert_ne!(run::seed(1, None).hash, run::seed(2, None).hash);
+    let hashes = || [1, 2, 3, 4].map(|seed| run::seed(seed, None).hash);
+    let first = hashes();
+    assert_eq!(first, hashes());
+    assert_ne!(first[0], first[1]);
 }
 
 #[test]

@@ -32,6 +32,12 @@ fn assert_none_fails(seeds: u64, plan: impl Fn(u64) -> Plan) {
 #[track_caller]
 fn control(protection: Without, percent: u64, rules: &[Rule], plan: impl Fn(u64) -> Plan) {
     assert_none_fails(SEEDS, &plan);
+    fails_without(protection, percent, rules, plan);
+}
+
+/// The second half of [`control`], for a plan that another control runs with all protections.
+#[track_caller]
+fn fails_without(protection: Without, percent: u64, rules: &[Rule], plan: impl Fn(u64) -> Plan) {
     let failed = failures(SEEDS, |seed| Plan { without: Some(protection), ..plan(seed) });
     println!("{protection:?}: {} of {SEEDS} seeds fail without it", failed.len());
     for outcome in &failed {
@@ -70,7 +76,7 @@ fn without_duplicate_detection_a_split_syn_reaches_the_wrong_backend() {
 /// handshake times out at the client, or at the backend, after which the client is reset.
 #[test]
 fn without_ack_in_query_a_handshake_across_three_directors_times_out() {
-    control(Without::AckInQuery, 15, &[Rule::WithoutLeader, Rule::NoReset], Plan::split_syns);
+    fails_without(Without::AckInQuery, 15, &[Rule::WithoutLeader, Rule::NoReset], Plan::split_syns);
 }
 
 /// A tenth of all packets is lost for 30 s, and the router redistributes flows among the directors twice a second.

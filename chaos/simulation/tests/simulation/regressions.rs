@@ -109,6 +109,16 @@ fn servers_that_speak_first_reach_clients_with_cookies() {
     .reach(&[CoveragePoint::CookieInFlood]);
 }
 
+/// The clients' ACKs are on their way to a director that dies, and the clients send nothing else.
+#[test]
+fn silent_client_may_hang_when_its_cookies_issuer_dies() {
+    schedule_seeds(2, |seed| {
+        let plan = Plan::scheduled(seed, 3, 90, 13_980..14_010).during(14_000..14_010, Kill(1));
+        Plan { greetings: true, replays: false, ..plan.with_cookies() }
+    })
+    .permit_loss(Cause::CookieLost);
+}
+
 /// Two restarted arbiters outvoted the third, so a replay opened a second backend connection.
 #[test]
 fn one_arbiter_with_the_claim_stops_a_replay() {
@@ -475,7 +485,8 @@ fn witness_may_hold_the_orphan_that_it_proposed() {
 /// A flood evicted a replicated half-open session from one replica. The simulation wrongly required it on all replicas.
 #[test]
 fn replica_may_evict_a_half_open_session() {
-    replay(Plan::from_seed, &[1434]).reach(&[CoveragePoint::HalfOpenEvicted]);
+    replay(|seed| Plan { greetings: false, ..Plan::from_seed(seed) }, &[1434])
+        .reach(&[CoveragePoint::HalfOpenEvicted]);
 }
 
 /// A flood evicted a handshake whose ACK was lost, and its client was reset half a minute later. A flow was half-open during

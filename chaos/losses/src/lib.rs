@@ -1,0 +1,55 @@
+//! The table of all losses that the lab and the simulation permit. `docs/limitations.md` is generated from it.
+//!
+//! Every exemption in a verdict or rule names its row. After fixing a known fault, delete the row: the compiler then
+//! lists the exemptions to remove.
+#![forbid(unsafe_code)]
+
+#[cfg(test)]
+mod reference;
+mod table;
+
+pub use table::Cause;
+
+/// Whether a better design could avoid a loss.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kind {
+    /// No design avoids the loss, for this reason.
+    Inherent(&'static str),
+    /// Holdfast could avoid the loss, at least in some of the cases.
+    KnownFault,
+}
+
+/// How an endpoint loses its connection.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Loss {
+    /// The connection was reset.
+    Reset,
+    /// The other end did not respond.
+    TimedOut,
+    /// Expected data did not arrive.
+    Stalled,
+    /// The connection may have got a second backend connection.
+    Duplicated,
+}
+
+/// A row of the table.
+#[derive(Clone, Copy, Debug)]
+pub struct Row {
+    /// Whether the loss is avoidable.
+    pub kind: Kind,
+    /// The traffic that may be harmed.
+    pub harm: &'static str,
+    /// The reason, as a clause. The lab's reports quote it.
+    pub reason: &'static str,
+    /// A step in the lab may lose one in this many of the connections at risk.
+    pub one_in: u64,
+    /// The simulation's measured rates: the losses in 10,000 seeds, and the most in one seed.
+    pub rates: &'static [(Loss, u64, u64)],
+}
+
+impl Cause {
+    /// Returns `condition`. It ties an exemption that is not counted to its row.
+    pub const fn applies_if(self, condition: bool) -> bool {
+        condition
+    }
+}

@@ -1,0 +1,111 @@
+//! The rows. The rates were measured over 3,000 seeds, over 1,200 for SYN cookies, or over 2,000 for lost shards. Rates
+//! of at most 20 losses, and that of `CookieLost`, are estimates.
+
+use crate::Kind::{Inherent, KnownFault};
+use crate::Loss::{Duplicated, Reset, Stalled, TimedOut};
+use crate::Row;
+
+macro_rules! table {
+    ($($name:ident: $kind:expr, $harm:literal, $reason:literal $(, $limit:ident: $value:expr)*;)*) => {
+        /// The reason why a loss is permitted.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+        pub enum Cause {
+            $(#[doc = concat!($harm, ": ", $reason, ".")] $name,)*
+        }
+
+        impl Cause {
+            /// All causes.
+            pub const ALL: &[Cause] = &[$(Cause::$name),*];
+
+            /// The cause's row.
+            pub const fn row(self) -> Row {
+                const UNLIMITED: Row = Row { kind: KnownFault, harm: "", reason: "", one_in: 1, rates: &[] };
+                match self {
+                    $(Cause::$name => Row { kind: $kind, harm: $harm, reason: $reason, $($limit: $value,)* ..UNLIMITED },)*
+                }
+            }
+        }
+    };
+}
+
+table! {
+    // Crashes
+    Newborn: KnownFault, "Connections that are under 50 ms old when their director fails",
+        "their sessions may not have reached the other directors yet", one_in: 5;
+    OpenedInFailure: KnownFault, "Connections that a director accepts while it fails",
+        "their sessions may not have reached the other directors yet", one_in: 50;
+    Young: KnownFault, "Young connections that move when a director fails",
+        "forwarding does not wait until a witness has the session", one_in: 1_000;
+    YoungInDoubleCrash: KnownFault, "Young connections that move when two directors fail",
+        "the session may have reached only the witness that failed too", one_in: 500;
+    Orphaned: KnownFault, "Connections whose session only failed directors had",
+        "a director also forwards sessions that it cannot register or replicate",
+        rates: &[(TimedOut, 790, 12), (Reset, 160, 5), (Stalled, 5, 6)];
+    AllKilled: KnownFault, "Unreplicated connections, also by a reset",
+        "all daemons were killed, and their successors recover only the sessions left in memory", one_in: 100;
+    Saturated: KnownFault, "More new connections than otherwise, if a director crashes while it lacks CPU time",
+        "registrations fall behind; labs of over three directors on few cores avoid this with weaker floods and a larger \
+         CPU share";
+    OpeningFailed: KnownFault, "Connection attempts around a crash, which end with an error instead of being retransmitted",
+        "the router still sent them to a failed director";
+    Undetected: Inherent("Detecting a failure takes time, and only the sender can repeat a datagram."),
+        "Datagrams between a director's failure and the move of its routes", "the router still used the failed director";
+    Unserved: Inherent("No machine is left to forward the packets."),
+        "Datagrams, connection attempts, and connections that time out", "no director was serving",
+        rates: &[(TimedOut, 40, 12)];
+    ShardLost: Inherent("A fixed number of copies survives only a fixed number of failures."),
+        "Replicated connections, with more directors than session copies",
+        "most voters of a shard failed together, and no other director or disk had the session",
+        rates: &[(TimedOut, 60, 6), (Reset, 5, 2)];
+
+    // Partitions
+    Stranded: KnownFault, "Connections that a director accepts in its first 4 s of isolation, or just before it hangs",
+        "only the isolated director has the sessions that it opened, and the directors that take over its traffic cannot \
+         query it", one_in: 3, rates: &[(TimedOut, 150, 5), (Reset, 40, 3)];
+    StrandedOnHolder: KnownFault, "On a LAN, all connections that an isolated holder accepts",
+        "only the isolated holder has the sessions that it opened before its VIPs moved";
+    LinksBlocked: KnownFault, "Unreplicated connections, while all links between directors are down",
+        "isolated directors lower their route preference one after another, which moves connections to directors that \
+         cannot query the sessions' owners", one_in: 10;
+    Unreachable: KnownFault, "Connections whose packets reach only the other side of a partition",
+        "the directors that have the session receive no packets, and let it expire", rates: &[(Reset, 5, 6)];
+    ShardUnreachable: Inherent("With fewer copies than directors, a partition can separate a director from all of them."),
+        "Connections that time out at a director outside their shard", "the director can reach no copy of the session";
+
+    // UDP and persistence
+    UdpWithoutCopy: KnownFault, "Replicated UDP flows, which change their local port or backend",
+        "a director that can reach no copy of the session opens another";
+    UdpRescheduled: KnownFault, "UDP flows that change their backend during faults, or in their first 100 ms",
+        "a director that does not find the session in time schedules the flow again";
+    ReplyInPartition: KnownFault, "Replies to new UDP flows during a partition",
+        "they can reach a director that cannot look up the session";
+    ReplyInMove: KnownFault, "The new UDP flows of one second, in any fault or planned change",
+        "a datagram is dropped if its director does not find the session in time", one_in: 20;
+    PersistenceLapsed: KnownFault, "Persistent clients that change their backend: new clients during a fault, all in a double fault",
+        "directors choose alone if they cannot agree in time, and keep the entries only in memory";
+
+    // Floods and SYN cookies
+    Flooded: KnownFault, "Handshakes without a cookie during a SYN flood, also by a reset",
+        "the flood evicts the half-open sessions of real clients", rates: &[(TimedOut, 5, 6)];
+    Unflushed: KnownFault, "Handshakes during both a flood and a planned change",
+        "a flooded director does not replicate its half-open sessions before the traffic moves";
+    SilentInFlood: Inherent("Such a client has sent the same as a forger, and bounded memory cannot record every forged SYN."),
+        "Clients that wait for a greeting, and whose ACK is lost in a heavy flood", "no director remembers the cookie";
+    CookieLost: KnownFault, "Clients that wait for a greeting, and hang if their director dies before the cookie is claimed",
+        "only the issuer of a cookie probes its client", rates: &[(Stalled, 100, 3)];
+    Unregistered: KnownFault, "Connections with a cookie whose director dies or hangs during the backend's handshake",
+        "the cookie is spent before another director has the session", rates: &[(TimedOut, 20, 3), (Reset, 20, 3)];
+    KeyLost: KnownFault, "Handshakes whose cookie expires early",
+        "a director started while it could reach no director with the cookie's key", rates: &[(Reset, 10, 2), (TimedOut, 10, 2)];
+    Unarbitrated: KnownFault, "**A request can run twice**, and connections from its port can be reset or change backend",
+        "an unanswered claim of a cookie is granted, so a partition, slow link or hang lets two claims succeed",
+        rates: &[(Duplicated, 600, 5)];
+    Forgotten: KnownFault, "**A request can run twice**, with the same consequences",
+        "every arbiter missed or lost the cookie's first claim in an outage", rates: &[(Duplicated, 40, 2)];
+
+    // Proxies
+    ProxyLost: Inherent("A connection cannot outlive its endpoint."),
+        "The connections of a proxy that crashes or whose machine is lost", "the proxy terminates TCP and TLS";
+    DrainDeadline: Inherent("A drain cannot both end in time and wait for an endless stream."),
+        "WebSockets and other streams at the deadline of a proxy's drain or upgrade", "the proxy exits";
+}
