@@ -8,8 +8,7 @@ use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
 
 use crate::lab::relay::Impairment;
 use crate::lab::{Families, Sysctls, Topology};
-use crate::scenario::failover::{Balancer, Fault};
-use crate::scenario::single_failures::Failure;
+use crate::scenario::failover::{Balancer, Failure, Fault};
 use crate::scenario::steps::StepName;
 use crate::workload::flood::FloodKind;
 
@@ -382,6 +381,9 @@ pub struct Chaos {
     /// Run only these faults
     #[arg(long, value_enum, value_delimiter = ',')]
     pub faults: Vec<StepName>,
+    /// Run the faults in the given order in one lab, which saves the time to create the others
+    #[arg(long, requires = "faults")]
+    pub one_lab: bool,
     /// Run the matrix with each seed from 1 to N
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub seeds: u64,
@@ -458,18 +460,6 @@ pub struct Failover {
     /// Directory of holdfastd, holdfast-guard and holdfast [default: the directory of this program]
     #[arg(long)]
     pub bin_dir: Option<PathBuf>,
-}
-
-impl Failover {
-    /// Returns the options for the lab of a measurement.
-    pub fn lab_options(&self) -> LabOptions {
-        LabOptions {
-            directors: 2,
-            bin_dir: self.bin_dir.clone(),
-            lan: true,
-            ..LabOptions::default()
-        }
-    }
 }
 
 /// `single-failures`.

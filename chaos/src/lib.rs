@@ -32,16 +32,17 @@
 
 mod admin;
 mod args;
-mod clock;
+pub mod clock;
 mod command;
 mod doctor;
 mod files;
 mod html;
 mod interrupt;
 mod lab;
+pub mod pauses;
 pub mod program;
 mod router;
-mod scenario;
+pub mod scenario;
 mod workload;
 
 pub use lab::backends::{ECHO_PORT, HTTP_PORT, UDP_PORT};

@@ -74,7 +74,7 @@ async fn dispatch(action: Action) -> Result<ExitCode> {
         Action::Demo(demo) => return scenario::demo(demo).await,
         Action::Chaos(chaos) => return scenario::matrix::chaos(chaos).await,
         Action::Failover(failover) => return scenario::failover::compare(failover).await,
-        Action::SingleFailures(args) => return scenario::single_failures::compare(args).await,
+        Action::SingleFailures(args) => return scenario::failover::single::compare(args).await,
         Action::Summary { reports } => print!("{}", scenario::summary::summarize_files(&reports)?),
         Action::Html { report, output } => {
             let page = html::render_file(&report, output.as_deref())?;

@@ -21,8 +21,8 @@ enum LossClass {
     TooMany,
     /// The loss is within the share of connections that may be lost.
     WithinShare,
-    /// The loss was unavoidable.
-    Unavoidable,
+    /// The fault puts the connection at risk, and the loss is within the limit.
+    AtRisk,
 }
 
 /// The properties that all connections of a group share.
@@ -87,7 +87,7 @@ fn group_key<'a>(step: &'a StepReport, lost: &'a LostConnection) -> LossGroup<'a
 
 fn classification(step: &StepReport, lost: &LostConnection) -> LossClass {
     if lost.permitted {
-        return LossClass::Unavoidable;
+        return LossClass::AtRisk;
     }
     let Some(age) = step.ages.iter().find(|a| a.age == lost.age) else {
         return LossClass::NotPermitted;
@@ -151,7 +151,7 @@ fn group(html: &mut String, fault: &str, key: &LossGroup, lost: &[&LostConnectio
         LossClass::NotPermitted => ("bad", "held", "not permitted"),
         LossClass::TooMany => ("bad", "too-many", "more than permitted"),
         LossClass::WithinShare => ("some", "within", "within the permitted share"),
-        LossClass::Unavoidable => ("note", "excused", "unavoidable"),
+        LossClass::AtRisk => ("note", "excused", "permitted"),
     };
     let open = if key.classification == LossClass::NotPermitted && lost.len() <= MAX_EXPANDED {
         " open"

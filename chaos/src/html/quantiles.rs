@@ -59,7 +59,7 @@ pub fn draw(
             "small",
             (at - 20.0, target_y + 4.0),
             Anchor::End,
-            &format!("target: p99 < {}", duration(ms)),
+            &format!("bound: p99 < {}", duration(ms)),
         );
     }
     for ((class, _), distribution) in PHASES.iter().zip(phases(all, step)) {

@@ -13,7 +13,7 @@ pub const AGES_NOTE: &str = "Connections are grouped by their age at the time of
     <code>replicate-after</code> plus one second), <b>young</b> (at least 50 ms), <b>newborn</b>, and opened \
     <b>later</b>, during the fault. <b>Moved</b> connections were routed to another director, even if only briefly. \
     <b>Reset</b> counts losses by a reset; a connection that was already silent for too long counts as lost by \
-    silence. In bold rows, every connection is expected to survive. In grey rows, some losses are unavoidable. If a \
+    silence. In bold rows, every connection is expected to survive. In grey rows, some losses are permitted. If a \
     row has losses, its rule is shown below it. <b class=\"bad\">Red</b> losses fail the run, and \
     <b class=\"some\">amber</b> ones are within the permitted share. <b>Not opened</b> counts connections that failed \
     to open or took 10 s (<code>kill-all</code>: 40 s). They fail the run if any director was serving, unless they \
@@ -94,7 +94,7 @@ pub fn body(report: &Report) -> String {
     html += &section(
         "Lost connections",
         "Lost connections, including those that could not be opened, are grouped by what the client observed and by \
-         whether the loss is permitted. Groups that fail the run come first, and unavoidable losses are grey. Expand \
+         whether the loss is permitted. Groups that fail the run come first, and permitted losses are grey. Expand \
          a group to list its connections. Times are relative to the fault. The director column shows the router's \
          choice before the fault and after it took effect. A ? means that the path was not queried, because the \
          connection was opened or ended in between.",
@@ -144,14 +144,18 @@ fn stalls(report: &Report) -> String {
         return String::new();
     }
     let mut plots = String::from("<div class=\"plots\">");
-    let targets = report.steps.iter().filter_map(|step| step.name.stall_bound_ms());
+    let targets = report.steps.iter().filter_map(|step| step.stall_bound).map(|b| b.bound_ms);
     let max_ms = targets.max().unwrap_or(0).max(quantiles::longest(&report.stalls));
     for (index, (step, stalls)) in report.steps.iter().zip(&report.stalls.steps).enumerate() {
         let name = step.name.name();
-        let target = step.name.stall_bound_ms();
+        let target = step.stall_bound.map(|bound| bound.bound_ms);
+        let paused = match step.paused_ms {
+            0 => String::new(),
+            ms => format!(" (the machine paused for {})", duration(ms)),
+        };
         write!(
             plots,
-            "<figure><figcaption>{} {name} {}</figcaption>{}{}</figure>",
+            "<figure><figcaption>{} {name} {}{paused}</figcaption>{}{}</figure>",
             index + 1,
             escape(&step.director),
             quantiles::draw(name, &report.stalls, stalls, target, max_ms),

@@ -118,8 +118,8 @@ fn age_rows(
         let first = if index == 0 { first(rows) } else { String::new() };
         let allowed = rule(step, age.age);
         let (row_class, lost) = match (allowed, excess(step, age)) {
-            (LossRule::Unavoidable(_), 0) => ("shown", "n"),
-            (LossRule::Unavoidable(_), _) => ("shown", "n bad"),
+            (LossRule::AtRisk(_), 0) => ("shown", "n"),
+            (LossRule::AtRisk(_), _) => ("shown", "n bad"),
             (_, 0) => ("judged", "n some"),
             _ => ("judged", "n bad"),
         };

@@ -200,14 +200,19 @@ impl Monitor {
     pub async fn start(router: &Router) -> Result<Monitor> {
         let (is_gateway, router) = (router.is_gateway, router.netns.as_str());
         let object = if is_gateway { "neigh" } else { "route" };
-        let mut child = command(&in_netns(router, &["ip", "-ts", "-o", "monitor", object]))
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()
-            .context("cannot start `ip monitor`")?;
+        // `ip` takes the time when it reads a change, so it must not wait for a processor.
+        let real_time = "chrt -f -p 50 $$ 2>/dev/null; exec ip \"$@\"";
+        let mut child = command(&in_netns(
+            router,
+            &["sh", "-c", real_time, "ip", "-ts", "-o", "monitor", object],
+        ))
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()
+        .context("cannot start `ip monitor`")?;
         let out = child.stdout.take().context("the output of `ip monitor` is not piped")?;
         let history = Arc::new(Mutex::new(History::default()));
         let to = history.clone();

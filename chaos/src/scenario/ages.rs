@@ -84,7 +84,7 @@ pub fn count_by_age(
         // No loss is permitted for a connection opened after the step was evaluated.
         let after_evaluation = record.opened_ms > facts.evaluated_ms;
         let covered = !after_evaluation && rule.covers(loss(record, facts, at_ms));
-        let permitted = covered && matches!(rule, LossRule::Unavoidable(_));
+        let permitted = covered && matches!(rule, LossRule::AtRisk(_));
         let lost = LostConnection { permitted, ..describe(record, facts, age, at_ms) };
         cohort.lost += 1;
         cohort.moved_lost += u64::from(moved);
@@ -210,7 +210,7 @@ mod tests {
         taken_ms: 100_000,
         releases_before: 0,
         young_needed: 0,
-        is_lan: false,
+        timers: crate::scenario::bounds::Timers::DEFAULT,
         is_placed: false,
     };
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::faults::{ConnectFailureRule, connect_failure_rule};
 use super::steps::StepName;
 use super::verdict::MARGIN_MS;
+use crate::pauses::Pauses;
 use crate::router::paths::Paths;
 use crate::router::trace::Moves;
 use crate::workload::record::Record;
@@ -18,6 +19,8 @@ pub struct StepFacts {
     pub directors: Vec<String>,
     /// The time at which the step began, just before the fault was injected or the command was run.
     pub begin_ms: u64,
+    /// The time that the lab's own command took to cut a link.
+    pub cutting_ms: u64,
     /// The time by which the step had taken effect.
     pub done_ms: u64,
     /// The time by which the fault was repaired and the cluster was stable again.
@@ -54,6 +57,8 @@ pub struct StepFacts {
     pub guard_releases_injected: u64,
     /// The number of web clients that did not resume their exchanges in time.
     pub stuck_web_clients: u64,
+    /// The machine's pauses until the step was evaluated.
+    pub pauses: Pauses,
 }
 
 #[cfg(test)]
@@ -64,6 +69,7 @@ impl StepFacts {
             name,
             directors: vec!["d1".into()],
             begin_ms,
+            cutting_ms: 0,
             done_ms: begin_ms + 100,
             repaired_ms: begin_ms + 10_000,
             evaluated_ms: begin_ms + 12_000,
@@ -81,6 +87,7 @@ impl StepFacts {
             guard_releases: 0,
             guard_releases_injected: 0,
             stuck_web_clients: 0,
+            pauses: Pauses::default(),
         }
     }
 }

@@ -2,6 +2,8 @@
 //! the loss of a share of the connections that changed director, or the loss of a share of the connections that the
 //! cluster may be unable to save.
 
+use holdfast_losses::Cause;
+
 use super::report::{Age, AgeReport};
 use super::steps::StepName;
 
@@ -13,8 +15,8 @@ pub enum LossRule {
     /// Of every thousand connections that changed director, at most this many may be lost, and none of them by a reset.
     /// No other connection may be lost.
     AtMost(u64),
-    /// The fault can make some losses unavoidable. A limited share of the connections at risk may be lost.
-    Unavoidable(PermittedLoss),
+    /// A limited share of the connections at risk may be lost.
+    AtRisk(PermittedLoss),
 }
 
 /// A permitted loss: its reason, the connections that it applies to, and its limit.
@@ -46,17 +48,6 @@ pub struct Loss {
     pub maybe_hit: bool,
     /// Whether the connection was lost by a reset, before its data had been overdue for too long.
     pub reset: bool,
-}
-
-/// The rule for connections that are so new that their director may have failed before it copied their sessions to
-/// other directors.
-const fn unregistered_rule(one_in: u64) -> LossRule {
-    LossRule::Unavoidable(PermittedLoss {
-        reason: "their sessions may not have reached the other directors yet",
-        all: false,
-        reset: false,
-        one_in,
-    })
 }
 
 /// Describes a fault for the report.
@@ -137,6 +128,8 @@ pub fn description(step: StepName) -> &'static str {
 
 /// Returns the rule for the losses that a step permits in one age group.
 pub fn rule(step: StepName, age: Age) -> LossRule {
+    let of_moved = |cause: Cause| LossRule::AtMost(1_000 / cause.row().one_in);
+    let at_risk = |cause| LossRule::AtRisk(PermittedLoss::of(cause));
     match (step, age) {
         // No director fails, so no session state is lost.
         (_, _) if step.is_planned() => LossRule::NoLoss,
@@ -151,43 +144,25 @@ pub fn rule(step: StepName, age: Age) -> LossRule {
         (_, Age::Long) => LossRule::NoLoss,
         // Each killed daemon's session memory is passed to the restarted daemon. The restarted daemons correctly reset
         // the few connections that are missing from that memory.
-        (StepName::KillAll, _) => LossRule::Unavoidable(PermittedLoss {
-            reason: "all daemons were killed, and their successors recover only the sessions left in memory",
-            all: false,
-            reset: true,
-            one_in: 100,
-        }),
-        (StepName::CutOff, Age::Later) => LossRule::Unavoidable(PermittedLoss {
-            reason: "only the isolated director has the sessions that it opened, and the directors that take over its \
-                  traffic cannot query it",
-            all: false,
-            reset: false,
-            one_in: 3,
-        }),
+        (StepName::KillAll, _) => {
+            LossRule::AtRisk(PermittedLoss { reset: true, ..PermittedLoss::of(Cause::AllKilled) })
+        }
+        (StepName::CutOff, Age::Later) => at_risk(Cause::Stranded),
         // A director behind ECMP accepts a third of the new connections, but a holder may accept all of them.
-        (StepName::CutOffHolder, Age::Later) => LossRule::Unavoidable(PermittedLoss {
-            reason: "only the isolated holder has the sessions that it opened before its VIPs moved",
-            all: false,
-            reset: false,
-            one_in: 1,
-        }),
+        (StepName::CutOffHolder, Age::Later) => at_risk(Cause::StrandedOnHolder),
         // The rule applies to all connections, because the test cannot tell which ones moved. It observes only the
         // routes of the clients' packets, but the routes of the backends' replies to the directors also change.
-        (StepName::BlockedLinks, _) => LossRule::Unavoidable(PermittedLoss {
-            reason: "isolated directors lower their route preference one after another, which moves connections to \
-                  directors that cannot query the sessions' owners",
-            all: true,
-            reset: false,
-            one_in: 10,
-        }),
-        (_, Age::Newborn) => unregistered_rule(5),
-        (_, Age::Later) => unregistered_rule(50),
-        (StepName::KillWithLeader, Age::Young) => LossRule::AtMost(2),
-        (_, Age::Young) => LossRule::AtMost(1),
+        (StepName::BlockedLinks, _) => {
+            LossRule::AtRisk(PermittedLoss { all: true, ..PermittedLoss::of(Cause::LinksBlocked) })
+        }
+        (_, Age::Newborn) => at_risk(Cause::Newborn),
+        (_, Age::Later) => at_risk(Cause::OpenedInFailure),
+        (StepName::KillWithLeader, Age::Young) => of_moved(Cause::YoungInDoubleCrash),
+        (_, Age::Young) => of_moved(Cause::Young),
     }
 }
 
-/// The connection attempts that a fault unavoidably causes to fail.
+/// The connection attempts that a fault may cause to fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConnectFailureRule {
     /// No attempt may fail, because some director serves at all times and no attempt is sent to a dead director.
@@ -213,8 +188,8 @@ impl ConnectFailureRule {
     pub fn reason(self) -> &'static str {
         match self {
             ConnectFailureRule::Never => "at least one director was serving at all times",
-            ConnectFailureRule::UntilRerouted => "the router still sent them to a failed director",
-            ConnectFailureRule::UntilRepaired => "no director was serving",
+            ConnectFailureRule::UntilRerouted => Cause::OpeningFailed.row().reason,
+            ConnectFailureRule::UntilRepaired => Cause::Unserved.row().reason,
         }
     }
 }
@@ -230,7 +205,7 @@ impl LossRule {
                      no others may be lost"
                 )
             }
-            LossRule::Unavoidable(PermittedLoss { reason, all, reset, one_in }) => {
+            LossRule::AtRisk(PermittedLoss { reason, all, reset, one_in }) => {
                 let scope = match all {
                     true => "",
                     false => " of those that may have used an affected director",
@@ -255,7 +230,7 @@ impl LossRule {
             LossRule::AtMost(per_mille) => {
                 format!("at most {per_mille} in 1000 of those that changed director")
             }
-            LossRule::Unavoidable(permitted) => permitted.reason.into(),
+            LossRule::AtRisk(permitted) => permitted.reason.into(),
         }
     }
 
@@ -264,7 +239,7 @@ impl LossRule {
         match self {
             LossRule::NoLoss => false,
             LossRule::AtMost(_) => loss.moved != Some(false) && !loss.reset,
-            LossRule::Unavoidable(permitted) => {
+            LossRule::AtRisk(permitted) => {
                 (permitted.all || loss.maybe_hit) && (permitted.reset || !loss.reset)
             }
         }
@@ -275,7 +250,7 @@ impl LossRule {
         let allowed = match self {
             LossRule::NoLoss => 0,
             LossRule::AtMost(per_mille) => cohort.moved * per_mille / 1000,
-            LossRule::Unavoidable(permitted) => permitted.limit(cohort),
+            LossRule::AtRisk(permitted) => permitted.limit(cohort),
         };
         let covered = cohort.lost.saturating_sub(cohort.not_covered);
         cohort.not_covered + covered.saturating_sub(allowed)
@@ -283,6 +258,12 @@ impl LossRule {
 }
 
 impl PermittedLoss {
+    /// The loss in a row of the table, on the affected directors and without resets.
+    fn of(cause: Cause) -> PermittedLoss {
+        let row = cause.row();
+        PermittedLoss { reason: row.reason, all: false, reset: false, one_in: row.one_in }
+    }
+
     /// The maximum number of permitted losses in `cohort`.
     pub fn limit(self, cohort: &AgeReport) -> u64 {
         let population = if self.all { cohort.eligible } else { cohort.maybe_hit };
@@ -334,7 +315,8 @@ mod tests {
             (50, 1, 1),
             (50, 0, 0),
         ] {
-            let rule = unregistered_rule(one_in);
+            let rule =
+                LossRule::AtRisk(PermittedLoss { one_in, ..PermittedLoss::of(Cause::Newborn) });
             assert_eq!(
                 (excess(rule, population, most), excess(rule, population, most + 1)),
                 (0, 1),
@@ -343,7 +325,7 @@ mod tests {
         }
         let others = AgeReport { maybe_hit: 1_000, ..cohort(1_000, 9, 12) };
         assert_eq!(
-            unregistered_rule(50).excess(&others),
+            rule(StepName::KillDaemon, Age::Later).excess(&others),
             3,
             "losses that the rule does not cover are always excess"
         );
@@ -353,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn only_unavoidable_losses_are_permitted() {
+    fn only_connections_at_risk_may_be_lost() {
         let loss = |maybe_hit, reset| Loss { moved: None, maybe_hit, reset };
         let covered = |step, age| {
             [(true, false), (true, true), (false, false), (false, true)]

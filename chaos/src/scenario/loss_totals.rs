@@ -53,7 +53,7 @@ impl LossTotals {
             let permitted = age_report.lost.saturating_sub(excess);
             self.lost += excess;
             self.add_permitted(rule, fault, permitted);
-            if let LossRule::Unavoidable(_) = rule {
+            if let LossRule::AtRisk(_) = rule {
                 self.all += excess;
                 continue;
             }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn totals_exclude_unavoidable_losses() {
+    fn totals_exclude_permitted_losses() {
         let young = AgeReport { lost: 2, moved_lost: 2, ..age_report(Age::Young) };
         let newborn =
             AgeReport { lost: 9, moved_lost: 9, not_covered: 3, ..age_report(Age::Newborn) };

@@ -22,7 +22,7 @@ use super::reproduce::{ReproCommand, describe_checkout};
 use super::run::Settings;
 use super::steps::StepName;
 use super::table::{AGE_HEAD, AGE_INTRO, age_rows, aligned, by_mode, unconnected, verdict_label};
-use super::testbeds::{Job, jobs};
+use super::testbeds::{Job, jobs, one_lab};
 use super::{replicate_after_ms, run_scenario};
 use crate::args::{Chaos, LabOptions};
 use crate::clock::now_ms;
@@ -42,7 +42,12 @@ pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
         Some(seed) => seed..=seed,
         None => 1..=chaos.seeds,
     };
-    let jobs = jobs(chaos.lan, chaos.directors, &chaos.faults, seeds)?;
+    let jobs = match chaos.one_lab {
+        true => {
+            seeds.map(|seed| one_lab(chaos.lan, chaos.directors, &chaos.faults, seed)).collect()
+        }
+        false => jobs(chaos.lan, chaos.directors, &chaos.faults, seeds),
+    }?;
     let repro = ReproCommand::from_args("chaos", std::env::args());
     let command = command(&chaos, &repro);
     for file in chaos.report.iter().chain(&page(&chaos)) {
@@ -273,9 +278,8 @@ fn render(report: &MatrixReport) -> String {
     text += &super::table::queries(report.runs.iter().flat_map(|run| &run.steps));
     text += &super::table::web(report.runs.iter().flat_map(|run| &run.steps));
     let permitted = report.faults.iter().flat_map(|fault| {
-        let is_unavoidable =
-            |a: &&AgeReport| matches!(rule(fault.name, a.age), LossRule::Unavoidable(_));
-        let ages = fault.ages.iter().filter(|a| a.lost > 0).filter(is_unavoidable);
+        let is_permitted = |a: &&AgeReport| matches!(rule(fault.name, a.age), LossRule::AtRisk(_));
+        let ages = fault.ages.iter().filter(|a| a.lost > 0).filter(is_permitted);
         ages.map(|a| format!("{}, {}: {}", fault.name.name(), a.age.name(), a.rule))
     });
     for line in permitted {

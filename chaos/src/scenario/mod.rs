@@ -1,6 +1,7 @@
 //! Runs a scenario: creates a lab, starts traffic, runs the steps in sequence and computes a verdict.
 
 pub mod ages;
+pub mod bounds;
 pub mod burst;
 pub mod clients;
 pub mod crash_spacing;
@@ -21,7 +22,6 @@ pub mod reproduce;
 pub mod run;
 pub mod sampler;
 pub mod series;
-pub mod single_failures;
 pub mod steps;
 pub mod summary;
 pub mod table;
@@ -43,6 +43,7 @@ use crate::files;
 use crate::html;
 use crate::interrupt::{Outcome, run_interruptible};
 use crate::lab::{self, Plan, describe, down};
+use crate::pauses::{self, Pauses};
 use burst::YoungLoad;
 use progress::Progress;
 use report::{Environment, Report, Timeline, Verdict};
@@ -170,6 +171,7 @@ async fn run_scenario(
     progress: Progress,
     began_ms: u64,
 ) -> Result<Report> {
+    pauses::watch();
     progress.println(&format!(
         "creating lab {}: {} directors, {} backends, {} clients",
         plan.run,
@@ -217,7 +219,8 @@ fn build_report(ended: RunResults) -> Report {
     let RunResults { records, queries, web, facts, params, baseline, histories, busy, fast_lane } =
         ended;
     let series = series::timeline(&records, &facts, &params, &baseline);
-    let timeline = Timeline { directors: histories, busy, ..series };
+    let pauses = Pauses::measured().since(params.began_ms);
+    let timeline = Timeline { directors: histories, busy, pauses, ..series };
     let stalls = series::stalls(&records, &facts, &params, &baseline);
     let mut report =
         Report { timeline, stalls, fast_lane, ..verdict::evaluate(&records, &facts, &params) };

@@ -3,6 +3,8 @@
 
 use std::ops::Range;
 
+use holdfast_losses::Cause;
+
 use super::facts::StepFacts;
 use super::report::{QueryReport, Report, StepReport, Verdict};
 use super::steps::StepName;
@@ -11,7 +13,7 @@ use crate::workload::queries::QueryLog;
 /// The number of queries that all clients together send per second.
 pub const PER_SECOND: u32 = 500;
 /// The number of queries that may go unanswered in a step outside its outage. This equals 50 ms of traffic.
-pub const LIMIT: u64 = PER_SECOND as u64 / 20;
+pub const LIMIT: u64 = PER_SECOND as u64 / Cause::ReplyInMove.row().one_in;
 /// The margin added to both ends of an outage, in milliseconds. A query sent this long before a fault may still be in
 /// flight, and the router may report a route change this long before the change takes effect.
 pub const MARGIN_MS: u64 = 100;
@@ -21,18 +23,23 @@ pub const MARGIN_MS: u64 = 100;
 fn outage(facts: &StepFacts) -> Range<u64> {
     let crashed =
         facts.name.is_crash() || (facts.name == StepName::DiskFull && !facts.failed.is_empty());
-    if !crashed {
+    if !Cause::Undetected.applies_if(crashed) {
         return 0..0;
     }
-    let end = if facts.no_survivor { facts.repaired_ms } else { facts.done_ms };
+    let end = if Cause::Unserved.applies_if(facts.no_survivor) {
+        facts.repaired_ms
+    } else {
+        facts.done_ms
+    };
     facts.begin_ms.saturating_sub(MARGIN_MS)..end + MARGIN_MS
 }
 
 /// The limit on unanswered queries in a step. Network partitions have no limit, because a reply that the router
 /// delivers to another director is lost for as long as that director cannot look up the session.
 fn limit(step: StepName) -> Option<u64> {
-    (!matches!(step, StepName::CutOff | StepName::CutOffHolder | StepName::BlockedLinks))
-        .then_some(LIMIT)
+    let is_partition =
+        matches!(step, StepName::CutOff | StepName::CutOffHolder | StepName::BlockedLinks);
+    (!Cause::ReplyInPartition.applies_if(is_partition)).then_some(LIMIT)
 }
 
 fn count(times: &[u64], within: &Range<u64>) -> u64 {

@@ -226,7 +226,7 @@ mod tests {
         taken_ms: 21_000,
         releases_before: 0,
         young_needed: 0,
-        is_lan: false,
+        timers: crate::scenario::bounds::Timers::DEFAULT,
         is_placed: false,
     };
     const BASELINE: Baseline = Baseline { opened_ms: 2_000, from_ms: 3_000, until_ms: 8_000 };

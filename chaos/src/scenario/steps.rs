@@ -345,29 +345,6 @@ impl StepName {
             _ => 1,
         }
     }
-
-    /// The target for the 99th percentile of stalls in milliseconds, if the step has one. The target is reported, but
-    /// it does not affect whether the run passes.
-    pub fn stall_bound_ms(self) -> Option<u64> {
-        match self {
-            _ if self.is_kill_daemon() => Some(800),
-            StepName::HangDaemon => Some(1_000),
-            StepName::LoseMachine => Some(1_600),
-            _ if self.is_planned() => Some(300),
-            _ => None,
-        }
-    }
-
-    /// The target for the time that the router takes to move its routes, in milliseconds, if the step has one. The
-    /// target is reported, but it does not affect whether the run passes.
-    pub fn routes_bound_ms(self) -> Option<u64> {
-        match self {
-            _ if self.is_kill_daemon() => Some(100),
-            StepName::HangDaemon => Some(250),
-            StepName::LoseMachine => Some(400),
-            _ => None,
-        }
-    }
 }
 
 #[cfg(test)]

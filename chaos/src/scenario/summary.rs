@@ -1,5 +1,5 @@
 //! Summarizes the reports of several runs. For each step, the summary shows how many connections survived in total. It
-//! also shows the highest 99th-percentile stall of any run, next to the target for that value.
+//! also shows the highest 99th-percentile stall of any run, next to the bound on that value.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 
+use super::bounds::Bounded;
 use super::report::{Report, StepReport, Verdict};
 use super::steps::StepName;
 use super::table::{aligned, queries, verdict_label, web};
@@ -54,12 +55,15 @@ fn row(name: StepName, runs: &[&StepReport]) -> Vec<String> {
     let survived = sum(|s| s.cohorts.iter().map(|c| c.survived).sum());
     let eligible = sum(|s| s.cohorts.iter().map(|c| c.eligible).sum());
     let moved = runs.iter().filter_map(|s| s.routes_moved_ms).max();
-    let moved = match (moved, name.routes_bound_ms()) {
-        (Some(ms), Some(bound)) => format!("{ms} (< {bound}{})", exceeded_marker(ms, bound)),
+    let bound = |field: fn(&StepReport) -> Option<Bounded>| {
+        runs.iter().filter_map(|s| field(s)).max_by_key(Bounded::is_exceeded)
+    };
+    let moved = match (moved, bound(|s| s.routes_bound)) {
+        (Some(ms), Some(bound)) => format!("{ms} ({bound})"),
         (Some(ms), None) => ms.to_string(),
         (None, _) => "-".into(),
     };
-    let (p99, bound) = (worst(|s| s.stall_ms.p99), name.stall_bound_ms());
+    let (p99, bound) = (worst(|s| s.stall_ms.p99), bound(|s| s.stall_bound));
     vec![
         name.name().into(),
         runs.len().to_string(),
@@ -68,12 +72,8 @@ fn row(name: StepName, runs: &[&StepReport]) -> Vec<String> {
         format!("{} of {}", sum(|s| s.young.survived), sum(|s| s.young.total)),
         moved,
         p99.to_string(),
-        bound.map_or("-".into(), |bound| format!("< {bound}{}", exceeded_marker(p99, bound))),
+        bound.map_or("-".into(), |bound| bound.to_string()),
     ]
-}
-
-fn exceeded_marker(ms: u64, bound: u64) -> &'static str {
-    if ms < bound { "" } else { " !" }
 }
 
 #[cfg(test)]
@@ -85,6 +85,8 @@ mod tests {
         let stall_ms = Stalls { p50: 1, p99, max: p99 };
         let step = StepReport {
             routes_moved_ms: Some(p99 / 10),
+            routes_bound: Some(Bounded { net_ms: p99 / 10, bound_ms: 100 }),
+            stall_bound: Some(Bounded { net_ms: p99, bound_ms: 800 }),
             young: YoungCounts { total: 10, survived: 9, ..YoungCounts::default() },
             cohorts: vec![CohortReport::echo(100, survived, stall_ms)],
             stall_ms,

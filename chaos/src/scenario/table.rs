@@ -24,10 +24,12 @@ pub fn render(report: &Report) -> String {
         "p99",
         "bound",
         "max",
+        "paused",
     ];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     rows.extend(report.steps.iter().map(step_row));
-    text += "\nBy step. Stalls are the ms of silence beyond the expected gap, over all eligible connections.\n\n";
+    text += "\nBy step. Stalls are the ms of silence beyond the expected gap, over all eligible connections.\n\
+             Paused: the ms for which this machine paused. Bounds apply after subtracting pauses.\n\n";
     text += &aligned(&rows);
     let head = [
         "step",
@@ -85,17 +87,13 @@ pub fn verdict_label(verdict: Verdict) -> &'static str {
 
 fn step_row(step: &StepReport) -> Vec<String> {
     let seconds = |ms: u64| format!("{:.1} s", ms as f64 / 1000.0);
-    let moved = match (step.routes_moved_ms, step.name.routes_bound_ms()) {
-        (Some(ms), Some(bound)) => format!("{ms} ms (< {bound})"),
+    let moved = match (step.routes_moved_ms, step.routes_bound) {
+        (Some(ms), Some(bound)) => format!("{ms} ms ({bound})"),
         (Some(ms), None) => format!("{ms} ms"),
         (None, _) => "-".into(),
     };
     let eligible: u64 = step.cohorts.iter().map(|c| c.eligible).sum();
     let survived: u64 = step.cohorts.iter().map(|c| c.survived).sum();
-    let bound = step.name.stall_bound_ms();
-    let bound = bound.map_or("-".into(), |bound| {
-        format!("< {bound}{}", if step.stall_ms.p99 < bound { "" } else { " !" })
-    });
     vec![
         step.name.name().into(),
         step.director.clone(),
@@ -107,8 +105,9 @@ fn step_row(step: &StepReport) -> Vec<String> {
         format!("{} of {}", step.young.survived, step.young.total),
         step.stall_ms.p50.to_string(),
         step.stall_ms.p99.to_string(),
-        bound,
+        step.stall_bound.map_or("-".into(), |bound| bound.to_string()),
         step.stall_ms.max.to_string(),
+        step.paused_ms.to_string(),
     ]
 }
 
@@ -274,6 +273,7 @@ pub fn aligned(rows: &[Vec<String>]) -> String {
 mod tests {
 
     use super::*;
+    use crate::scenario::bounds::Bounded;
     use crate::scenario::report::{Age, CohortReport, Stalls};
 
     #[test]
@@ -286,6 +286,8 @@ mod tests {
             took_ms: 200_000,
             steps: vec![StepReport {
                 routes_moved_ms: Some(7),
+                routes_bound: Some(Bounded { net_ms: 7, bound_ms: 100 }),
+                stall_bound: Some(Bounded { net_ms: 900, bound_ms: 800 }),
                 cohorts: vec![CohortReport::echo(120, 120, stalls)],
                 stall_ms: stalls,
                 ages: vec![AgeReport {

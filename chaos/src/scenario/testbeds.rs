@@ -185,6 +185,22 @@ pub(super) fn jobs(
     Ok(jobs.collect())
 }
 
+/// Returns a job that injects `faults` in their order in one lab.
+pub(super) fn one_lab(
+    is_lan: bool,
+    size: Option<u8>,
+    faults: &[StepName],
+    seed: u64,
+) -> Result<Job> {
+    if let Some(fault) = faults.iter().find(|f| f.needs_matrix_lab() || f.changes_release()) {
+        bail!("--one-lab: {} needs a lab of its own", fault.name());
+    }
+    faults.iter().try_for_each(|fault| fault.check_topology("--faults", is_lan))?;
+    let directors = THREE.initial_directors(size);
+    steps::check("--faults", faults, directors.into())?;
+    Ok(Job { seed, testbed: &THREE, directors, faults: faults.to_vec() })
+}
+
 #[cfg(test)]
 mod tests {
     use clap::ValueEnum;

@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use holdfast_losses::Cause::{DrainDeadline, ProxyLost};
+
 use super::facts::StepFacts;
 use super::faults::{LossRule, rule};
 use super::queries::worsen;
@@ -44,7 +46,7 @@ impl WebTraffic {
 
     fn classify(&self, failure: &Failure, facts: &StepFacts) -> Class {
         let on_target = self.is_target(failure.proxy, facts);
-        if facts.name.drains_proxies()
+        if DrainDeadline.applies_if(facts.name.drains_proxies())
             && on_target
             && failure.kind.is_stream()
             && failure.cause == Cause::Closed
@@ -53,7 +55,7 @@ impl WebTraffic {
             return Class::AtDeadline;
         }
         // A connection without a response may have been sent to the lost proxy before its failure was detected.
-        let lost_with_machine = facts.name.isolates_machine()
+        let lost_with_machine = ProxyLost.applies_if(facts.name.isolates_machine())
             && (on_target || failure.proxy.is_none())
             && failure.opened_ms <= facts.repaired_ms;
         // Directors may lose some connections that are not replicated yet. The scenario's other traffic measures how
@@ -65,7 +67,7 @@ impl WebTraffic {
         };
         let lost_by_director = !facts.name.is_kill_daemon()
             && failure.opened_ms <= facts.repaired_ms
-            && matches!(rule(facts.name, age), LossRule::Unavoidable(_));
+            && matches!(rule(facts.name, age), LossRule::AtRisk(_));
         match failure.cause != Cause::WrongAnswer && (lost_with_machine || lost_by_director) {
             true => Class::Permitted,
             false => Class::Failed,

@@ -133,6 +133,7 @@ pub async fn lose_machine(run: &mut Run, target: Machine) -> Result<Effect> {
     let begin_unix_ms = unix_ms();
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     links::cut(&run.plan, target).await?;
+    effect.cutting_ms = now_ms() - effect.begin_ms;
     for pid in &run.victims.all {
         spawn::signal(*pid, Signal::SIGSTOP)?;
     }

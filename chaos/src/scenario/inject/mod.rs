@@ -35,6 +35,8 @@ const EFFECT_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Effect {
     /// The time at which the step was injected.
     pub begin_ms: u64,
+    /// The time that the lab's own command took to cut a link.
+    pub cutting_ms: u64,
     /// The time by which the step had taken effect.
     pub done_ms: u64,
     /// The reasons why the step did not take effect. The list is empty if the step took effect.

@@ -20,6 +20,8 @@ pub use timeline::{
 };
 pub use web::WebReport;
 
+use super::bounds::Bounded;
+use super::burst::BEFORE_MS;
 use super::steps::StepName;
 
 /// The outcome of a run.
@@ -29,7 +31,7 @@ pub enum Verdict {
     /// Every step took effect, and only permitted losses occurred. No connection moved to another backend or received
     /// corrupt data.
     Pass,
-    /// A connection was lost, moved to another backend or corrupted.
+    /// A connection was lost, moved to another backend or corrupted, or a time exceeded its bound.
     Fail,
     /// The run is inconclusive.
     #[default]
@@ -87,6 +89,25 @@ pub struct Report {
 }
 
 impl Report {
+    /// Whether the run did not pass, and a pause of the machine overlapped every part of it that the reason names.
+    pub fn failed_in_pauses(&self) -> bool {
+        let Timeline { faults, pauses, .. } = &self.timeline;
+        let begin = |index: usize| faults.get(index).map_or(u64::MAX, |fault| fault.begin_ms);
+        let is_named =
+            |index: &usize| self.reason.split([' ', ':']).any(|word| word == faults[*index].kind);
+        let steps = (0..faults.len()).filter(is_named);
+        let mut parts =
+            Vec::from_iter(steps.map(|i| begin(i).saturating_sub(BEFORE_MS)..begin(i + 1)));
+        if self.reason.contains("before the first step") {
+            parts.push(self.timeline.from_ms..begin(0));
+        }
+        // An aborted step is not on the timeline.
+        if parts.is_empty() {
+            parts.push(faults.last().map_or(0, |last| last.end_ms)..u64::MAX);
+        }
+        self.verdict != Verdict::Pass && parts.into_iter().all(|part| pauses.disrupt(part))
+    }
+
     /// Creates the report of a run that was aborted before any step was evaluated. The report has no steps.
     pub fn aborted(error: &anyhow::Error, seed: u64, took_ms: u64) -> Report {
         Report {
@@ -185,6 +206,13 @@ pub struct StepReport {
     pub web: Vec<WebReport>,
     /// The stalls of all eligible connections together.
     pub stall_ms: Stalls,
+    /// The 99th percentile of the stalls with its bound, if the step has one.
+    pub stall_bound: Option<Bounded>,
+    /// The time until the routes had moved with its bound, if the step has one.
+    pub routes_bound: Option<Bounded>,
+    /// The time for which the machine paused during the step, in milliseconds.
+    #[serde(default)]
+    pub paused_ms: u64,
     /// The longest time that a successful connect took during the step, in milliseconds.
     #[serde(default)]
     pub slowest_opening_ms: Option<u64>,
@@ -221,6 +249,9 @@ impl StepReport {
             queries: None,
             web: Vec::new(),
             stall_ms: Stalls::default(),
+            stall_bound: None,
+            routes_bound: None,
+            paused_ms: 0,
             slowest_opening_ms: None,
             losses: Vec::new(),
             ages: Vec::new(),
@@ -467,6 +498,28 @@ mod tests {
         assert_eq!((runs.bound, runs.moved_bound), (Some(0.002), Some(0.003)));
         runs.add(&AgeReport { lost: 1, ..one });
         assert_eq!((runs.eligible, runs.bound, runs.moved_bound), (3_000, None, Some(0.0015)));
+    }
+
+    #[test]
+    fn pause_explains_only_failures_of_its_step() {
+        let fault = |kind: &str, begin_ms| Fault {
+            kind: kind.into(),
+            begin_ms,
+            end_ms: begin_ms + 9_000,
+            ..Fault::default()
+        };
+        let mut report = Report::default();
+        report.timeline.faults = vec![fault("upgrade", 20_000), fault("upgrade-proxies", 40_000)];
+        report.timeline.pauses = std::iter::once(45_000..45_300).collect();
+        for (reason, is_explained) in [
+            ("in upgrade-proxies 1 requests failed", true),
+            ("upgrade lost 1; in upgrade-proxies 1 requests failed", false),
+            ("before the first step 1 requests failed; upgrade-proxies lost 1", false),
+            ("the run was aborted: in downgrade: timeout", false),
+        ] {
+            report.reason = reason.into();
+            assert_eq!(report.failed_in_pauses(), is_explained, "{reason}");
+        }
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::pauses::Pauses;
+
 /// The timeline of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Timeline {
@@ -19,6 +21,9 @@ pub struct Timeline {
     pub directors: Vec<DirectorHistory>,
     /// The host's CPU utilization.
     pub busy: CpuUsage,
+    /// The machine's pauses.
+    #[serde(default)]
+    pub pauses: Pauses,
 }
 
 /// The number of connections with one traffic pattern that were alive at the end of each interval.

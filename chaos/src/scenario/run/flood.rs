@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::process::Stdio;
 
 use anyhow::{Context, Result};
+use holdfast_losses::Cause;
 use tokio::process::Child;
 
 use super::Run;
@@ -28,7 +29,7 @@ const MODES: [&str; 3] = ["dnat", "dsr-l2", "dsr-ipip"];
 
 /// Whether the machine has fewer than two cores for every three directors.
 fn is_crowded(directors: usize, cores: usize) -> bool {
-    directors > 3 && directors * 2 > cores * 3
+    Cause::Saturated.applies_if(directors > 3 && directors * 2 > cores * 3)
 }
 
 fn cores() -> usize {
@@ -62,8 +63,8 @@ pub async fn send(run: &str, step: StepName) -> Result<()> {
     Ok(())
 }
 
-/// The nice values of scheduling groups during a flood on a crowded machine. This process gets the share of the other lab
-/// processes, so that the fault is on time. The daemons and the flood's sender get twice as much, because real directors do
+/// The nice values of scheduling groups during a flood. This process gets the share of the other lab processes, so that the
+/// fault is on time. On a crowded machine, the daemons and the flood's sender get twice as much, because real directors do
 /// not wait for the CPUs of clients and backends.
 const HARNESS_NICE: &str = "-10";
 const DAEMON_NICE: &str = "-13";
@@ -94,12 +95,12 @@ impl Drop for CpuShares {
 }
 
 impl Run {
-    /// Lets a flood run until the burst is due. On a crowded machine, the CPU shares change until the result is dropped.
+    /// Lets a flood run until the burst is due. The CPU shares change until the result is dropped.
     pub(super) async fn lead_with_flood(&mut self, sender: &Child) -> Result<CpuShares> {
         let mut shares = CpuShares::default();
         let is_crowded = is_crowded(self.plan.directors.len(), cores());
+        shares.set(std::process::id(), HARNESS_NICE);
         if is_crowded {
-            shares.set(std::process::id(), HARNESS_NICE);
             for director in self.plan.directors() {
                 shares.set(cluster::daemon_pid(&self.plan, director).await?, DAEMON_NICE);
             }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 
+use super::bounds::Timers;
 use super::burst::{BEFORE_MS, YoungLoad};
 use super::clients::Clients;
 use super::crash_spacing;
@@ -31,6 +32,7 @@ use super::web::WebTraffic;
 use crate::clock::now_ms;
 use crate::lab::plan::{Machine, Plan};
 use crate::lab::{backends, describe, prometheus};
+use crate::pauses::Pauses;
 use crate::router::monitor::Monitor;
 use crate::router::paths::{self, Router};
 use crate::router::trace::{Moves, Trace};
@@ -322,6 +324,7 @@ impl Run {
             name: step,
             directors: targets.iter().map(|t| t.name()).collect(),
             begin_ms: effect.begin_ms,
+            cutting_ms: effect.cutting_ms,
             done_ms: effect.done_ms,
             repaired_ms: effect.done_ms,
             evaluated_ms: effect.done_ms,
@@ -339,6 +342,7 @@ impl Run {
             guard_releases: 0,
             guard_releases_injected: 0,
             stuck_web_clients: 0,
+            pauses: Pauses::default(),
         };
         let moved =
             effect.routes_moved_ms.map_or("did not move".into(), |ms| format!("moved in {ms} ms"));
@@ -375,7 +379,7 @@ impl Run {
             facts.stuck_web_clients.max(self.wait_for_web(facts.repaired_ms).await?);
         (facts.guard_releases, facts.guard_releases_injected) =
             self.releases_in_step(step, &targets, &mut effect).await;
-        facts.evaluated_ms = now_ms();
+        (facts.evaluated_ms, facts.pauses) = (now_ms(), Pauses::measured());
         facts.routes_changed = self.monitor.history().changes_since(&vips, facts.begin_ms);
         match trace.moves() {
             Ok(moves) => facts.moves = moves,
@@ -509,7 +513,7 @@ impl Run {
             taken_ms,
             releases_before: self.releases_before,
             young_needed: self.settings.young.needed,
-            is_lan: self.plan.topology.is_lan(),
+            timers: Timers::of(&self.plan),
             is_placed: (self.plan.session_copies.as_deref().unwrap_or("5").parse())
                 .is_ok_and(|copies: usize| self.plan.directors.len() > copies),
         }
@@ -532,7 +536,7 @@ impl Run {
             facts.name.name(),
             report.eligible_taken_over,
             report.stall_ms.p99,
-            facts.name.stall_bound_ms().map_or(String::new(), |ms| format!(" (bound {ms} ms)"))
+            report.stall_bound.map_or(String::new(), |bound| format!(" ({bound})"))
         ));
         self.progress.println(&format!("  {}", describe_young(&report)));
         for line in report.notes.iter().chain(&report.losses) {

@@ -1,14 +1,16 @@
 //! Computes the report and its verdict from the connection records and the facts of each step.
 //!
-//! The verdict depends on lost connections, changes of backend, corrupt data and takeovers. Delays within the silence
-//! limit do not affect the verdict.
+//! The verdict depends on lost connections, changes of backend, corrupt data, takeovers, and the bounds on times.
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 
+use holdfast_losses::Cause;
+
 use super::ages;
+use super::bounds::{Bounded, Timers, net_stall, net_time};
 use super::facts::StepFacts;
 use super::faults::{LossRule, connect_failure_rule, rule};
 use super::loss_totals::LossTotals;
@@ -48,8 +50,8 @@ pub struct RunParams {
     pub releases_before: u64,
     /// The number of young connections that must change director in a crash for the step to be conclusive.
     pub young_needed: u64,
-    /// Whether the lab is a plain LAN.
-    pub is_lan: bool,
+    /// The lab's timers.
+    pub timers: Timers,
     /// Whether the cluster has more directors than session copies.
     pub is_placed: bool,
 }
@@ -89,7 +91,8 @@ pub fn eligible(
 /// Whether a replicated session counts as young, because it may move to a director that can reach none of its copies. Such
 /// a director cannot distinguish a UDP flow from a new one. A TCP client retransmits instead.
 pub fn may_lack_copy(record: &Record, facts: &StepFacts, params: &RunParams) -> bool {
-    params.is_placed && facts.name == StepName::BlockedLinks && record.transport == Transport::Udp
+    let is_cut_off = params.is_placed && facts.name == StepName::BlockedLinks;
+    Cause::UdpWithoutCopy.applies_if(is_cut_off && record.transport == Transport::Udp)
 }
 
 /// Whether a connection ended or was lost before the step began.
@@ -193,7 +196,8 @@ pub fn evaluate_step(
     let mut young = YoungCounts::default();
     let mut losses = Vec::new();
     let (mut taken_over, mut modes) = (0, ModeCounts::default());
-    let mut downloads = Vec::new();
+    let (mut downloads, mut net_stalls) = (Vec::new(), Vec::new());
+    let period = || facts.begin_ms..facts.evaluated_ms;
     let mut slowest_opening_ms: Option<u64> = None;
     for record in records {
         let lost = record.lost_with(limits, params.taken_ms).filter(&within);
@@ -237,6 +241,7 @@ pub fn evaluate_step(
                 let stall =
                     record.worst_stall_ms(facts.begin_ms, facts.evaluated_ms, params.taken_ms);
                 tally.stalls.push(stall);
+                net_stalls.push(net_stall(record, period(), params.taken_ms, &facts.pauses));
             }
         }
     }
@@ -254,6 +259,14 @@ pub fn evaluate_step(
         format!("{kind} {local} > {vip}: not opened: {error}, {} ms after the step began", l.at_ms)
     }));
     let all = tallies.values().flat_map(|t| t.stalls.iter().copied()).collect();
+    // Without a survivor, the outage lasts until the lab restarts a daemon.
+    let is_timed = facts.problems.is_empty() && !facts.no_survivor;
+    let bounded = |net_ms, bound: Option<u64>| {
+        bound.filter(|_| is_timed).map(|bound_ms| Bounded { net_ms, bound_ms })
+    };
+    let net_routes = facts
+        .routes_moved_ms
+        .map(|ms| net_time(facts.begin_ms + facts.cutting_ms..facts.begin_ms + ms, &facts.pauses));
     StepReport {
         name: facts.name,
         director: facts.directors.join("+"),
@@ -283,6 +296,12 @@ pub fn evaluate_step(
         queries: None,
         web: Vec::new(),
         stall_ms: Stalls::from_values(all),
+        stall_bound: bounded(
+            Stalls::from_values(net_stalls).p99,
+            params.timers.stall_bound(facts.name),
+        ),
+        routes_bound: net_routes.and_then(|ms| bounded(ms, params.timers.routes_bound(facts.name))),
+        paused_ms: facts.pauses.within(period()),
         slowest_opening_ms,
         losses,
         ages,
@@ -311,10 +330,10 @@ fn evaluate_ages(
         if !step.name.is_planned() && cohort.age != Age::Long && rule.excess(cohort) > 0 {
             let (lost, all, text) = (cohort.lost, cohort.eligible, rule.text());
             let detail = match rule {
-                LossRule::Unavoidable(_) if cohort.not_covered > 0 => {
+                LossRule::AtRisk(_) if cohort.not_covered > 0 => {
                     format!(", {} of them not covered by the rule", cohort.not_covered)
                 }
-                LossRule::Unavoidable(permitted) => {
+                LossRule::AtRisk(permitted) => {
                     format!(", {} more than permitted", lost - permitted.limit(cohort))
                 }
                 _ if cohort.moved > 0 => {
@@ -348,7 +367,7 @@ fn evaluate_ages(
 /// Returns the number of young connections that changed director in a crash. That number is the denominator of their
 /// loss rate.
 fn young_moved(step: &StepReport) -> Option<u64> {
-    let is_limited = !matches!(rule(step.name, Age::Young), LossRule::Unavoidable(_));
+    let is_limited = !matches!(rule(step.name, Age::Young), LossRule::AtRisk(_));
     let young = step.ages.iter().find(|a| a.age == Age::Young);
     young.filter(|_| step.name.is_crash() && is_limited).map(|young| young.moved)
 }
@@ -385,9 +404,17 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
         if corrupt > 0 {
             failures.push(format!("{name} corrupted the data of {corrupt} connections"));
         }
+        for (event, time) in [
+            ("connections stalled for", step.stall_bound),
+            ("the routes moved after", step.routes_bound),
+        ] {
+            if let Some(Bounded { net_ms, bound_ms }) = time.filter(Bounded::is_exceeded) {
+                failures.push(format!("in {name} {event} {net_ms} ms, not counting pauses (the bound is {bound_ms} ms)"));
+            }
+        }
         if !step.happened {
             inconclusive.push(format!("{name} did not take effect: {}", step.notes.join("; ")));
-        } else if step.name.requires_takeovers(params.is_lan)
+        } else if step.name.requires_takeovers(params.timers.is_lan)
             && step.eligible_taken_over < MIN_TAKEOVERS
         {
             inconclusive.push(format!(
@@ -395,7 +422,7 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
                 step.eligible_taken_over
             ));
         }
-        let may_move_none = params.is_lan && !step.name.requires_takeovers(true);
+        let may_move_none = params.timers.is_lan && !step.name.requires_takeovers(true);
         let young_needed = if may_move_none { 0 } else { params.young_needed };
         evaluate_ages(step, young_needed, &mut failures, &mut inconclusive);
         if eligible == 0 {

@@ -32,6 +32,7 @@ fn step(
 ) -> Value {
     json!({"name": name, "director": director, "happened": true, "notes": [], "took_s": 0.1,
         "repair_s": 10.0, "routes_moved_ms": 40, "bfd_ms": null, "eligible_taken_over": moved,
+        "stall_bound": (name != "kill-all").then(|| json!({"net_ms": 200, "bound_ms": 500})), "paused_ms": 20,
         "guard_releases": 0, "guard_releases_injected": 0,
         "young": {"total": 1_500, "survived": 1_490, "moved_backend": 0, "corrupt": 0},
         "cohorts": cohorts, "stall_ms": stalls(0, 200, 250), "slowest_opening_ms": 1_200, "losses": [], "ages": ages, "lost": lost})

@@ -3,6 +3,7 @@
 mod between;
 mod connects;
 mod permitted_losses;
+mod times;
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,7 @@ const PARAMS: RunParams = RunParams {
     taken_ms: 100_000,
     releases_before: 0,
     young_needed: 0,
-    is_lan: false,
+    timers: crate::scenario::bounds::Timers::DEFAULT,
     is_placed: false,
 };
 
@@ -221,23 +222,6 @@ fn loss_fails_run_even_if_step_is_inconclusive() {
     let mut inconclusive = facts(StepName::KillDaemon, 10_000);
     inconclusive.problems.push("no process".into());
     assert_eq!(evaluate(&records, &[inconclusive], &PARAMS).verdict, Verdict::Fail);
-}
-
-#[test]
-fn stall_duration_does_not_affect_verdict() {
-    let mut records = fifty_connections(1_000);
-    for record in &mut records {
-        *record = active_connection(record.id, Cohort::Echo, 1_000, 10_000);
-        record.progress(19_000, 19_250);
-        let mut now = 19_250;
-        while now <= PARAMS.taken_ms {
-            record.progress(now, now + 250);
-            now += 250;
-        }
-    }
-    let report = evaluate(&records, &[facts(StepName::KillDaemon, 10_000)], &PARAMS);
-    assert_eq!(report.verdict, Verdict::Pass);
-    assert_eq!(report.steps[0].stall_ms.p99, 8_750);
 }
 
 #[test]

@@ -1,16 +1,19 @@
 //! Runs and observes the two machines of a pair, as their service manager and their operator do.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 
+use super::{Balancer, Runner};
 use crate::admin;
+use crate::args::LabOptions;
 use crate::command::DEFAULT_TIMEOUT;
 use crate::lab::plan::{Machine, director};
 use crate::lab::{self, Plan, cluster, disks, keepalived, spawn};
-use crate::scenario::failover::{Balancer, sole_holder};
+use crate::router::holders;
 use crate::scenario::wait::until;
 
 /// `RestartSec` of the daemon's unit.
@@ -22,25 +25,38 @@ pub struct Site {
     pub plan: Plan,
     /// Whether the balancer is Holdfast.
     pub is_holdfast: bool,
-    vip: IpAddr,
+    /// The VIP of the connections.
+    pub vip: IpAddr,
 }
 
 impl Site {
-    /// Creates the lab and starts the balancer.
-    pub async fn create(plan: Plan, balancer: Balancer) -> Result<Site> {
+    /// Replaces the runner's lab and starts the balancer. With a number of `interfaces`, the machines have hardware that
+    /// can fail: those data interfaces, and disks of their own.
+    pub(super) async fn create(
+        runner: &Runner,
+        bin_dir: Option<PathBuf>,
+        balancer: Balancer,
+        interfaces: Option<u8>,
+    ) -> Result<Site> {
+        runner.remove_lab().await?;
+        let is_holdfast = balancer == Balancer::Holdfast;
+        let options = LabOptions { directors: 2, bin_dir, lan: true, ..LabOptions::default() };
+        let plan = crate::program::lab_spec(&options, is_holdfast)?.plan()?;
+        let plan = Plan { second_interface: interfaces == Some(2), ..plan };
+        runner.lab.replace(Some(plan.clone()));
         let vip = plan.vip_rotation(0)[0];
         lab::create_infrastructure(&plan, &|_| ()).await?;
         match balancer.keepalived() {
             Some(setup) => keepalived::start(&plan, vip, setup).await?,
             None => {
-                for machine in plan.directors() {
+                for machine in plan.directors().filter(|_| interfaces.is_some()) {
                     disks::attach(&plan, machine).await?;
                 }
                 cluster::form(&plan, &|_| ()).await?;
             }
         }
         sole_holder(&plan, vip).await?;
-        Ok(Site { plan, is_holdfast: balancer == Balancer::Holdfast, vip })
+        Ok(Site { plan, is_holdfast, vip })
     }
 
     /// Waits until no machine reports an outage and one machine answers for the VIP. Returns that machine.
@@ -120,4 +136,14 @@ impl Site {
             }
         }
     }
+}
+
+/// Waits until one machine answers for a VIP, and returns that machine.
+pub(super) async fn sole_holder(plan: &Plan, vip: IpAddr) -> Result<Machine> {
+    until("one machine answers for the VIP", DEFAULT_TIMEOUT, async || {
+        let holders = holders::query(plan, &[vip]).await?.remove(&vip).unwrap_or_default();
+        let holder = plan.directors().find(|d| holders.len() == 1 && holders.contains(&d.name()));
+        holder.with_context(|| format!("{holders:?} answer"))
+    })
+    .await
 }

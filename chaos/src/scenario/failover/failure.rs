@@ -7,13 +7,12 @@ use anyhow::Result;
 use clap::ValueEnum;
 use nix::sys::signal::Signal;
 
-use super::site::Site;
+use super::site::{Site, sole_holder};
 use crate::command::{ip_batch, run_in};
 use crate::lab::bridge::PREFIX_LENGTHS;
 use crate::lab::lan::GATEWAY_PORT;
 use crate::lab::plan::{DATA_INTERFACE, Machine};
 use crate::lab::{Plan, backends, cluster, disks, links, second_lan, spawn};
-use crate::scenario::failover::sole_holder;
 
 /// The length of a pause, in milliseconds.
 const PAUSE_MS: u64 = 1_000;

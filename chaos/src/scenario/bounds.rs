@@ -1,0 +1,126 @@
+//! Derives the bounds on route moves and stalls from the timers, and compares measurements with them. All times are in
+//! milliseconds.
+//!
+//! A sender at most doubles its interval with each retransmission. If its last loss occurs at the end of an outage of
+//! length T, it therefore succeeds within 2 T plus its first interval. A pause of the machine prolongs the outage, so it
+//! counts once for a route and twice for a stall.
+
+use std::fmt;
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use super::steps::StepName;
+use crate::lab::Plan;
+use crate::pauses::{AFTERMATH_MS, Pauses};
+use crate::workload::record::Record;
+use crate::workload::udp;
+
+/// The first interval of the slowest sender, with 50 ms for late timers. TCP's is about 210 ms.
+const RETRY_MS: u64 = udp::EVERY_MS + 50;
+/// The time from the detection of a failure until the router has changed its routes.
+const REACTION_MS: u64 = 100;
+/// The time in which the kernel ends a killed daemon's threads and frees its memory.
+const EXIT_MS: u64 = 100;
+/// Three intervals of BFD.
+const BFD_MS: u64 = 300;
+
+/// The settings on which the detection of a failure depends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Timers {
+    /// The directors' `guard-timeout`.
+    pub guard_timeout_ms: u64,
+    /// Whether the lab is a plain LAN.
+    pub is_lan: bool,
+}
+
+impl Timers {
+    /// The default timers with BGP.
+    pub const DEFAULT: Timers = Timers { guard_timeout_ms: 200, is_lan: false };
+
+    /// The timers of a lab.
+    pub fn of(plan: &Plan) -> Timers {
+        Timers { guard_timeout_ms: plan.guard_timeout_ms().into(), is_lan: plan.topology.is_lan() }
+    }
+
+    /// The bound on the time from a crash until the routes have moved.
+    pub fn routes_bound(self, step: StepName) -> Option<u64> {
+        let detection = match step {
+            _ if step.is_kill_daemon() => EXIT_MS,
+            StepName::DamageLog => EXIT_MS,
+            // The guard may notice the timeout a quarter of it late.
+            StepName::HangDaemon | StepName::FreezeFollower => self.guard_timeout_ms * 5 / 4,
+            // Peers wait for 350 ms, plus any increase of the timeout.
+            StepName::LoseMachine if self.is_lan => self.guard_timeout_ms.max(200) + 150,
+            StepName::LoseMachine => BFD_MS,
+            _ => return None,
+        };
+        Some(detection + REACTION_MS)
+    }
+
+    /// The bound on the 99th percentile of a step's stalls.
+    pub fn stall_bound(self, step: StepName) -> Option<u64> {
+        let has_no_outage = step.is_planned() || step == StepName::Reshuffle;
+        let outage = if has_no_outage { 0 } else { self.routes_bound(step)? };
+        // A flooded director samples unknown packets, and so may drop the first packet of a connection that has moved.
+        Some(stall_after(outage) + if step.floods().is_empty() { 0 } else { RETRY_MS })
+    }
+}
+
+/// The longest stall that an outage causes.
+pub const fn stall_after(outage_ms: u64) -> u64 {
+    2 * outage_ms + RETRY_MS
+}
+
+/// The length of a period without its pauses.
+pub fn net_time(period: Range<u64>, pauses: &Pauses) -> u64 {
+    period.end.saturating_sub(period.start) - pauses.within(period)
+}
+
+/// Like [`Record::worst_stall_ms`], but without the part of each stall that pauses explain.
+pub fn net_stall(record: &Record, period: Range<u64>, now_ms: u64, pauses: &Pauses) -> u64 {
+    let stalls = record.stalls_until(now_ms);
+    let net = stalls.filter(|s| s.arrived_ms >= period.start && s.due_ms <= period.end).map(|s| {
+        let paused = pauses.within(s.due_ms.saturating_sub(AFTERMATH_MS)..s.arrived_ms);
+        (s.arrived_ms - s.due_ms).saturating_sub(2 * paused)
+    });
+    net.max().unwrap_or(0)
+}
+
+/// A measurement with its bound. It is displayed as the bound, followed by `!` if that is exceeded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Bounded {
+    /// The measured time, after subtracting the machine's pauses.
+    pub net_ms: u64,
+    /// The bound.
+    pub bound_ms: u64,
+}
+
+impl Bounded {
+    /// Whether the measurement fails the run.
+    pub fn is_exceeded(&self) -> bool {
+        self.net_ms > self.bound_ms
+    }
+}
+
+impl fmt::Display for Bounded {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(to, "< {}{}", self.bound_ms, if self.is_exceeded() { " !" } else { "" })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use StepName::{DrainNode, HangDaemon, KillDaemon, KillInSynFlood, LoseMachine};
+
+    #[test]
+    fn bounds_follow_the_timers() {
+        let stalls = |guard_timeout_ms, is_lan| {
+            [DrainNode, KillDaemon, KillInSynFlood, HangDaemon, LoseMachine]
+                .map(|step| Timers { guard_timeout_ms, is_lan }.stall_bound(step).unwrap())
+        };
+        assert_eq!(stalls(200, false), [300, 700, 1_000, 1_000, 1_100]);
+        assert_eq!(stalls(400, true), [300, 700, 1_000, 1_500, 1_600]);
+    }
+}

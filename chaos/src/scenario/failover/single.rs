@@ -1,0 +1,116 @@
+//! Measures the table of single failures of a pair on a LAN, for Holdfast and for keepalived. One lab and its
+//! connections go through all failures, each of which is repaired before the next. A loss starts a new lab.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+use super::traffic::{Results, exchange, is_lost, open_traffic};
+use super::{Failure, Runner, Site, in_labs, name};
+use crate::args::SingleFailures;
+use crate::clock::now_ms;
+use crate::lab::plan;
+use crate::pauses::Pauses;
+use crate::scenario::bounds::stall_after;
+use crate::scenario::clients::Clients;
+use crate::scenario::table::aligned;
+use crate::workload::record::Record;
+
+/// The limit on Holdfast's stalls, beyond an injected pause. A silent second link causes the longest outage: 400 ms until
+/// it is detected, and 100 ms each to cut the link and to move the addresses.
+const LIMIT_MS: u64 = stall_after(600);
+
+/// The minimum duration of a failure. It exceeds the limit, so that a repair cannot hide a missing failover.
+const DURATION: Duration = Duration::from_secs(2);
+
+/// The time over which idle connections are woken, in milliseconds.
+const WAKE_MS: u64 = 200;
+
+/// Runs the measurements and prints their table. Exits with 1 if Holdfast lost a connection or exceeded the limit.
+pub async fn compare(args: SingleFailures) -> Result<ExitCode> {
+    in_labs(&args.balancers.clone(), async move |runner| measure_all(&args, runner).await).await
+}
+
+async fn measure_all(args: &SingleFailures, runner: &Runner) -> Result<()> {
+    let mut rows: Vec<Vec<String>> = args.failures.iter().map(|f| vec![name(*f)]).collect();
+    let mut head = vec!["failure".to_owned()];
+    for &balancer in &args.balancers {
+        for &interfaces in &args.interfaces {
+            let create = async || -> Result<(Site, Clients)> {
+                let site =
+                    Site::create(runner, args.bin_dir.clone(), balancer, Some(interfaces)).await?;
+                let clients = open_traffic(&site.plan).await?;
+                Ok((site, clients))
+            };
+            head.push(format!("{}, {interfaces}", name(balancer)));
+            let (mut site, mut clients) = create().await?;
+            for (&failure, row) in args.failures.iter().zip(&mut rows) {
+                let mut cells = Vec::new();
+                for &on_holder in failure.targets(&site) {
+                    let target = if on_holder { "holder" } else { "other" };
+                    let title =
+                        format!("{}, {interfaces}, {}, {target}", name(balancer), name(failure));
+                    let measured = measure(&site, &mut clients, failure, on_holder)
+                        .await
+                        .context(title.clone())?;
+                    let cell = match measured.lost {
+                        0 => format!("{} ms", measured.stalls().max),
+                        lost => format!("{lost} lost"),
+                    };
+                    println!("{title}: {cell}");
+                    let limit = LIMIT_MS + failure.pause_ms();
+                    cells.push(
+                        cell + runner.check(balancer, &measured, measured.net_stalls().max > limit),
+                    );
+                    let (taken_ms, records) = clients.records().await?;
+                    // keepalived's conntrackd may not recover from a change of addresses.
+                    let is_spent = !site.is_holdfast
+                        && matches!(failure, Failure::NewAddress | Failure::NewAddresses);
+                    if is_spent || records.iter().any(|record| is_lost(record, taken_ms)) {
+                        (site, clients) = create().await?;
+                    }
+                }
+                row.push(if cells.is_empty() { "-".to_owned() } else { cells.join(" / ") });
+            }
+        }
+    }
+    rows.insert(0, head);
+    println!(
+        "\nEach column is a balancer with one or two data interfaces. A cell has the longest stall of a connection when\n\
+         the failure hits the holder of the VIP / the other machine.\n\n{}",
+        aligned(&rows),
+    );
+    Ok(())
+}
+
+async fn measure(
+    site: &Site,
+    clients: &mut Clients,
+    failure: Failure,
+    on_holder: bool,
+) -> Result<Results> {
+    let holder = site.wait_until_steady().await?;
+    let target = if on_holder { holder } else { plan::director(3 - holder.number) };
+    // No balancer can serve the client behind a failed gateway.
+    let on_link = Some(plan::client(1).addr().into());
+    let counts =
+        |record: &Record| failure != Failure::Gateway || record.local.map(|a| a.ip()) == on_link;
+    let begin_ms = now_ms();
+    failure.inject(site, target).await?;
+    if failure.pause_ms() == 0 {
+        let observed = async {
+            tokio::time::sleep(DURATION).await;
+            exchange(clients, WAKE_MS, counts).await?;
+            site.wait_for_causes(target, failure.causes()).await
+        };
+        site.restarting_daemons(observed).await?;
+    }
+    failure.repair(site, target).await?;
+    site.restarting_daemons(site.wait_until_steady()).await?;
+    let (end_ms, mut records) = exchange(clients, WAKE_MS, |_| true).await?;
+    records.retain(counts);
+    let mut results = Results::default();
+    results.add(&records, begin_ms..end_ms, &Pauses::measured());
+    Ok(results)
+}
