@@ -11,11 +11,13 @@ pub fn eventually<T>(
     deadline: Duration,
     mut condition: impl FnMut() -> Result<T>,
 ) -> Result<T> {
+    let _step = crate::pauses::step();
     let started = Instant::now();
     loop {
         match condition() {
             Ok(value) => return Ok(value),
             Err(error) if started.elapsed() > deadline => {
+                crate::pauses::failed();
                 return Err(error.context(format!("{description}: not within {deadline:?}")));
             }
             // Many conditions start a program, so the pause grows with the wait.

@@ -253,6 +253,7 @@ impl Drop for Lab {
         if !self.file.exists() {
             return;
         }
+        crate::pauses::failed();
         // The logs are removed with the lab. The test's error follows these lines, so they must be few.
         for director in &self.directors {
             let log = director.log().unwrap_or_default();

@@ -27,7 +27,7 @@ pub mod manager;
 pub mod manual;
 pub mod net;
 pub mod numbered;
-mod pauses;
+pub mod pauses;
 pub mod proxies;
 pub mod quic;
 pub mod reply_routes;

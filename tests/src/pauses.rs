@@ -1,68 +1,102 @@
-//! Detects that the machine's host has paused a processor during a test.
+//! Decides whether a pause of the machine overlapped a test's failure. If so, the test's name is appended to the file in
+//! `HOLDFAST_PAUSED`, and `run.sh` repeats the test.
 //!
-//! For the directors, routers and BFD sessions of a lab, such a pause is a simultaneous failure that the test did not
-//! inject. The names of the affected tests are appended to the file in `HOLDFAST_PAUSED`, and `run.sh` repeats those that
-//! have failed.
+//! A *step* begins with a command or a wait, and includes the exchanges and assertions before the next one. A test fails
+//! in its last step. The file can also name tests that have passed.
 
+use std::cell::RefCell;
 use std::io::Write;
-use std::process::Command;
-use std::sync::Once;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
 
-use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
-use nix::unistd::{Pid, gettid};
+use holdfast_chaos::clock::now_ms;
+use holdfast_chaos::pauses::Pauses;
+pub(crate) use holdfast_chaos::pauses::watch;
 
-const INTERVAL: Duration = Duration::from_millis(20);
+struct Test {
+    /// The test's name, until its failure has been classified.
+    name: Option<String>,
+    step_began_ms: u64,
+    /// The number of nested commands and waits in progress.
+    depth: u32,
+}
 
-/// The shortest pause that can make the lab's guards withdraw their routes.
-const PAUSE: Duration = Duration::from_millis(120);
+thread_local! {
+    static TEST: RefCell<Test> = RefCell::new(Test {
+        name: std::thread::current().name().map(str::to_owned),
+        step_began_ms: now_ms(),
+        depth: 0,
+    });
+}
 
-/// A real-time priority above those of all lab programs, so that no program can cause what counts as a pause.
-const PRIORITY: &str = "90";
-
-static PAUSES: AtomicU64 = AtomicU64::new(0);
-
-/// A running test, with the number of pauses before it.
-struct Watched(Option<String>, u64);
-
-impl Drop for Watched {
-    fn drop(&mut self) {
-        if let (Some(test), Some(path)) = (&self.0, std::env::var_os("HOLDFAST_PAUSED"))
-            && PAUSES.load(Ordering::Relaxed) > self.1
+impl Test {
+    fn classify(&mut self, was_paused: bool) {
+        if let (Some(name), Some(path)) = (self.name.take(), std::env::var_os("HOLDFAST_PAUSED"))
+            && was_paused
             && let Ok(mut file) = std::fs::File::options().append(true).open(path)
         {
-            let _ = file.write_all(format!("{test}\n").as_bytes());
+            let _ = file.write_all(format!("{name}\n").as_bytes());
         }
     }
-}
 
-/// Counts the pauses of one processor. Returns only if the thread cannot get its processor and its priority.
-fn count_pauses(processor: usize) -> Option<()> {
-    let (mut only, thread) = (CpuSet::new(), gettid());
-    only.set(processor).and_then(|()| sched_setaffinity(thread, &only)).ok()?;
-    let chrt = Command::new("chrt").args(["-f", "-p", PRIORITY, &thread.to_string()]).status();
-    chrt.ok()?.success().then_some(())?;
-    let mut last = Instant::now();
-    loop {
-        std::thread::sleep(INTERVAL);
-        let gap = std::mem::replace(&mut last, Instant::now()).elapsed();
-        PAUSES.fetch_add(u64::from(gap >= PAUSE), Ordering::Relaxed);
+    fn end(&mut self) {
+        self.classify(Pauses::measured().disrupt(self.step_began_ms..now_ms()));
     }
 }
 
-/// Watches for pauses until the calling test ends.
-pub(crate) fn watch() {
-    static START: Once = Once::new();
-    thread_local! {
-        static TEST: Watched =
-            Watched(std::thread::current().name().map(str::to_owned), PAUSES.load(Ordering::Relaxed));
+impl Drop for Test {
+    fn drop(&mut self) {
+        self.end();
     }
-    START.call_once(|| {
-        let allowed = sched_getaffinity(Pid::this()).unwrap_or_default();
-        for processor in (0..CpuSet::count()).filter(|n| allowed.is_set(*n) == Ok(true)) {
-            std::thread::spawn(move || count_pauses(processor));
+}
+
+/// A command or wait in progress.
+pub(crate) struct Step(());
+
+impl Drop for Step {
+    fn drop(&mut self) {
+        TEST.with_borrow_mut(|test| test.depth -= 1);
+    }
+}
+
+/// Begins a step, unless the caller is part of a wait.
+pub(crate) fn step() -> Step {
+    TEST.with_borrow_mut(|test| {
+        if test.depth == 0 && !std::thread::panicking() {
+            test.step_began_ms = now_ms();
+        }
+        test.depth += 1;
+    });
+    Step(())
+}
+
+/// Ends the last step, so that cleaning up does not count. An enclosing wait may still succeed, and ignores this.
+pub(crate) fn failed() {
+    TEST.with_borrow_mut(|test| {
+        if test.depth <= 1 {
+            test.end();
         }
     });
-    TEST.with(|_| ());
+}
+
+/// Classifies the test's failure by the report of a command that has steps of its own.
+pub fn classify(was_paused: bool) {
+    TEST.with_borrow_mut(|test| test.classify(was_paused));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_within_a_wait_share_its_step() {
+        let state = || TEST.with_borrow(|test| (test.step_began_ms > 0, test.name.is_some()));
+        let wait = step();
+        TEST.with_borrow_mut(|test| test.step_began_ms = 0);
+        let nested = step();
+        failed();
+        assert_eq!(state(), (false, true));
+        drop((nested, wait));
+        let _next = step();
+        failed();
+        assert_eq!(state(), (true, false));
+    }
 }

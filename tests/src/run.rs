@@ -95,6 +95,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a command to completion. If the command takes longer than `deadline`, terminates it and returns an error.
 pub fn run(command: &mut Command, deadline: Duration) -> Result<CommandOutput> {
+    let _step = crate::pauses::step();
     let name = format!("{command:?}");
     let mut child = command
         .stdin(Stdio::null())

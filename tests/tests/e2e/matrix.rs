@@ -1,53 +1,69 @@
-//! Tests the command `holdfast-chaos chaos` (the fault matrix), which injects faults from a list into a lab under real
-//! traffic. One test injects a single fault, and the other checks that invalid arguments are rejected.
+//! Tests the fault matrix (`holdfast-chaos chaos`). One lab goes through the most important faults, with every forwarding
+//! mode, both address families and proxies. Its times have bounds, so no other lab may run.
 
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use holdfast_tests::{CommandOutput, binary, run};
-use serde_json::Value;
+use anyhow::Result;
+use holdfast_chaos::scenario::report::{Age, StepReport, Verdict};
+use holdfast_chaos::scenario::steps::StepName::{self, *};
+use holdfast_tests::{binary, run};
 
-const DEADLINE: Duration = Duration::from_secs(180);
+use crate::scenario::expect;
 
-fn chaos(arguments: &[&str]) -> Result<CommandOutput> {
-    let chaos = binary("holdfast-chaos");
-    let bin_dir = chaos.parent().context("the binary's path has no parent")?;
-    run(Command::new(&chaos).args(["chaos", "--bin-dir"]).arg(bin_dir).args(arguments), DEADLINE)
-}
+/// The order and the seed spread the crashes over the directors, because repeated crashes must be a minute apart.
+const FAULTS: [StepName; 10] = [
+    Reconfigure,
+    UpgradeProxies,
+    Reshuffle,
+    KillAll,
+    HangDaemon,
+    KillDaemon,
+    LoseMachine,
+    DamageLog,
+    KillInSynFlood,
+    DrainNode,
+];
 
-/// The fault `reshuffle` makes the router send most connections, both new and old, to a different director while all
-/// directors are up. A director that receives a packet of an unknown session must then ask the other directors for it.
+const MODES: [&str; 8] =
+    ["full-nat", "dnat", "dsr-l2", "dsr-ipip", "dsr-gre", "dsr-gue", "toa", "proxy-v2"];
+
 #[test]
-fn connections_survive_router_rehash() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let path = dir.path().join("matrix.json");
-    let file = path.display().to_string();
-    let fault = ["--faults", "reshuffle", "--seed", "21", "--young", "280", "--report", &file];
-    let finished = chaos(&fault)?;
-    println!("{}", finished.stdout);
-    let text = std::fs::read_to_string(&path).context("the matrix wrote no report")?;
-    let report: Value = serde_json::from_str(&text)?;
-    assert_eq!(finished.code, 0, "{report:#}\n{}", finished.stderr);
-    assert_eq!(report["verdict"], "pass");
-    let fault = &report["faults"][0];
-    assert_eq!((&fault["name"], &fault["happened"]), (&"reshuffle".into(), &1.into()));
-    for (age, min_moved) in [(0, 100), (1, 50)] {
-        let age = &fault["ages"][age];
-        assert!(age["moved"].as_u64() >= Some(min_moved), "{fault:#}");
-        assert_eq!((&age["lost"], &age["wrong_backend"]), (&0.into(), &0.into()), "{fault:#}");
-    }
-    let modes = ["full-nat", "dnat", "dsr-l2", "dsr-ipip", "dsr-gre", "dsr-gue", "toa", "proxy-v2"];
-    for (index, mode) in modes.iter().enumerate() {
-        let result = &fault["modes"][index];
-        assert_eq!((&result["mode"], &result["lost"]), (&(*mode).into(), &0.into()), "{fault:#}");
-        assert!(result["taken_over"].as_u64() >= Some(1), "{fault:#}");
-    }
-    let shares = &report["runs"][0]["fast_lane"];
-    for listener in &modes[1..] {
-        assert!(shares[listener]["fast_lane"].as_u64() > Some(0), "{listener}: {shares:#}");
+fn connections_survive_faults_within_bounds() -> Result<()> {
+    // By default, more connections must open within three seconds than a busy machine can open.
+    let command = "chaos --one-lab --seed 9 --young 420 --faults";
+    let report = expect(Verdict::Pass, command, &[&FAULTS.map(StepName::name).join(",")])?;
+    assert!(report.steps.iter().map(|step| step.name).eq(FAULTS));
+    report.steps.iter().for_each(check_step);
+    for listener in &MODES[1..] {
+        assert!(report.fast_lane[*listener].fast_lane > 0, "{listener}");
     }
     Ok(())
+}
+
+fn check_step(step: &StepReport) {
+    println!("checking {}", step.name.name());
+    let [long, young] = [Age::Long, Age::Young].map(|age| &step.ages[age as usize]);
+    assert!(long.eligible >= 200 && long.lost + long.wrong_backend + long.corrupt == 0);
+    assert!(!step.name.is_crash() || step.eligible_taken_over >= 40 && young.moved >= 300);
+    assert_eq!(step.stall_bound.is_some(), step.name != KillAll);
+    assert_eq!(step.web.len(), 5);
+    let may_lose_requests = step.name.is_crash() && !step.name.is_kill_daemon();
+    for web in &step.web {
+        assert!(web.succeeded >= 20 && web.failed == 0, "{web:?}");
+        assert!(web.permitted == 0 || may_lose_requests, "{web:?}");
+    }
+    match step.name {
+        UpgradeProxies => assert_eq!(step.web[4].at_deadline, 6, "every WebSocket must end"),
+        KillInSynFlood => assert!(step.notes.iter().any(|note| note.contains("the flood had"))),
+        // Most connections move while all directors are up, so the directors must query each other.
+        Reshuffle => {
+            assert!(long.moved >= 100 && young.moved >= 50 && young.lost == 0);
+            assert!(step.modes.iter().map(|mode| mode.mode.as_str()).eq(MODES));
+            assert!(step.modes.iter().all(|mode| mode.taken_over > 0 && mode.lost == 0));
+        }
+        _ => {}
+    }
 }
 
 #[test]
@@ -56,10 +72,12 @@ fn invalid_arguments_are_refused_before_test_cluster_starts() -> Result<()> {
         (&["--faults", "flood"][..], "possible values"),
         (&["--faults", "undrain-node"], "put drain-node before it"),
         (&["--seed", "1", "--seeds", "2"], "cannot be used with"),
+        (&["--one-lab", "--faults", "disk-full"], "a lab of its own"),
         (&["--seeds", "0"], "--seeds"),
         (&["--young", "9000"], "9000"),
     ] {
-        let finished = chaos(arguments)?;
+        let mut chaos = Command::new(binary("holdfast-chaos"));
+        let finished = run(chaos.arg("chaos").args(arguments), Duration::from_secs(60))?;
         assert_eq!(finished.code, 3, "{arguments:?}: {}", finished.stderr);
         assert!(finished.stderr.contains(word), "{arguments:?}: {}", finished.stderr);
     }

@@ -1,14 +1,47 @@
 //! Tests that a lab leaves nothing behind on the machine, whether its run succeeds, is interrupted with Ctrl-C, or
-//! fails.
+//! fails. Each test has its own processes, network, mounts and temporary files, so it sees no other lab.
 
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use holdfast_chaos::scenario::report::{Report, Verdict};
 use holdfast_tests::traces::ResourceSnapshot;
 use holdfast_tests::{Background, Lab, binary, eventually, run, script, temp_dir};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs the test `$2` of the program `$0` with the binaries in `$1`, which may be below /tmp. The shell reaps orphans.
+const ISOLATED: &str = r#"
+while mountpoint -q /run/netns; do umount --lazy /run/netns; done
+mount -t tmpfs tmpfs /run
+mkdir /run/programs
+mount --bind "$1" /run/programs
+touch /run/e2e
+mount --bind "$0" /run/e2e
+for dir in /tmp /var/tmp /dev/shm /var/lib/nginx /var/log/nginx; do
+    [ ! -d $dir ] || mount -t tmpfs tmpfs $dir
+done
+cd /tmp
+TMPDIR=/tmp HOLDFAST_ISOLATED=1 HOLDFAST_BIN_DIR=/run/programs /run/e2e --exact "$2"
+exit
+"#;
+
+/// Runs the calling test again in new namespaces, and returns `None` when it has passed. There, returns a snapshot.
+fn isolate() -> Result<Option<ResourceSnapshot>> {
+    if std::env::var_os("HOLDFAST_ISOLATED").is_some() {
+        return ResourceSnapshot::snapshot().map(Some);
+    }
+    // No pause explains a leftover.
+    holdfast_tests::pauses::classify(false);
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--net", "--pid", "--mount-proc", "--propagation=private", "--kill-child"]);
+    unshare.args(["bash", "-ec", ISOLATED]);
+    unshare.arg(std::env::current_exe()?).arg(binary("holdfast-chaos").with_file_name(""));
+    let output = run(unshare.args(std::thread::current().name()), 5 * TIMEOUT)?.ok()?;
+    ensure!(output.contains(" 1 passed"), "{output}");
+    Ok(None)
+}
 
 fn expect_no_leftovers(before: &ResourceSnapshot) -> Result<()> {
     eventually("everything is gone", Duration::from_secs(15), || {
@@ -20,7 +53,7 @@ fn expect_no_leftovers(before: &ResourceSnapshot) -> Result<()> {
 
 #[test]
 fn lab_down_removes_all_resources() -> Result<()> {
-    let before = ResourceSnapshot::snapshot()?;
+    let Some(before) = isolate()? else { return Ok(()) };
     let lab = Lab::up(2, 1, 1)?;
     ensure!(
         !ResourceSnapshot::snapshot()?.since(&before).is_empty(),
@@ -32,7 +65,7 @@ fn lab_down_removes_all_resources() -> Result<()> {
 
 #[test]
 fn interrupted_run_removes_all_resources() -> Result<()> {
-    let before = ResourceSnapshot::snapshot()?;
+    let Some(before) = isolate()? else { return Ok(()) };
     let chaos = binary("holdfast-chaos");
     let dir = tempfile::tempdir()?;
     let mut command = Command::new(&chaos);
@@ -60,7 +93,7 @@ fn interrupted_run_removes_all_resources() -> Result<()> {
 
 #[test]
 fn failed_run_removes_all_resources() -> Result<()> {
-    let before = ResourceSnapshot::snapshot()?;
+    let Some(before) = isolate()? else { return Ok(()) };
     let broken = temp_dir()?;
     for name in ["holdfastd", "holdfast-guard", "holdfast"] {
         std::os::unix::fs::symlink(binary(name), broken.path().join(name))?;
@@ -91,15 +124,15 @@ fn failed_run_removes_all_resources() -> Result<()> {
         finished.stdout
     );
     assert!(finished.stderr.contains("this daemon ends at once"), "{}", finished.stderr);
-    let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(&path)?)?;
-    assert_eq!(report["verdict"], "unknown");
+    let report: Report = serde_json::from_str(&std::fs::read_to_string(&path)?)?;
+    assert_eq!(report.verdict, Verdict::Unknown);
     drop(broken);
     expect_no_leftovers(&before)
 }
 
 #[test]
 fn run_without_binaries_leaves_no_resources() -> Result<()> {
-    let before = ResourceSnapshot::snapshot()?;
+    let Some(before) = isolate()? else { return Ok(()) };
     let empty = temp_dir()?;
     let path = empty.path().join("report.json");
     std::fs::write(&path, "an old report")?;
@@ -119,7 +152,7 @@ fn run_without_binaries_leaves_no_resources() -> Result<()> {
 
 #[test]
 fn lab_is_removed_as_stale_only_after_its_owning_process_dies() -> Result<()> {
-    let before = ResourceSnapshot::snapshot()?;
+    let Some(before) = isolate()? else { return Ok(()) };
     let dir = temp_dir()?;
     let chaos = binary("holdfast-chaos");
     let mut owner = Background::start(Command::new("sleep").arg("600"))?;

@@ -1,16 +1,14 @@
 //! Tests a rolling upgrade from an older release of Holdfast to the current release, and the downgrade back. The
 //! command `holdfast-chaos demo` performs both steps under client traffic and reports any lost connections.
 
-use std::process::Command;
-use std::time::Duration;
+use anyhow::Result;
+use holdfast_chaos::scenario::report::Verdict;
+use holdfast_tests::{older_release, previous_release};
 
-use anyhow::{Context, Result};
-use holdfast_tests::{binary, older_release, previous_release, run};
-use serde_json::Value;
-
-const DEADLINE: Duration = Duration::from_secs(400);
+use crate::scenario::expect;
 
 #[test]
+#[ignore = "make test-all: builds and upgrades the first release"]
 fn upgrade_and_downgrade_lose_no_connection() -> Result<()> {
     check_steps(&older_release()?, "upgrade,downgrade", &[])
 }
@@ -28,34 +26,12 @@ fn previous_release_on_a_lan_loses_no_connection() -> Result<()> {
 }
 
 fn check_steps(older: &str, steps: &str, options: &[&str]) -> Result<()> {
-    let chaos = binary("holdfast-chaos");
-    let dir = tempfile::tempdir()?;
-    let path = dir.path().join("report.json");
-    let finished = run(
-        Command::new(&chaos)
-            .args(["demo", "--steps", steps, "--young", "280", "--seed", "31"])
-            .args(options)
-            .args(["--older-bin-dir", older, "--bin-dir"])
-            .arg(chaos.parent().context("the binary's path has no parent")?)
-            .arg("--report")
-            .arg(&path),
-        DEADLINE,
-    )?;
-    println!("{}", finished.stdout);
-    let text = std::fs::read_to_string(&path).context("the scenario wrote no report")?;
-    let report: Value = serde_json::from_str(&text)?;
-    assert_eq!(finished.code, 0, "{report:#}\n{}", finished.stderr);
-    assert_eq!(report["verdict"], "pass");
-    let reported = report["steps"].as_array().context("the report has no steps")?;
-    assert!(
-        reported.iter().map(|step| step["name"].as_str()).eq(steps.split(',').map(Some)),
-        "{report:#}"
-    );
-    for step in reported.iter().filter(|step| step["name"] != "upgrade-proxies") {
-        assert!(step["eligible_taken_over"].as_u64() >= Some(40), "{step:#}");
-        for age in step["ages"].as_array().context("the step has no results by age")? {
-            assert_eq!((&age["lost"], &age["wrong_backend"]), (&0.into(), &0.into()), "{step:#}");
-        }
+    let arguments = [&["--steps", steps, "--older-bin-dir", older], options].concat();
+    let report = expect(Verdict::Pass, "demo --young 280 --seed 31", &arguments)?;
+    assert!(report.steps.iter().map(|step| step.name.name()).eq(steps.split(',')));
+    for step in report.steps.iter().filter(|step| step.name.changes_release()) {
+        assert!(step.eligible_taken_over >= 40, "{step:#?}");
+        assert!(step.ages.iter().all(|age| age.lost + age.wrong_backend == 0), "{step:#?}");
     }
     Ok(())
 }

@@ -3,8 +3,9 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use holdfast_chaos::scenario::failover::FAILED_IN_PAUSES;
 use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Lab, binary, eventually, run};
+use holdfast_tests::{Lab, binary, eventually, pauses, run};
 
 use super::traffic::{Traffic, open_all};
 use super::{lab, on_switch, sh, wait_for_holders, wait_until_steady};
@@ -27,44 +28,50 @@ fn connections_survive_faults_of_learner() -> Result<()> {
     survive_faults(false)
 }
 
+/// Runs a measurement of `holdfast-chaos`, which must pass, and returns its output.
+fn measure(arguments: &str) -> Result<String> {
+    let output =
+        run(Command::new(binary("holdfast-chaos")).args(arguments.split(' ')), 40 * TIMEOUT)?;
+    pauses::classify(output.stdout.contains(FAILED_IN_PAUSES));
+    output.ok()
+}
+
+/// The number of surviving connections in each row of the comparison.
+fn survivors(arguments: &str) -> Result<Vec<u32>> {
+    let output = measure(&format!("failover --rounds 1 {arguments}"))?;
+    println!("{output}");
+    let count = |row: &str| row.split_once(" of 280")?.0.rsplit(' ').next()?.parse().ok();
+    Ok(output.lines().filter_map(count).collect())
+}
+
+#[test]
+fn vip_moves_within_bounds() -> Result<()> {
+    assert_eq!(survivors("--balancers holdfast")?, [280; 4]);
+    Ok(())
+}
+
 /// keepalived is the control: if it lost nothing, the comparison could not detect a loss.
 #[test]
-fn comparison_shows_losses_only_for_keepalived() -> Result<()> {
-    let arguments = "failover --faults drain --rounds 1 --balancers holdfast,keepalived";
-    let output =
-        run(Command::new(binary("holdfast-chaos")).args(arguments.split(' ')), 5 * TIMEOUT)?;
-    // A busy machine may exceed the limit on stalls, which results in exit code 1.
-    ensure!(matches!(output.code, 0 | 1), "{output:?}");
-    let survivors = |balancer: &str| -> Option<u32> {
-        let mut rows = output.stdout.lines().map(|line| Vec::from_iter(line.split_whitespace()));
-        rows.find(|row| row.starts_with(&["drain", balancer]))?[2].parse().ok()
-    };
-    ensure!(survivors("holdfast") == Some(280), "{}", output.stdout);
-    ensure!(matches!(survivors("keepalived"), Some(0..280)), "{}", output.stdout);
+fn comparison_shows_losses_of_keepalived() -> Result<()> {
+    assert!(matches!(survivors("--balancers keepalived --faults drain")?[..], [0..280]));
     Ok(())
 }
 
 #[test]
-fn connections_survive_single_failures_with_one_interface() -> Result<()> {
-    survive_single_failures("1", 26)
+fn connections_survive_failed_link_and_full_disk() -> Result<()> {
+    survive_single_failures("--interfaces 2 --failures second-silent,new-mac,disk-full", 6)
 }
 
 #[test]
-fn connections_survive_single_failures_with_two_interfaces() -> Result<()> {
-    survive_single_failures("2", 34)
+#[ignore = "make test-all: the whole table of single failures"]
+fn connections_survive_single_failures() -> Result<()> {
+    survive_single_failures("--interfaces 1,2", 26 + 34)
 }
 
-fn survive_single_failures(interfaces: &str, measurements: usize) -> Result<()> {
-    let arguments = ["single-failures", "--balancers", "holdfast", "--interfaces", interfaces];
-    let output = run(Command::new(binary("holdfast-chaos")).args(arguments), 20 * TIMEOUT)?;
-    // A busy machine may exceed the limit on gaps, which results in exit code 1.
-    ensure!(matches!(output.code, 0 | 1), "{output:?}");
-    let results = output.stdout.lines().filter(|line| line.starts_with("holdfast, "));
-    ensure!(
-        results.filter(|line| line.ends_with(" ms")).count() == measurements,
-        "{}",
-        output.stdout
-    );
+fn survive_single_failures(arguments: &str, measurements: usize) -> Result<()> {
+    let output = measure(&format!("single-failures --balancers holdfast {arguments}"))?;
+    let results = output.lines().filter(|line| line.starts_with("holdfast, "));
+    ensure!(results.filter(|line| line.ends_with(" ms")).count() == measurements, "{output}");
     Ok(())
 }
 
