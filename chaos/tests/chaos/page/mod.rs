@@ -200,6 +200,9 @@ fn assert_rows(inspection: &Inspection, table: &str, rows: fixture::Rows) {
 
 #[test]
 fn browser_shows_all_plots_and_report_numbers() {
+    if !holdfast_test_support::installed(&["chromium"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let page = page_of(&fixture::report(), dir.path());
     let inspection = open(&page, dir.path(), 1280);
@@ -231,6 +234,9 @@ fn browser_shows_all_plots_and_report_numbers() {
 
 #[test]
 fn narrow_window_shows_all_plots() {
+    if !holdfast_test_support::installed(&["chromium"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let inspection = open(&page_of(&fixture::report(), dir.path()), dir.path(), 800);
     assert_plots_complete(&inspection, &[2], EVERYTHING);
@@ -238,6 +244,9 @@ fn narrow_window_shows_all_plots() {
 
 #[test]
 fn page_of_several_runs_shows_each_run_and_totals() {
+    if !holdfast_test_support::installed(&["chromium"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let page = page_of(&fixture::matrix(), dir.path());
     let inspection = open(&expanded(&page), dir.path(), 1280);
@@ -259,6 +268,9 @@ fn page_of_several_runs_shows_each_run_and_totals() {
 /// A matrix report from real runs has more faults, directors and state changes than the synthetic reports.
 #[test]
 fn report_recorded_from_real_runs_is_drawn_completely() {
+    if !holdfast_test_support::installed(&["chromium"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let report = fixture::real_matrix();
     let page = expanded(&page_of(&report, dir.path()));
@@ -307,6 +319,9 @@ fn report_recorded_from_real_runs_is_drawn_completely() {
 
 #[test]
 fn two_thousand_losses_are_listed_in_collapsed_groups() {
+    if !holdfast_test_support::installed(&["chromium"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let page = page_of(&fixture::many_lost(), dir.path());
     assert!(page.len() < 1_000_000, "{} bytes", page.len());
@@ -337,6 +352,9 @@ fn two_thousand_losses_are_listed_in_collapsed_groups() {
 
 #[test]
 fn markup_in_report_is_shown_literally() {
+    if !holdfast_test_support::installed(&["chromium"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let mut report = fixture::report();
     let bad = "</script></style><img src=x onerror=console.error(1)><script>console.error(2)</script>\"'&";
@@ -363,6 +381,9 @@ fn markup_in_report_is_shown_literally() {
 
 #[test]
 fn page_of_aborted_run_shows_the_reason() {
+    if !holdfast_test_support::installed(&["chromium"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let report = serde_json::json!({
         "verdict": "unknown", "reason": "the run was aborted: no lab", "seed": 1, "took_ms": 5, "steps": [],
@@ -375,6 +396,9 @@ fn page_of_aborted_run_shows_the_reason() {
 /// Verifies that the checks in this file detect a script error and a shape outside its plot.
 #[test]
 fn inspection_detects_script_error_and_misplaced_shape() {
+    if !holdfast_test_support::installed(&["chromium"]) {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let page = page_of(&fixture::report(), dir.path());
     let wrong = r#"<svg class="plot" viewBox="0 0 10 10"><path class="lost" d="M50 50H60"/></svg>
