@@ -1,5 +1,4 @@
-//! Provides two performance hints that need unsafe code: prefetching and huge pages. Neither hint changes the contents
-//! of memory.
+//! Provides performance hints: prefetching, huge pages and prefaulting. No hint changes the contents of memory.
 
 /// Prefetches the cache line of `value`.
 #[allow(unsafe_code)]
@@ -31,6 +30,18 @@ pub(crate) fn prefer_huge_pages<T>(memory: &[T]) -> bool {
     // SAFETY: the range lies within the borrowed slice, and MADV_HUGEPAGE changes neither its
     // contents nor its protection.
     unsafe { libc::madvise(pages, length, libc::MADV_HUGEPAGE) == 0 }
+}
+
+/// Makes the kernel allocate, clear and free about `bytes` of its own memory, in small steps.
+///
+/// A kernel without preemption clears a new BPF map in one step. If a hypervisor has to supply each page first, that
+/// blocks a processor for about 2 ms for each megabyte, which can expire heartbeats and BFD sessions. A map that reuses
+/// the freed pages takes a tenth of that time.
+pub(crate) fn prefault_kernel_memory(bytes: usize) {
+    // Each step holds a file descriptor until the end.
+    let step_bytes = (bytes / 64).max(4 << 20);
+    let step = |_| aya::maps::Array::<_, u64>::create((step_bytes / 8) as u32, 0).ok();
+    drop((0..bytes / step_bytes).map_while(step).collect::<Vec<_>>());
 }
 
 #[cfg(test)]

@@ -15,6 +15,8 @@ pub(super) const TICKET: u32 = 0x544b_4801;
 
 /// The number of words per flow entry. An entry describes one direction of a session and fills one cache line.
 pub(super) const ENTRY_WORDS: usize = 8;
+/// The size of a group of entries.
+pub(crate) const GROUP_BYTES: usize = GROUP * ENTRY_WORDS * 8;
 /// The number of words per next hop.
 pub(super) const HOP_WORDS: usize = 2;
 pub(super) const QUEUE_WORDS: usize = 16;

@@ -26,7 +26,7 @@ use holdfast_schema::flow::Addr;
 use parking_lot::Mutex;
 
 use crate::counter_slots::COUNTER_SLOTS;
-use crate::fast_lane::layout::Setup;
+use crate::fast_lane::layout::{GROUP_BYTES, Setup};
 use crate::fast_lane::syns::NOTES_PER_GROUP;
 use crate::fast_lane::{FastLane, Memory};
 use crate::tables::DnatSources;
@@ -162,6 +162,7 @@ impl Steering {
         let cpus = aya::util::nr_cpus()
             .map_err(|(file, e)| XdpError::Load { reason: format!("reading {file}: {e}") })?
             as u32;
+        crate::memory_hints::prefault_kernel_memory((setup[4] as usize + 1) * GROUP_BYTES);
         let mut ebpf = EbpfLoader::new()
             .override_global("setup", &setup, true)
             .map_max_entries("lines", setup[4] + 1)
