@@ -63,7 +63,7 @@ pub fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
             queues(facts, link, subject, report);
             offloads(facts, link, subject, report);
             mtu(facts, link, report);
-            reverse_path(facts, link, report);
+            reverse_path(facts, link, subject, report);
         }
     }
     if subject.interfaces.iter().any(|name| facts.link(name).is_some()) {
@@ -294,7 +294,19 @@ fn mtu(facts: &Facts, link: &Link, report: &mut Report) {
     }
 }
 
-fn reverse_path(facts: &Facts, link: &Link, report: &mut Report) {
+fn reverse_path(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report) {
+    let loosen = |name: &str| format!("set net.ipv4.conf.{}.rp_filter=2", name.replace('.', "/"));
+    // A daemon in LAN mode loosens these filters if it is permitted to.
+    if let Some(local) = facts.link("hf-local")
+        && subject.daemon_runs
+        && subject.mode == Some(AnnounceMode::Lan)
+        && let Some(Link { name, .. }) = [link, local].into_iter().find(|l| l.has_strict_rp_filter)
+    {
+        let message = format!(
+            "{name} has a strict reverse-path filter, so programs on this machine lose connections when an address moves"
+        );
+        return report.warning(Check::ReversePath, message, loosen(name));
+    }
     let name = &link.name;
     match facts.default_route(false).filter(|route| route.interface != *name) {
         Some(route) if link.has_strict_rp_filter => report.warning(
@@ -304,7 +316,7 @@ fn reverse_path(facts: &Facts, link: &Link, report: &mut Report) {
                  from other networks to this machine on {name}",
                 route.interface
             ),
-            format!("set net.ipv4.conf.{}.rp_filter=2", name.replace('.', "/")),
+            loosen(name),
         ),
         _ => report.ok(Check::ReversePath, format!("no conflict between the filter on {name} and the routes")),
     }
@@ -412,6 +424,21 @@ mod tests {
         assert_eq!(faults(|f, _| f.clock_synchronised = Some(false)), [(Check::Clocks, Warning)]);
         let alb = Some("balance-alb".to_owned());
         assert_eq!(faults(|f, _| f.links[0].bond_mode = alb), [(Check::Interface, Problem)]);
+    }
+
+    #[test]
+    fn strict_filter_beside_a_running_daemon_is_a_fault_on_a_lan() {
+        for has_strict_rp_filter in [true, false] {
+            let found = faults(|facts, subject| {
+                facts.links.push(Link {
+                    name: "hf-local".into(),
+                    has_strict_rp_filter,
+                    ..Link::default()
+                });
+                (subject.mode, subject.daemon_runs) = (Some(AnnounceMode::Lan), true);
+            });
+            assert_eq!(found.contains(&(Check::ReversePath, Warning)), has_strict_rp_filter);
+        }
     }
 
     #[test]

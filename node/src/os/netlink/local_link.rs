@@ -1,9 +1,10 @@
 //! Creates the [local link](holdfast_director::xdp::local_link), and routes addresses through it.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use holdfast_director::xdp::local_link::{KERNEL_END, MAC, QUEUES, WORKER_END};
+use rtnetlink::packet_route::address::AddressScope;
 use rtnetlink::packet_route::link::{
     InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
@@ -11,6 +12,10 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteScope};
 use rtnetlink::{LinkUnspec, RouteMessageBuilder};
 
 use super::{Netlink, NetlinkError, request_error};
+
+/// The address of the kernel's end. On an interface without an IPv4 address, Linux treats a loose reverse-path filter as a
+/// strict one. A loopback address conflicts with no network, and is never the source of a packet to another host.
+const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 72, 70, 1);
 
 fn end(name: &str, mtu: u32, queues: u32) -> LinkMessage {
     let mut link = LinkUnspec::new_with_name(name).address(MAC.to_vec()).mtu(mtu).build();
@@ -34,7 +39,10 @@ impl Netlink {
         pair.attributes.push(LinkAttribute::LinkInfo(info));
         let creation = self.handle.link().add(pair).execute();
         creation.await.map_err(request_error(format!("create the veth pair {KERNEL_END}")))?;
-        self.bring_up(WORKER_END).await.and(self.bring_up(KERNEL_END).await).map(drop)
+        let index = self.bring_up(WORKER_END).await.and(self.bring_up(KERNEL_END).await)?;
+        let mut addition = self.handle.address().add(index, ADDRESS.into(), 32);
+        addition.message_mut().header.scope = AddressScope::Host;
+        addition.execute().await.map_err(request_error(format!("add an address to {KERNEL_END}")))
     }
 
     /// Returns the interface's index.
@@ -58,7 +66,7 @@ impl Netlink {
         let index = self.bring_up(KERNEL_END).await?;
         let route = |(address, source): (&IpAddr, &Option<IpAddr>)| {
             let mut route = match address {
-                IpAddr::V4(address) => RouteMessageBuilder::<std::net::Ipv4Addr>::new()
+                IpAddr::V4(address) => RouteMessageBuilder::<Ipv4Addr>::new()
                     .destination_prefix(*address, 32)
                     .scope(RouteScope::Link)
                     .build(),

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
+use holdfast_director::xdp::local_link::KERNEL_END;
 use socket2::{Domain, Socket, Type};
 
 use super::Settings;
@@ -17,7 +18,7 @@ use crate::os::netlink::Netlink;
 /// The number of groups that one socket joins. The kernel limits the memory of a socket's options.
 const GROUPS_PER_SOCKET: usize = 128;
 
-/// The interval at which the routes are added again, in case another program has removed them.
+/// The interval at which the routes and filters are set again, in case another program has changed them.
 const RECONCILE_MS: u64 = 5_000;
 
 /// The state that this daemon has installed.
@@ -28,10 +29,31 @@ pub struct Kernel {
     members: Vec<Socket>,
     /// The routed addresses, each with the source address of its route.
     routes: BTreeMap<IpAddr, Option<IpAddr>>,
+    /// The interfaces whose reverse-path filter must not be strict, except those on which it cannot be changed.
+    filtered: Vec<String>,
     reconcile_ms: u64,
 }
 
+/// Makes a strict reverse-path filter loose. A packet from a VIP or LIP can arrive on the local link and on the LAN,
+/// because every director sends from these addresses, but the route back uses only one of the two.
+fn loosen_filter(interface: &str) -> io::Result<()> {
+    let path = |name: &str| format!("/proc/sys/net/ipv4/conf/{name}/rp_filter");
+    let read = |name| std::fs::read_to_string(path(name)).unwrap_or_default();
+    // The kernel uses the larger of the two values.
+    if read("all").max(read(interface)).trim() == "1" {
+        std::fs::write(path(interface), "2")?;
+        tracing::info!(interface, "changed the reverse-path filter from strict to loose");
+    }
+    Ok(())
+}
+
 impl Kernel {
+    /// Creates the state for a director with these data interfaces.
+    pub fn new<'a>(interfaces: impl Iterator<Item = &'a str>) -> Kernel {
+        let filtered = interfaces.chain([KERNEL_END]).map(str::to_owned).collect();
+        Kernel { filtered, ..Kernel::default() }
+    }
+
     /// Joins the solicited-node groups of all IPv6 addresses, so that a takeover need not wait for the switches.
     pub fn join_groups(&mut self, settings: &Settings) {
         let group = |address: &IpAddr| match address {
@@ -67,10 +89,19 @@ impl Kernel {
         };
         let wanted: BTreeMap<_, _> =
             held.into_iter().map(|address| (address, source(address))).collect();
-        if wanted == self.routes && (wanted.is_empty() || mono_ms() < self.reconcile_ms) {
+        if wanted == self.routes && mono_ms() < self.reconcile_ms {
             return;
         }
         self.reconcile_ms = mono_ms() + RECONCILE_MS;
+        self.filtered.retain(|name| {
+            let result = loosen_filter(name).inspect_err(|error| {
+                tracing::warn!(%error, "programs on this machine lose connections when an address moves: set rp_filter=2 on {name}");
+            });
+            result.is_ok()
+        });
+        if wanted.is_empty() && self.routes.is_empty() {
+            return;
+        }
         if let Err(error) = netlink.set_local_routes(&self.routes, &wanted).await {
             tracing::warn!(%error, "programs on this machine may not reach the addresses that it holds");
         }

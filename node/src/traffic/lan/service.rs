@@ -31,7 +31,7 @@ const TICK: Duration = Duration::from_millis(100);
 const REFRESH_MS: u64 = 2_000;
 
 /// A longer `guard-timeout` shows that the machines pause, and extends the timeouts of the heartbeats by the difference.
-const USUAL_GUARD_TIMEOUT_MS: u32 = 150;
+const USUAL_GUARD_TIMEOUT_MS: u32 = 200;
 
 /// The maximum number of backends that link checks use.
 const MAX_NEIGHBOURS: usize = 64;
@@ -89,7 +89,7 @@ fn settings(
 pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
     let node = &lan.node;
     let (mut cluster_changed, mut network_changed) = (node.store.cluster(), node.network.clone());
-    let (mut kernel, mut logged) = (Kernel::default(), lan.view());
+    let (mut kernel, mut logged) = (Kernel::new(node.spec.interfaces()), lan.view());
     let mut linked = Linked::default();
     let (mut refresh_ms, mut last_contact) = (0, (BTreeSet::new(), false));
     while !node.has_begun(Shutdown::Withdrawing) {
