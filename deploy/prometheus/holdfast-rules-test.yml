@@ -375,12 +375,14 @@ tests:
     input_series:
       - { series: 'holdfast_guard_releases_total{job="holdfast", instance="d1", reason="worker-silent"}', values: '0x8 1x20' }
       - { series: 'holdfast_guard_releases_total{job="holdfast", instance="d2", reason="command"}', values: '0x8 1x20' }
+      - { series: 'holdfast_stalls_total{job="holdfast", instance="d3"}', values: '0x8 1x20' }
     promql_expr_test:
       - { expr: *firing, eval_time: 2m }
       - expr: *firing
         eval_time: 4m
         exp_samples:
           - { labels: '{alertname="HoldfastGuardReleased", severity="warning", instance="d1"}', value: 1 }
+          - { labels: '{alertname="HoldfastGuardReleased", severity="warning", instance="d3"}', value: 1 }
 
   - name: HoldfastNoQuorum
     interval: 15s

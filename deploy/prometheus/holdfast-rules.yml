@@ -127,11 +127,11 @@ groups:
           summary: "{{ $labels.instance }} drops packets of receive queues without a worker; `holdfast status` on that director shows the number of queues."
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastqueuewithoutworker
       - alert: HoldfastGuardReleased
-        expr: increase(holdfast_guard_releases_total{reason!="command"}[5m]) > 0
+        expr: increase(holdfast_guard_releases_total{reason!="command"}[5m]) > 0 or increase(holdfast_stalls_total[5m]) > 0
         labels:
           severity: warning
         annotations:
-          summary: "The guard of {{ $labels.instance }} withdrew the VIPs and LIPs ({{ $labels.reason }}). If the reason is `stalled` or one of the `silent` reasons, the daemon got no CPU time; check the machine's load, CPU pinning and hypervisor."
+          summary: "{{ $labels.instance }} paused, or its guard withdrew the VIPs and LIPs ({{ or $labels.reason `stalled` }}). If the reason is `stalled` or one of the `silent` reasons, the daemon got no CPU time; check the machine's load, CPU pinning and hypervisor."
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastguardreleased
       - alert: HoldfastNoQuorum
         expr: holdfast_has_quorum == 0

@@ -157,16 +157,15 @@ impl Summaries {
     }
 
     /// Whether every director that was running at `since_ms` reports a stall of at least `length_ms`, or has no routes
-    /// with which it could have taken over. Never blocks.
+    /// with which it could have taken over.
     pub fn all_stalled(&self, since_ms: u64, length_ms: u64) -> bool {
-        self.received.try_lock().is_some_and(|received| {
-            let mut running =
-                received.values().filter(|(_, at_ms)| since_ms < at_ms + SUMMARY_LIFETIME_MS);
-            running.all(|(summary, at_ms)| {
-                let has_no_routes =
-                    !summary.lan && summary.announcement == Some(Announcement::Withdrawn);
-                *at_ms > since_ms && (has_no_routes || summary.stalled_ms >= Some(length_ms))
-            })
+        let received = self.received.lock();
+        let mut running =
+            received.values().filter(|(_, at_ms)| since_ms < at_ms + SUMMARY_LIFETIME_MS);
+        running.all(|(summary, at_ms)| {
+            let has_no_routes =
+                !summary.lan && summary.announcement == Some(Announcement::Withdrawn);
+            *at_ms > since_ms && (has_no_routes || summary.stalled_ms >= Some(length_ms))
         })
     }
 

@@ -68,9 +68,9 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
     tracing::debug!(links = ?network.borrow().links, ?connected, "network");
     let guard = match &spec.announce {
         Some(announce) => {
-            let guard =
-                Guard::new(&default_program(), &announce.device, u64::from(spec.guard_timeout_ms))
-                    .context("cannot create the memory shared with the guard")?;
+            let deadline_ms = crate::os::heartbeat::deadline_ms(spec.guard_timeout_ms);
+            let guard = Guard::new(&default_program(), &announce.device, deadline_ms)
+                .context("cannot create the memory shared with the guard")?;
             let guard = if spec.is_lan() { guard.on_lan(&spec.interface) } else { guard };
             if let Some(device) = fd_store.take(StoredFd::Routes).filter(|_| !spec.is_lan()) {
                 guard.inherit(device);

@@ -150,12 +150,12 @@ impl Tasks {
         let api = &self.daemon.features.api;
         let spec = &api.node.spec;
         let page = api.announcer.guard.as_ref().map(|g| g.page());
-        let (beating, stalling) = (api.announcer.clone(), api.announcer.clone());
+        let (beating, attending) = (api.announcer.clone(), api.announcer.clone());
         running.heartbeat = Some(heartbeat::start(
             page,
             heartbeat::interval(spec.guard_timeout_ms),
-            move |now_ns| beating.supervise(now_ns),
-            move |gap_ms| stalling.handle_stall(gap_ms),
+            move |now_ns, stall_ms| beating.supervise(now_ns, stall_ms),
+            move || attending.attend(),
         )?);
         let socket = &spec.admin_socket;
         let listener = admin::server::bind(socket)

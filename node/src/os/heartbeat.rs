@@ -1,5 +1,8 @@
 //! Runs the heartbeat thread, also called the control loop. The thread writes the daemon's heartbeat for the guard and
 //! detects stalls.
+//!
+//! The thread must not take a lock, allocate or log, because it would then wait for threads of normal priority. A second
+//! thread does everything that can block.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,8 +16,8 @@ use crate::os::sys;
 /// The longest interval between heartbeats. It is short compared with a stall.
 const MAX_INTERVAL: Duration = Duration::from_millis(40);
 
-/// A gap of more than this many milliseconds between heartbeats is a stall. After such a gap, the other directors have
-/// taken over this director's traffic.
+/// A gap of more than this many milliseconds between heartbeats is a stall. After such a gap, the other directors may
+/// have taken over this director's traffic.
 const STALL_MS: u64 = 300;
 
 /// The real-time priority of the heartbeat thread. It is lower than the guard's priority. The thread does too little
@@ -27,6 +30,11 @@ const RUNTIME_HEARTBEAT_TIMEOUT_NS: u64 = 10_000_000_000;
 /// The interval between heartbeats for a `guard-timeout`.
 pub fn interval(guard_timeout_ms: u32) -> Duration {
     (Duration::from_millis(guard_timeout_ms.into()) / 4).min(MAX_INTERVAL)
+}
+
+/// The age of a heartbeat that proves a pause of more than `guard-timeout`. A pause can begin just before a heartbeat.
+pub fn deadline_ms(guard_timeout_ms: u32) -> u64 {
+    u64::from(guard_timeout_ms) + interval(guard_timeout_ms).as_micros().div_ceil(1_000) as u64
 }
 
 /// Handle of the heartbeat thread.
@@ -45,21 +53,14 @@ impl Heartbeat {
     }
 }
 
-/// Starts the heartbeat thread. The thread runs until it is explicitly stopped, so that the guard still sees heartbeats
-/// and keeps the routes' TUN device open while a stopping daemon withdraws the routes. After a stall, `on_stall` is
-/// called with the stall's duration in milliseconds. `on_beat` receives the time of each heartbeat.
-pub fn start(
-    page: Option<&'static SharedPage>,
-    interval: Duration,
-    on_beat: impl Fn(u64) + Send + 'static,
-    on_stall: impl Fn(u64) + Send + 'static,
-) -> std::io::Result<Heartbeat> {
-    let stop_requested = Arc::new(AtomicBool::new(false));
-    let stop_flag = stop_requested.clone();
-    let runtime_heartbeat = Arc::new(AtomicU64::new(mono_ns()));
-    let watchdog = sd_notify::watchdog_enabled().map(|every| every / 2);
-    if watchdog.is_some() {
-        let runtime_heartbeat = runtime_heartbeat.clone();
+/// Starts the thread that notifies the service manager's watchdog and calls `attend`, each time it is unparked.
+fn start_attendant(
+    stop_flag: Arc<AtomicBool>,
+    attend: impl Fn() + Send + 'static,
+) -> std::io::Result<JoinHandle<()>> {
+    let runtime_heartbeat =
+        sd_notify::watchdog_enabled().map(|_| Arc::new(AtomicU64::new(mono_ns())));
+    if let Some(runtime_heartbeat) = runtime_heartbeat.clone() {
         tokio::spawn(async move {
             loop {
                 runtime_heartbeat.store(mono_ns(), Ordering::Relaxed);
@@ -67,6 +68,36 @@ pub fn start(
             }
         });
     }
+    std::thread::Builder::new().name("hf-attendant".to_owned()).spawn(move || {
+        while !stop_flag.load(Ordering::Acquire) {
+            std::thread::park();
+            attend();
+            if let Some(at_ns) = &runtime_heartbeat
+                && mono_ns() < at_ns.load(Ordering::Relaxed) + RUNTIME_HEARTBEAT_TIMEOUT_NS
+            {
+                // The next notification replaces one that has failed.
+                let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
+            }
+        }
+    })
+}
+
+/// Starts the heartbeat thread. The thread runs until it is explicitly stopped, so that the guard still sees heartbeats
+/// and keeps the routes' TUN device open while a stopping daemon withdraws the routes.
+///
+/// `on_beat` receives the time of each heartbeat, and the length in milliseconds of a stall that preceded it. It must not
+/// block. If it returns true, another thread calls `attend`, which may block.
+pub fn start(
+    page: Option<&'static SharedPage>,
+    interval: Duration,
+    on_beat: impl Fn(u64, Option<u64>) -> bool + Send + 'static,
+    attend: impl Fn() + Send + 'static,
+) -> std::io::Result<Heartbeat> {
+    let stop_requested = Arc::new(AtomicBool::new(false));
+    let stop_flag = stop_requested.clone();
+    let attendant = start_attendant(stop_flag.clone(), attend)?;
+    let watchdog_interval_ns =
+        sd_notify::watchdog_enabled().map_or(u64::MAX, |limit| limit.as_nanos() as u64 / 2);
     let thread = std::thread::Builder::new().name("hf-control".to_owned()).spawn(move || {
         if let Err(error) = sys::realtime_priority(PRIORITY) {
             tracing::warn!(%error, "the heartbeat has no real-time priority: grant CAP_SYS_NICE");
@@ -74,30 +105,21 @@ pub fn start(
             let _ = sys::nice_thread(-10);
         }
         let mut last_ns = mono_ns();
-        let mut watchdog_ns = last_ns;
+        let mut attended_ns = last_ns;
         while !stop_flag.load(Ordering::Acquire) {
             std::thread::sleep(interval);
             let now_ns = mono_ns();
-            let gap_ms = (now_ns - last_ns) / 1_000_000;
-            if gap_ms > STALL_MS {
-                on_stall(gap_ms);
-            }
-            last_ns = now_ns;
+            let gap_ms = (now_ns - std::mem::replace(&mut last_ns, now_ns)) / 1_000_000;
             if let Some(page) = page {
                 page.heartbeat(0).store(now_ns, Ordering::Release);
             }
-            on_beat(now_ns);
-            let runtime_alive = now_ns.saturating_sub(runtime_heartbeat.load(Ordering::Relaxed))
-                < RUNTIME_HEARTBEAT_TIMEOUT_NS;
-            if let Some(every) = watchdog
-                && now_ns - watchdog_ns >= every.as_nanos() as u64
-                && runtime_alive
-            {
-                watchdog_ns = now_ns;
-                // A failed notification is no reason to stop the heartbeat.
-                let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
+            let stall_ms = (gap_ms > STALL_MS).then_some(gap_ms);
+            if on_beat(now_ns, stall_ms) || now_ns - attended_ns >= watchdog_interval_ns {
+                attended_ns = now_ns;
+                attendant.thread().unpark();
             }
         }
+        attendant.thread().unpark();
     })?;
     Ok(Heartbeat { thread, stop_requested })
 }
@@ -119,9 +141,13 @@ mod tests {
     }
 
     #[test]
-    fn heartbeat_runs_until_stopped() {
+    fn heartbeat_runs_until_stopped_although_attendant_blocks() {
         let (page, _fd) = SharedPage::create().unwrap();
-        let heartbeat = start(Some(page), interval(50), |_| {}, |_| {}).unwrap();
+        // The second call blocks until the test ends.
+        let (sender, calls) = std::sync::mpsc::sync_channel(0);
+        let heartbeat =
+            start(Some(page), interval(50), |_, _| true, move || _ = sender.send(())).unwrap();
+        calls.recv_timeout(Duration::from_secs(10)).unwrap();
         for _ in 0..3 {
             assert!(heartbeat_advances(page, Duration::from_secs(10)));
         }

@@ -55,8 +55,13 @@ pub struct SharedPage {
     /// The number of releases by all guards of this daemon.
     pub releases: AtomicU64,
     farewell: [AtomicU64; FAREWELL_BYTES / 8],
+    /// Until this time of the monotonic clock, no other director is known to serve, and the guard keeps the routes even
+    /// if a heartbeat stops. Releases before 0.5.0 have padding here.
+    pub last_until_ns: AtomicU64,
     slots: [Slot; SLOTS],
 }
+
+const _: () = assert!(std::mem::offset_of!(SharedPage, slots) == 192, "change MAGIC");
 
 /// Values of [`SharedPage::command`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,7 +71,7 @@ pub enum Command {
     Hold = 0,
     /// Release the routes and exit.
     Release = 1,
-    /// Release the routes and exit, because the daemon has detected that it was itself stalled for too long.
+    /// Release the routes and exit, because the daemon was stalled. Only releases before 0.5.0 send this command.
     Stalled = 2,
 }
 

@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 
 use holdfast_node::os::clock::mono_ns;
 use holdfast_node::os::guard::child::Guard;
+use holdfast_node::os::shm::Command;
 use holdfast_test_support::netns::Namespace;
 use holdfast_test_support::privileged;
 
-const TIMEOUT_MS: u64 = 60;
+const TIMEOUT_MS: u64 = 200;
 
 /// The maximum time that a release may take, with allowance for a busy machine.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(600);
@@ -152,7 +153,8 @@ fn helper_daemon() {
                 let took_ns = page.released_ns.load(Ordering::Relaxed).saturating_sub(commanded_ns);
                 println!("\ntook={}", took_ns / 1_000_000);
             }
-            "release-stalled" => guard.release_stalled(),
+            "release-stalled" => page.command.store(Command::Stalled as u64, Ordering::Release),
+            "last" => guard.set_last_for(1_000),
             "end-if-frozen" => {
                 guard.kill_if_frozen();
             }
@@ -266,8 +268,19 @@ fn sole_director_keeps_routes_when_worker_hangs_or_guard_dies() {
     wait_for_device_removal(&ns, RELEASE_TIMEOUT);
 }
 
-/// The daemon requests a release in two cases: when it shuts down, and when it notices that it was stalled (did not run
-/// for a while). The two cases must be reported with different reasons.
+#[test]
+fn last_serving_director_keeps_routes_for_a_limited_time() {
+    if !root() {
+        return;
+    }
+    let ns = Namespace::named("node-last");
+    let (mut daemon, from) = (Daemon::start(&ns), Instant::now());
+    daemon.send_command("last\nsilence-worker");
+    assert_eq!(daemon.next_release_reason(), "worker-silent");
+    assert!(from.elapsed() >= Duration::from_secs(1), "{:?}", from.elapsed());
+}
+
+/// A daemon of release 0.4.0 sends this command, and may start the new guard after its package was upgraded.
 #[test]
 fn withdrawal_after_stall_is_reported_as_stalled() {
     if !root() {

@@ -61,8 +61,8 @@ definitions! {
     gauge "holdfast_guard_holding" [] "Whether the guard is running and has not released.";
     counter "holdfast_guard_releases_total" [reason]
         "Times the guard released the routes, by reason. `command` is an orderly stop. The others should be \
-         investigated: `stalled` (the daemon detected that it had stalled), `control-silent`, `worker-silent`, \
-         `guard-failed`. `daemon-died` stays 0, because the counter is lost with the daemon; the alert \
+         investigated: `control-silent`, `worker-silent`, `guard-failed`. `stalled` stays 0; see \
+         `holdfast_stalls_total`. `daemon-died` stays 0, because the counter is lost with the daemon; the alert \
          `HoldfastRestarted` reports crashes.";
     counter "holdfast_stalls_total" [] "Times the control loop detected that it had stalled for more than 300 ms.";
     counter "holdfast_packets_total" [direction]

@@ -165,6 +165,11 @@ impl Guard {
         }
     }
 
+    /// Makes the guard ignore missing heartbeats for the next `ms` milliseconds, because no other director serves.
+    pub fn set_last_for(&self, ms: u64) {
+        self.page.last_until_ns.store(mono_ns() + ms * 1_000_000, Ordering::Relaxed);
+    }
+
     /// The value last passed to `set_alone`.
     pub fn is_alone(&self) -> bool {
         self.page.alone.load(Ordering::Relaxed) != 0
@@ -252,16 +257,7 @@ impl Guard {
 
     /// Commands the guard to release the routes. Does not block; [`Guard::poll`] reports the release.
     pub fn command_release(&self) {
-        self.command(Command::Release);
-    }
-
-    /// Commands the guard to release the routes because this daemon stalled. Does not block.
-    pub fn release_stalled(&self) {
-        self.command(Command::Stalled);
-    }
-
-    fn command(&self, command: Command) {
-        self.page.command.store(command as u64, Ordering::Release);
+        self.page.command.store(Command::Release as u64, Ordering::Release);
         // The write fails only if the counter is full, in which case the guard wakes anyway.
         let _ = self.wake.write(1);
     }

@@ -253,7 +253,9 @@ fn watch(
         page.guard_heartbeat_ns.store(now, Ordering::Relaxed);
         let silent = watch.check(now, |slot| page.heartbeat(slot).load(Ordering::Relaxed));
         sleep_ns = if signals { watch.sleep_ns() } else { POLL_NS };
-        match silent.filter(|_| page.alone.load(Ordering::Relaxed) == 0) {
+        let is_replaceable = page.alone.load(Ordering::Relaxed) == 0
+            && now >= page.last_until_ns.load(Ordering::Relaxed);
+        match silent.filter(|_| is_replaceable) {
             Some(0) => return (ReleaseReason::ControlSilent, 0),
             Some(slot) => return (ReleaseReason::WorkerSilent, slot),
             None => {}

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    use crate::os::heartbeat::interval;
+    use crate::os::heartbeat::{deadline_ms, interval};
 
     const MS: u64 = 1_000_000;
 
@@ -99,6 +99,22 @@ mod tests {
                     at > stop + timeout && at <= stop + timeout + POLL_NS,
                     "{timeout} {stop} {at}"
                 );
+            }
+        }
+    }
+
+    #[test]
+    fn pause_shorter_than_guard_timeout_causes_no_timeout() {
+        for timeout_ms in [10, 50, 200, 5_000] {
+            let every = interval(timeout_ms).as_nanos() as u64;
+            for start in (100..400).map(|ms| ms * MS) {
+                let end = start + u64::from(timeout_ms) * MS;
+                let heartbeat = |now: u64, _| match now < end {
+                    true => now.min(start) / every * every,
+                    false => now,
+                };
+                let mut watch = Watch::new(deadline_ms(timeout_ms) * MS, 0);
+                assert_eq!(run(&mut watch, end, heartbeat).1, None, "{timeout_ms} {start}");
             }
         }
     }

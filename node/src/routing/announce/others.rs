@@ -1,4 +1,4 @@
-//! Checks whether the other directors could take over the traffic of a draining director.
+//! Checks whether the other directors could take over the traffic of a director.
 //!
 //! The replicated cluster state records only the state that operators have set for a director. It does not show whether
 //! the director actually announces routes. That information comes from the director's *summary*.

@@ -25,6 +25,7 @@ use super::sole_director::SoleDirector;
 use super::state::{Announcer, AnnouncerStatus};
 use super::unserved::Unserved;
 use super::view::{InputBuilder, Observations, command};
+use crate::cluster::summary::SUMMARY_LIFETIME_MS;
 use crate::cluster::{Node, Shutdown};
 use crate::os::bird::{BirdWatch, Exported};
 use crate::os::clock::{TICK, mono_ms, next_tick, until_next_tick};
@@ -179,6 +180,10 @@ impl Shell {
         self.sole_director.update(&self.shared, cluster.as_deref());
         let inputs = self.inputs(now_ms, cluster.as_deref(), &withheld);
         let out = self.machine.step(&inputs);
+        if let Some(guard) = &self.shared.guard {
+            // A hung daemon would not notice that another director has begun to serve, so this expires with the summaries.
+            guard.set_last_for(if inputs.others_serve.is_err() { SUMMARY_LIFETIME_MS } else { 0 });
+        }
         // The state machine does not request a guard in two cases where a guard is still needed. The first is after a
         // failed attempt to start the guard. The second is when this director is the cluster's only member and has kept
         // its routes although the guard has exited.
@@ -198,7 +203,7 @@ impl Shell {
         if let Some(bird) = &self.shared.bird {
             bird.expect_change(out.awaiting_bird);
         }
-        if self.publish(&inputs) {
+        if self.publish(&inputs) || self.shared.awaits_peers.load(Ordering::Relaxed) {
             return BUSY_INTERVAL;
         }
         let is_settled = withheld.is_empty()
@@ -234,8 +239,8 @@ impl Shell {
             }
             self.machine.on_routes_lost(now_ms, "the guard released the routes");
         }
-        if self.shared.stalled.swap(false, Ordering::AcqRel) {
-            self.machine.on_routes_lost(now_ms, "this director was stalled and is rejoining");
+        if self.shared.conclude_stall(now_ms) {
+            self.machine.on_stall(now_ms);
         }
     }
 

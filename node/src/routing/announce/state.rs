@@ -12,6 +12,7 @@ use crate::os::bird::BirdWatch;
 use crate::os::clock::mono_ms;
 use crate::os::fd_store::FdStorage;
 use crate::os::guard::child::Guard;
+use crate::os::heartbeat;
 use crate::traffic::forward::ForwarderCell;
 use crate::traffic::lan::Lan;
 
@@ -57,27 +58,39 @@ pub struct Announcer {
     pub stalls: AtomicU64,
     /// The number of changes of announced routes.
     pub route_changes: AtomicU64,
-    /// Set after a stall. The announcer must then repeat the steps of a join.
-    pub(super) stalled: AtomicBool,
     /// The end and the length of the last stall.
     last_stall_ms: [AtomicU64; 2],
-    /// Whether the routes are kept for a moment after a stall, because the other directors may have stalled too.
-    awaits_peers: AtomicBool,
+    /// Whether the last stall has not been concluded, because the other directors may have stalled too.
+    pub(super) awaits_peers: AtomicBool,
     status: ArcSwap<AnnouncerStatus>,
 }
 
 impl Announcer {
-    /// Records the heartbeats of sleeping workers, and wakes the announcer if the guard needs attention. The heartbeat
-    /// thread calls this method.
-    pub fn supervise(&self, now_ns: u64) {
-        if let Some(forwarder) = self.forwarder.get() {
+    /// Records a stall and the heartbeats of sleeping workers. Returns whether [`Announcer::attend`] is due. The heartbeat
+    /// thread calls this method, so it must not block.
+    pub fn supervise(&self, now_ns: u64, stall_ms: Option<u64>) -> bool {
+        let (guard, forwarder) = (self.guard.as_deref(), self.forwarder.get());
+        if let Some(gap_ms) = stall_ms {
+            // Other directors may have taken over the connections of the queued packets.
+            if let Some(forwarder) = forwarder.filter(|_| !guard.is_some_and(Guard::is_alone)) {
+                forwarder.discard_rings();
+            }
+            self.stalls.fetch_add(1, Ordering::Relaxed);
+            self.last_stall_ms[0].store(now_ns / 1_000_000, Ordering::Relaxed);
+            self.last_stall_ms[1].store(gap_ms, Ordering::Relaxed);
+            self.awaits_peers.store(true, Ordering::Release);
+        }
+        if let Some(forwarder) = forwarder {
             forwarder.supervise(now_ns);
         }
-        if self.guard.as_ref().is_some_and(|guard| guard.has_released() || guard.is_frozen()) {
-            self.node.notify();
-        }
-        if self.awaits_peers.load(Ordering::Relaxed) {
-            self.conclude_stall(now_ns / 1_000_000);
+        stall_ms.is_some() || guard.is_some_and(|guard| guard.has_released() || guard.is_frozen())
+    }
+
+    /// Wakes the announcer, and reports a stall to the other tasks.
+    pub fn attend(&self) {
+        match self.recent_stall_ms() {
+            Some(_) => self.node.record_change(),
+            None => self.node.notify(),
         }
     }
 
@@ -93,8 +106,7 @@ impl Announcer {
         let bird = with_bgp.map(|announce| BirdWatch::start(announce.bird_socket.clone()));
         let not_ready = vec!["just started".to_owned()];
         let status = AnnouncerStatus { not_ready, stage: "down", ..AnnouncerStatus::default() };
-        let (status, (stalls, route_changes, stalled)) =
-            (ArcSwap::from_pointee(status), Default::default());
+        let (status, (stalls, route_changes)) = (ArcSwap::from_pointee(status), Default::default());
         Announcer {
             node,
             forwarder,
@@ -104,7 +116,6 @@ impl Announcer {
             bird,
             stalls,
             route_changes,
-            stalled,
             last_stall_ms: Default::default(),
             awaits_peers: false.into(),
             status,
@@ -154,58 +165,37 @@ impl Announcer {
         }
     }
 
-    /// Handles a stall. Unless this is the only director, the packets queued in the receive rings are discarded, because
-    /// other directors may have taken over the connections to which those packets belong.
-    pub fn handle_stall(&self, gap_ms: u64) {
-        if self.guard.as_ref().is_some_and(|guard| guard.is_alone()) {
-            self.stalls.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(
-                gap_ms,
-                "this director was stalled; it keeps its routes because it is the only director"
-            );
-            return;
-        }
-        if let Some(forwarder) = self.forwarder.get() {
-            forwarder.discard_rings();
-        }
-        self.stalls.fetch_add(1, Ordering::Relaxed);
-        self.last_stall_ms[0].store(mono_ms(), Ordering::Relaxed);
-        self.last_stall_ms[1].store(gap_ms, Ordering::Relaxed);
-        self.awaits_peers.store(true, Ordering::Relaxed);
-        self.node.record_change();
-    }
-
     /// The length of a stall that has just ended.
     pub fn recent_stall_ms(&self) -> Option<u64> {
         let [end_ms, gap_ms] = self.last_stall_ms.each_ref().map(|ms| ms.load(Ordering::Relaxed));
         (gap_ms > 0 && mono_ms() < end_ms + 2 * PEERS_TIMEOUT_MS).then_some(gap_ms)
     }
 
-    /// Keeps the routes if no other director ran during the stall. Otherwise withdraws them.
-    fn conclude_stall(&self, now_ms: u64) {
+    /// Concludes a stall. Returns true if this director must rejoin, because others may have taken over.
+    pub(super) fn conclude_stall(&self, now_ms: u64) -> bool {
+        if !self.awaits_peers.swap(false, Ordering::AcqRel) {
+            return false;
+        }
         let [end_ms, gap_ms] = self.last_stall_ms.each_ref().map(|ms| ms.load(Ordering::Relaxed));
         let is_holding = self.guard.as_ref().is_none_or(|guard| guard.is_holding());
-        let start_ms = end_ms.saturating_sub(gap_ms);
-        if is_holding
-            && self.node.summaries.all_stalled(start_ms, gap_ms.saturating_sub(STALL_TOLERANCE_MS))
-        {
+        let (start_ms, length_ms) =
+            (end_ms.saturating_sub(gap_ms), gap_ms.saturating_sub(STALL_TOLERANCE_MS));
+        if gap_ms <= heartbeat::deadline_ms(self.node.spec.guard_timeout_ms) {
+            tracing::warn!(gap_ms, "this director was stalled for less than guard-timeout");
+        } else if is_holding && self.node.summaries.all_stalled(start_ms, length_ms) {
             tracing::warn!(
                 gap_ms,
                 "this director was stalled; it keeps its routes because no other director ran"
             );
         } else if is_holding && now_ms < end_ms + PEERS_TIMEOUT_MS {
-            return;
+            self.awaits_peers.store(true, Ordering::Relaxed);
         } else {
-            if let Some(guard) = &self.guard {
-                guard.release_stalled();
-            }
-            self.stalled.store(true, Ordering::Release);
-            self.node.notify();
             tracing::warn!(
                 gap_ms,
-                "this director was stalled; withdrawing its routes and rejoining"
+                "this director was stalled; it is a last resort until it has rejoined"
             );
+            return true;
         }
-        self.awaits_peers.store(false, Ordering::Relaxed);
+        false
     }
 }

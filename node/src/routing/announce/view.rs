@@ -100,12 +100,9 @@ impl InputBuilder {
                 && draining(p.director)
                 && own_drain.is_some_and(|id| p.id < id)
         });
-        // Only a draining director that announces routes needs to know whether another director can serve.
-        let others_serve = match state {
-            Some(MemberState::Draining) if observed.announces => {
-                others::check_any_serves(&(observed.others)())
-            }
-            _ => Ok(()),
+        let others_serve = match observed.announces {
+            true => others::check_any_serves(&(observed.others)()),
+            false => Ok(()),
         };
         let since = |at_ms: u64| now_ms.saturating_sub(at_ms);
         Inputs {

@@ -26,6 +26,9 @@ const LEADER_WAIT_MS: u64 = 10_000;
 /// How long to wait for a proposed command to take effect before proposing it again.
 const COMMAND_RETRY_MS: u64 = 1_000;
 
+/// Routes that are used only while no director is in service.
+const LAST_RESORT: DesiredLevels = DesiredLevels { vips: Level::Worse, lips: Level::Worse };
+
 /// The inputs of one step.
 #[derive(Clone, Debug)]
 pub struct Inputs {
@@ -140,6 +143,8 @@ pub struct Machine {
     since_ms: u64,
     /// The levels announced while a join or undrain is being prepared.
     base: DesiredLevels,
+    /// Whether the guard has withdrawn the routes, and the director has not returned to service or begun a drain.
+    interrupted: bool,
     kind: PlannedKind,
     /// The time at which an announcement last changed.
     changed_ms: u64,
@@ -161,6 +166,7 @@ impl Machine {
             stage: Stage::Down,
             since_ms: now_ms,
             base: DesiredLevels::default(),
+            interrupted: false,
             kind: PlannedKind::Join,
             changed_ms: now_ms,
             quorum: Contact::lost_at(now_ms),
@@ -207,14 +213,25 @@ impl Machine {
         now_ms < self.changed_ms + ms
     }
 
-    /// Handles the loss of the routes, which happens when the guard withdraws them or the daemon was suspended for too
-    /// long. The director goes through the join steps again.
+    /// Handles the withdrawal of the routes by the guard. The director goes through the join steps again.
     pub fn on_routes_lost(&mut self, now_ms: u64, reason: &str) {
+        self.interrupted |= self.last_desired.vips >= Level::Worse;
+        self.rejoin(now_ms, reason, Level::Nothing);
+    }
+
+    /// Handles a stall in which other directors may have taken over. The routes remain as a last resort during the join
+    /// steps, because all directors may come to the same conclusion.
+    pub fn on_stall(&mut self, now_ms: u64) {
+        self.rejoin(now_ms, "this director was stalled and is rejoining", Level::Worse);
+    }
+
+    fn rejoin(&mut self, now_ms: u64, reason: &str, at_most: Level) {
         if matches!(self.stage, Stage::Drained) {
             return;
         }
-        self.base = DesiredLevels::default();
-        self.last_desired = DesiredLevels::default();
+        let DesiredLevels { vips, lips } = self.last_desired;
+        self.base = DesiredLevels { vips: vips.min(at_most), lips: lips.min(at_most) };
+        self.last_desired = self.base;
         self.changed_ms = now_ms;
         self.kind = PlannedKind::Join;
         self.not_ready_reasons = vec![reason.to_owned()];
@@ -247,6 +264,11 @@ impl Machine {
             return self.finish(inputs, out, DesiredLevels::default());
         };
         self.follow_state(inputs, state);
+        self.interrupted &=
+            matches!(self.stage, Stage::Down | Stage::Planning | Stage::Flushing(_));
+        if self.interrupted && inputs.others_serve.is_err() && inputs.local_problems.is_empty() {
+            self.base = LAST_RESORT;
+        }
         let desired = match self.stage.clone() {
             Stage::Down => self.down(inputs),
             Stage::Planning => self.planning(inputs, &mut out),
@@ -311,7 +333,7 @@ impl Machine {
         {
             // No leader has appeared. All directors may be waiting for each other, so announce the routes of the last
             // known configuration at lowered preference.
-            self.base = DesiredLevels { vips: Level::Worse, lips: Level::Worse };
+            self.base = LAST_RESORT;
         }
         self.base
     }

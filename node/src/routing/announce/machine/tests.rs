@@ -246,6 +246,23 @@ fn director_rejoins_after_guard_withdraws_routes() {
 }
 
 #[test]
+fn stalled_or_last_director_rejoins_as_a_last_resort() {
+    for stalled in [true, false] {
+        let mut world = World::serving();
+        world.level_history.clear();
+        if stalled {
+            world.machine.on_stall(world.inputs.now_ms);
+        } else {
+            world.inputs.others_serve = Err("d2 is down".to_owned());
+            world.machine.on_routes_lost(world.inputs.now_ms, "the guard released the routes");
+        }
+        world.run(3_000);
+        let lips_first = DesiredLevels { vips: Level::Worse, lips: Level::Normal };
+        assert_eq!(world.level_history, [super::LAST_RESORT, lips_first, FULL], "{stalled}");
+    }
+}
+
+#[test]
 fn drain_withdraws_routes_in_steps_and_undrain_restores_them() {
     let mut world = World::serving();
     world.run(12_000);

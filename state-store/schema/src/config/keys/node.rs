@@ -154,10 +154,9 @@ pub static NODE: Section = Section {
         Key::new(
             "guard-timeout",
             Kind::Millis(limits::GUARD_TIMEOUT_MS),
-            "How long the control loop or a worker may go without a heartbeat before the guard withdraws the routes. An \
-             idle daemon writes four heartbeats in this time, and at least one every 40 ms. In LAN mode, any time above \
-             150 ms is also added to the timeout of the directors' heartbeats.",
-        ).default("\"50ms\""),
+            "How long the control loop or a worker may pause. After a longer pause, the guard withdraws the routes within \
+             45 ms. In LAN mode, any time above 200 ms is also added to the timeout of the directors' heartbeats.",
+        ).default("\"200ms\""),
         Key::new(
             "udp-ask",
             Kind::Millis(limits::UDP_ASK_MS),
