@@ -44,6 +44,12 @@ cp -r "$root"/{deploy,docs,README.md,CHANGELOG.md} .
 mv deploy/debian .
 
 for program in "${programs[@]}"; do
+    # Debuggers and Rust's backtraces find the line tables by the program's build ID.
+    id=$(LC_ALL=C readelf --notes "${paths[$program]}" | sed -n 's/.*Build ID: //p')
+    [ -n "$id" ] || fail "$program has no build ID"
+    mkdir -p "debug/.build-id/${id:0:2}"
+    objcopy --only-keep-debug "${paths[$program]}" "debug/.build-id/${id:0:2}/${id:2}.debug"
+    chmod 644 debug/.build-id/*/*
     strip --strip-debug --remove-section=.comment -o "bin/$program" "${paths[$program]}"
     "bin/$program" --write-manual "share/$program"
 done
@@ -70,7 +76,7 @@ END
 dpkg-buildpackage --build=binary --no-sign --no-pre-clean --no-check-builddeps >"$work/log" 2>&1 ||
     { cat "$work/log" >&2; fail "the packages could not be built"; }
 mkdir -p "$out"
-rm -f "$out"/holdfast{,-director,-proxy,-backend,-kubernetes}_*.deb
+rm -f "$out"/holdfast{,-director,-proxy,-backend,-kubernetes,-dbg}_*.deb
 for package in "$work"/*.deb; do
     mv "$package" "$out"
     echo "$out/${package##*/}"

@@ -13,14 +13,18 @@ fail() { echo "error: $*" >&2; exit 1; }
 "$root/deploy/deb.sh" "${1:?usage: tests/deb.sh BINARIES}" "$work" >/dev/null
 cd "$work"
 lintian --allow-root --fail-on error,warning ./*.deb
+dpkg-deb --extract holdfast-dbg_*.deb dbg
 
 # Unpacks a package, and checks its programs and its other files.
 check() { # PACKAGE "PROGRAM..." FILE...
-    local package=$1 program file
+    local package=$1 program file id
     dpkg-deb --extract "$package"_*.deb "$package"
     for program in $2; do
         "$package/usr/$program" --version | grep -qE "^${program#*/} [0-9.]+ \(.+\)$" || fail "$program names no commit"
         zgrep -q '^\.SH OPTIONS' "$package/usr/share/man"/man?/"${program#*/}".?.gz || fail "$program has no man page"
+        id=$(LC_ALL=C readelf --notes "$package/usr/$program" | sed -n 's/.*Build ID: //p')
+        readelf --sections "dbg/usr/lib/debug/.build-id/${id:0:2}/${id:2}.debug" 2>/dev/null | grep -F .debug_line >/dev/null ||
+            fail "holdfast-dbg lacks the line tables of $program"
     done
     for file in "usr/share/doc/$package"/{copyright,changelog.gz,third-party-notices.gz} "${@:3}"; do
         [ -s "$package/$file" ] || fail "$package lacks /$file"
