@@ -1,23 +1,19 @@
 # Holdfast: `make help` lists the targets.
 #
-# Build folder: target/, or CARGO_TARGET_DIR if it is set. Everything is built with one profile
-# (release), so that RocksDB compiles once.
+# Build folder: target/, or CARGO_TARGET_DIR if it is set. The programs for users are in release/, and those of the demo
+# and the tests in lab/.
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
-CARGO ?= cargo
+export CARGO ?= cargo
 TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),$(CURDIR)/target)
-BIN := $(TARGET_DIR)/release
-# If HOLDFAST_BIN_DIR is set, deb, image, lab-up, lab-down and test-kernels use the binaries in that folder and build nothing.
-LAB_BIN := $(or $(HOLDFAST_BIN_DIR),$(BIN))
+# If HOLDFAST_BIN_DIR is set, the packages and the labs use the binaries in that folder.
+BIN := $(or $(HOLDFAST_BIN_DIR),$(TARGET_DIR)/release)
+LAB_BIN := $(or $(HOLDFAST_BIN_DIR),$(TARGET_DIR)/lab)
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
-# Compiles RocksDB outside cargo, which takes a fifth of the time, and exports its location for cargo.
-ROCKSDB = rocksdb=$$(CARGO=$(CARGO) deploy/rocksdb.sh $(TARGET_DIR)) && eval "$$rocksdb" &&
-BUILD = CARGO=$(CARGO) deploy/build.sh $(TARGET_DIR)
-# The programs that the demo runs without ARGS. It needs `holdfast` only for a few commands, and does not optimise it.
-DEMO_PROGRAMS := $(addprefix --bin=holdfast,d -guard -chaos) --bin=holdfast \
-    $(patsubst %,--config=profile.release.package.holdfast-%.opt-level=0,cli import)
+# The programs that the demo runs without ARGS.
+DEMO_PROGRAMS := $(addprefix --bin=holdfast,d -guard -chaos) --bin=holdfast
 
 # make demo, make chaos: additional options for holdfast-chaos
 ARGS ?=
@@ -64,7 +60,7 @@ LIMIT ?= 1800
 help: ## Show this list
 	@echo "Holdfast - load balancing whose connections do not break"
 	@echo
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
 	@echo "  Variables and their defaults:"
 	@echo "    demo    SEED=$(SEED) REPORT=$(REPORT) ARGS=$(or $(ARGS),(additional options for \`holdfast-chaos demo'))"
@@ -93,7 +89,8 @@ lab-packages: cargo
 	@$(SUDO) deploy/packages.sh lab
 
 .PHONY: build
-build: build-lab build-kubernetes ## Build all binaries
+build: build-kubernetes ## Build all programs with full optimisation, in target/release
+	@$(CARGO) build --release --locked
 
 .PHONY: build-packages
 build-packages: cargo
@@ -101,7 +98,7 @@ build-packages: cargo
 
 .PHONY: build-lab
 build-lab: build-packages
-	@$(BUILD) --bins
+	@tests/cargo.sh build --bins
 
 # A separate command keeps the features that kube enables in shared dependencies out of the other programs.
 .PHONY: build-kubernetes
@@ -110,32 +107,32 @@ build-kubernetes: build-packages
 
 .PHONY: build-demo
 build-demo: build-packages
-	@$(BUILD) $(DEMO_PROGRAMS)
+	@tests/cargo.sh build $(DEMO_PROGRAMS)
 
 .PHONY: dist
-dist: build ## Pack the programs and deploy/ into an archive named after the commit
+dist: $(if $(HOLDFAST_BIN_DIR),,build) ## Pack the programs and deploy/ into an archive named after the commit
 	@deploy/dist.sh $(BIN) $(TARGET_DIR)/holdfast-$(COMMIT).tar.gz
 
 .PHONY: deb
 deb: cargo $(if $(HOLDFAST_BIN_DIR),,build) ## Build the Debian packages for directors, proxies, backends, Kubernetes and the command line, in target/deb
 	@$(SUDO) deploy/packages.sh deb
-	@CARGO=$(CARGO) deploy/deb.sh "$(LAB_BIN)" "$(TARGET_DIR)/deb"
+	@deploy/deb.sh "$(BIN)" "$(TARGET_DIR)/deb"
 
 .PHONY: image
 image: cargo $(if $(HOLDFAST_BIN_DIR),,build-kubernetes) ## Build the Kubernetes controller's container image, as target/holdfast-kubernetes.tar
-	@CARGO=$(CARGO) deploy/image.sh "$(LAB_BIN)/holdfast-kubernetes" "$(TARGET_DIR)/holdfast-kubernetes.tar"
+	@deploy/image.sh "$(BIN)/holdfast-kubernetes" "$(TARGET_DIR)/holdfast-kubernetes.tar"
 
 .PHONY: demo
-demo: lab-packages $(if $(ARGS)$(watched),build-lab,build-demo) ## Start the lab, inject faults under real traffic and report which connections survived
+demo: lab-packages $(if $(HOLDFAST_BIN_DIR),,$(if $(ARGS)$(watched),build-lab,build-demo)) ## Start the lab, inject faults under real traffic and report which connections survived
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(REPORT)))
-	$(SUDO) $(BIN)/holdfast-chaos demo --bin-dir $(BIN) --seed $(SEED) $(lan) $(size) $(if $(watched),--prometheus) $(ARGS) --commit $(COMMIT) --report $(abspath $(REPORT))
+	$(SUDO) $(LAB_BIN)/holdfast-chaos demo --bin-dir $(LAB_BIN) --seed $(SEED) $(lan) $(size) $(if $(watched),--prometheus) $(ARGS) --commit $(COMMIT) --report $(abspath $(REPORT))
 
 .PHONY: chaos
-chaos: lab-packages build-lab ## Run a matrix of faults in labs of up to six directors (SEEDS=5 or SEED=3, FAULTS=kill-all,cut-off, MATRIX=FILE)
+chaos: lab-packages $(if $(HOLDFAST_BIN_DIR),,build-lab) ## Run a matrix of faults in labs of up to six directors (SEEDS=5 or SEED=3, FAULTS=kill-all,cut-off, MATRIX=FILE)
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(MATRIX)))
-	$(SUDO) $(BIN)/holdfast-chaos chaos --bin-dir $(BIN) $(CHAOS_SEEDS) $(lan) $(size) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
+	$(SUDO) $(LAB_BIN)/holdfast-chaos chaos --bin-dir $(LAB_BIN) $(CHAOS_SEEDS) $(lan) $(size) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
 
 .PHONY: lab-up
 lab-up: $(if $(HOLDFAST_BIN_DIR),,lab-packages build-lab) ## Start the lab with traffic and the web console (DIRECTORS, BACKENDS, CLIENTS, PROXIES=0, CONSOLE=0, LAB=lab.json, PROMETHEUS=1)
@@ -146,28 +143,41 @@ lab-up: $(if $(HOLDFAST_BIN_DIR),,lab-packages build-lab) ## Start the lab with 
 lab-down: ## Remove the lab that LAB=lab.json describes
 	$(SUDO) $(LAB_BIN)/holdfast-chaos lab down --lab $(abspath $(LAB))
 
+.PHONY: quick
+quick: packages ## Lint and test the changed crates, and run ten seeds (BASE=COMMIT, LAB_TEST=NAME)
+	@SUDO="$(SUDO)" STAGES=quick tests/run.sh
+
 .PHONY: check
 check: packages ## Run the format check, the lints and the tests that need no lab
-	@SUDO="$(SUDO)" STAGES="fmt javascript rocksdb clippy unit controller" tests/run.sh
+	@SUDO="$(SUDO)" STAGES="fmt javascript clippy unit controller" tests/run.sh
 
 .PHONY: test
 test: packages ## Run all CI checks
 	@SUDO="$(SUDO)" tests/run.sh
 
 .PHONY: test-all
-test-all: test test-peers test-openapi test-kubernetes chaos test-kernels ## Run the CI checks, test-peers, test-openapi, test-kubernetes, the fault matrix and the tests on real kernels (three hours)
+test-all: test ## Also run the labs with the release build, all ignored tests, the fuzz targets, the fault matrix and real kernels
+	@SUDO="$(SUDO)" STAGES="release e2e ignored openapi kubernetes models seeds fuzz" tests/run.sh
+	@$(MAKE) chaos HOLDFAST_BIN_DIR=$(BIN)
+	@$(MAKE) test-kernels
+
+MINIMUM_RUST = $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+.PHONY: test-minimum-rust
+test-minimum-rust: build-packages ## Check that all crates compile with the oldest supported Rust, which rustup installs
+	@rustc --version | grep -qF ' $(MINIMUM_RUST).' || rustup toolchain install --profile minimal $(MINIMUM_RUST)
+	@RUSTUP_TOOLCHAIN=$(MINIMUM_RUST) tests/cargo.sh check -p 'holdfast-*'
 
 .PHONY: test-peers
 test-peers: packages ## Verify the recorded behaviour of nginx and haproxy, with which the tests compare the proxy
-	@SUDO="$(SUDO)" STAGES="rocksdb peers" tests/run.sh
+	@SUDO="$(SUDO)" STAGES="peers" tests/run.sh
 
 .PHONY: test-openapi
 test-openapi: packages ## Check the admin API against its OpenAPI description, with schemathesis
-	@SUDO="$(SUDO)" STAGES="rocksdb openapi" tests/run.sh
+	@SUDO="$(SUDO)" STAGES="openapi" tests/run.sh
 
 .PHONY: test-kubernetes
 test-kubernetes: packages ## Test the Kubernetes controller and its chart with a real API server and kube-proxy
-	@SUDO="$(SUDO)" STAGES="rocksdb kubernetes" tests/run.sh
+	@SUDO="$(SUDO)" STAGES="kubernetes" tests/run.sh
 
 .PHONY: test-kernels
 test-kernels: deb ## Test the packages and the quick start on real kernels with emulated network cards (RUNS, KERNELS, CARDS)
@@ -179,8 +189,8 @@ test-kernels: deb ## Test the packages and the quick start on real kernels with 
 soak: SEEDS = $(SOAK_SEEDS)
 .PHONY: soak
 soak: packages ## Run SEEDS seeds of the simulation, beginning with FROM, on all processors
-	@$(ROCKSDB) HOLDFAST_COMMIT=$(COMMIT) $(CARGO) run --release --locked --quiet -p holdfast-simulation -- \
-	    soak --seeds $(SEEDS) --from $(FROM) --marks
+	@tests/cargo.sh build --quiet -p holdfast-simulation --bins
+	@HOLDFAST_COMMIT=$(COMMIT) $(TARGET_DIR)/lab/holdfast-simulate soak --seeds $(SEEDS) --from $(FROM) --marks
 
 .PHONY: bench
 bench: cargo ## Run the benchmarks: other balancers, HTTP, packets, sessions, takeover (PARTS="packets sessions", ROUNDS=5-20)
@@ -189,7 +199,7 @@ bench: cargo ## Run the benchmarks: other balancers, HTTP, packets, sessions, ta
 
 .PHONY: generate
 generate: ## Regenerate the reference pages in docs/ and the Grafana dashboards
-	@SUDO= STAGES="rocksdb generate" tests/run.sh
+	@SUDO= STAGES="generate" tests/run.sh
 
 .PHONY: screenshot
 screenshot: $(if $(HOLDFAST_BIN_DIR),,packages build-lab) ## Take the README's screenshot of the web console in a lab

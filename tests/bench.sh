@@ -124,10 +124,7 @@ for part; do
     fi
 done
 
-rocksdb=$(CARGO=$CARGO deploy/rocksdb.sh "$TARGET_DIR")
-eval "$rocksdb"
-$CARGO build --release --locked --quiet --workspace --exclude holdfast-simulation --exclude holdfast-kubernetes \
-    --examples --bins
+$CARGO build --release --locked --quiet --examples --bins
 
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT

@@ -5,11 +5,28 @@
 # Usage: tests/cargo.sh build|test|clippy|doc [CARGO_OPTION...]
 set -euo pipefail
 cd "$(dirname "$0")/.."
+target=${CARGO_TARGET_DIR:-target}
 if [ -z "${ROCKSDB_LIB_DIR:-}" ]; then
-    rocksdb=$(deploy/rocksdb.sh "${CARGO_TARGET_DIR:-target}")
+    rocksdb=$(tests/rocksdb.sh "$target" --locate)
     eval "$rocksdb"
 fi
-select=(--workspace --exclude=holdfast-{simulation,kubernetes})
+if [ ! -e "$ROCKSDB_LIB_DIR/librocksdb.a" ]; then
+    # RocksDB compiles on the processors that cargo leaves idle, and holds a lock until it is done. Job control gives the
+    # compilers a process group, which the trap ends.
+    mkdir -p "$ROCKSDB_LIB_DIR"
+    exec {lock}<"$ROCKSDB_LIB_DIR"
+    flock "$lock"
+    set -m
+    nice tests/rocksdb.sh "$target" </dev/null >/dev/null &
+    set +m
+    exec {lock}<&-
+    trap 'kill -- -$! 2>/dev/null || true' EXIT
+fi
+
+select=(--workspace --exclude=holdfast-{simulation,kubernetes,fuzz})
 [[ " $* " != *" -p"* ]] || select=(-p holdfast-test-features)
+# The simulation's features need a second variant of this crate, of which it runs very little.
+[[ " $* " != *" holdfast-simulation "* ]] || select+=(--config=profile.lab.package.holdfast-node.opt-level=0)
 export HOLDFAST_RUSTC_WRAPPER=${RUSTC_WRAPPER:-} RUSTC_WRAPPER=$PWD/tests/rustc.sh
-exec "${CARGO:-cargo}" "$1" --profile lab --locked "${select[@]}" "${@:2}"
+"${CARGO:-cargo}" "$1" --profile lab --locked "${select[@]}" "${@:2}"
+wait

@@ -1,18 +1,19 @@
 #!/usr/bin/env bash
 # Builds the programs of a release that upgrades are tested with, and prints their folder.
 #
-# docs/compatibility.md names each release's commit. The default is the first release. A release shares most
-# dependencies with the current version, so their compiled artifacts are reused.
+# docs/compatibility.md names each release's commit. The default is the first release. With --exact, the release
+# is built with its own lock file and profile. Otherwise it reuses the compiled dependencies of the current version.
 #
-# Usage: tests/older-release.sh TARGET_DIR [VERSION]
+# Usage: tests/older-release.sh TARGET_DIR [VERSION [--exact]]
 set -euo pipefail
 cd "$(dirname "$0")/.."
-target=$(realpath "${1:?usage: tests/older-release.sh TARGET_DIR [VERSION]}")
+target=$(realpath "${1:?usage: tests/older-release.sh TARGET_DIR [VERSION [--exact]]}")
 version=${2:-0.1.0}
 commit=$(sed -n "s/^| [0-9].*\`\([0-9a-f]*\)\` ($version).*/\1/p" docs/compatibility.md)
 [ -n "$commit" ] || { echo "error: docs/compatibility.md names no commit for release $version" >&2; exit 1; }
-out=$target/older/$commit
-bin=$out/target/release
+exact=${3:-}
+out=$target/older/$commit$exact
+bin=$out/target/$([ -n "$exact" ] && echo release || echo lab)
 
 # Adds a member that enables the dependencies' features as in the build of tests/run.sh. The member is never compiled.
 add_feature_crate() { # WORKSPACE
@@ -21,13 +22,30 @@ add_feature_crate() { # WORKSPACE
     sed -i 's/^members = \[/&"features", /' "$1/Cargo.toml"
     {
         printf '%s\n' '[package]' 'name = "features"' 'edition = "2024"' '[dependencies]'
-        "${CARGO:-cargo}" tree --locked --workspace --exclude=holdfast-{simulation,kubernetes} --edges normal,dev \
+        "${CARGO:-cargo}" tree --locked --workspace --exclude=holdfast-{simulation,kubernetes,fuzz} --edges normal,dev \
             --depth 1 --no-dedupe --prefix none --format '{p} {f}' | sort -u | awk 'NF && !/^holdfast/ {
                 gsub(/[^,]+/, "\"&\"", $3)
                 gsub(/^v|\+.*/, "", $2)
                 printf "%s = { version = \"%s\", default-features = false, features = [%s] }\n", $1, $2, $3
             }'
     } >"$1/features/Cargo.toml"
+}
+
+# Gives the release the current profile, versions and features, and a copy of the compiled dependencies.
+reuse_dependencies() {
+    local profile=--config=profile.lab.package rocksdb
+    if [ -d "$target/lab/.fingerprint" ]; then
+        tar -C "$target/lab" -c --format=posix --exclude={'*holdfast*','*.rcgu.o'} .fingerprint build deps | tar -C "$bin" -x
+    fi
+    rocksdb=$(tests/rocksdb.sh "$target")
+    eval "$rocksdb"
+    sed -i '/^\[profile/,$d' "$out/source/Cargo.toml"
+    sed -n '/^\[profile/,$p' Cargo.toml >>"$out/source/Cargo.toml"
+    cp -r Cargo.lock .cargo "$out/source"
+    add_feature_crate "$out/source"
+    select+=(--package=features --profile=lab "$profile".holdfast-{node,proxy}.opt-level=0
+        "$profile".holdfast-director.debug-assertions=false
+        "$profile".holdfast-{director,schema,state-store}.{opt-level='"s"',codegen-units=1})
 }
 
 # tests/run.sh starts this script in the background, and again when it needs the programs.
@@ -44,23 +62,16 @@ if [ ! -x "$bin/holdfastd" ] || [ ! -x "$bin/holdfast-guard" ] || [ ! -x "$bin/h
     rm -rf "$out"
     mkdir -p "$out/source" "$bin"
     git archive "$commit" | tar -x -C "$out/source"
-    if [ -d "$target/release/.fingerprint" ]; then
-        cp -a "$target"/release/{.fingerprint,build,deps} "$bin/"
-        rm -rf "$bin"/.fingerprint/holdfast* "$bin"/deps/*holdfast*
-    fi
-    rocksdb=$(deploy/rocksdb.sh "$target")
-    eval "$rocksdb"
-    # The current profile, versions and features make the dependencies reusable.
-    sed -n '/^\[profile/,$p' Cargo.toml >"$out/profile.toml"
-    cp -r Cargo.lock .cargo "$out/source"
-    add_feature_crate "$out/source"
-    profile=--config=profile.release.package
-    select=(--package=features --package=holdfast-{node,cli} --bin=holdfast{,d,-guard})
+    select=(--package=holdfast-{node,cli} --bin=holdfast{,d,-guard})
     [ ! -d "$out/source/node/proxy" ] || select+=(--package=holdfast-proxy --bin=holdfast-proxy)
-    (cd "$out/source" && CARGO_TARGET_DIR=$out/target "${CARGO:-cargo}" build --release --quiet \
-        --config "$out/profile.toml" "$profile".holdfast-director.codegen-units=1 \
-        "$profile".holdfast-{cli,import,node,proxy}.opt-level=0 \
-        "$profile".holdfast-{director,schema,state-store}.opt-level='"s"' "${select[@]}" >&2 {lock}<&-)
+    if [ -n "$exact" ]; then
+        select+=(--release --locked)
+        unset ROCKSDB_LIB_DIR
+    else
+        reuse_dependencies
+    fi
+    (cd "$out/source" && HOLDFAST_COMMIT=$commit CARGO_TARGET_DIR=$out/target CARGO_INCREMENTAL=0 \
+        "${CARGO:-cargo}" build --quiet "${select[@]}" >&2 {lock}<&-)
     rm -rf "$bin"/{.fingerprint,build,deps,incremental}
 fi
 echo "$bin"

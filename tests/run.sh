@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs everything that CI runs. Each stage prints its name and duration. The first failure ends the run, except that a
 # failure in `e2e`, in `unit` or in the background is reported after the other stages.
-# STAGES="fmt clippy" runs only those stages, one after the other.
+# STAGES="fmt clippy" runs only those stages, one after the other. docs/internals/test-suite.md lists them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 CARGO=${CARGO:-cargo}
@@ -16,8 +16,11 @@ export HOLDFAST_SUDO=$SUDO
 export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER=$PWD/tests/runner.sh
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$PWD/tests/runner.sh
 
-# The controller is built alone, because its dependencies enable features that would change the other programs.
-WORKSPACE=(--workspace --exclude holdfast-kubernetes)
+# A missing privilege or program fails a test, instead of skipping it.
+export HOLDFAST_REQUIRE_ALL=1
+# A fixed commit keeps cargo from replacing the programs while labs run them.
+HOLDFAST_COMMIT=${HOLDFAST_COMMIT:-$(git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null || echo unknown)}
+export CARGO HOLDFAST_COMMIT HOLDFAST_BIN_DIR=${HOLDFAST_BIN_DIR:-$TARGET_DIR/lab}
 export HOLDFAST_KUBERNETES_BIN=$TARGET_DIR/debug/holdfast-kubernetes
 
 # The process groups of the stages in the background.
@@ -29,7 +32,7 @@ export HOLDFAST_SKIPPED=$reports/skipped
 clean_up() {
     kill -- "${background[@]/#/-}" 2>/dev/null || true
     rm -rf "$reports"
-    local chaos=$TARGET_DIR/release/holdfast-chaos
+    local chaos=$HOLDFAST_BIN_DIR/holdfast-chaos
     if [ -x "$chaos" ]; then
         $SUDO "$chaos" lab down --stale >/dev/null || echo "error: a stale lab could not be removed" >&2
     fi
@@ -39,27 +42,6 @@ trap 'exit 130' INT
 trap 'exit 143' TERM
 trap 'exit 141' PIPE
 
-# Sets the variables that make cargo link the prebuilt RocksDB, and compiles it first if necessary.
-use_rocksdb() {
-    [ -z "${rocksdb:-}" ] || return 0
-    rocksdb=$(CARGO=$CARGO deploy/rocksdb.sh "$TARGET_DIR")
-    eval "$rocksdb"
-}
-
-# Runs a cargo command in the release profile.
-release() {
-    use_rocksdb
-    $CARGO "$1" --release --locked "${@:2}"
-}
-
-# Runs a cargo command in the checked build. It shares the dependencies with the release build, but puts its binaries
-# into a folder of its own, so that they never replace the release binaries.
-checked() {
-    use_rocksdb
-    CARGO_BUILD_BUILD_DIR=$TARGET_DIR CARGO_TARGET_DIR=$TARGET_DIR/checked \
-        release "$1" --config tests/checked.toml "${@:2}"
-}
-
 # Runs a cargo command for the controller, without optimisation. Clippy's driver compiles it, because `cargo clippy` would
 # process all its dependencies a second time.
 controller() {
@@ -67,7 +49,7 @@ controller() {
         --config=profile.dev.{opt-level=0,debug=false,incremental=false} "${@:2}"
 }
 
-# Runs end-to-end tests with the given arguments. A test that fails while the host pauses a processor (src/pauses.rs) is
+# Runs end-to-end tests with the given arguments. A test whose failure overlapped a pause of a processor is
 # run a second time, and is listed in the summary.
 run_e2e() {
     local failed
@@ -89,29 +71,27 @@ stage_javascript() { tests/console/lint.sh "$TARGET_DIR"; }
 
 stage_python() { tests/openapi/lint.sh "$TARGET_DIR"; }
 
-stage_rocksdb() { use_rocksdb; }
+stage_workflows() { tests/workflows.sh "$TARGET_DIR"; }
 
-# The release binaries and the end-to-end tests. The simulation is excluded because it enables features that inject
-# bugs into the other crates. Clippy sees those features enabled, so warnings without them are caught here.
+# The programs and the end-to-end tests.
 stage_build() {
-    local select=("${WORKSPACE[@]}" --exclude holdfast-simulation --features holdfast-tests/lab --bins --test e2e) messages
-    # The command line is not on the path of any traffic, and optimising it would take a tenth of this stage.
-    select+=(--config=profile.release.package.holdfast-{cli,client,import}.opt-level=0)
-    release build "${select[@]}"
-    messages=$(release build "${select[@]}" --quiet --message-format json)
-    if grep -q '"level":"warning"' <<<"$messages"; then
-        echo "error: the release build has warnings" >&2
-        return 1
-    fi
-    e2e=$(sed -n 's|.*"executable":"\([^"]*/e2e-[^"]*\)".*|\1|p' <<<"$messages")
+    e2e=$(tests/cargo.sh build --features holdfast-tests/lab --bins --test e2e --message-format json-render-diagnostics |
+        sed -n 's|.*"executable":"\([^"]*/e2e-[^"]*\)".*|\1|p')
 }
 
-# The first release, and the previous one: the second heading of the changelog.
+# The previous release, which is the second heading of the changelog. The argument is for older-release.sh.
 stage_older() {
     local previous
     previous=$(sed -n 's/^## //p' CHANGELOG.md | sed -n 2p)
-    HOLDFAST_OLD_BIN=${HOLDFAST_OLD_BIN:-$(CARGO=$CARGO tests/older-release.sh "$TARGET_DIR")}
-    HOLDFAST_PREVIOUS_BIN=${HOLDFAST_PREVIOUS_BIN:-$(CARGO=$CARGO tests/older-release.sh "$TARGET_DIR" "$previous")}
+    HOLDFAST_PREVIOUS_BIN=${HOLDFAST_PREVIOUS_BIN:-$(tests/older-release.sh "$TARGET_DIR" "$previous" "$@")}
+    export HOLDFAST_PREVIOUS_BIN
+}
+
+# The programs as users get them, for the stages that follow.
+stage_release() {
+    $CARGO build --release --locked
+    HOLDFAST_BIN_DIR=$TARGET_DIR/release
+    stage_older --exact
 }
 
 build_controller() { controller build --quiet --all-targets; }
@@ -119,41 +99,65 @@ build_controller() { controller build --quiet --all-targets; }
 stage_controller() {
     build_controller
     HOLDFAST_SUDO='' controller test --quiet --all-targets
-    CARGO=$CARGO tests/image.sh "$HOLDFAST_KUBERNETES_BIN"
+    tests/image.sh "$HOLDFAST_KUBERNETES_BIN"
 }
 
 stage_deb() {
     build_controller
-    CARGO=$CARGO tests/deb.sh "${HOLDFAST_BIN_DIR:-$TARGET_DIR/release}"
+    tests/deb.sh "$HOLDFAST_BIN_DIR"
 }
 
-stage_clippy() { release clippy "${WORKSPACE[@]}" --features holdfast-tests/lab --all-targets -- -D warnings; }
+lint() { tests/cargo.sh clippy --quiet "$@" --all-targets -- -D warnings; }
 
-stage_docs() { RUSTDOCFLAGS="-D warnings" release doc "${WORKSPACE[@]}" --no-deps --quiet; }
+stage_clippy() {
+    lint --features holdfast-tests/lab
+    lint -p holdfast-fuzz
+    lint -p holdfast-simulation
+}
 
-stage_deny() { CARGO=$CARGO tests/deny.sh "$TARGET_DIR"; }
+stage_docs() {
+    RUSTDOCFLAGS="-D warnings" tests/cargo.sh doc --no-deps --quiet
+    RUSTDOCFLAGS="-D warnings" tests/cargo.sh doc --no-deps --quiet -p holdfast-simulation
+}
 
-# This selection changes the dependencies' features, so they are compiled again. The models do not run these crates.
-LOOM=(-p holdfast-director --lib --features loom
-    --config=profile.release.package.{aya,aya-obj,holdfast-schema,proptest,serde_json,toml,tracing-subscriber}.opt-level=0
-    --config=profile.release.package.{nix,rand,rustix,serde_core,tempfile,zerocopy}.opt-level=0)
+stage_deny() { tests/deny.sh "$TARGET_DIR"; }
 
-stage_checked() { checked test "${WORKSPACE[@]}" --tests --no-run --quiet; }
+# A plain `cargo build` must not enable the switches that inject bugs.
+stage_features() {
+    local features
+    features=$($CARGO tree --locked --edges normal --prefix none --format '{p} [{f}]')
+    ! grep -E '^holdfast.*\[.*(simulation|loom)' <<<"$features"
+}
 
-# The tests that need no lab.
-stage_unit() { HOLDFAST_TESTS=unit checked test "${WORKSPACE[@]}" --tests --no-fail-fast -- --quiet --skip lab_command:: || fail_later; }
+stage_compile() { tests/cargo.sh test --tests --no-run --quiet; }
+
+# The tests that need no lab. The arguments select packages.
+stage_unit() { tests/cargo.sh test "$@" --tests --no-fail-fast -- --quiet --skip lab_command:: || fail_later; }
 
 # The tests of the lab itself.
-stage_lab() { HOLDFAST_TESTS=unit checked test "${WORKSPACE[@]}" --test chaos -- lab_command::; }
+stage_lab() { tests/cargo.sh test --test chaos -- lab_command::; }
 
-# Runs nginx and haproxy through the table of HTTP exchanges. Only `make test-all` includes this stage.
-stage_peers() { HOLDFAST_TESTS=unit checked test "${WORKSPACE[@]}" --test proxy -- --ignored comparison::; }
+# Runs nginx and haproxy through the table of HTTP exchanges. The stage `ignored` includes this.
+stage_peers() { tests/cargo.sh test --test proxy -- --ignored comparison::; }
+
+# The wide tables, the upgrade from the first release and all other ignored tests.
+stage_ignored() {
+    [ -n "${e2e:-}" ] || stage_build
+    stage_older
+    HOLDFAST_OLD_BIN=${HOLDFAST_OLD_BIN:-$(tests/older-release.sh "$TARGET_DIR")}
+    HOLDFAST_BASELINE_BIN=${HOLDFAST_BASELINE_BIN:-$(tests/older-release.sh "$TARGET_DIR" 0.3.0 --exact)}
+    export HOLDFAST_OLD_BIN HOLDFAST_BASELINE_BIN
+    run_e2e --ignored --test-threads 1 --skip={openapi,kubernetes}:: || fail_later
+    tests/cargo.sh test --tests --no-fail-fast -- --ignored --test-threads 1 || fail_later
+}
+
+stage_fuzz() { tests/fuzz.sh 60; }
 
 # Checks the admin API with schemathesis. Only `make test-all` includes this stage.
 stage_openapi() {
     [ -n "${e2e:-}" ] || stage_build
     HOLDFAST_SCHEMATHESIS=$(tests/openapi/install.sh "$TARGET_DIR")
-    export HOLDFAST_SCHEMATHESIS HOLDFAST_BIN_DIR=$TARGET_DIR/release
+    export HOLDFAST_SCHEMATHESIS
     tests/runner.sh "$e2e" --ignored openapi::
 }
 
@@ -163,7 +167,7 @@ test_kubernetes() {
     build_controller
     PATH=$programs:$PATH tests/chart.sh
     local e2e_environment=(env PATH="$programs:$PATH")
-    HOLDFAST_BIN_DIR=$TARGET_DIR/release run_e2e --test-threads 1 "$@"
+    run_e2e --test-threads 1 "$@"
 }
 
 # Only `make test-kubernetes` includes this stage.
@@ -181,16 +185,65 @@ stage_kubernetes_short() {
     fi
 }
 
-stage_generate() { HOLDFAST_WRITE_DOCS=1 HOLDFAST_TESTS=unit checked test "${WORKSPACE[@]}" --tests --quiet -- reference; }
+stage_generate() { HOLDFAST_WRITE_DOCS=1 tests/cargo.sh test --tests --quiet -- reference; }
 
 # Every order in which loads and stores of the slab and its indexes may take effect, with a few preemptions.
-stage_models() { HOLDFAST_SUDO='' checked test "${LOOM[@]}" --quiet -- models_; }
+stage_models() { HOLDFAST_SUDO='' tests/cargo.sh test -p holdfast-director --lib --features holdfast-director/loom --quiet -- models_; }
 
-# The simulation's tests, and 300 seeds that must reach all but the rarest coverage points. `make soak` runs more.
+simulate() {
+    tests/cargo.sh build --quiet -p holdfast-simulation --bins
+    "$TARGET_DIR/lab/holdfast-simulate" soak --seeds "$@"
+}
+
 stage_simulation() {
-    HOLDFAST_TESTS=simulation checked test "${WORKSPACE[@]}" --tests --quiet
-    HOLDFAST_COMMIT=$(git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null || echo unknown) \
-        "$TARGET_DIR/checked/release/holdfast-simulate" soak --seeds 300 --marks
+    HOLDFAST_SUDO='' tests/cargo.sh test -p holdfast-simulation --tests --quiet
+    simulate 100 --marks
+}
+
+# These seeds must reach all but the rarest coverage points. `make soak` runs more.
+stage_seeds() { simulate 300 --marks; }
+
+stage_ten_seeds() { simulate 10; }
+
+# Prints the packages with changes since BASE. Without BASE and uncommitted changes, prints those of the last commit.
+changed_packages() {
+    local files file
+    files=$(git diff --name-only "${BASE:-HEAD}" -- && git ls-files --others --exclude-standard) || return
+    for file in ${files:-$(git diff --name-only HEAD~)}; do
+        until file=$(dirname "$file") && [ -e "$file/Cargo.toml" ]; do :; done
+        # This package checks the manual and the other files outside of the crates.
+        [ "$file" != . ] || file=tests
+        sed -n '0,/^name = /s/^name = "\(.*\)"/\1/p' "$file/Cargo.toml"
+    done | sort -u
+}
+
+stage_quick() {
+    local packages package select=()
+    packages=$(changed_packages)
+    for package in $packages; do
+        echo "changed: $package"
+        case $package in
+            holdfast-kubernetes) stage_controller ;;
+            holdfast-simulation)
+                lint -p "$package"
+                tests/cargo.sh test -p "$package" --lib --quiet
+                ;;
+            *) select+=(-p "$package") ;;
+        esac
+    done
+    if [ ${#select[@]} -gt 0 ]; then
+        # shellcheck disable=SC2046 # no word or one
+        lint "${select[@]}" $([[ $packages != *holdfast-tests* ]] || echo --features=holdfast-tests/lab)
+        tests/cargo.sh test "${select[@]}" --tests --no-run --quiet
+    fi
+    [ -z "${LAB_TEST:-}" ] || stage_build
+    start_in_background fmt ten_seeds
+    [ ${#select[@]} = 0 ] || stage_unit "${select[@]}"
+    if [ -n "${LAB_TEST:-}" ]; then
+        "$e2e" --list "$LAB_TEST" | grep ': test$' || { echo "error: no lab test matches $LAB_TEST" >&2 && return 1; }
+        run_e2e --include-ignored --test-threads 1 "$LAB_TEST"
+    fi
+    finish_background
 }
 
 # These modules look for leftovers on the whole machine, depend on a burst of load, or time a browser, so no other lab
@@ -200,11 +253,9 @@ EXCLUSIVE_UPGRADE=upgrade::previous_release_with_all_modes
 
 stage_e2e() {
     [ -n "${e2e:-}" ] || stage_build
-    export HOLDFAST_BIN_DIR=$TARGET_DIR/release
-    # These tests need no older release, so they run while the older releases compile.
+    # These tests need no older release, so they run while the previous release compiles.
     run_e2e --test-threads 1 "${EXCLUSIVE[@]}" || fail_later
     stage_older
-    export HOLDFAST_OLD_BIN HOLDFAST_PREVIOUS_BIN
     run_e2e "$EXCLUSIVE_UPGRADE" || fail_later
     build_controller
     run_e2e --test-threads "${LABS:-4}" "${EXCLUSIVE[@]/#/--skip=}" --skip={"$EXCLUSIVE_UPGRADE",kubernetes::} || fail_later
@@ -256,10 +307,10 @@ if [ -n "${STAGES:-}" ]; then
     run $STAGES
 else
     run fmt
-    start_in_background controller deny javascript python
-    run rocksdb build
+    start_in_background controller deny features javascript python workflows
+    run build
     # The simulation is last, because it keeps all processors busy until its end.
-    start_in_background older checked clippy docs deb models simulation
+    start_in_background older compile clippy docs deb simulation
     run e2e unit lab
     finish_background
 fi

@@ -2,7 +2,7 @@
 # tests/cargo.sh starts rustc through this script.
 
 # Programs that link RocksDB wait while it is compiled in the background.
-if [ "${CARGO_PKG_NAME:-}" = holdfast-node ] && [ -n "${CARGO_BIN_NAME:-}" ]; then
+if [[ "$*" = *"$ROCKSDB_LIB_DIR"* && ( -n "${CARGO_BIN_NAME:-}" || " $* " = *" --test "* ) ]]; then
     flock "$ROCKSDB_LIB_DIR" test -e "$ROCKSDB_LIB_DIR/librocksdb.a" || exit
 fi
 # Optimising a test program takes longer than running it, but cargo has only one level for a package and its tests.

@@ -6,12 +6,12 @@
 # because most of the time is spent on headers that they share. If a unit fails to compile, its files are compiled
 # separately.
 #
-# Usage: eval "$(deploy/rocksdb.sh TARGET_DIR [--locate])"
+# Usage: eval "$(tests/rocksdb.sh TARGET_DIR [--locate])"
 # Prints the environment variable that cargo needs to link the library. Builds nothing if the library exists, or with
 # --locate.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-target=${1:?usage: deploy/rocksdb.sh TARGET_DIR [--locate]}
+target=${1:?usage: tests/rocksdb.sh TARGET_DIR [--locate]}
 cxx=${CXX:-clang++}
 
 # Patterns of source files. If the linker reports undefined symbols of RocksDB, `unused` matches too many files.
@@ -48,7 +48,7 @@ flags=(-std=c++20 -fPIE -ffunction-sections -fdata-sections -fno-omit-frame-poin
     -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT)
 [ "$(uname -m)" != aarch64 ] || flags+=(-march=armv8-a+crc+aes+crypto)
 
-key=$({ "$cxx" --version; echo "$crate" "${flags[@]}"; cat deploy/rocksdb.sh; } | sha256sum | cut -c1-16)
+key=$({ "$cxx" --version; echo "$crate" "${flags[@]}"; cat tests/rocksdb.sh; } | sha256sum | cut -c1-16)
 out=$(realpath -m "$target/rocksdb/$key")
 printf 'export ROCKSDB_LIB_DIR=%q\n' "$out"
 if [ -e "$out/librocksdb.a" ] || [ "${2:-}" = --locate ]; then

@@ -1,0 +1,36 @@
+# Runs one command of the Makefile on Debian 12, with the privileges that network namespaces and XDP need.
+name: make
+
+on:
+  workflow_call:
+    inputs:
+      targets:
+        type: string
+        required: true
+
+permissions:
+  contents: read
+
+jobs:
+  make:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --shm-size 2g
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The upgrade tests build older commits.
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$PWD" && rustup component add clippy rustfmt
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ inputs.targets }}
+      - run: echo "$TARGETS" | xargs make
+        env:
+          TARGETS: ${{ inputs.targets }}
