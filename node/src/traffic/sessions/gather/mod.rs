@@ -193,12 +193,15 @@ async fn total(sessions: &Arc<Sessions>, request: Request) -> SessionCount {
 
 /// Sums the session counts of all owners. For each owner, the count that the owner itself reports is used. If the owner
 /// did not respond or is catching up, the highest count that any director reports for it is used. If a director lacks
-/// shards, this choice is made for each shard.
+/// shards, this choice is made for each shard. Its copies from those shards may name a former owner, so they count only
+/// if it owns them, or if no replica has responded.
 fn sum_counts(names: &Names<'_>, answers: Vec<(DirectorId, HeldCount)>) -> SessionCount {
     let uncovered = coverage::uncovered(names.0, answers.iter().map(|(_, held)| &held.lacking));
     let is_split = answers.iter().any(|(_, held)| !held.lacking.is_empty())
         && answers.iter().all(|(_, held)| held.by_shard.is_some());
     let mut owned: BTreeMap<_, (bool, u64, BTreeMap<String, u64>)> = BTreeMap::new();
+    let lacking: Vec<_> = answers.iter().map(|(_, held)| held.lacking.clone()).collect();
+    let has_replica = |shard| lacking.iter().any(|shards| !shards.contains(&shard));
     for (from, held) in answers {
         let shards = held
             .by_shard
@@ -208,6 +211,9 @@ fn sum_counts(names: &Names<'_>, answers: Vec<(DirectorId, HeldCount)>) -> Sessi
             .into_iter()
             .flat_map(|(shard, owners)| owners.into_iter().map(move |row| (shard, row)));
         for (shard, (owner, states)) in rows {
+            if is_split && owner != from && held.lacking.contains(&shard) && has_replica(shard) {
+                continue;
+            }
             let sum = states.values().sum();
             let from_owner = owner == from && !held.is_catching_up;
             let known = owned.entry((owner, shard)).or_default();

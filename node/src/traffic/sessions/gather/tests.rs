@@ -156,7 +156,7 @@ fn session_held_by_several_directors_is_counted_once() {
 #[test]
 fn sessions_of_dead_owner_are_summed_over_shards() {
     let cluster = crate::cluster::fixture::placed();
-    let replica = |id, shard: u16, n| {
+    let replica = |id, shard: u16, n| -> (DirectorId, HeldCount) {
         let by_owner = BTreeMap::from([(DirectorId(6), [("established".to_owned(), n)].into())]);
         let by_shard = Some([(ShardId(shard), by_owner.clone())].into());
         let lacking = vec![ShardId(1 - shard)];
@@ -167,4 +167,10 @@ fn sessions_of_dead_owner_are_summed_over_shards() {
     let all = sum_counts(&names, vec![replica(1, 0, 7), replica(2, 0, 7), replica(4, 1, 5)]);
     assert_eq!((all.by_director, all.missing), (vec![("d6".to_owned(), 12)], vec![]));
     assert_eq!(sum_counts(&names, vec![replica(1, 0, 0)]).missing, ["session group shard-1"]);
+
+    // Director 4 is no replica of the shard, and has not learnt that its copy was adopted.
+    let outdated =
+        || (DirectorId(4), HeldCount { lacking: vec![ShardId(0)], ..replica(4, 0, 1).1 });
+    assert_eq!(sum_counts(&names, vec![replica(1, 0, 0), outdated()]).total, 0);
+    assert_eq!(sum_counts(&names, vec![outdated()]).total, 1);
 }
