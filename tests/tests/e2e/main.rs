@@ -18,6 +18,7 @@ mod alone;
 mod backend_facts;
 mod backups;
 mod bad_input;
+mod busy;
 mod certificates;
 mod console;
 mod dashboards;

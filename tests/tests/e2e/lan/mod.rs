@@ -3,6 +3,7 @@
 
 mod addresses;
 mod failover;
+mod local_programs;
 mod survivor;
 mod traffic;
 
