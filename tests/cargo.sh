@@ -23,7 +23,7 @@ if [ ! -e "$ROCKSDB_LIB_DIR/librocksdb.a" ]; then
     trap 'kill -- -$! 2>/dev/null || true' EXIT
 fi
 
-select=(--workspace --exclude=holdfast-{simulation,kubernetes,fuzz})
+select=(--workspace --exclude=holdfast-{simulation,kubernetes})
 [[ " $* " != *" -p"* ]] || select=(-p holdfast-test-features)
 # The simulation's features need a second variant of this crate, of which it runs very little.
 [[ " $* " != *" holdfast-simulation "* ]] || select+=(--config=profile.lab.package.holdfast-node.opt-level=0)

@@ -22,7 +22,7 @@ add_feature_crate() { # WORKSPACE
     sed -i 's/^members = \[/&"features", /' "$1/Cargo.toml"
     {
         printf '%s\n' '[package]' 'name = "features"' 'edition = "2024"' '[dependencies]'
-        "${CARGO:-cargo}" tree --locked --workspace --exclude=holdfast-{simulation,kubernetes,fuzz} --edges normal,dev \
+        "${CARGO:-cargo}" tree --locked --workspace --exclude=holdfast-{simulation,kubernetes} --edges normal,dev \
             --depth 1 --no-dedupe --prefix none --format '{p} {f}' | sort -u | awk 'NF && !/^holdfast/ {
                 gsub(/[^,]+/, "\"&\"", $3)
                 gsub(/^v|\+.*/, "", $2)

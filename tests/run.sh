@@ -111,7 +111,7 @@ lint() { tests/cargo.sh clippy --quiet "$@" --all-targets -- -D warnings; }
 
 stage_clippy() {
     lint --features holdfast-tests/lab
-    lint -p holdfast-fuzz
+    lint -p holdfast-fuzz --features holdfast-fuzz/libfuzzer-sys
     lint -p holdfast-simulation
 }
 
