@@ -28,6 +28,7 @@ add_feature_crate() { # WORKSPACE
                 gsub(/^v|\+.*/, "", $2)
                 printf "%s = { version = \"%s\", default-features = false, features = [%s] }\n", $1, $2, $3
             }'
+        printf '%s\n' '[build-dependencies]' {nix,tempfile}.workspace=true
     } >"$1/features/Cargo.toml"
 }
 

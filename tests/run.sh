@@ -122,11 +122,19 @@ stage_docs() {
 
 stage_deny() { tests/deny.sh "$TARGET_DIR"; }
 
-# A plain `cargo build` must not enable the switches that inject bugs.
+features() { $CARGO tree --locked --prefix none --format '{p} [{f}]' "$@" | sed 's/ (\*)$//'; }
+
 stage_features() {
-    local features
-    features=$($CARGO tree --locked --edges normal --prefix none --format '{p} [{f}]')
-    ! grep -E '^holdfast.*\[.*(simulation|loom)' <<<"$features"
+    local plain
+    plain=$(features --edges normal)
+    if grep -E '^holdfast.*\[.*(simulation|loom)' <<<"$plain"; then
+        echo "error: \`cargo build' enables these features, which are only for tests" >&2
+        return 1
+    fi
+    if features -p holdfast-test-features | grep -vxFf <(features --workspace --exclude=holdfast-{simulation,kubernetes}); then
+        echo "error: tests/features/Cargo.toml lacks features of these crates, so they are compiled twice" >&2
+        return 1
+    fi
 }
 
 stage_compile() { tests/cargo.sh test --tests --no-run --quiet; }
@@ -246,9 +254,9 @@ stage_quick() {
     finish_background
 }
 
-# These modules look for leftovers on the whole machine, depend on a burst of load, or time a browser, so no other lab
+# These modules measure stalls under load, depend on a burst of load, or time a browser, so no other lab
 # may run.
-EXCLUSIVE=(no_trace:: flood:: scenario:: matrix:: console::)
+EXCLUSIVE=(flood:: matrix:: console::)
 EXCLUSIVE_UPGRADE=upgrade::previous_release_with_all_modes
 
 stage_e2e() {

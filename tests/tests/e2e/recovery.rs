@@ -1,7 +1,6 @@
 //! Tests recovery from the permanent loss of two of three directors, and then from the loss of all directors. In both
 //! cases the cluster must serve again, and must reject lost directors that return with their old disks.
 
-use std::io::Write;
 use std::time::Duration;
 
 use holdfast_schema::cluster::MemberState;

@@ -1,7 +1,6 @@
 //! Tests the admin API over TLS from a client's machine: roles, secrets, the audit log, contexts and a deployment.
 
 use std::collections::BTreeSet;
-use std::io::Read;
 use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;

@@ -1,6 +1,6 @@
 //! Tests ACME Renewal Information and `Retry-After`. Debian's Pebble has neither, so a relay in front of it adds them.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex};
 
