@@ -20,7 +20,7 @@ use crate::workload::udp;
 const RETRY_MS: u64 = udp::EVERY_MS + 50;
 /// The time from the detection of a failure until the router has changed its routes.
 const REACTION_MS: u64 = 100;
-/// The time in which the kernel ends a killed daemon's threads and frees its memory.
+/// The time in which the kernel ends a killed daemon's threads, and removes the guard's device.
 const EXIT_MS: u64 = 100;
 /// Three intervals of BFD.
 const BFD_MS: u64 = 300;

@@ -39,13 +39,12 @@ pub fn adopt_fd(number: i32) -> io::Result<OwnedFd> {
 }
 
 /// Closes every descriptor above 2 except those in `keep`, so that a child does not keep its parent's sockets alive.
-/// Call this function only at the very start of a program, before the program owns any other descriptor.
+/// Call this function only at the very start of a program, or of a thread with a descriptor table of its own.
 pub fn close_all_but<const N: usize>(mut keep: [i32; N]) {
     keep.sort_unstable();
     let close = |from: i32, to: i32| {
         if from <= to {
-            // SAFETY: nothing in this process owns these descriptors yet, because this function is called only at
-            // startup.
+            // SAFETY: nothing owns the descriptors in the caller's table, because the caller has just started.
             unsafe { libc::close_range(from as u32, to as u32, 0) };
         }
     };

@@ -63,6 +63,7 @@ pub enum GuardError {
 pub struct Guard {
     page: &'static SharedPage,
     page_fd: OwnedFd,
+    lifeline: OwnedFd,
     /// The guard's standard input, which wakes the guard after a command.
     wake: EventFd,
     program: PathBuf,
@@ -110,6 +111,7 @@ impl Guard {
         Ok(Guard {
             page,
             page_fd,
+            lifeline: super::lifeline::open()?,
             wake: EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC)?,
             program: program.to_owned(),
             device_name: device.to_owned(),
@@ -211,7 +213,7 @@ impl Guard {
         }
         self.page.reset_guard();
         let page_fd = sys::inheritable(&self.page_fd)?;
-        let pid_fd = sys::inheritable(sys::pidfd_open(std::process::id())?)?;
+        let pid_fd = sys::inheritable(&self.lifeline)?;
         let link_fd = self.link.get().map(sys::inheritable).transpose()?;
         let mut device = self.device.lock();
         if device.is_none() && self.is_alone() && !self.lan {

@@ -3,8 +3,8 @@
 //! The announced routes are attached to a TUN device. When the guard closes the device or dies, the kernel removes the
 //! device and its routes. Closing the device is called a *release*. The daemon does not hold the device itself, for two
 //! reasons. A dying process closes its descriptors only after freeing its memory, which takes seconds, and a frozen
-//! process never closes them. The guard locks its memory and allocates nothing after startup. The guard watches a pidfd
-//! of the daemon, and the heartbeats that the daemon's threads write to shared memory.
+//! process never closes them. The guard locks its memory and allocates nothing after startup. The guard watches for the
+//! daemon's death, and the heartbeats that the daemon's threads write to shared memory.
 //!
 //! In LAN mode there is no device. The guard releases by broadcasting a frame that the daemon has prepared.
 //!
@@ -12,6 +12,7 @@
 //! [`child`] manages the guard from within the daemon.
 
 pub mod child;
+mod lifeline;
 pub mod run;
 pub mod tun;
 pub mod watch;

@@ -43,7 +43,7 @@ pub struct Arguments {
     pub timeout_ms: u64,
     /// Descriptor of the shared page.
     pub page_fd: i32,
-    /// Pidfd of the daemon.
+    /// A descriptor that becomes ready when the daemon dies.
     pub pid_fd: i32,
     /// Descriptor of the BPF link that keeps the XDP program attached, if there is one.
     pub link_fd: Option<i32>,
