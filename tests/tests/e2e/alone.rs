@@ -73,6 +73,7 @@ fn continues_while_no_daemon_runs(lab: Lab, stored: &[&str]) -> Result<()> {
 /// A daemon of Holdfast's first release passes no state to the daemon that replaces it, so the new daemon must load the
 /// sessions from the store.
 #[test]
+#[ignore = "make test-all: needs the first release"]
 fn upgrade_from_first_release_restores_sessions_from_store() -> Result<()> {
     let lab = Lab::of_release(1, &older_release()?)?;
     let director = &lab.directors[0];

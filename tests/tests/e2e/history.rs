@@ -63,6 +63,22 @@ fn expect_same_history(directors: &[Director]) -> Result<()> {
     })
 }
 
+fn record_change_of_release(director: &Director, programs: &str) -> Result<()> {
+    let mut old = Command::new(Path::new(programs).join("holdfast"));
+    stdout_of(old.args(["--socket", &director.admin_socket, "group", "add", "two"]))?;
+    let entry = newest(director)?;
+    ensure!(entry["message"] == "added group two" && entry["author"]["user"] == "root", "{entry}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "make test-all: needs the first release"]
+fn change_by_first_release_is_recorded() -> Result<()> {
+    let lab = Lab::serving(1, 1, 1, &[])?;
+    Cluster::of(&lab).wait_for_newest_format()?;
+    record_change_of_release(&lab.directors[0], &older_release()?)
+}
+
 fn changes_are_recorded_and_restored(directors: &[Director]) -> Result<()> {
     let (d2, start) = (&directors[1], revision(&directors[1])?);
     holdfast(d2, "group add one -m ticket-12")?.ok()?;
@@ -71,10 +87,7 @@ fn changes_are_recorded_and_restored(directors: &[Director]) -> Result<()> {
     ensure!(author["user"] == "root" && author["sudo_user"] == "ada", "{entry}");
     ensure!(author["director"] == "d2" && entry["message"] == "ticket-12", "{entry}");
 
-    let mut old = Command::new(Path::new(&older_release()?).join("holdfast"));
-    stdout_of(old.args(["--socket", &d2.admin_socket, "group", "add", "two"]))?;
-    let entry = newest(d2)?;
-    ensure!(entry["message"] == "added group two" && entry["author"]["user"] == "root", "{entry}");
+    record_change_of_release(d2, &previous_release()?)?;
 
     expect(d2, &format!("config diff {start}"), 0, "2 to add, 0 to change, 0 to remove")?;
     expect(d2, &format!("config diff {} {start}", start + 1), 0, "- group one")?;

@@ -12,7 +12,7 @@ use holdfast_tests::{binary, run};
 use crate::scenario::expect;
 
 /// The order and the seed spread the crashes over the directors, because repeated crashes must be a minute apart.
-const FAULTS: [StepName; 10] = [
+const FAULTS: [StepName; 9] = [
     Reconfigure,
     UpgradeProxies,
     Reshuffle,
@@ -21,7 +21,6 @@ const FAULTS: [StepName; 10] = [
     KillDaemon,
     LoseMachine,
     DamageLog,
-    KillInSynFlood,
     DrainNode,
 ];
 
@@ -41,6 +40,15 @@ fn connections_survive_faults_within_bounds() -> Result<()> {
     Ok(())
 }
 
+/// Only full NAT is flooded. `make chaos` floods four modes beside the proxies' traffic, which needs an idle machine.
+#[test]
+fn connections_survive_crash_in_syn_flood() -> Result<()> {
+    let report =
+        expect(Verdict::Pass, "demo --steps kill-in-syn-flood --young 420 --seed 11", &[])?;
+    assert!(report.steps[0].notes.iter().any(|note| note.contains("the flood had")));
+    Ok(())
+}
+
 fn check_step(step: &StepReport) {
     println!("checking {}", step.name.name());
     let [long, young] = [Age::Long, Age::Young].map(|age| &step.ages[age as usize]);
@@ -55,7 +63,6 @@ fn check_step(step: &StepReport) {
     }
     match step.name {
         UpgradeProxies => assert_eq!(step.web[4].at_deadline, 6, "every WebSocket must end"),
-        KillInSynFlood => assert!(step.notes.iter().any(|note| note.contains("the flood had"))),
         // Most connections move while all directors are up, so the directors must query each other.
         Reshuffle => {
             assert!(long.moved >= 100 && young.moved >= 50 && young.lost == 0);

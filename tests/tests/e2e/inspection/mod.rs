@@ -110,6 +110,7 @@ fn explain_and_capture_show_real_connections() -> Result<()> {
 }
 
 #[test]
+#[ignore = "make test-all: needs the first release"]
 fn director_of_older_release_is_reported() -> Result<()> {
     let lab = Lab::of_release(2, &older_release()?)?;
     let mut cluster = Cluster::of(&lab);
