@@ -57,7 +57,7 @@ impl Step<'_> {
         }
         let interval = refresh_ms(record, slot);
         let last = record.get(word::REFRESHED);
-        let forced = bits & (state::ADOPTED | state::SEQ_DRIFTED) != 0;
+        let forced = bits & (state::ADOPTED | state::OWNER_UNCONFIRMED | state::SEQ_DRIFTED) != 0;
         let is_due = self.now >= last + interval || forced && self.now >= due;
         if !is_due {
             return if forced { due } else { last + interval };
@@ -69,8 +69,8 @@ impl Step<'_> {
         if !self.accepts_proposals(record) {
             return self.now + REPEAT_MS;
         }
-        self.update(record, flags);
-        self.now + interval
+        let repeat_at = self.update(record, flags);
+        if bits & state::OWNER_UNCONFIRMED != 0 { repeat_at } else { self.now + interval }
     }
 
     /// Proposes an update. Returns the time at which to repeat the update if the store has not confirmed it.

@@ -83,9 +83,11 @@ impl SessionSink for SessionTable {
                     record.store_report(first, last_packet_time, now);
                 }
             }
-            if let Some(owner) = update.new_owner().filter(|owner| *owner != record.owner()) {
-                let generation = record.get(word::OWNER) as u32;
-                self.set_owner(record, owner, generation.wrapping_add(1));
+            if let Some(owner) = update.new_owner() {
+                if owner != record.owner() {
+                    let generation = record.get(word::OWNER) as u32;
+                    self.set_owner(record, owner, generation.wrapping_add(1));
+                }
                 self.apply_transition(record, Transition::OwnerConfirmed);
             }
             if !record.flags().has(update.flags) {

@@ -123,6 +123,8 @@ pub(in crate::session) mod state {
     pub const FORWARDED_ELIGIBLE: u64 = 1 << 34;
     /// The session replaced an earlier session with the same keys, because the client reused its port.
     pub const REOPENED: u64 = 1 << 35;
+    /// This director has adopted the session, and the store has not applied that change.
+    pub const OWNER_UNCONFIRMED: u64 = 1 << 36;
     /// The session may belong to a flood, and counts as half-open even if it is established (`lifecycle/tentative.rs`).
     pub const TENTATIVE: u64 = 1 << 39;
     /// All bits that describe an expiry in progress.
