@@ -22,7 +22,8 @@ add_feature_crate() { # WORKSPACE
     sed -i 's/^members = \[/&"features", /' "$1/Cargo.toml"
     {
         printf '%s\n' '[package]' 'name = "features"' 'edition = "2024"' '[dependencies]'
-        "${CARGO:-cargo}" tree --locked --workspace --exclude=holdfast-{simulation,kubernetes} --edges normal,dev \
+        # test-support is also built for the host, so its dependencies would be listed twice.
+        "${CARGO:-cargo}" tree --locked --workspace --exclude=holdfast-{simulation,kubernetes,test-support} --edges normal,dev \
             --depth 1 --no-dedupe --prefix none --format '{p} {f}' | sort -u | awk 'NF && !/^holdfast/ {
                 gsub(/[^,]+/, "\"&\"", $3)
                 gsub(/^v|\+.*/, "", $2)
@@ -36,7 +37,8 @@ add_feature_crate() { # WORKSPACE
 reuse_dependencies() {
     local profile=--config=profile.lab.package rocksdb
     if [ -d "$target/lab/.fingerprint" ]; then
-        tar -C "$target/lab" -c --format=posix --exclude={'*holdfast*','*.rcgu.o'} .fingerprint build deps | tar -C "$bin" -x
+        flock "$target/lab/.cargo-lock" \
+            tar -C "$target/lab" -c --format=posix --exclude={'*holdfast*','*.rcgu.o'} .fingerprint build deps | tar -C "$bin" -x
     fi
     rocksdb=$(tests/rocksdb.sh "$target")
     eval "$rocksdb"
