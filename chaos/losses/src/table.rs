@@ -21,7 +21,7 @@ macro_rules! table {
             pub const fn row(self) -> Row {
                 const UNLIMITED: Row = Row { kind: KnownFault, harm: "", reason: "", one_in: 1, rates: &[] };
                 match self {
-                    $(Cause::$name => Row { kind: $kind, harm: $harm, reason: $reason, $($limit: $value,)* ..UNLIMITED },)*
+                    $(#[allow(clippy::needless_update)] Cause::$name => Row { kind: $kind, harm: $harm, reason: $reason, $($limit: $value,)* ..UNLIMITED },)*
                 }
             }
         }

@@ -132,7 +132,7 @@ async fn run_job(
     *current_run.borrow_mut() = Some(plan.run.clone());
     let command = repro.command(&[("SEED", job.seed.to_string()), ("FAULTS", joined(&job.faults))]);
     let environment = environment::capture(&plan, chaos.commit.as_deref(), command);
-    let progress = Progress::new();
+    let progress = Progress::start();
     let ended = run_scenario(plan.clone(), settings, job.faults, progress, began_ms).await;
     let mut report = ended.unwrap_or_else(|error| {
         eprintln!("error: {error:#}");

@@ -105,7 +105,7 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
     let environment = environment::capture(&plan, demo.commit.as_deref(), command);
     let work = async move {
         crate::program::check_requirements().await?;
-        Ok(run_scenario(planned, settings, steps, Progress::new(), began_ms).await)
+        Ok(run_scenario(planned, settings, steps, Progress::start(), began_ms).await)
     };
     let outcome = run_interruptible(work).await?;
     doctor::clean_up(!plan.made_netns_mount).await;
@@ -248,7 +248,7 @@ pub async fn workload_only(workload: Workload) -> Result<ExitCode> {
             replicate_after_ms: replicate_after_ms(&plan.replicate_after)?,
             young: YoungLoad::for_demo(0),
         };
-        let mut run = Run::begin(plan, settings, Progress::new(), now_ms()).await?;
+        let mut run = Run::begin(plan, settings, Progress::start(), now_ms()).await?;
         run.traffic_for(workload.seconds * 1000).await
     };
     match run_interruptible(work).await? {

@@ -18,7 +18,7 @@ pub struct Progress {
 
 impl Progress {
     /// Starts the display and its clock.
-    pub fn new() -> Progress {
+    pub fn start() -> Progress {
         let bar = std::io::stdout().is_terminal().then(|| {
             let bar = ProgressBar::new_spinner();
             if let Ok(style) = ProgressStyle::with_template("{spinner} [{elapsed}] {wide_msg}") {
