@@ -253,7 +253,7 @@ mod tests {
         });
         assert_eq!(
             (LAYOUT & 0xffff, sum),
-            (3, 3_677_127_155_923_127_095),
+            (3, 10_051_765_836_370_057_848),
             "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }
