@@ -139,8 +139,10 @@ stage_features() {
 
 stage_compile() { tests/cargo.sh test --tests --no-run --quiet; }
 
-# The tests that need no lab. The arguments select packages.
-stage_unit() { tests/cargo.sh test "$@" --tests --no-fail-fast -- --quiet --skip lab_command:: || fail_later; }
+# The tests that need no lab. The arguments select packages. These tests wait for about half of their time.
+stage_unit() {
+    tests/cargo.sh test "$@" --tests --no-fail-fast -- --quiet --skip lab_command:: --test-threads $((2 * $(nproc))) || fail_later
+}
 
 # The tests of the lab itself.
 stage_lab() { tests/cargo.sh test --test chaos -- lab_command::; }

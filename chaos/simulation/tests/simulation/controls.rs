@@ -15,20 +15,20 @@ use holdfast_simulation::world::rules::Rule;
 const SEEDS: u64 = 20;
 
 /// The runs of seeds 1 to `seeds` that broke a rule.
-fn failures(seeds: u64, plan: impl Fn(u64) -> Plan) -> Vec<Outcome> {
-    let outcomes = (1..=seeds).map(|seed| run::until_clients_leave(plan(seed)));
-    outcomes.filter(|outcome| outcome.violation.is_some()).collect()
+fn failures(seeds: u64, plan: impl Fn(u64) -> Plan) -> impl Iterator<Item = Outcome> {
+    let outcomes = (1..=seeds).map(move |seed| run::until_clients_leave(plan(seed)));
+    outcomes.filter(|outcome| outcome.violation.is_some())
 }
 
 #[track_caller]
 fn assert_none_fails(seeds: u64, plan: impl Fn(u64) -> Plan) {
-    let failed = failures(seeds, plan);
+    let failed: Vec<Outcome> = failures(seeds, plan).collect();
     let seeds: Vec<u64> = failed.iter().map(|outcome| outcome.seed).collect();
     assert!(failed.is_empty(), "seeds {seeds:?} fail; the first:\n{}", failed[0].report());
 }
 
-/// Asserts that no seed fails with `protection`, that at least `percent` of the seeds fail without it, and that each
-/// failure breaks one of `rules`.
+/// Asserts that no seed fails with `protection`, that at least `percent` of the seeds fail without it, and that these
+/// failures break one of `rules`.
 #[track_caller]
 fn control(protection: Without, percent: u64, rules: &[Rule], plan: impl Fn(u64) -> Plan) {
     assert_none_fails(SEEDS, &plan);
@@ -39,13 +39,14 @@ fn control(protection: Without, percent: u64, rules: &[Rule], plan: impl Fn(u64)
 #[track_caller]
 fn fails_without(protection: Without, percent: u64, rules: &[Rule], plan: impl Fn(u64) -> Plan) {
     let failed = failures(SEEDS, |seed| Plan { without: Some(protection), ..plan(seed) });
-    println!("{protection:?}: {} of {SEEDS} seeds fail without it", failed.len());
+    let required = (SEEDS * percent).div_ceil(100) as usize;
+    let failed: Vec<Outcome> = failed.take(required).collect();
     for outcome in &failed {
         let expected =
             outcome.violation.as_ref().is_some_and(|broken| rules.contains(&broken.rule));
         assert!(expected, "not one of {rules:?}:\n{}", outcome.report());
     }
-    assert!(failed.len() as u64 * 100 >= SEEDS * percent, "only {} of {SEEDS} fail", failed.len());
+    assert_eq!(failed.len(), required, "too few of {SEEDS} seeds fail");
 }
 
 #[test]
@@ -239,7 +240,5 @@ fn without_port_ledger_clients_receive_foreign_data() {
     };
     assert_none_fails(4, plan);
     let failed = failures(4, |seed| Plan { without: Some(Without::PortLedger), ..plan(seed) });
-    let rules: Vec<Rule> = failed.iter().flat_map(|run| &run.violation).map(|v| v.rule).collect();
-    println!("rules that break without the ledger: {rules:?}");
-    assert!(rules.contains(&Rule::OwnData));
+    assert!(failed.flat_map(|run| run.violation).any(|broken| broken.rule == Rule::OwnData));
 }
