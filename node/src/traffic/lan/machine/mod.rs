@@ -293,12 +293,16 @@ impl Machine {
             // The LAN was not observed during the pause.
             self.lan_ms = self.lan_ms.map(|at_ms| now_ms.min(at_ms + paused_ms));
         }
+        let offers_any = |table: &Table| table.values().any(|entry| entry.offer.is_some());
+        let may_be_replaced = stalled
+            && (self.attachment != Attachment::Attached
+                || self.peers.alive().any(|(_, peer)| peer.table.as_ref().is_none_or(offers_any)));
         let attachment = match self.attachment {
             _ if !self.config.carrier => Attachment::NoCarrier,
             _ if self.lan_ms.is_none_or(|at| now_ms >= at + DETACHED_MS + slack_ms) => {
                 Attachment::Silent
             }
-            Attachment::Listening | Attachment::Attached if !stalled => {
+            Attachment::Listening | Attachment::Attached if !may_be_replaced => {
                 let listened = alone || now_ms >= self.attached_ms + LISTEN_MS;
                 if listened { Attachment::Attached } else { self.attachment }
             }

@@ -456,6 +456,25 @@ fn addresses_are_held_again_soon_after_a_pause_of_all_directors() {
 }
 
 #[test]
+fn last_director_keeps_its_addresses_after_a_pause() {
+    for other_is_dead in [true, false] {
+        let mut lan = Lan::settled(2, 1);
+        match other_is_dead {
+            true => lan.directors[1].frozen = true,
+            false => lan.directors[1].machine.offer(0, &DesiredRoutes::new()),
+        }
+        lan.run(3_000);
+        for pause_ms in [350, 350, 5_000] {
+            for (frozen, ms) in [(true, pause_ms), (false, HEARTBEAT_MS)] {
+                lan.directors[0].frozen = frozen;
+                lan.run(ms);
+            }
+            assert_eq!(lan.holders(0), [0], "after {pause_ms} ms, dead: {other_is_dead}");
+        }
+    }
+}
+
+#[test]
 fn small_site_stays_below_the_rate_of_arp_inspection() {
     for vips in 1..=MAX_LIMITED_ADDRESSES as u8 {
         let mut lan = Lan::settled(2, vips);
