@@ -266,7 +266,8 @@ impl Machine {
         self.follow_state(inputs, state);
         self.interrupted &=
             matches!(self.stage, Stage::Down | Stage::Planning | Stage::Flushing(_));
-        if self.interrupted && inputs.others_serve.is_err() && inputs.local_problems.is_empty() {
+        // The other directors may have failed too recently for this director to know.
+        if self.interrupted && inputs.local_problems.is_empty() {
             self.base = LAST_RESORT;
         }
         let desired = match self.stage.clone() {

@@ -242,18 +242,16 @@ fn director_rejoins_after_guard_withdraws_routes() {
     world.run(2_000);
     assert_eq!(world.machine.stage(), &Stage::Serving);
     assert_eq!(world.requests, [ClusterRequest::Begin(PlannedKind::Join)]);
-    assert!(world.level_history.contains(&DesiredLevels::default()));
 }
 
 #[test]
-fn stalled_or_last_director_rejoins_as_a_last_resort() {
+fn interrupted_director_rejoins_as_a_last_resort() {
     for stalled in [true, false] {
         let mut world = World::serving();
         world.level_history.clear();
         if stalled {
             world.machine.on_stall(world.inputs.now_ms);
         } else {
-            world.inputs.others_serve = Err("d2 is down".to_owned());
             world.machine.on_routes_lost(world.inputs.now_ms, "the guard released the routes");
         }
         world.run(3_000);
