@@ -77,7 +77,7 @@ pub fn net_time(period: Range<u64>, pauses: &Pauses) -> u64 {
     period.end.saturating_sub(period.start) - pauses.within(period)
 }
 
-/// Like [`Record::worst_stall_ms`], but without the part of each stall that pauses explain.
+/// Like `Record::worst_stall_ms`, but without the part of each stall that pauses explain.
 pub fn net_stall(record: &Record, period: Range<u64>, now_ms: u64, pauses: &Pauses) -> u64 {
     let stalls = record.stalls_until(now_ms);
     let net = stalls.filter(|s| s.arrived_ms >= period.start && s.due_ms <= period.end).map(|s| {

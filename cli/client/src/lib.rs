@@ -192,6 +192,10 @@ impl Client {
     /// Returns the body of a successful response.
     async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, Failure> {
         let request_line = format!("{method} {path}");
+        let timeout_hint = match method {
+            Method::GET => "its daemon may hang; try another director",
+            _ => "the request may still take effect; check with `holdfast status`",
+        };
         let mut request = Request::builder().method(method).uri(path).header(HOST, "holdfast");
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, "application/json");
@@ -205,7 +209,7 @@ impl Client {
                 let seconds = RESPONSE_TIMEOUT.as_secs();
                 Failure::unreachable(
                     format!("the director did not respond to {request_line} within {seconds} s"),
-                    "the request may still take effect; check with `holdfast status`",
+                    timeout_hint,
                 )
             })??;
         if !response.status().is_success() {
