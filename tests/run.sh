@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs everything that CI runs. Each stage prints its name and duration. The first failure ends the run, except that a
+# Runs `make test`. Each stage prints its name and duration. The first failure ends the run, except that a
 # failure in `e2e`, in `unit` or in the background is reported after the other stages.
 # STAGES="fmt clippy" runs only those stages, one after the other. docs/internals/test-suite.md lists them.
 set -euo pipefail
@@ -46,7 +46,7 @@ trap 'exit 141' PIPE
 # process all its dependencies a second time.
 controller() {
     RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings $CARGO "$1" --locked -p holdfast-kubernetes \
-        --config=profile.dev.{opt-level=0,debug=false,incremental=false} "${@:2}"
+        --config=profile.dev.{opt-level=0,debug=false,strip=false,incremental=false} "${@:2}"
 }
 
 # Runs end-to-end tests with the given arguments. A test whose failure overlapped a pause of a processor is
@@ -163,7 +163,7 @@ stage_ignored() {
 
 stage_fuzz() { tests/fuzz.sh 60; }
 
-# Checks the admin API with schemathesis. Only `make test-all` includes this stage.
+# Checks the admin API with schemathesis.
 stage_openapi() {
     [ -n "${e2e:-}" ] || stage_build
     HOLDFAST_SCHEMATHESIS=$(tests/openapi/install.sh "$TARGET_DIR")
@@ -180,7 +180,6 @@ test_kubernetes() {
     run_e2e --test-threads 1 "$@"
 }
 
-# Only `make test-kubernetes` includes this stage.
 stage_kubernetes() {
     programs=$(tests/kubernetes-programs.sh "$TARGET_DIR")
     test_kubernetes --nocapture kubernetes::full::
