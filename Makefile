@@ -152,7 +152,7 @@ check: packages ## Run the format check, the lints and the tests that need no la
 	@SUDO="$(SUDO)" STAGES="fmt javascript clippy unit controller" tests/run.sh
 
 .PHONY: test
-test: packages ## Run all CI checks
+test: packages ## Run the lints, the unit tests, the labs and the simulation
 	@SUDO="$(SUDO)" tests/run.sh
 
 .PHONY: test-all

@@ -34,3 +34,4 @@ jobs:
       - run: echo "$TARGETS" | xargs make
         env:
           TARGETS: ${{ inputs.targets }}
+          BASE: ${{ github.event.pull_request.base.sha || github.event.before }}

@@ -43,7 +43,7 @@ table! {
         rates: &[(TimedOut, 790, 12), (Reset, 160, 5), (Stalled, 5, 6)];
     AllKilled: KnownFault, "Unreplicated connections, also by a reset",
         "all daemons were killed, and their successors recover only the sessions left in memory", one_in: 100;
-    Saturated: KnownFault, "More new connections than otherwise, if a director crashes while it lacks CPU time",
+    Saturated: KnownFault, "A larger share of new connections, if a director crashes while it lacks CPU time",
         "registrations fall behind; labs of over three directors on few cores avoid this with weaker floods and a larger \
          CPU share";
     OpeningFailed: KnownFault, "Connection attempts around a crash, which end with an error instead of being retransmitted",
@@ -79,7 +79,7 @@ table! {
         "a director that does not find the session in time schedules the flow again";
     ReplyInPartition: KnownFault, "Replies to new UDP flows during a partition",
         "they can reach a director that cannot look up the session";
-    ReplyInMove: KnownFault, "The new UDP flows of one second, in any fault or planned change",
+    ReplyInMove: KnownFault, "UDP flows that open during one second of any fault or planned change",
         "a datagram is dropped if its director does not find the session in time", one_in: 20;
     PersistenceLapsed: KnownFault, "Persistent clients that change their backend: new clients during a fault, all in a double fault",
         "directors choose alone if they cannot agree in time, and keep the entries only in memory";

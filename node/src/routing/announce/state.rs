@@ -185,7 +185,7 @@ impl Announcer {
         } else if is_holding && self.node.summaries.all_stalled(start_ms, length_ms) {
             tracing::warn!(
                 gap_ms,
-                "this director was stalled; it keeps its routes because no other director ran"
+                "this director was stalled; it keeps its routes because no other director took over"
             );
         } else if is_holding && now_ms < end_ms + PEERS_TIMEOUT_MS {
             self.awaits_peers.store(true, Ordering::Relaxed);
