@@ -72,12 +72,19 @@ pub fn senders_learn_the_path_mtu(bed: &Testbed<'_>) -> Result<()> {
     let service = bed.add(IPV4, ALWAYS)?;
     let listener = bed.listen(&service)?;
     let (client, server) = (bed.connect(&service)?, accept(&listener)?);
-    for (end, link) in [(&client, "c1"), (&server, "b1")] {
-        let address = end.local_addr()?.ip().to_canonical();
+    let ends =
+        [(client.local_addr()?, "c1", bed.client), (server.local_addr()?, "b1", bed.backend)];
+    let ends = ends.map(|(end, link, netns)| (end.ip().to_canonical(), link, netns));
+    for (address, link, _) in ends {
         run_in(bed.router, &format!("ip route add {address} dev {link} mtu lock 1300"))?;
     }
     exchange_blocks(&client, &server)?;
     let sizes = [SockRef::from(&client).tcp_mss()?, SockRef::from(&server).tcp_mss()?];
     ensure!(sizes == [1_260; 2], "the client and the server use {sizes:?}");
+    // Linux derives the MSS of later connections from the cached path MTU.
+    for (address, link, netns) in ends {
+        run_in(bed.router, &format!("ip route del {address} dev {link}"))?;
+        run_in(netns, "ip route flush cache")?;
+    }
     Ok(())
 }
