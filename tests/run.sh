@@ -318,9 +318,9 @@ else
     run fmt
     start_in_background controller deny features javascript python workflows
     run build
-    # The simulation is last, because it keeps all processors busy until its end.
-    start_in_background older compile clippy docs deb simulation
-    run e2e unit lab
+    # The simulation ends last, and uses the processors that the other stages leave idle.
+    start_in_background older compile simulation
+    run e2e deb unit lab clippy docs
     finish_background
 fi
 echo "== summary"
