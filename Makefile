@@ -53,7 +53,7 @@ watched = $(filter-out 0 no,$(PROMETHEUS))
 # in seconds
 RUNS ?= cards packages lan frr
 KERNELS ?= bullseye bookworm bookworm-backports
-CARDS ?= virtio-net virtio-net-mq e1000e vmxnet3 virtio-net+vlan virtio-net+bond virtio-net+jumbo
+CARDS ?= virtio-net-mq virtio-net+native e1000e+trunk vmxnet3 virtio-net+jumbo
 LIMIT ?= 1800
 
 .PHONY: help

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
 
 use crate::lab::relay::Impairment;
-use crate::lab::{Families, Sysctls, Topology};
+use crate::lab::{Families, Hooks, Sysctls, Topology};
 use crate::scenario::failover::{Balancer, Failure, Fault};
 use crate::scenario::steps::StepName;
 use crate::workload::flood::FloodKind;
@@ -228,6 +228,9 @@ pub struct LabOptions {
     /// The distribution whose network settings the directors, clients and backends have
     #[arg(long, value_enum, default_value_t)]
     pub sysctls: Sysctls,
+    /// The hooks at which the directors handle packets [default: mixed in a demo, otherwise tc]
+    #[arg(long, value_enum)]
+    pub hooks: Option<Hooks>,
     /// replicate-after of the lab's listeners: a duration, or `never`
     #[arg(long, default_value = "3s")]
     pub replicate_after: String,
@@ -408,6 +411,9 @@ pub struct Chaos {
     /// Disable the fast lane, so that the workers forward all packets
     #[arg(long)]
     pub no_fast_lane: bool,
+    /// The hooks at which the directors handle packets
+    #[arg(long, value_enum, default_value = "mixed")]
+    pub hooks: Hooks,
     /// Run the matrix on a plain LAN without BGP
     #[arg(long)]
     pub lan: bool,
@@ -435,6 +441,7 @@ impl Chaos {
         LabOptions {
             bin_dir: self.bin_dir.clone(),
             no_fast_lane: self.no_fast_lane,
+            hooks: Some(self.hooks),
             session_copies: self.session_copies.clone(),
             families: self.families,
             modes: true,

@@ -164,6 +164,7 @@ pub(crate) fn lab_spec(options: &LabOptions, cluster: bool) -> Result<LabSpec> {
         clients: options.clients,
         guard_timeout_ms: options.guard_timeout,
         sysctls: options.sysctls,
+        hooks: options.hooks.unwrap_or_default(),
         no_fast_lane: options.no_fast_lane,
         families: options.families,
         modes: options.modes,

@@ -124,7 +124,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} drops packets of receive queues without a worker; `holdfast status` on that director shows the number of queues."
+          summary: "{{ $labels.instance }} drops packets of receive queues without a worker; `holdfast status` on that director gives the reason."
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastqueuewithoutworker
       - alert: HoldfastGuardReleased
         expr: increase(holdfast_guard_releases_total{reason!="command"}[5m]) > 0 or increase(holdfast_stalls_total[5m]) > 0

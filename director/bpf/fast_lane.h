@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * The fast lane: eligible packets of established sessions are rewritten and forwarded by the XDP program itself. All
+ * The fast lane: eligible packets of established sessions are rewritten and forwarded in the kernel. All
  * other packets, including those that fail any check, are passed to the worker.
  *
  * The daemon adds and removes sessions in shared memory (director/src/fast_lane). Each direction of a session has a
@@ -17,8 +17,8 @@
 #define HOLDFAST_FAST_LANE_H
 
 #include "fin_notices.h"
-#include "flow_table.h"
-#include "rewrite.h"
+#include "offloads.h"
+#include "ports.h"
 
 /* Limits on the distance of a segment's numbers from the last ones of its direction (director/src/fast_lane). */
 #define MAX_SEQ_DISTANCE 0x1000000
@@ -39,40 +39,13 @@ static __always_inline __u64 cached_now_ms(struct cpu_stats *cpu_stats)
 	return cpu_stats->now;
 }
 
-/* Whether a frame arrived on the second interface. */
-static __always_inline int is_second_interface(struct xdp_md *ctx)
-{
-	return setup.second && ctx->ingress_ifindex == setup.second;
-}
-
-/* The index of a frame's receive queue among the queues of both interfaces. */
-static __always_inline __u32 queue_index(struct xdp_md *ctx)
-{
-	return ctx->rx_queue_index + (is_second_interface(ctx) ? FAST_LANE_QUEUES / 2 : 0);
-}
-
-/* The MAC address of the interface on which a frame arrived. */
-static __always_inline __u64 interface_mac(struct xdp_md *ctx, struct control *control_block)
-{
-	return is_second_interface(ctx) ? control_block->second : control_block->mac;
-}
-
-/* Whether a frame still reaches the worker intact with a ticket in front. */
-static __always_inline int has_ticket_room(struct xdp_md *ctx)
-{
-#ifdef MULTI_BUFFER
-	/* The other interface may lack multi-buffer support, so a ticket must not split a frame that fills a chunk. */
-	return !setup.second || bpf_xdp_get_buff_len(ctx) - setup.max_ticket_frame - 1 >= 8;
-#else
-	return frame_data(ctx) + (setup.max_ticket_frame & 0xffff) >= frame_end(ctx);
-#endif
-}
-
 /* Whether a frame is long enough for an IP packet of this length. */
-static __always_inline int frame_holds(struct xdp_md *ctx, __u32 length)
+static __always_inline int frame_holds(struct context *ctx, __u32 length)
 {
+	if (ctx->hook == AT_TC)
+		return LINK_LEN + length <= FIELD(ctx->skb, len);
 #ifdef MULTI_BUFFER
-	return LINK_LEN + length <= bpf_xdp_get_buff_len(ctx);
+	return LINK_LEN + length <= bpf_xdp_get_buff_len(ctx->xdp);
 #else
 	return frame_data(ctx) + LINK_LEN + sixteen_bits(length) <= frame_end(ctx);
 #endif
@@ -83,32 +56,6 @@ struct pass_info {
 	struct flow_entry *entry; /* the flow entry of its direction, if any */
 	int needs_ticket;         /* set if its direction has a flow entry or may get one */
 };
-
-/* Gives a ticket to a packet passed to the worker, so that later packets of its direction do not overtake it. */
-static __always_inline void give_ticket(struct xdp_md *ctx, struct flow_entry *entry, __u32 rx)
-{
-	struct queue *queue = bpf_map_lookup_elem(&queues, &rx);
-	__u32 *ticket, number, in_a_row = 0;
-
-	if (entry) {
-		in_a_row = ONCE(entry->order) / TICKETED;
-		ONCE(entry->order) = UNKNOWN;
-	}
-	if (!queue)
-		return;
-	/* A packet without room for its ticket counts as in flight until a later one has left. */
-	number = ++queue->sent;
-	/* Pointers are compared but never subtracted, because subtraction would need an additional capability. */
-	if (!has_ticket_room(ctx) || bpf_xdp_adjust_head(ctx, -8))
-		return;
-	ticket = frame_data(ctx);
-	if ((void *)(ticket + 2) > frame_end(ctx))
-		return;
-	ticket[0] = TICKET;
-	ticket[1] = number;
-	if (entry)
-		ONCE(entry->order) = ((in_a_row < MAX_IN_A_ROW ? in_a_row : MAX_IN_A_ROW) + 1) * TICKETED | (__u16)number;
-}
 
 /* The properties of a packet that the checks need. */
 struct packet {
@@ -127,7 +74,7 @@ struct packet {
 #define CLOSES 32          /* a FIN */
 
 /* Validates the headers of a packet. Returns 0 for packets that never use the fast lane. */
-static __always_inline int parse(struct xdp_md *ctx, void *ip, void *end, struct packet *p, const int is_v6)
+static __always_inline int parse(struct context *ctx, void *ip, void *end, struct packet *p, const int is_v6)
 {
 	struct tcp_fields *tcp = ip + IP_LEN(is_v6);
 	struct udp_fields *udp = ip + IP_LEN(is_v6);
@@ -150,6 +97,9 @@ static __always_inline int parse(struct xdp_md *ctx, void *ip, void *end, struct
 		if (ipv4->ttl <= 1 || header_sum(ipv4) != 0xffff)
 			p->flags |= NEEDS_WORKER;
 	}
+	/* A packet of more than 64 KiB (BIG TCP) has no length in its header. */
+	if (SHAPE(ctx, extra) && p->length == (is_v6 ? 40 : 0))
+		p->length = FIELD(ctx->skb, len) - LINK_LEN;
 	if (!frame_holds(ctx, p->length))
 		return 0;
 	if (p->protocol == UDP) {
@@ -229,22 +179,24 @@ static __always_inline int is_plain_segment(const struct packet *p, const struct
 	       is_within(p->ack, last >> 32, MAX_SEQ_DISTANCE, MAX_SEQ_DISTANCE);
 }
 
-/* Whether a packet can get a new IP header here, after which it has `new_length` bytes. */
-static __always_inline int can_push(struct xdp_md *ctx, const struct packet *p, const struct rewrite *r,
-				    __u32 new_length)
+/* Whether a packet can get a new IP header here, which adds `added` bytes. */
+static __always_inline int can_push(struct context *ctx, const struct packet *p, const struct rewrite *r, int added)
 {
 	/* Only the worker removes bytes after the packet, sums a payload, and fragments. */
 	if (frame_holds(ctx, (p->length > MAX_PADDED_LEN ? p->length : MAX_PADDED_LEN) + 1))
 		return 0;
+	/* The kernel cannot be asked for an outer UDP checksum in each segment, which IPv6 requires. */
+	if (SHAPE(ctx, extra) && (p->length + added > 0xffff || (r->action == GUE && r->to_v6)))
+		return 0;
 	if (!r->to_v6)
 		return 1;
-	if (r->action == TRANSLATE && p->flags & FRAGMENTABLE && new_length > MIN_MTU_V6)
+	if (r->action == TRANSLATE && p->flags & FRAGMENTABLE && segment_len(ctx, p->length) + added > MIN_MTU_V6)
 		return 0;
 	return !(p->flags & NO_CHECKSUM) || (r->action != TRANSLATE && r->action != GUE);
 }
 
 /* Whether the worker has finished all earlier packets of an entry's direction. */
-static __always_inline int is_in_order(struct xdp_md *ctx, struct flow_entry *entry)
+static __always_inline int is_in_order(struct context *ctx, struct flow_entry *entry)
 {
 	__u32 order = ONCE(entry->order), rx, sent;
 	struct queue *queue;
@@ -271,33 +223,16 @@ static __always_inline int is_in_order(struct xdp_md *ctx, struct flow_entry *en
 	return 1;
 }
 
-/*
- * Chooses the interface for a next hop. Returns 0 for the receiving interface, the index of the other interface, or -1
- * if frames cannot be redirected to that interface.
- */
-static __always_inline int choose_egress(struct xdp_md *ctx, struct control *control_block, const struct hop *hop)
-{
-	__u64 from = hop->head >> 48 | (__u64)hop->tail << 16;
-	__u32 index;
-
-	if (!setup.second || from == interface_mac(ctx, control_block))
-		return 0;
-	if (is_second_interface(ctx))
-		index = from == control_block->mac ? control_block->egress[0] : 0;
-	else
-		index = from == control_block->second ? control_block->egress[1] : 0;
-	return index ? index : -1;
-}
-
-static __always_inline void count_packet(struct cpu_stats *cpu_stats, __u32 slot_index, __u64 side, __u32 bytes)
+static __always_inline void count_packets(struct cpu_stats *cpu_stats, __u32 slot_index, __u64 side, __u32 packets,
+					  __u32 bytes)
 {
 	struct counter_slot *counter_slot = bpf_map_lookup_elem(&accounts, &slot_index);
 
 	asm volatile("%0 &= 1" : "+r"(side));
-	cpu_stats->packets[side]++;
+	cpu_stats->packets[side] += packets;
 	cpu_stats->bytes[side] += bytes;
 	if (counter_slot) {
-		counter_slot->from[side].packets++;
+		counter_slot->from[side].packets += packets;
 		counter_slot->from[side].bytes += bytes;
 	}
 }
@@ -306,18 +241,19 @@ static __always_inline void count_packet(struct cpu_stats *cpu_stats, __u32 slot
  * Forwards a packet by its flow entry, whose first word was `word`, or returns -1. `is_nat` is set if the entry
  * translates within one family. It is a constant, so that the compiler omits the other cases from that common path.
  */
-static __always_inline int forward_by(struct xdp_md *ctx, struct pass_info *pass, struct group *group,
+static __always_inline int forward_by(struct context *ctx, struct pass_info *pass, struct group *group,
 				      struct flow_entry *entry, __u64 word, struct link_fields *link,
 				      struct packet *p, const struct flow_key *key, const int is_v6, const int is_nat)
 {
-	__u32 cpu = bpf_get_smp_processor_id(), index, slot_index, new_length, zero = 0;
+	__u32 cpu = bpf_get_smp_processor_id(), index, slot_index, zero = 0;
 	struct control *control_block;
 	struct cpu_stats *cpu_stats;
-	__u64 now, mac = 0, own_mac;
+	struct egress egress;
 	struct rewrite r = {};
 	void *ip = link + 1;
 	struct hop *hop;
-	int egress, result;
+	int added, result;
+	__u64 now;
 
 	slot_index = cpu * COUNTER_SLOTS + entry->counter_slot;
 	index = (word >> GENERATION_SHIFT & (GENERATIONS - 1)) * HOPS + (entry->hop & (HOPS - 1));
@@ -326,11 +262,7 @@ static __always_inline int forward_by(struct xdp_md *ctx, struct pass_info *pass
 	hop = bpf_map_lookup_elem(&hops, &index);
 	control_block = bpf_map_lookup_elem(&control, &zero);
 	cpu_stats = bpf_map_lookup_elem(&tallies, &cpu);
-	if (!hop || !control_block || !cpu_stats)
-		return -1;
-	__builtin_memcpy(&mac, link->macs, 6);
-	own_mac = interface_mac(ctx, control_block);
-	if (own_mac && own_mac != mac)
+	if (!hop || !control_block || !cpu_stats || is_for_other_mac(ctx, link))
 		return -1;
 
 	pass->entry = entry;
@@ -343,43 +275,43 @@ static __always_inline int forward_by(struct xdp_md *ctx, struct pass_info *pass
 	p->ack -= r.shift & -r.from_backend;
 	if (p->protocol == TCP && !is_plain_segment(p, &r, ONCE(entry->seq_ack)))
 		return -1;
-	new_length = p->length + growth(r.action, is_v6, r.to_v6);
-	if (new_length > hop->mtu || (new_length != p->length && !can_push(ctx, p, &r, new_length)))
+	added = growth(r.action, is_v6, r.to_v6);
+	if (segment_len(ctx, p->length) + added > hop->mtu || (added && !can_push(ctx, p, &r, added)))
 		return -1;
-	egress = choose_egress(ctx, control_block, hop);
-	if (egress < 0 || !is_in_order(ctx, entry))
+	if (!choose_egress(ctx, hop->port, &egress) || !is_in_order(ctx, entry))
 		return -1;
-	/* With a PROXY header, the worker must see every FIN (director/src/core/forwarding/proxy_guard.rs). */
-	if (p->flags & CLOSES && (r.shift || !report_fin(queue_index(ctx), now, ip, p->ack, is_v6)))
+	/*
+	 * With a PROXY header, the worker must see every FIN (director/src/core/forwarding/proxy_guard.rs). A ring of
+	 * notices has one writer, but at tc several processors handle one bucket.
+	 */
+	if (p->flags & CLOSES && (r.shift || ctx->hook == AT_TC || !report_fin(queue_index(ctx), now, ip, p->ack, is_v6)))
 		return -1;
 
-	result = apply(ctx, &r, p->length, p->protocol, is_v6);
+	if (ctx->hook == AT_TC)
+		result = apply_with_offloads(ctx, &r, p->length, p->protocol, is_v6);
+	else
+		result = apply(ctx, &r, p->length, p->protocol, is_v6);
 	if (result == NO_HEADROOM)
 		return -1;
 	link = frame_data(ctx);
 	if (result != APPLIED || (void *)(link + 1) > frame_end(ctx))
-		return XDP_ABORTED;
-	WORD32(link->macs) = hop->head;
-	WORD32(link->macs + 2) = hop->head >> 32;
-	WORD32(link->macs + 4) = hop->tail;
+		return count(DROPPED_UNSENT, drop_verdict(ctx));
+	write_mac(link->macs, hop->head);
+	write_mac(link->macs + 3, egress.mac);
 
 	if (p->protocol == TCP)
 		ONCE(entry->seq_ack) = (__u64)p->ack << 32 | (p->seq + p->seq_len);
 	/* This clock may be a tick behind the worker's. Setting the time back would make newer numbers look older. */
 	if (ONCE(entry->seen_ms) < now)
 		ONCE(entry->seen_ms) = now;
-	count_packet(cpu_stats, slot_index, r.from_backend, new_length + LINK_LEN);
-	if (egress) {
-		cpu_stats->redirected++;
-		return bpf_redirect(egress, 0);
-	}
-	if (is_second_interface(ctx))
-		cpu_stats->second++;
-	return XDP_TX;
+	/* Each segment has its own headers on the wire. */
+	count_packets(cpu_stats, slot_index, r.from_backend, 1 + SHAPE(ctx, extra),
+		      LINK_LEN + added + p->length + SHAPE(ctx, extra) * (LINK_LEN + added + SHAPE(ctx, headers)));
+	return send_frame(ctx, cpu_stats, egress.ifindex);
 }
 
 /* Forwards a packet of one address family, or returns -1 and fills in `pass`. */
-static __always_inline int forward(struct xdp_md *ctx, struct pass_info *pass, const int is_v6)
+static __always_inline int forward(struct context *ctx, struct pass_info *pass, const int is_v6)
 {
 	struct link_fields *link = frame_data(ctx);
 	void *ip = link + 1, *l4 = ip + IP_LEN(is_v6), *end = frame_end(ctx);
@@ -421,7 +353,7 @@ static __always_inline int forward(struct xdp_md *ctx, struct pass_info *pass, c
 }
 
 /* Forwards a packet, or returns -1 and fills in `pass`. */
-static __always_inline int fast_lane(struct xdp_md *ctx, struct pass_info *pass)
+static __always_inline int fast_lane(struct context *ctx, struct pass_info *pass)
 {
 	struct link_fields *link = frame_data(ctx);
 

@@ -16,7 +16,7 @@ const volatile __u32 pushed = 0;
 static __u64 random = 0x1234567;
 
 /* Builds a packet whose key matches `packet_key` in director/src/fast_lane/tests/speed.rs. */
-static __always_inline int build_packet(struct xdp_md *ctx)
+static __always_inline int build_packet(struct context *ctx)
 {
 	struct link_fields *link = frame_data(ctx);
 	struct ipv4_fields *ip = (void *)(link + 1);
@@ -46,23 +46,26 @@ static __always_inline int build_packet(struct xdp_md *ctx)
 
 /* All runs share one buffer, so `forwarded` removes the pushed header again. `made` pays for the same call. */
 SEC("xdp")
-int made(struct xdp_md *ctx)
+int made(struct xdp_md *xdp)
 {
+	struct context *ctx = &(struct context){ AT_XDP, .xdp = xdp };
+
 	if (!build_packet(ctx))
 		return XDP_ABORTED;
 	if (pushed)
-		bpf_xdp_adjust_head(ctx, 0);
+		bpf_xdp_adjust_head(xdp, 0);
 	return XDP_TX;
 }
 
 SEC("xdp")
-int forwarded(struct xdp_md *ctx)
+int forwarded(struct xdp_md *xdp)
 {
+	struct context *ctx = &(struct context){ AT_XDP, .xdp = xdp };
 	struct pass_info pass = {};
 
-	if (!build_packet(ctx) || fast_lane(ctx, &pass) != XDP_TX)
+	if (!build_packet(ctx) || !find_port(ctx) || fast_lane(ctx, &pass) != XDP_TX)
 		return XDP_ABORTED;
 	if (pushed)
-		bpf_xdp_adjust_head(ctx, pushed);
+		bpf_xdp_adjust_head(xdp, pushed);
 	return XDP_TX;
 }

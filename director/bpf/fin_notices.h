@@ -27,7 +27,7 @@ struct fin_ring {
 	struct fin_notice notices[FIN_NOTICES];
 };
 
-SHARED(fin_rings, FAST_LANE_QUEUES, struct fin_ring);
+SHARED(fin_rings, MAX_QUEUES, struct fin_ring); /* resized to MAX_QUEUES per card */
 
 /* Reports a FIN to the worker of a queue. Returns 0 if the ring is full or the worker does not read it. */
 static __always_inline int report_fin(__u32 queue, __u64 now, void *ip, __u32 ack, const int is_v6)

@@ -9,9 +9,12 @@
 #define GROUP 16                    /* flow entries per hash group; a lookup probes linearly and wraps within it */
 #define HOPS 32768                  /* next hops per generation */
 #define GENERATIONS 4               /* generations of next hops that are kept */
-#define FAST_LANE_QUEUES 256
+#define CARDS 8                     /* only the first ports can use native XDP */
+#define MAX_QUEUES 256              /* receive queues per card */
+#define CARD_QUEUES (CARDS * MAX_QUEUES)
+#define BUCKETS 1024                /* at tc, flows are hashed to buckets, which are numbered after the cards' queues */
 #define COUNTER_SLOTS 16384         /* number of slots for counting packets by listener and backend */
-#define TICKET 0x544b4801           /* marks a ticket; as a frame's first bytes it would be a multicast address */
+#define TICKET 0x4801               /* marks a ticket; as a frame's first bytes it would be a multicast address */
 
 enum entry_state { NEVER_USED, TOMBSTONE, WRITING, LIVE, EXTENSION };
 
@@ -77,22 +80,21 @@ struct group {
 struct hop {
 	__u64 head;
 	__u32 tail;
-	__u32 mtu; /* 0: no route */
+	__u16 mtu; /* 0: no route */
+	__u16 port;
 };
 
 /* The control block, written by the daemon. */
 struct control {
-	__u64 mac;        /* the first interface's MAC address in the first six bytes; 0: accept any address */
 	__u64 generation; /* current version of the next hops; changes when a next hop changes */
 	__u64 lease;      /* time (ms) until which packets may be forwarded here; a hung daemon stops renewing it */
-	__u64 second;     /* the second interface's MAC address */
-	__u64 egress[2];  /* the index of each interface if it sends frames redirected to it, or else 0 */
-	__u64 unused[2];
+	__u64 unused[6];
 };
 
 struct queue {
 	__u64 sent; /* the last ticket */
-	__u64 unused[7];
+	__u32 arriving, arrived; /* the ticket of the segments that are passing the private pair, and their number so far */
+	__u64 unused[6];
 	/* Written by the worker. Low half: the last finished ticket. High half: set while packets are parked. */
 	__u64 done;
 	__u64 padding[7];
@@ -102,10 +104,8 @@ struct queue {
 struct cpu_stats {
 	__u64 packets[2], bytes[2]; /* from clients, from backends; with Ethernet headers */
 	__u64 jiffies, now;         /* the clock is read once per tick */
-	__u64 second;               /* how many of the packets the second interface has sent with XDP_TX */
-	__u64 redirected;           /* how many of the packets have left through the other interface */
 	__u64 cookies, cookie_bytes; /* SYNs that were answered with a cookie */
-	__u64 unused[6];
+	__u64 returned[CARDS];      /* frames that were sent with XDP_TX */
 };
 
 /* A counter slot: one CPU's counters for one pair of listener and backend. */
@@ -121,7 +121,9 @@ struct setup {
 	__u32 mask;             /* number of groups minus one */
 	__u32 max_ticket_frame; /* length of the longest frame that has room for a ticket */
 	__u32 enabled;          /* 0: the fast lane is disabled, and needs no kernel features */
-	__u32 second;           /* index of the second interface; 0: there is none */
+	__u32 interfaces;       /* number of data interfaces */
+	__u32 pair;             /* index of the kernel's end of the private pair */
+	__u32 workers;
 };
 const volatile struct setup setup = {};
 
@@ -137,7 +139,7 @@ const volatile struct setup setup = {};
 SHARED(lines, 1, struct group); /* the flow entries; resized to setup.mask + 1 groups */
 SHARED(hops, HOPS * GENERATIONS, struct hop);
 SHARED(control, 1, struct control);
-SHARED(queues, FAST_LANE_QUEUES, struct queue);
+SHARED(queues, CARD_QUEUES + BUCKETS, struct queue);
 SHARED(tallies, 1, struct cpu_stats); /* resized to one per CPU */
 SHARED(accounts, COUNTER_SLOTS, struct counter_slot); /* resized to COUNTER_SLOTS per CPU */
 

@@ -3,7 +3,7 @@
 #ifndef HOLDFAST_HEADERS_H
 #define HOLDFAST_HEADERS_H
 
-#include "helpers.h"
+#include "context.h"
 
 #define ETHERTYPE_IPV4 0x0800
 #define ETHERTYPE_IPV6 0x86dd
@@ -73,6 +73,16 @@ static __always_inline __u16 fold_checksum(__u64 sum)
 	sum = (sum & 0xffff) + (sum >> 16);
 	sum = (sum & 0xffff) + (sum >> 16);
 	return (sum & 0xffff) + (sum >> 16);
+}
+
+static __always_inline __u64 sum_words(const void *at, const int words)
+{
+	__u64 sum = 0;
+
+#pragma unroll
+	for (int i = 0; i < words; i++)
+		sum += WORD32(at + 4 * i);
+	return sum;
 }
 
 /* RFC 1624, equation 3. */

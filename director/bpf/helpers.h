@@ -19,9 +19,18 @@
 
 static void *(*const bpf_map_lookup_elem)(void *map, const void *key) = (void *)1;
 static __u64 (*const bpf_ktime_get_ns)(void) = (void *)5;
+static __u32 (*const bpf_get_prandom_u32)(void) = (void *)7;
 static __u32 (*const bpf_get_smp_processor_id)(void) = (void *)8;
+static long (*const bpf_l4_csum_replace)(struct __sk_buff *skb, __u32 at, __u64 from, __u64 to, __u64 flags) = (void *)11;
+static long (*const bpf_tail_call)(void *ctx, void *map, __u32 index) = (void *)12;
+static long (*const bpf_skb_vlan_pop)(struct __sk_buff *skb) = (void *)19;
 static long (*const bpf_redirect)(__u32 ifindex, __u64 flags) = (void *)23;
+static long (*const bpf_skb_load_bytes)(const void *skb, __u32 offset, void *to, __u32 length) = (void *)26;
+static long (*const bpf_skb_change_proto)(struct __sk_buff *skb, __u16 type, __u64 flags) = (void *)31;
+static long (*const bpf_skb_pull_data)(struct __sk_buff *skb, __u32 length) = (void *)39;
+static __s64 (*const bpf_csum_update)(struct __sk_buff *skb, __u32 added) = (void *)40;
 static long (*const bpf_xdp_adjust_head)(struct xdp_md *ctx, int delta) = (void *)44;
+static long (*const bpf_skb_adjust_room)(struct __sk_buff *skb, __s32 added, __u32 mode, __u64 flags) = (void *)50;
 static long (*const bpf_redirect_map)(void *map, __u64 key, __u64 flags) = (void *)51;
 static long (*const bpf_xdp_adjust_tail)(struct xdp_md *ctx, int delta) = (void *)65;
 static __u64 (*const bpf_jiffies64)(void) = (void *)118;
@@ -38,25 +47,13 @@ static long (*const bpf_xdp_load_bytes)(struct xdp_md *ctx, __u32 offset, void *
 #define ONCE(value) (*(volatile typeof(value) *)&(value))
 #define barrier() asm volatile("" ::: "memory")
 
-/*
- * The start and the end of a frame. The loads are in assembly, because the compiler may otherwise compute the field's
- * address first, and the verifier rejects a load through such a pointer.
- */
-static __always_inline void *frame_data(struct xdp_md *ctx)
-{
-	void *data;
-
-	asm volatile("%0 = *(u32 *)(%1 + 0)" : "=r"(data) : "r"(ctx) : "memory");
-	return data;
-}
-
-static __always_inline void *frame_end(struct xdp_md *ctx)
-{
-	void *end;
-
-	asm volatile("%0 = *(u32 *)(%1 + 4)" : "=r"(end) : "r"(ctx) : "memory");
-	return end;
-}
+/* An element of an array whose length is a power of two. The mask is in assembly, so that the compiler keeps it. */
+#define ELEMENT(array, index)                                                                  \
+	({                                                                                     \
+		__u64 masked = (index);                                                        \
+		asm volatile("%0 &= %1" : "+r"(masked) : "i"(sizeof(array) / sizeof(*array) - 1)); \
+		&(array)[masked];                                                              \
+	})
 
 #if __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
 #define hf_htons(x) ((__u16)__builtin_bswap16(x))

@@ -172,8 +172,21 @@ static __always_inline __u16 gue_checksum(const struct rewrite *r, void *inner, 
 	return checksum ? checksum : 0xffff;
 }
 
+/* Makes room for the headers of a rewrite. At tc, the kernel must also learn how to segment the result. */
+static __always_inline int make_room(struct context *ctx, const int added, const int to_v6, const int action)
+{
+	const __u64 l3 = to_v6 ? BPF_F_ADJ_ROOM_ENCAP_L3_IPV6 : BPF_F_ADJ_ROOM_ENCAP_L3_IPV4;
+	const __u64 l4 = action == GRE ? BPF_F_ADJ_ROOM_ENCAP_L4_GRE : action == GUE ? BPF_F_ADJ_ROOM_ENCAP_L4_UDP : 0;
+
+	if (ctx->hook != AT_TC)
+		return bpf_xdp_adjust_head(ctx->xdp, -added);
+	if (action == TRANSLATE)
+		return bpf_skb_change_proto(ctx->skb, hf_htons(to_v6 ? ETHERTYPE_IPV6 : ETHERTYPE_IPV4), 0);
+	return bpf_skb_adjust_room(ctx->skb, added, BPF_ADJ_ROOM_MAC, BPF_F_ADJ_ROOM_FIXED_GSO | l3 | l4);
+}
+
 /* Gives a packet of `length` bytes a new IP header, in place of its own or in front of it. */
-static __always_inline int push_header(struct xdp_md *ctx, const struct rewrite *r, void *old, __u32 length,
+static __always_inline int push_header(struct context *ctx, const struct rewrite *r, void *old, __u32 length,
 				       __u8 protocol, const int is_v6, const int to_v6, const int action)
 {
 	const int added = growth(action, is_v6, to_v6);
@@ -183,7 +196,7 @@ static __always_inline int push_header(struct xdp_md *ctx, const struct rewrite 
 	struct link_fields *link;
 	void *ip, *next, *end;
 
-	if (bpf_xdp_adjust_head(ctx, -added))
+	if (make_room(ctx, added, to_v6, action))
 		return NO_HEADROOM;
 	link = frame_data(ctx);
 	end = frame_end(ctx);
@@ -195,8 +208,9 @@ static __always_inline int push_header(struct xdp_md *ctx, const struct rewrite 
 		__u16 checksum = translate_transport(r, next, end, protocol);
 
 		ttl--;
-		if (!to_v6 && length + added <= MAX_FRAGMENTABLE_LEN) {
-			id = checksum;
+		if (!to_v6 && segment_len(ctx, length) + added <= MAX_FRAGMENTABLE_LEN) {
+			/* An unfinished checksum is equal for all packets of one flow and length. */
+			id = ctx->hook == AT_TC ? bpf_get_prandom_u32() : checksum;
 			fragment = 0;
 		}
 	} else {
@@ -243,7 +257,7 @@ static __always_inline int push_header(struct xdp_md *ctx, const struct rewrite 
 		    push_header(ctx, r, ip, length, protocol, is_v6, 0, action))
 
 /* Rewrites a packet of `length` bytes, except for its MAC addresses. The caller has checked the TTL and the MTU. */
-static __always_inline int apply(struct xdp_md *ctx, const struct rewrite *r, __u32 length, __u8 protocol,
+static __always_inline int apply(struct context *ctx, const struct rewrite *r, __u32 length, __u8 protocol,
 				 const int is_v6)
 {
 	void *ip = frame_data(ctx) + LINK_LEN, *l4 = ip + IP_LEN(is_v6), *end = frame_end(ctx);

@@ -1,487 +1,240 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * The steering program sends frames for a VIP or a LIP to the AF_XDP socket of their receive queue, and passes all
- * other frames to the kernel. A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel
- * packets.
+ * The director's programs (docs/internals/hooks.md). A frame that neither the fast lane nor the SYN defence handles
+ * reaches a worker in one of two ways:
  *
- * Packets for a VIP or a LIP never reach the kernel from here, because the kernel would forward them
- * or answer the client with an ICMP error (docs/internals/packet-path.md). They are dropped and counted if
- * their queue has no socket, or if they have a VLAN tag.
- *
- * Frames for another MAC address are passed to the kernel, which drops them. Without this check, a flooding switch or a
- * promiscuous interface would make two directors forward the same packet.
- *
- * Fragments are steered like whole packets. Only the first fragment has ports, so later fragments from a backend's
- * address are looked up with source port 0.
- *
- * TCP and UDP packets of clients that a listener's `allow` and `deny` lists deny are dropped. The workers repeat this
- * check, so a packet that cannot be classified here is redirected like any other.
- *
- * After that check, the SYNs of a flooded listener are answered or forwarded here (syn_defence.h).
+ *   card --holdfast_xdp--> socket of the receive queue
+ *   interface --holdfast_tc--> private pair --holdfast_pair--> socket --> private pair --holdfast_send--> interface
  */
-#include "helpers.h"
+#include "classify.h"
 #include "fast_lane.h"
 #include "syn_cookie.h"
 #include "syn_hash.h"
 
 char license_text[] SEC("license") = "Dual BSD/GPL";
 
-/* These definitions are mirrored in director/src/steering. */
-#define MAX_ADDRESSES 16384
-#define MAX_QUEUES 256
-
-enum counter {
-	PASSED,            /* to the kernel */
-	REDIRECTED,        /* to a socket */
-	DROPPED_NO_SOCKET, /* for a VIP or LIP, but no socket on this queue */
-	DROPPED_MALFORMED, /* too short for the header of its EtherType, or the wrong IP version */
-	DROPPED_VLAN,      /* for a VIP or LIP behind a VLAN tag */
-	DROPPED_DENIED,    /* from a client that the listener denies */
-	COUNTERS,
-};
-
-/* An address in network order; IPv4 mapped (::ffff:a.b.c.d). */
-struct address {
-	__u32 words[4];
-};
-
-/* The value of an address is its kind in the low bits, and above them the ID of a VIP's filter, or 0. */
-#define VIP 1
-#define OWN 3 /* an address of this machine; 2 is a LIP */
-#define KIND_BITS 2
-
-/* A preallocated map would reuse the memory of a replaced value while the program may still read it. */
-struct {
-	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(map_flags, BPF_F_NO_PREALLOC);
-	__uint(max_entries, MAX_ADDRESSES);
-	__type(key, struct address);
-	__type(value, __u32);
-} addresses SEC(".maps");
-
-/* The source of a dnat backend's replies. They are addressed to clients, but pass through the directors. */
-struct source {
-	struct address address;
-	__u16 port; /* as in the packet */
-	__u16 protocol;
-};
-
-struct {
-	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(map_flags, BPF_F_NO_PREALLOC);
-	__uint(max_entries, 2 * 4 * MAX_ADDRESSES); /* old and new sources, each with port 0 as well */
-	__type(key, struct source);
-	__type(value, __u32); /* with port 0: the ID of the backend's table in `source_ports`, or 0 */
-} sources SEC(".maps");
-
-/* A trie holds many tables. Each key begins with a table's ID (director/src/steering/trie.rs). */
-struct port_key {
-	__u32 bits;
-	__u32 table;
-	__u16 protocol;
-	__u16 port; /* as in the packet */
-};
-
-struct client_key {
-	__u32 bits;
-	__u32 table;
-	struct address address;
-};
-
-struct port_value {
-	__u32 list; /* the ID of a table in `clients` */
-	__u32 listener;
-};
-
-struct client_value {
-	__u32 admitted;
-	__u32 unused;
-};
-
-#define TRIE(name, entries, key_type, value_type)         \
-	struct {                                          \
-		__uint(type, BPF_MAP_TYPE_LPM_TRIE);      \
-		__uint(map_flags, BPF_F_NO_PREALLOC);     \
-		__uint(max_entries, entries);             \
-		__type(key, key_type);                    \
-		__type(value, value_type);                \
-	} name SEC(".maps")
-
-/* During a change, a trie holds both the old and the new tables. */
-#define MAX_PORT_BLOCKS 1048576
-#define MAX_RULES 1048576
-
-/* The ports from which a dnat backend without a port replies. The protocol and the value are 0. */
-TRIE(source_ports, MAX_PORT_BLOCKS, struct port_key, struct port_value);
-/* A VIP's filter: the ports whose listener has a list. */
-TRIE(filtered_ports, MAX_PORT_BLOCKS, struct port_key, struct port_value);
-/* A listener's `allow` and `deny` prefixes. A client without a match is admitted. */
-TRIE(clients, MAX_RULES, struct client_key, struct client_value);
-
-struct {
-	__uint(type, BPF_MAP_TYPE_PERCPU_HASH);
-	__uint(map_flags, BPF_F_NO_PREALLOC);
-	__uint(max_entries, MAX_ADDRESSES);
-	__type(key, __u32); /* a listener's ID */
-	__type(value, __u64);
-} denied_packets SEC(".maps");
-
+/* The sockets of the cards' queues, followed by each worker's socket on the private pair. */
 struct {
 	__uint(type, BPF_MAP_TYPE_XSKMAP);
-	__uint(max_entries, MAX_QUEUES);
+	__uint(max_entries, CARD_QUEUES + MAX_QUEUES);
 	__type(key, __u32);
 	__type(value, __u32);
 } sockets SEC(".maps");
 
+/* Holds `holdfast_tc` for `holdfast_filter`. The kernel empties this map when its last descriptor is closed. */
 struct {
-	__uint(type, BPF_MAP_TYPE_XSKMAP);
-	__uint(max_entries, MAX_QUEUES);
+	__uint(type, BPF_MAP_TYPE_PROG_ARRAY);
+	__uint(max_entries, 1);
 	__type(key, __u32);
 	__type(value, __u32);
-} local_sockets SEC(".maps");
+} filter_target SEC(".maps");
 
-struct {
-	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
-	__uint(max_entries, COUNTERS);
-	__type(key, __u32);
-	__type(value, __u64);
-} counters SEC(".maps");
+/* Replaces the destination MAC address inside the private pair, because all segments of a packet inherit that address. */
+struct stamp {
+	__u8 port;     /* twice the number; the kernel's own frames on the pair are multicast, and so have an odd value */
+	__u8 segments; /* 0: the packet has no ticket */
+	__u16 bucket;
+	__u16 ticket; /* the low half; without a ticket, whether the packet may be a SYN for a VIP */
+};
 
-#define ETHERTYPE_CTAG 0x8100 /* IEEE 802.1Q */
-#define ETHERTYPE_STAG 0x88a8 /* IEEE 802.1ad */
-#define ICMP 1
-#define ICMPV6 58
-#define NEIGHBOUR_SOLICITATION 135
+/* Precedes a frame on its way to the worker. */
+struct ticket {
+	__u16 marker, queue;
+	__u32 number;
+};
 
-/* Minimal header definitions with only the fields in use, so that linux/bpf.h is the only include needed. */
-struct ethernet {
-	__u8 destination[6];
-	__u8 source[6];
-	__u16 type;
-} __attribute__((packed));
-
-struct vlan {
-	__u16 tci;
-	__u16 type;
-} __attribute__((packed));
-
-struct ipv4 {
-	__u8 version_ihl;
-	__u8 unused[5];
-	__u16 fragment;
-	__u8 time_to_live;
-	__u8 protocol;
-	__u16 checksum;
-	__u32 source;
-	__u32 destination;
-} __attribute__((packed));
-
-struct ipv6 {
-	__u8 version_class;
-	__u8 unused[5];
-	__u8 protocol;
-	__u8 hop_limit;
-	__u32 source[4];
-	__u32 destination[4];
-} __attribute__((packed));
-
-struct fragment {
-	__u8 protocol;
-	__u8 reserved;
-	__u16 offset;
-	__u32 id;
-} __attribute__((packed));
-
-#define PROTOCOL_FRAGMENT 44 /* IPv6 */
-
-/*
- * read_at copies a header out of the frame, and returns whether the frame is long enough.
- *
- * Some drivers leave the first buffer of a multi-buffer frame empty (mlx5 with striding receive queues), so the jumbo
- * program reads through a helper. The other program must load on Linux 5.10, which lacks that helper.
- */
-#ifdef MULTI_BUFFER
-typedef __u32 position;
-#define frame_start(ctx) 0
-/* Without CAP_PERFMON, the verifier requires that the destination is initialised. */
-#define read_at(ctx, at, to, length) (__builtin_memset(to, 0, length), !bpf_xdp_load_bytes(ctx, at, to, length))
-#else
-typedef void *position;
-#define frame_start(ctx) frame_data(ctx)
-#define read_at(ctx, at, to, length) \
-	((at) + (length) <= (void *)(long)(ctx)->data_end && (__builtin_memcpy(to, at, length), 1))
-#endif
-
-static __always_inline int count(__u32 counter, int action)
+/* Takes the next ticket of a frame's queue, so that later packets of its direction do not overtake it. */
+static __always_inline __u32 take_ticket(struct context *ctx, struct flow_entry *entry)
 {
-	__u64 *value = bpf_map_lookup_elem(&counters, &counter);
+	__u32 index = queue_index(ctx), number, in_a_row;
+	struct queue *queue = bpf_map_lookup_elem(&queues, &index);
 
-	if (value)
-		*value += 1; /* per CPU, and XDP programs do not preempt each other */
-	return action;
-}
-
-static __always_inline int is_for_other_mac(struct xdp_md *ctx, const struct ethernet *ethernet)
-{
-	__u32 zero = 0;
-	struct control *control_block = bpf_map_lookup_elem(&control, &zero);
-	__u64 to = 0, own_mac;
-
-	if (!control_block)
+	if (!queue)
 		return 0;
-	own_mac = interface_mac(ctx, control_block);
-	__builtin_memcpy(&to, ethernet->destination, 6);
-	return own_mac && own_mac != to;
-}
-
-/* Removes a single VLAN tag. Fails unless the tag is in the first buffer. */
-static __always_inline int untag(struct xdp_md *ctx)
-{
-	struct ethernet *ethernet = (void *)(long)ctx->data;
-	__u8 macs[12];
-
-	if ((void *)(ethernet + 1) > (void *)(long)ctx->data_end)
-		return -1;
-	__builtin_memcpy(macs, ethernet, sizeof(macs));
-	if (bpf_xdp_adjust_head(ctx, sizeof(struct vlan)))
-		return -1;
-	ethernet = (void *)(long)ctx->data;
-	if ((void *)(ethernet + 1) > (void *)(long)ctx->data_end)
-		return -1;
-	__builtin_memcpy(ethernet, macs, sizeof(macs));
-	return 0;
-}
-
-/*
- * ICMP errors from the path to a dnat backend are also addressed to the client, so they are matched by the packet
- * that they quote. Sets `source` to the quoted packet's destination, and returns whether that succeeded.
- */
-static __always_inline int read_quoted_source(struct xdp_md *ctx, struct source *source, position message)
-{
-	position transport;
-	__u16 ports[2];
-	__u8 type;
-
-	if (!read_at(ctx, message, &type, sizeof(type)))
-		return 0;
-	if (source->protocol == ICMP) {
-		struct ipv4 quoted;
-
-		if ((type != 3 && type != 11) || !read_at(ctx, message + 8, &quoted, sizeof(quoted)))
-			return 0;
-		source->address.words[3] = quoted.destination;
-		source->protocol = quoted.protocol;
-		transport = message + 8 + (quoted.version_ihl & 15) * 4;
-	} else {
-		struct fragment fragment;
-		struct ipv6 quoted;
-
-		if (type < 1 || type > 3 || !read_at(ctx, message + 8, &quoted, sizeof(quoted)))
-			return 0;
-		source->address.words[0] = quoted.destination[0];
-		source->address.words[1] = quoted.destination[1];
-		source->address.words[2] = quoted.destination[2];
-		source->address.words[3] = quoted.destination[3];
-		source->protocol = quoted.protocol;
-		transport = message + 8 + sizeof(quoted);
-		if (quoted.protocol == PROTOCOL_FRAGMENT && read_at(ctx, transport, &fragment, sizeof(fragment))) {
-			source->protocol = fragment.protocol;
-			transport += sizeof(fragment);
-		}
+	number = ++queue->sent;
+	if (entry) {
+		in_a_row = ONCE(entry->order) / TICKETED + SHAPE(ctx, extra);
+		ONCE(entry->order) = ((in_a_row < MAX_IN_A_ROW ? in_a_row : MAX_IN_A_ROW) + 1) * TICKETED | (__u16)number;
 	}
-	if (!read_at(ctx, transport, ports, sizeof(ports)))
+	return number;
+}
+
+/* Puts a ticket in front of a frame. A packet without room for it counts as in flight until a later one has left. */
+static __always_inline void prepend_ticket(struct context *ctx, __u32 queue, __u32 number)
+{
+	struct ticket *ticket;
+
+#ifndef MULTI_BUFFER
+	/* Pointers are compared but never subtracted, because subtraction would need an additional capability. */
+	if (frame_data(ctx) + (setup.max_ticket_frame & 0xffff) < frame_end(ctx))
+		return;
+#endif
+	if (bpf_xdp_adjust_head(ctx->xdp, -(int)sizeof(*ticket)))
+		return;
+	ticket = frame_data(ctx);
+	if ((void *)(ticket + 1) <= frame_end(ctx))
+		*ticket = (struct ticket){ TICKET, queue, number };
+}
+
+/* Without a socket a packet gets no ticket, because no worker would ever report the ticket as finished. */
+static __always_inline int has_socket(__u32 socket)
+{
+	if (!bpf_map_lookup_elem(&sockets, &socket))
 		return 0;
-	source->port = ports[1];
+	barrier();
 	return 1;
 }
 
-/* Whether a dnat backend replies from this source. Clears the source's port. */
-static __always_inline int is_dnat_source(struct source *source)
+static __always_inline int to_socket(__u32 socket)
 {
-	struct port_key key = { .bits = 64, .port = source->port };
-	__u32 *table;
+	/* The low bits of the flags are the action to return if there is no socket. */
+	int action = bpf_redirect_map(&sockets, socket, XDP_DROP);
 
-	if (bpf_map_lookup_elem(&sources, source))
-		return 1;
-	source->port = 0;
-	table = bpf_map_lookup_elem(&sources, source);
-	if (!table || !*table)
-		return 0;
-	key.table = *table;
-	if (!bpf_map_lookup_elem(&source_ports, &key))
-		return 0;
-	return 1;
+	return count(action == XDP_REDIRECT ? REDIRECTED : DROPPED_NO_SOCKET, action);
 }
 
-/* Whether the listener denies a packet's sender. If so, counts the packet. `kind` is the VIP's value in `addresses`. */
-static __always_inline int is_denied(const struct address *vip, __u32 kind, const struct source *source, __u16 port)
+static __always_inline int defend_family(struct context *ctx, const int is_v6)
 {
-	struct port_key port_key = { .bits = 64, .table = kind >> KIND_BITS, .protocol = source->protocol, .port = port };
-	struct client_key client_key = { .bits = 160, .address = source->address };
-	struct client_value *rule;
-	struct port_value *listener;
-	__u32 *current_kind, id;
-	__u64 *packets;
-
-	listener = bpf_map_lookup_elem(&filtered_ports, &port_key);
-	if (!listener)
-		return 0;
-	client_key.table = listener->list;
-	id = listener->listener;
-	rule = bpf_map_lookup_elem(&clients, &client_key);
-	if (!rule || rule->admitted)
-		return 0;
-	/* If the VIP has a new filter by now, the daemon may have removed the prefix that admits this client. */
-	current_kind = bpf_map_lookup_elem(&addresses, vip);
-	if (!current_kind || *current_kind != kind)
-		return 0;
-	packets = bpf_map_lookup_elem(&denied_packets, &id);
-	if (packets)
-		*packets += 1;
-	return 1;
-}
-
-/* Answers or forwards a TCP packet for a VIP if it is a SYN that gets no session. Otherwise returns -1. */
-static __always_inline int defend(struct xdp_md *ctx, const struct address *client, const int is_v6)
-{
+	struct address client = { { 0, 0, hf_htonl(0xffff) } };
 	struct syn syn;
 
-	if (!recognize_syn(ctx, &syn, is_v6) || bpf_map_lookup_elem(&addresses, client))
+	if (!recognize_syn(ctx, &syn, is_v6))
+		return -1;
+	if (!(is_v6 ? read_at(ctx, LINK_LEN + 8, &client, 16) : read_at(ctx, LINK_LEN + 12, client.words + 3, 4)) ||
+	    bpf_map_lookup_elem(&addresses, &client))
 		return -1;
 	return syn.listener->slots ? forward_syn(ctx, &syn, is_v6) : answer_syn(ctx, &syn, is_v6);
 }
 
-SEC(XDP)
-int steer(struct xdp_md *ctx)
+/* Answers or forwards a TCP packet for a VIP if it is a SYN that gets no session. Otherwise returns -1. */
+static __always_inline int defend(struct context *ctx)
 {
-	struct pass_info pass = {};
-	int action = fast_lane(ctx, &pass);
-	position at = frame_start(ctx);
-	struct address address = {};
-	struct source source = {};
-	struct ethernet ethernet;
-	__u32 *value, kind = 0;
-	__u16 ports[2];
-	__u16 type, vlans = 0;
-	__u16 offset = 0; /* fragment offset; 0 for a first fragment or a whole packet */
-	__u32 queue;
-	int tags = 0;
+	struct link_fields *link = frame_data(ctx);
 
-	if (action >= 0)
-		return action;
-	if (!read_at(ctx, at, &ethernet, sizeof(ethernet)))
-		return count(DROPPED_MALFORMED, XDP_DROP);
-	at += sizeof(ethernet);
-	type = ethernet.type;
-
-	/* Parse at most two tags (QinQ). Frames with more are passed on, because the kernel will not accept them. */
-#pragma unroll
-	for (int i = 0; i < 2; i++) {
-		struct vlan vlan;
-
-		if (type != hf_htons(ETHERTYPE_CTAG) && type != hf_htons(ETHERTYPE_STAG))
-			break;
-		if (!read_at(ctx, at, &vlan, sizeof(vlan)))
-			return count(DROPPED_MALFORMED, XDP_DROP);
-		at += sizeof(vlan);
-		type = vlan.type;
-		vlans |= vlan.tci & hf_htons(0x0fff);
-		tags += 1;
-	}
-
-	if (type == hf_htons(ETHERTYPE_IPV4)) {
-		struct ipv4 ip;
-
-		if (!read_at(ctx, at, &ip, sizeof(ip)) || ip.version_ihl >> 4 != 4)
-			return count(DROPPED_MALFORMED, XDP_DROP);
-		address.words[2] = hf_htonl(0xffff);
-		address.words[3] = ip.destination;
-		source.address.words[2] = hf_htonl(0xffff);
-		source.address.words[3] = ip.source;
-		source.protocol = ip.protocol;
-		at += (ip.version_ihl & 15) * 4;
-		offset = ip.fragment & hf_htons(0x1fff);
-	} else if (type == hf_htons(ETHERTYPE_IPV6)) {
-		struct fragment fragment;
-		struct ipv6 ip;
-		__u8 icmp_type;
-
-		if (!read_at(ctx, at, &ip, sizeof(ip)) || ip.version_class >> 4 != 6)
-			return count(DROPPED_MALFORMED, XDP_DROP);
-		address.words[0] = ip.destination[0];
-		address.words[1] = ip.destination[1];
-		address.words[2] = ip.destination[2];
-		address.words[3] = ip.destination[3];
-		source.address.words[0] = ip.source[0];
-		source.address.words[1] = ip.source[1];
-		source.address.words[2] = ip.source[2];
-		source.address.words[3] = ip.source[3];
-		source.protocol = ip.protocol;
-		at += sizeof(ip);
-		if (ip.protocol == PROTOCOL_FRAGMENT && read_at(ctx, at, &fragment, sizeof(fragment))) {
-			source.protocol = fragment.protocol;
-			offset = fragment.offset & hf_htons(0xfff8);
-			at += sizeof(fragment);
-		}
-		/* In LAN mode, hosts verify a VIP or LIP by unicast, and the daemon answers from a packet socket. */
-		if (ip.protocol == ICMPV6 && ip.hop_limit == 255 && read_at(ctx, at, &icmp_type, sizeof(icmp_type)) &&
-		    icmp_type == NEIGHBOUR_SOLICITATION)
-			return count(PASSED, XDP_PASS);
-	} else {
-		return count(PASSED, XDP_PASS);
-	}
-
-	value = bpf_map_lookup_elem(&addresses, &address);
-	if (value)
-		kind = *value;
-	if (kind == OWN)
-		return count(PASSED, XDP_PASS);
-	if (!kind) {
-		/* A later fragment keeps port 0. Its payload is not read, because it may be a single byte. */
-		if (!offset) {
-			int is_icmp = source.protocol == ICMP || source.protocol == ICMPV6;
-
-			if (is_icmp ? !read_quoted_source(ctx, &source, at) :
-				      !read_at(ctx, at, &source.port, sizeof(source.port)))
-				return count(PASSED, XDP_PASS);
-		}
-		if (!is_dnat_source(&source))
-			return count(PASSED, XDP_PASS);
-	}
-	if (is_for_other_mac(ctx, &ethernet))
-		return count(PASSED, XDP_PASS);
-	if (kind >> KIND_BITS && !offset && (source.protocol == TCP || source.protocol == UDP) &&
-	    read_at(ctx, at, ports, sizeof(ports)) && is_denied(&address, kind, &source, ports[1]))
-		return count(DROPPED_DENIED, XDP_DROP);
-	/* A tag with VLAN ID 0 only carries a priority, so the frame counts as untagged. */
-	if (tags > 1 || vlans || (tags && untag(ctx)))
-		return count(DROPPED_VLAN, XDP_DROP);
-	if (setup.enabled && !pass.needs_ticket && kind % (1 << KIND_BITS) == VIP && source.protocol == TCP) {
-		action = type == hf_htons(ETHERTYPE_IPV6) ? defend(ctx, &source.address, 1) : defend(ctx, &source.address, 0);
-		if (action >= 0)
-			return action;
-	}
-
-	queue = queue_index(ctx);
-	/* A queue without a socket gets no tickets, because no worker would ever report them as finished. */
-	if (pass.needs_ticket && bpf_map_lookup_elem(&sockets, &queue))
-		give_ticket(ctx, pass.entry, queue);
-	/* The low bits of the flags are the action to return if the queue has no socket. */
-	action = bpf_redirect_map(&sockets, queue, XDP_DROP);
-	return count(action == XDP_REDIRECT ? REDIRECTED : DROPPED_NO_SOCKET, action);
+	if (!setup.enabled || (void *)(link + 1) > frame_end(ctx))
+		return -1;
+	return link->type == hf_htons(ETHERTYPE_IPV6) ? defend_family(ctx, 1) : defend_family(ctx, 0);
 }
 
-/* Runs on the local link, over which this machine's own kernel sends only to VIPs and LIPs. */
 SEC(XDP)
-int steer_local(struct xdp_md *ctx)
+int holdfast_xdp(struct xdp_md *xdp)
 {
-	position at = frame_start(ctx);
-	__u8 first;
+	struct context *ctx = &(struct context){ AT_XDP, .xdp = xdp };
+	struct pass_info pass = {};
+	__u32 queue;
 	int action;
 
-	/* The kernel's IPv6 multicast is not for the workers. */
-	if (!read_at(ctx, at, &first, sizeof(first)) || first & 1)
-		return count(PASSED, XDP_PASS);
-	action = bpf_redirect_map(&local_sockets, ctx->rx_queue_index, XDP_DROP);
-	return count(action == XDP_REDIRECT ? REDIRECTED : DROPPED_NO_SOCKET, action);
+	if (!find_port(ctx))
+		return XDP_PASS;
+	action = fast_lane(ctx, &pass);
+	if (action >= 0)
+		return action;
+	action = classify(ctx);
+	if (action == TCP_FOR_VIP && !pass.needs_ticket)
+		action = defend(ctx);
+	if (action >= 0)
+		return action;
+	queue = queue_index(ctx);
+	if (pass.needs_ticket && has_socket(queue))
+		prepend_ticket(ctx, queue, take_ticket(ctx, pass.entry));
+	return to_socket(queue);
+}
+
+SEC("classifier")
+int holdfast_tc(struct __sk_buff *skb)
+{
+	struct context *ctx = &(struct context){ AT_TC, .skb = skb };
+	struct pass_info pass = {};
+	struct stamp *stamp;
+	__u32 worker;
+	int action;
+
+	ctx->shape = bpf_map_lookup_elem(&shapes, &(__u32){ 0 });
+	/* A tagged packet belongs to the interface of its VLAN. */
+	if ((FIELD(skb, vlan_present) && FIELD(skb, vlan_tci) & 0xfff) || !ctx->shape || !find_port(ctx))
+		return count(PASSED, TC_ACT_UNSPEC);
+	if (FIELD(skb, protocol) == hf_htons(ETHERTYPE_IPV4))
+		inspect(ctx, 0);
+	else if (FIELD(skb, protocol) == hf_htons(ETHERTYPE_IPV6))
+		inspect(ctx, 1);
+	else
+		return count(PASSED, TC_ACT_UNSPEC);
+	action = fast_lane(ctx, &pass);
+	if (action >= 0)
+		return action;
+	action = classify(ctx);
+	if (action >= TC_ACT_UNSPEC)
+		return action;
+
+	stamp = frame_data(ctx);
+	if ((void *)(stamp + 1) > frame_end(ctx))
+		return count(DROPPED_MALFORMED, TC_ACT_SHOT);
+	worker = SHAPE(ctx, bucket) % setup.workers;
+	*stamp = (struct stamp){ 2 * port_number(ctx), 0, SHAPE(ctx, bucket), action == TCP_FOR_VIP };
+	/* The ticket is taken here, because the pair has a queue. */
+	if (pass.needs_ticket && has_socket(CARD_QUEUES + worker)) {
+		stamp->segments = SHAPE(ctx, extra) < 255 ? SHAPE(ctx, extra) + 1 : 255;
+		stamp->ticket = take_ticket(ctx, pass.entry);
+	}
+	/* The kernel sends a forwarded packet on the queue with the number of its receive queue, which it counts from 1. */
+	skb->queue_mapping = worker + 1;
+	return redirect_untagged(ctx, setup.pair);
+}
+
+/* The classic filter for kernels without tcx. A filter outlives its process, but this one then does nothing. */
+SEC("classifier")
+int holdfast_filter(struct __sk_buff *skb)
+{
+	bpf_tail_call(skb, &filter_target, 0);
+	return TC_ACT_UNSPEC;
+}
+
+/* Receives single segments with finished checksums. A packet's ticket goes to its last segment. */
+SEC(XDP)
+int holdfast_pair(struct xdp_md *xdp)
+{
+	struct context *ctx = &(struct context){ BEHIND_PAIR, .xdp = xdp };
+	struct stamp *at = frame_data(ctx), stamp;
+	struct queue *queue;
+	__u32 index, sent;
+	int action;
+
+	if ((void *)(at + 1) > frame_end(ctx) || at->port & 1)
+		return XDP_DROP;
+	stamp = *at;
+	barrier();
+	write_mac((void *)at, alias(stamp.port / 2));
+	index = CARD_QUEUES + stamp.bucket;
+	if (!stamp.segments) {
+		action = stamp.ticket ? defend(ctx) : -1;
+		if (action >= 0)
+			return action;
+	} else if ((queue = bpf_map_lookup_elem(&queues, &index))) {
+		queue->arrived = queue->arriving == stamp.ticket ? queue->arrived + 1 : 1;
+		queue->arriving = stamp.ticket;
+		sent = ONCE(queue->sent);
+		if (queue->arrived >= stamp.segments)
+			prepend_ticket(ctx, index, sent - (__s16)(sent - stamp.ticket));
+	}
+	return to_socket(CARD_QUEUES + FIELD(xdp, rx_queue_index));
+}
+
+/* Sends a frame from a worker or from the SYN defence through the port that its source MAC address names. */
+SEC("classifier")
+int holdfast_send(struct __sk_buff *skb)
+{
+	struct context *ctx = &(struct context){ AT_TC, .skb = skb };
+	struct link_fields *link = frame_data(ctx);
+	struct egress egress;
+	__u64 source;
+
+	if ((void *)(link + 1) > frame_end(ctx))
+		return TC_ACT_SHOT;
+	source = read_mac(link->macs + 3);
+	if (source != alias(source >> 40))
+		return TC_ACT_SHOT; /* the kernel's own frame */
+	if (!choose_egress(ctx, source >> 40, &egress))
+		return count(DROPPED_UNSENT, TC_ACT_SHOT);
+	write_mac(link->macs + 3, egress.mac);
+	return bpf_redirect(egress.ifindex, 0);
 }

@@ -73,7 +73,7 @@ static __always_inline __u32 compute_cookie(const __u64 *key, void *ip, __u8 low
 }
 
 /* The length of a packet together with its frame's padding, or 0 if more than padding follows the packet. */
-static __always_inline __u32 padded_len(struct xdp_md *ctx, __u32 length)
+static __always_inline __u32 padded_len(struct context *ctx, __u32 length)
 {
 	if (!frame_holds(ctx, length + 1))
 		return length;
@@ -134,7 +134,7 @@ static __always_inline int is_known_client(const struct syn *syn, void *ip, cons
 }
 
 /* Answers a SYN, or returns -1 and leaves the frame unchanged. */
-static __always_inline int answer_syn(struct xdp_md *ctx, const struct syn *syn, const int is_v6)
+static __always_inline int answer_syn(struct context *ctx, const struct syn *syn, const int is_v6)
 {
 	void *ip = frame_data(ctx) + LINK_LEN, *end = frame_end(ctx), *link;
 	const int reply_len = IP_LEN(is_v6) + REPLY_TCP_LEN;
@@ -150,11 +150,11 @@ static __always_inline int answer_syn(struct xdp_md *ctx, const struct syn *syn,
 	cookie = compute_cookie(syn->plan->cookie_key, ip, options | syn->plan->key_bit, is_v6);
 	offer = syn->listener->offer;
 	length = padded_len(ctx, packet_len(ip, is_v6));
-	if (!length || !is_plan_unchanged(syn) || bpf_xdp_adjust_tail(ctx, reply_len - length))
+	if (!length || !is_plan_unchanged(syn) || bpf_xdp_adjust_tail(ctx->xdp, reply_len - length))
 		return -1;
 	link = frame_data(ctx);
 	if (link + LINK_LEN + reply_len > frame_end(ctx))
-		return XDP_ABORTED;
+		return count(DROPPED_UNSENT, XDP_DROP);
 	write_reply(link, cookie, offer, is_v6);
 	syn->cpu_stats->cookies++;
 	syn->cpu_stats->cookie_bytes += LINK_LEN + length;

@@ -67,19 +67,10 @@ struct {
 	__type(value, struct port_page);
 } syn_pages SEC(".maps");
 
-/* An element of an array whose length is a power of two. The mask is in assembly, so that the compiler keeps it. */
-#define ELEMENT(array, index)                                                                  \
-	({                                                                                     \
-		__u64 masked = (index);                                                        \
-		asm volatile("%0 &= %1" : "+r"(masked) : "i"(sizeof(array) / sizeof(*array) - 1)); \
-		&(array)[masked];                                                              \
-	})
-
 /* A valid SYN without data, for a listener of the plan. */
 struct syn {
 	struct syn_plan *plan;
 	struct syn_listener *listener;
-	struct control *control_block;
 	struct cpu_stats *cpu_stats;
 	__u64 *count;
 	__u64 version;
@@ -98,16 +89,6 @@ static __always_inline __u64 address_half(void *ip, const int which, const int h
 	if (is_v6)
 		return WORD64(ip + 8 + 16 * which + 8 * half);
 	return half ? (__u64)WORD32(ip + 12 + 4 * which) << 32 | 0xffff0000 : 0;
-}
-
-static __always_inline __u64 sum_words(const void *at, const int words)
-{
-	__u64 sum = 0;
-
-#pragma unroll
-	for (int i = 0; i < words; i++)
-		sum += WORD32(at + 4 * i);
-	return sum;
 }
 
 /* The sum of the source (0) or the destination (1). */
@@ -153,12 +134,13 @@ static __always_inline int is_intact(void *ip, void *end, const int is_v6)
 }
 
 /* Whether a TCP packet for a VIP is a SYN that the program may handle. If so, fills in `syn`. */
-static __always_inline int recognize_syn(struct xdp_md *ctx, struct syn *syn, const int is_v6)
+static __always_inline int recognize_syn(struct context *ctx, struct syn *syn, const int is_v6)
 {
 	void *ip = frame_data(ctx) + LINK_LEN, *end = frame_end(ctx);
 	struct page_key key __attribute__((aligned(8)));
 	struct tcp_fields *tcp = ip + IP_LEN(is_v6);
 	__u32 zero = 0, cpu, index;
+	struct control *control_block;
 	struct port_page *page;
 
 	syn->plan = bpf_map_lookup_elem(&syn_plan, &zero);
@@ -185,8 +167,8 @@ static __always_inline int recognize_syn(struct xdp_md *ctx, struct syn *syn, co
 	syn->cpu_stats = bpf_map_lookup_elem(&tallies, &cpu);
 	if (!syn->cpu_stats)
 		return 0;
-	syn->control_block = bpf_map_lookup_elem(&control, &zero);
-	return syn->control_block && cached_now_ms(syn->cpu_stats) < ONCE(syn->control_block->lease);
+	control_block = bpf_map_lookup_elem(&control, &zero);
+	return control_block && cached_now_ms(syn->cpu_stats) < ONCE(control_block->lease);
 }
 
 #define NOTES_PER_GROUP 4
@@ -234,17 +216,11 @@ static __always_inline int is_plan_unchanged(const struct syn *syn)
 	return ONCE(syn->plan->version) == syn->version;
 }
 
-/* Counts a SYN, and sends its frame. `egress` is a result of `choose_egress`. */
-static __always_inline int finish_syn(struct xdp_md *ctx, const struct syn *syn, int egress)
+/* Counts a SYN, and sends its frame. */
+static __always_inline int finish_syn(struct context *ctx, const struct syn *syn, __u32 ifindex)
 {
 	*syn->count += 1;
-	if (egress) {
-		syn->cpu_stats->redirected++;
-		return bpf_redirect(egress, 0);
-	}
-	if (is_second_interface(ctx))
-		syn->cpu_stats->second++;
-	return XDP_TX;
+	return send_frame(ctx, syn->cpu_stats, ifindex);
 }
 
 #endif

@@ -73,7 +73,7 @@ static __always_inline void compile_rewrite(struct rewrite *r, const struct syn_
 }
 
 /* Forwards a SYN, or returns -1 and leaves the frame unchanged. */
-static __always_inline int forward_syn(struct xdp_md *ctx, const struct syn *syn, const int is_v6)
+static __always_inline int forward_syn(struct context *ctx, const struct syn *syn, const int is_v6)
 {
 	const struct syn_listener *listener = syn->listener;
 	void *ip = frame_data(ctx) + LINK_LEN;
@@ -83,8 +83,9 @@ static __always_inline int forward_syn(struct xdp_md *ctx, const struct syn *syn
 	__u64 hash, note, *cell;
 	struct link_fields *link;
 	struct rewrite r = {};
-	int egress, result;
+	struct egress egress;
 	struct hop hop;
+	int result;
 
 	if ((void *)(tcp + 1) > frame_end(ctx) || has_flow_entry(ip, is_v6))
 		return -1;
@@ -107,8 +108,7 @@ static __always_inline int forward_syn(struct xdp_md *ctx, const struct syn *syn
 	counter_slot = target->counter_slot;
 	compile_rewrite(&r, target, ip, is_v6);
 	new_length = length + growth(r.action, is_v6, r.to_v6);
-	egress = choose_egress(ctx, syn->control_block, &hop);
-	if (new_length > hop.mtu || egress < 0 || !is_plan_unchanged(syn))
+	if (new_length > hop.mtu || !choose_egress(ctx, hop.port, &egress) || !is_plan_unchanged(syn))
 		return -1;
 	ONCE(*cell) = note;
 
@@ -117,11 +117,11 @@ static __always_inline int forward_syn(struct xdp_md *ctx, const struct syn *syn
 		return -1;
 	link = frame_data(ctx);
 	if (result != APPLIED || (void *)(link + 1) > frame_end(ctx))
-		return XDP_ABORTED;
-	WORD64(link->macs) = hop.head;
-	WORD32(link->macs + 4) = hop.tail;
-	count_packet(syn->cpu_stats, bpf_get_smp_processor_id() * COUNTER_SLOTS + counter_slot, 0, new_length + LINK_LEN);
-	return finish_syn(ctx, syn, egress);
+		return count(DROPPED_UNSENT, XDP_DROP);
+	write_mac(link->macs, hop.head);
+	write_mac(link->macs + 3, egress.mac);
+	count_packets(syn->cpu_stats, bpf_get_smp_processor_id() * COUNTER_SLOTS + counter_slot, 0, 1, new_length + LINK_LEN);
+	return finish_syn(ctx, syn, egress.ifindex);
 }
 
 #endif

@@ -34,7 +34,10 @@ fn main() -> Result<()> {
         [],
         |_, _| reflector::Reflector,
     )?;
-    println!("{:?}; packets per second: received, sent, dropped (no ring space)", pool.mode());
+    println!(
+        "{:?}; packets per second: received, sent, dropped (no ring space)",
+        pool.interfaces()[0].mode
+    );
     let mut before = pool.counters()?.queues;
     loop {
         std::thread::sleep(Duration::from_secs(1));

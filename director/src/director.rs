@@ -1,7 +1,7 @@
 //! Provides the API through which the daemon starts a director, installs new forwarding tables and answers queries.
 //!
 //! ```text
-//! Director::start(config, tables)   allocates sessions, attaches XDP, starts one thread per receive queue
+//! Director::start(config, tables)   allocates sessions, attaches the programs, starts the workers
 //!   on_queries(), take_queries(..) ──▶ query other directors ──▶ answer(worker, answer)
 //!   take_young(..)     ──▶ register new sessions with their witnesses
 //!   install(tables)                   every worker switches to the new tables between two batches
@@ -25,18 +25,17 @@ use crate::hook::Hook;
 use crate::inspect::{Filter, Journal};
 use crate::reach::ReachCheck;
 use crate::session::{Probe, SessionTable, Slot};
-use crate::steering::{AttachedMode, SteerCounters, SynMaps};
+use crate::steering::{SteerCounters, SynMaps};
 use crate::tables::ForwardingTables;
 use crate::worker::{
-    DEFAULT_CHUNKS, Forwarder, Incoming, Pool, PoolConfig, QueueCounters, RingConsumer, Shared,
-    Waker, rings,
+    DEFAULT_CHUNKS, Forwarder, Incoming, InterfaceState, Pool, PoolConfig, QueueCounters,
+    RingConsumer, Shared, Waker, rings,
 };
-use crate::xdp::Interface;
 
 /// The error returned when a director cannot start or cannot install new tables.
 pub use crate::xdp::XdpError as DirectorError;
 
-/// Identifies a worker by the index of its receive queue.
+/// Identifies a worker.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct WorkerId(pub u16);
 
@@ -44,11 +43,11 @@ pub struct WorkerId(pub u16);
 pub struct DirectorConfig {
     /// The interface that carries VIP and LIP traffic.
     pub interface: String,
-    /// A second interface for VIP and LIP traffic, for example one that faces the backends.
-    pub second_interface: Option<String>,
+    /// See [`PoolConfig::other_interfaces`].
+    pub other_interfaces: Vec<String>,
     /// See [`PoolConfig::local_link`].
     pub local_link: bool,
-    /// Number of workers. They serve consecutive receive queues, starting at 0.
+    /// Number of workers.
     pub workers: u16,
     /// The mode in which to attach the XDP program.
     pub mode: XdpMode,
@@ -72,7 +71,7 @@ pub struct DirectorConfig {
     pub fast_lane: bool,
     /// The limits of each worker's packet core. `None` selects the limits from [`CoreConfig::for_workers`].
     pub core: Option<CoreConfig>,
-    /// The BPF link that keeps a previous process's XDP program attached in native mode. That program keeps forwarding
+    /// A previous process's [`Director::link`]. Its program keeps forwarding
     /// until this director's program replaces it.
     pub previous_link: Option<OwnedFd>,
     /// An existing session table, for callers that need the table before the director starts. `None` creates a new one.
@@ -88,7 +87,7 @@ impl DirectorConfig {
     ) -> DirectorConfig {
         DirectorConfig {
             interface: interface.into(),
-            second_interface: None,
+            other_interfaces: Vec::new(),
             local_link: false,
             workers: 1,
             mode: XdpMode::Auto,
@@ -176,21 +175,10 @@ impl Director {
         });
         let ended = sessions.configure(tables.configured());
         log_ended_sessions(ended, tables.revision);
-        let core = match config.core {
-            Some(core) => core,
-            None => CoreConfig {
-                // The waiting room holds packets until their query is answered. Any received frame must fit in it.
-                waiting_bytes: longest_frame(
-                    &config.interface,
-                    config.second_interface.as_deref(),
-                )?,
-                ..CoreConfig::for_workers(config.max_sessions, config.workers)
-                    .with_query_limits(&config.query_limits, config.workers)
-            },
-        };
         let pool_config = PoolConfig {
             interface: config.interface,
-            second_interface: config.second_interface,
+            other_interfaces: config.other_interfaces,
+            tcx: true,
             local_link: config.local_link,
             workers: config.workers,
             mode: config.mode,
@@ -198,6 +186,15 @@ impl Director {
             nice: config.worker_nice,
             fast_lane_sessions: config.max_sessions,
             heartbeats: config.heartbeats,
+        };
+        let core = match config.core {
+            Some(core) => core,
+            None => CoreConfig {
+                // The waiting room holds packets until their query is answered. Any received frame must fit in it.
+                waiting_bytes: pool_config.frame_layout().frame_bytes,
+                ..CoreConfig::for_workers(config.max_sessions, config.workers)
+                    .with_query_limits(&config.query_limits, config.workers)
+            },
         };
         let (vips, lips) = (tables.vips(), tables.lips());
         let initial_tables = tables.clone();
@@ -462,7 +459,7 @@ impl Director {
         Ok(denied)
     }
 
-    /// Duplicates the descriptor of the BPF link that keeps the XDP program attached. If another process holds the
+    /// Duplicates the descriptor that keeps the programs attached. If another process holds the
     /// descriptor when this process exits, the fast lane keeps forwarding for the time set by `set_fast_lane_lease`.
     pub fn link(&self) -> Option<OwnedFd> {
         self.pool.link()
@@ -474,19 +471,9 @@ impl Director {
         self.fast_lane.set_lease(lease);
     }
 
-    /// Returns the mode in which the XDP program is attached.
-    pub fn mode(&self) -> &AttachedMode {
-        self.pool.mode()
-    }
-
-    /// Number of receive queues without a worker. The director is not ready unless this is 0.
-    pub fn unserved_queues(&self) -> u32 {
-        self.pool.unserved_queues()
-    }
-
-    /// Number of workers without a transmit queue. The director is not ready unless this is 0.
-    pub fn workers_without_tx_queue(&self) -> u32 {
-        self.pool.workers_without_tx_queue()
+    /// The state of each data interface.
+    pub fn interfaces(&self) -> Arc<Vec<InterfaceState>> {
+        self.pool.interfaces()
     }
 
     /// Returns the reason why a worker exited unexpectedly, if any worker did. Such a worker sends no more heartbeats.
@@ -499,18 +486,15 @@ impl Director {
         self.pool.on_failure()
     }
 
-    /// Stops the workers and detaches the XDP program.
-    pub fn stop(self) {
-        drop(self);
+    /// Stops the workers and detaches the programs.
+    pub fn stop(&self) {
+        self.pool.stop();
     }
-}
 
-fn longest_frame(first: &str, second: Option<&str>) -> Result<u32, DirectorError> {
-    let mut longest = 0;
-    for interface in Interface::open_all(first, second)? {
-        longest = longest.max(interface.frame_layout()?.frame_bytes);
+    /// See [`Pool::hand_over`].
+    pub fn hand_over(&self) {
+        self.pool.hand_over();
     }
-    Ok(longest)
 }
 
 /// Logs the sessions that a configuration change ended, so that operators can trace the broken connections.

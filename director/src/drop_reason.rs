@@ -38,8 +38,8 @@ holdfast_schema::labels! {
             "The TCP header is truncated or invalid, or options that the director has to inspect are malformed.";
         TcpFlags "tcp_flags" "A TCP segment has an invalid combination of flags.";
         TransportChecksum "transport_checksum"
-            "A packet that would open a session has a wrong checksum. Its sender may rely on checksum offload (run \
-             `ethtool -K DEVICE tx off` on the sender).";
+            "The first packet of a client or a backend has a wrong checksum. With native XDP, its sender may rely on \
+             checksum offload.";
         UdpMalformed "udp_malformed" "The UDP header is truncated, or its length field is invalid.";
         IcmpMalformed "icmp_malformed" "The ICMP message is shorter than its header.";
         IcmpChecksum "icmp_checksum" "The checksum of an ICMP error is wrong.";

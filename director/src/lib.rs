@@ -7,12 +7,13 @@
 //! Forwarding:
 //!
 //! - *LIP* (local IP): an address that directors use as the source of full-NAT and tunnel packets.
-//! - *Worker*: the thread of one receive queue. Its *packet core* decides what happens to each packet.
+//! - *Worker*: a thread that serves AF_XDP sockets. Its *packet core* decides what happens to each packet.
+//! - *Private pair*: the veth pair through which frames pass between the tc hook and the workers.
 //! - *Chunk*: a fixed-size buffer in the packet memory that a worker shares with the kernel.
 //! - *Kick*: the system call that makes the kernel send the packets in a transmit ring.
 //! - *Stall*: a long pause of a worker, during which other directors may have taken over its traffic.
 //! - *Guard*: the process that withdraws a director's routes when its daemon crashes or hangs.
-//! - *Fast lane*: the XDP program's forwarding of established sessions inside the kernel, without a worker.
+//! - *Fast lane*: the forwarding of established sessions inside the kernel, at XDP or tc, without a worker.
 //! - *Flow entry*: the fast lane's key and rewrite for one direction of a session.
 //! - *Ticket*: a serial number in front of a packet that the XDP program passes to a worker. The worker reports the
 //!   ticket once the packet has left, so that later packets in the fast lane do not overtake that packet.
@@ -60,6 +61,7 @@ pub mod inspect;
 pub mod load;
 mod memory_hints;
 pub mod persistence;
+pub mod port;
 mod rate_limit;
 pub mod reach;
 mod rewrite;

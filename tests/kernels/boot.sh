@@ -4,8 +4,8 @@
 #   boot.sh IMAGE CARD TEST PAYLOAD SECONDS LOGS     leaves console.log, test.log and journal.log in LOGS
 #
 # IMAGE is a folder created by image.sh. PAYLOAD is a file created by payload.sh and becomes the second disk. CARD is
-# a QEMU device model, or `virtio-net-mq` for virtio-net with several queues. The suffix `+vlan`, `+bond` or `+jumbo`
-# selects how the guest configures the card (guest/network.sh). TEST is `cards` or `packages` (guest/run.sh).
+# a QEMU device model, or `virtio-net-mq` for virtio-net with several queues and offloads. The suffix `+trunk`, `+native` or
+# `+jumbo` selects how the guest configures the card (guest/network.sh). TEST is `cards` or `packages` (guest/run.sh).
 set -euo pipefail
 image=$1 card=${2%%+*} layout=${2#"${2%%+*}"} test=$3 payload=$4 limit=$5 logs=$6
 
@@ -33,7 +33,7 @@ tested=netdev=tested,mac=52:54:00:00:00:01
 peer=virtio-net-pci,netdev=peer,mac=52:54:00:00:00:02
 
 second=()
-if [ "$layout" = +bond ]; then
+if [ "$layout" = +trunk ]; then
     second=(-netdev hubport,id=second,hubid=1
         -device "${card/%virtio-net/virtio-net-pci},netdev=second,mac=52:54:00:00:00:03")
 fi
@@ -45,7 +45,7 @@ if [ "$card" != virtio-net-mq ]; then
         -netdev hubport,id=peer,hubid=1 -device "$peer" "${second[@]}"
 fi
 
-# QEMU's hub has one queue. Multiple queues need TAP devices, which are created in an isolated namespace
+# QEMU's hub has one queue and no offloads. Both need TAP devices, which are created in an isolated namespace
 # that only this guest uses.
 netns=hf-kernels-$$
 cleanup() { ip netns del "$netns"; }

@@ -241,6 +241,9 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
     let path = |file: &str| plan.file(&name, file).display().to_string();
     // Early releases do not support these keys.
     let mut newer_keys = String::new();
+    if plan.hooks.is_native(machine) {
+        newer_keys += "xdp-mode = \"native\"\n";
+    }
     if plan.no_fast_lane {
         newer_keys += "fast-lane = false\n";
     }

@@ -8,7 +8,7 @@ use anyhow::Result;
 use super::bridge::{BRIDGE, PREFIX_LENGTHS};
 use super::links::sysctl;
 use super::plan::{DATA_INTERFACE, Machine, Plan};
-use crate::command::{ip_batch, run_in};
+use crate::command::ip_batch;
 
 /// The gateway's interface on the LAN.
 pub const GATEWAY_INTERFACE: &str = "lan0";
@@ -31,7 +31,6 @@ pub async fn connect_gateway(plan: &Plan) -> Result<()> {
          link add name {SPLIT_BRIDGE} type bridge mcast_snooping 0\nlink set {SPLIT_BRIDGE} up\n"
     );
     ip_batch(Some(&plan.switch()), &ports).await?;
-    run_in(&router, &["ethtool", "-K", GATEWAY_INTERFACE, "tx", "off"]).await?;
     let addresses = format!(
         "link set lo up\naddr add {four}/{length} dev {GATEWAY_INTERFACE}\n\
          addr add {six}/{length6} dev {GATEWAY_INTERFACE}\nlink set {GATEWAY_INTERFACE} mtu {mtu} up\n"

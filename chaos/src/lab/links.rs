@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::families::{LIP_POOL6, VIP_PREFIX6};
 use super::plan::{DATA_INTERFACE, Machine, MachineKind, Plan};
-use super::{bridge, lan, shared_subnet};
+use super::{bridge, hooks, lan, shared_subnet};
 use crate::command::{ip_batch, run, run_in};
 use crate::router::probes;
 
@@ -87,7 +87,7 @@ pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
         ),
     )
     .await?;
-    configure_offloads(plan, machine)
+    hooks::prepare_port(plan, machine, &name)
         .await
         .with_context(|| format!("cannot configure the offloads of the link to {name}"))?;
     if plan.topology.is_lan() {
@@ -123,20 +123,6 @@ pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
         ),
     )
     .await?;
-    Ok(())
-}
-
-/// Configures the offloads of a machine's link.
-///
-/// AF_XDP sees frames as the sender's stack left them, so every interface that sends towards a director must compute
-/// its checksums in software (`rx off` at the receiver has no effect). Frames that a director sends with XDP_TX arrive
-/// only if the router's end of the link uses NAPI, which `gro on` enables.
-async fn configure_offloads(plan: &Plan, machine: Machine) -> Result<()> {
-    let (switch, netns) = (plan.switch(), plan.netns(machine));
-    run_in(&netns, &["ethtool", "-K", DATA_INTERFACE, "tx", "off"]).await?;
-    if machine.kind == MachineKind::Director {
-        run_in(&switch, &["ethtool", "-K", &machine.name(), "tx", "off", "gro", "on"]).await?;
-    }
     Ok(())
 }
 

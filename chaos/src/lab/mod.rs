@@ -14,6 +14,7 @@ pub mod down;
 pub mod families;
 pub mod fd_store;
 pub mod forward;
+mod hooks;
 pub mod keepalived;
 pub mod lan;
 pub mod leftovers;
@@ -36,6 +37,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail, ensure};
 
 pub use families::Families;
+pub use hooks::Hooks;
 pub use plan::Plan;
 pub use sysctls::Sysctls;
 pub use topology::Topology;
@@ -53,6 +55,8 @@ pub struct LabSpec {
     pub guard_timeout_ms: Option<u32>,
     /// The network settings of the directors, clients and backends.
     pub sysctls: Sysctls,
+    /// The directors' hooks.
+    pub hooks: Hooks,
     /// Disables the fast lane.
     pub no_fast_lane: bool,
     /// The address families that the lab serves.
@@ -128,6 +132,7 @@ impl LabSpec {
             clients: self.clients,
             guard_timeout_ms: self.guard_timeout_ms,
             sysctls: self.sysctls,
+            hooks: self.hooks,
             no_fast_lane: self.no_fast_lane,
             families: self.families,
             modes: self.modes,
@@ -224,6 +229,7 @@ mod tests {
             clients: 1,
             guard_timeout_ms: None,
             sysctls: Sysctls::Ubuntu,
+            hooks: Hooks::Tc,
             no_fast_lane: false,
             families: Families::Ipv4,
             modes: true,

@@ -9,6 +9,7 @@ use holdfast_schema::prefix::Prefix;
 use serde::{Deserialize, Serialize};
 
 use super::families::Families;
+use super::hooks::Hooks;
 use super::modes::MODE_VARIANTS;
 use super::second_lan;
 use super::sysctls::Sysctls;
@@ -166,6 +167,9 @@ pub struct Plan {
     /// The network settings of the directors, clients and backends.
     #[serde(default)]
     pub sysctls: Sysctls,
+    /// The directors' hooks.
+    #[serde(default)]
+    pub hooks: Hooks,
     /// Disables the directors' fast lane.
     #[serde(default)]
     pub no_fast_lane: bool,

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use anyhow::Result;
 
 use super::plan::{Machine, Plan};
-use crate::command::{ip_batch, run_in};
+use crate::command::ip_batch;
 
 /// The name of the second interface on directors and backends.
 pub const INTERFACE: &str = "data1";
@@ -42,8 +42,7 @@ pub async fn create(plan: &Plan) -> Result<()> {
             "link add name {port} master {BRIDGE} up type veth peer name {INTERFACE} address {mac} netns {netns}\n"
         );
         ip_batch(Some(&switch), &link).await?;
-        run_in(&switch, &["ethtool", "-K", &port, "tx", "off", "gro", "on"]).await?;
-        run_in(&netns, &["ethtool", "-K", INTERFACE, "tx", "off"]).await?;
+        super::hooks::prepare_port(plan, machine, &port).await?;
         let up =
             format!("addr add {ip}/{PREFIX_LENGTH} dev {INTERFACE}\nlink set {INTERFACE} up\n");
         ip_batch(Some(&netns), &up).await?;

@@ -74,6 +74,7 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
         replicate_after_ms: replicate_after_ms(&options.replicate_after)?,
         young: YoungLoad::for_demo(demo.young),
     };
+    options.hooks.get_or_insert(crate::lab::Hooks::Mixed);
     let plan = crate::program::lab_spec(&options, true)?.plan()?;
     let mut steps = demo.steps.clone();
     if steps.is_empty() {

@@ -62,8 +62,18 @@ fn text(status: &Status, all_groups: bool) -> String {
     let mut out = String::new();
     let ready = if status.not_ready.is_empty() { "ready" } else { "not ready" };
     let Status { director, version, xdp_mode, .. } = status;
+    // Releases up to 0.4.0 report no hooks.
+    let mode = if status.hooks.is_empty() && xdp_mode != "none" {
+        format!("{xdp_mode} XDP, ")
+    } else {
+        String::new()
+    };
     // Writing to a String cannot fail.
-    let _ = writeln!(out, "director  {director}, holdfastd {version}, {xdp_mode} XDP, {ready}");
+    let _ = writeln!(out, "director  {director}, holdfastd {version}, {mode}{ready}");
+    for alike in status.hooks.chunk_by(|a, b| a.describe() == b.describe()) {
+        let names = crate::machine::list(alike.iter().map(|hook| &hook.interface));
+        let _ = writeln!(out, "hook      {names}: {}", alike[0].describe());
+    }
     if let Some(fast_lane) = &status.fast_lane {
         let _ = writeln!(out, "fast lane {}", fast_lane_text(fast_lane));
     }

@@ -27,7 +27,7 @@ const MESSAGES: &[(&str, Check, &str)] = &[
     (
         "receive queues have no",
         Check::Queues,
-        "run `holdfast setup`, which gives every queue a worker",
+        "upgrade holdfastd, or set `workers` to the number of queues",
     ),
     ("SKB mode", Check::Driver, "for high packet rates, use a card with native XDP"),
     ("rule that keeps the kernel", Check::Routes, "run `systemctl restart holdfast-rules`"),
@@ -116,6 +116,7 @@ pub fn check(status: &Status, mode: Option<AnnounceMode>, report: &mut Report) {
         let check = match outage.kind.as_str() {
             "bgp_down" | "bfd_down" => Check::Bgp,
             "vip_undelivered" | "lip_undelivered" => Check::Routes,
+            "interface" => Check::Interface,
             "mtu" => Check::Mtu,
             "source_filter" => Check::ReversePath,
             "peer_address" | "storage" => Check::Cluster,

@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use holdfast_schema::config::{AnnounceMode, limits};
+use holdfast_schema::config::AnnounceMode;
+use holdfast_schema::config::limits::SINGLE_BUFFER_MTU;
 
 use super::Subject;
 use super::report::{Check, Report};
@@ -11,43 +12,14 @@ use crate::machine::{ARP_INSPECTION, Facts, Link, list};
 const OLDEST_KERNEL: (u32, u32) = (5, 9);
 /// The first kernel whose AF_XDP sockets receive frames of several buffers.
 const MULTI_BUFFER_KERNEL: (u32, u32) = (6, 6);
-/// The largest MTU whose frames fit into one buffer.
-const SINGLE_BUFFER_MTU: u32 = 3_822;
 const MAX_MTU: u32 = 9_216;
 /// The lowest source port of BFD packets (RFC 5881).
 const FIRST_BFD_PORT: u16 = 49_152;
 
-/// The offloads that merge packets: their names in `ethtool -k`, in `ethtool -K` and in messages. Only the first one
-/// matters in native mode.
-const MERGING: [(&str, &str, &str); 3] = [
-    ("large-receive-offload", "lro", "LRO"),
-    ("generic-receive-offload", "gro", "GRO"),
-    ("rx-gro-hw", "rx-gro-hw", "hardware GRO"),
-];
-
-/// Drivers with which the daemon uses native XDP. The daemon does not use this list; it examines the interface.
-const NATIVE_DRIVERS: [&str; 20] = [
-    "atlantic",
-    "bnxt_en",
-    "ena",
-    "gve",
-    "i40e",
-    "ice",
-    "igb",
-    "igc",
-    "ixgbe",
-    "mana",
-    "mlx4_en",
-    "mlx5_core",
-    "mvneta",
-    "mvpp2",
-    "nfp",
-    "qede",
-    "sfc",
-    "veth",
-    "virtio_net",
-    "vmxnet3",
-];
+/// The offloads whose merged packets cannot be forwarded: their names in `ethtool -k`, in `ethtool -K` and in messages.
+/// Only the first one matters with native XDP.
+const MERGING: [(&str, &str, &str); 2] =
+    [("large-receive-offload", "lro", "LRO"), ("rx-gro-list", "rx-gro-list", "list GRO")];
 
 /// Runs all checks of this module.
 pub fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
@@ -72,7 +44,7 @@ pub fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
     if facts.has_firewall {
         report.warning(
             Check::Firewall,
-            "this machine's firewall rules do not apply to the VIPs, because XDP forwards before netfilter",
+            "this machine's firewall rules do not apply to the VIPs, because Holdfast forwards before netfilter",
             "restrict clients with the listeners' `allow` and `deny`; see docs/access-lists.md",
         );
     }
@@ -160,13 +132,6 @@ fn interface(link: &Link, subject: &Subject, report: &mut Report) -> bool {
         return false;
     }
     report.ok(Check::Interface, format!("{} is up", link.summary()));
-    if link.has_xdp_program && !subject.daemon_runs {
-        report.problem(
-            Check::Interface,
-            format!("{name} already has an XDP program"),
-            format!("stop the software that attached it; `ip -details link show {name}` shows the program"),
-        );
-    }
     let used = subject.peer_address.map_or(link.addresses[0].ip, |address| address.ip());
     if link.addresses.iter().any(|address| address.ip == used && address.is_dynamic) {
         report.warning(
@@ -181,60 +146,22 @@ fn interface(link: &Link, subject: &Subject, report: &mut Report) -> bool {
 fn driver(link: &Link, subject: &Subject, report: &mut Report) {
     let name = &link.name;
     let driver = link.kind.as_deref().or(link.driver.as_deref()).unwrap_or("unknown driver");
-    let remedy = "for high packet rates, use a card with native XDP directly, without a VLAN, bond or bridge";
-    match subject.xdp_mode.as_deref() {
-        Some("native") => {
-            report.ok(Check::Driver, format!("{name} ({driver}) runs XDP in native mode"))
+    let hook = match subject.hooks.iter().find(|hook| hook.interface == *name) {
+        Some(hook) => format!("has the hook {}", hook.describe()),
+        None if link.has_xdp_program && !subject.daemon_runs => {
+            "already has an XDP program, so only tc is available".to_owned()
         }
-        Some(_) => {
-            let message = format!("{name} ({driver}) runs XDP in SKB mode, which is slower");
-            report.warning(Check::Driver, message, remedy);
-        }
-        None if NATIVE_DRIVERS.contains(&driver) => {
-            report.ok(Check::Driver, format!("{name} ({driver}) supports native XDP"));
-        }
-        None => {
-            let message =
-                format!("{name} ({driver}) will probably run XDP in SKB mode, which is slower");
-            report.warning(Check::Driver, message, remedy);
-        }
-    }
+        None => "can be a data interface".to_owned(),
+    };
+    report.ok(Check::Driver, format!("{name} ({driver}) {hook}"));
 }
 
 fn queues(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report) {
-    let (name, queues) = (&link.name, link.queues);
-    let recommended = link.recommended_queues(facts.cpus);
-    if queues > *limits::WORKERS.end() && link.channels.is_none() {
-        let message = format!(
-            "{name} has {queues} receive queues, and a director has at most {recommended} workers"
-        );
-        return report.problem(
-            Check::Queues,
-            message,
-            "reduce the queues with the driver's parameters",
-        );
-    }
-    let Some(workers) = subject.workers.map(u32::from) else {
-        let message =
-            format!("{name}: receive queues {queues}; `holdfast setup` would use {recommended}");
-        return report.ok(Check::Queues, message);
-    };
-    let counts = format!("{name}: receive queues {queues}, workers {workers}");
-    report.ok(Check::Queues, &counts);
-    if queues != workers {
-        let effect = match queues > workers {
-            true => "packets on a queue without a worker are dropped",
-            false => "holdfastd does not start with more workers than queues",
-        };
-        let remedy = match link.supports_queues(workers) {
-            true => format!(
-                "run `ethtool {}`; `holdfast setup` makes that permanent",
-                link.queue_arguments(workers)
-            ),
-            false => format!("run `holdfast setup --workers {recommended}`"),
-        };
-        report.problem(Check::Queues, format!("{counts}; {effect}"), remedy);
-    }
+    let workers = subject.workers.map_or(link.recommended_workers(facts.cpus), u32::from);
+    report.ok(
+        Check::Queues,
+        format!("{}: receive queues {}, workers {workers}", link.name, link.queues),
+    );
 }
 
 fn offloads(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report) {
@@ -243,15 +170,12 @@ fn offloads(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report) 
         return report.warning(Check::Offloads, message, "install the package ethtool");
     }
     let name = &link.name;
-    report.ok(
-        Check::Offloads,
-        format!("no offload of {name} alters the packets that holdfastd receives"),
-    );
+    report.ok(Check::Offloads, format!("no offload of {name} prevents forwarding"));
     // The daemon disables these offloads when it starts to forward.
     let forwards = subject.xdp_mode.is_some();
-    // In native mode, the XDP program runs before GRO, and the driver suspends GRO in hardware.
-    let is_skb = subject.xdp_mode.as_deref() == Some("skb") || !link.lower.is_empty();
-    let merging = &MERGING[..if is_skb { MERGING.len() } else { 1 }];
+    let is_native = subject.xdp_mode.as_deref() == Some("native")
+        || subject.hooks.iter().any(|hook| hook.interface == *name && hook.hook == "native");
+    let merging = &MERGING[..if is_native { 1 } else { MERGING.len() }];
     for card in std::iter::once(link).chain(&link.lower) {
         for (offload, switch, label) in merging {
             let (state, card) = (card.offload(offload), &card.name);
@@ -266,7 +190,7 @@ fn offloads(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report) 
         }
     }
     let stripping = link.offload("rx-vlan-offload");
-    if stripping.on && !stripping.fixed && forwards {
+    if stripping.on && !stripping.fixed && is_native {
         let message = format!(
             "{name} strips VLAN tags, so packets from other VLANs are answered without their tag"
         );
@@ -323,7 +247,11 @@ fn reverse_path(facts: &Facts, link: &Link, subject: &Subject, report: &mut Repo
 }
 
 fn routes(facts: &Facts, subject: &Subject, report: &mut Report) {
-    let names = subject.interfaces.join(" or ");
+    let names = if subject.interfaces.len() > 2 {
+        "a data interface".to_owned()
+    } else {
+        subject.interfaces.join(" or ")
+    };
     let is_data = |interface: &String| subject.interfaces.contains(interface);
     let gateways: Vec<IpAddr> =
         subject.interfaces.iter().flat_map(|name| facts.gateways(name)).collect();
@@ -371,7 +299,7 @@ fn routes(facts: &Facts, subject: &Subject, report: &mut Report) {
         report.problem(
             Check::Routes,
             format!("no route on {names} leads to backend {backend} ({ip}){others}"),
-            "add a route, or set `second-interface` in the node file to the interface towards the backends",
+            "add a route, or name the interface towards the backends in the node file (docs/interfaces.md)",
         );
     }
 }
@@ -420,7 +348,7 @@ mod tests {
         assert_eq!(faults(|f, _| f.architecture = "aarch64".into()), [(Check::Kernel, Warning)]);
         assert_eq!(faults(|f, _| f.links[0].mtu = 9_000), [(Check::Mtu, Problem)]);
         assert_eq!(faults(|f, _| (f.links[0].mtu, f.kernel) = (9_000, "6.12".into())), []);
-        assert_eq!(faults(|f, _| f.links[0].queues = 128), [(Check::Queues, Problem)]);
+        assert_eq!(faults(|f, _| f.links[0].queues = 128), []);
         assert_eq!(faults(|f, _| f.clock_synchronised = Some(false)), [(Check::Clocks, Warning)]);
         let alb = Some("balance-alb".to_owned());
         assert_eq!(faults(|f, _| f.links[0].bond_mode = alb), [(Check::Interface, Problem)]);
@@ -453,8 +381,8 @@ mod tests {
         assert!(!with("large-receive-offload", false, None));
         assert!(with("large-receive-offload", true, None));
         assert!(with("large-receive-offload", false, Some("native")));
-        assert!(!with("generic-receive-offload", false, Some("native")));
-        assert!(with("generic-receive-offload", false, Some("skb")));
+        assert!(!with("rx-gro-list", false, Some("native")));
+        assert!(!with("generic-receive-offload", false, Some("skb")));
     }
 
     #[test]
@@ -472,15 +400,7 @@ mod tests {
             assert_eq!(remedies(offload, false, Some("skb")), expected);
             assert_eq!(remedies(offload, false, None), "");
         }
-        assert!(remedies("rx-gro-hw", true, None).contains("hypervisor"));
-    }
-
-    #[test]
-    fn drivers_that_cannot_reach_sockets_are_not_called_native() {
-        for driver in ["ixgbevf", "hv_netvsc"] {
-            let found = faults(|facts, _| facts.links[0].driver = Some(driver.into()));
-            assert_eq!(found, [(Check::Driver, Warning)]);
-        }
+        assert!(remedies("large-receive-offload", true, None).contains("hypervisor"));
     }
 
     #[test]

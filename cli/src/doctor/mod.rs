@@ -52,6 +52,8 @@ pub struct Subject {
     pub daemon_runs: bool,
     /// `native` or `skb`, if the daemon forwards.
     pub xdp_mode: Option<String>,
+    /// The hooks, if the daemon reports them.
+    pub hooks: Vec<holdfast_schema::admin::HookStatus>,
     /// The other directors, with their names.
     pub peers: Vec<(String, SocketAddr)>,
     /// The backends, with their names.
@@ -217,7 +219,8 @@ fn subject(
             own.interfaces.iter().map(|interface| interface.name.clone()).collect();
         (subject.mode, subject.workers) = (own.announce, Some(own.workers));
     }
-    if let Some(Status { director, xdp_mode, cluster: Some(cluster), .. }) = status {
+    if let Some(Status { director, xdp_mode, hooks, cluster: Some(cluster), .. }) = status {
+        subject.hooks.clone_from(hooks);
         subject.xdp_mode = Some(xdp_mode.clone()).filter(|mode| mode != "none");
         for node in &cluster.nodes {
             match node.name == *director {

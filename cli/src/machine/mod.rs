@@ -75,8 +75,6 @@ pub struct Link {
     pub driver: Option<String>,
     /// The number of receive queues on which packets arrive.
     pub queues: u32,
-    /// The limits of `ethtool -L`, if the driver supports it.
-    pub channels: Option<Channels>,
     /// The offloads, by their names in `ethtool -k`.
     pub offloads: BTreeMap<String, Offload>,
     /// All interfaces below this one, such as a VLAN's bond and that bond's members. Only their names and offloads are
@@ -91,14 +89,6 @@ pub struct Address {
     pub subnet: Prefix,
     /// Whether the address expires, as those from DHCP and router advertisements do.
     pub is_dynamic: bool,
-}
-
-/// The queue counts that a driver supports.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Channels {
-    /// Whether each channel has both a receive queue and a transmit queue.
-    pub combined: bool,
-    pub max: u32,
 }
 
 /// The state of an offload.
@@ -185,47 +175,9 @@ impl Link {
         self.offloads.get(name).copied().unwrap_or_default()
     }
 
-    /// Whether the interface has one of these drivers.
-    pub fn has_driver(&self, drivers: &[&str]) -> bool {
-        self.driver.as_deref().is_some_and(|driver| drivers.contains(&driver))
-    }
-
-    /// The number of queues, and thus of workers, that suits this interface.
-    pub fn recommended_queues(&self, cpus: u32) -> u32 {
-        let queues = match self.channels {
-            None => self.queues,
-            // This driver would otherwise receive on spare queues, on which sockets cannot transmit.
-            Some(Channels { max, .. }) if self.has_driver(&["virtio_net"]) => max,
-            // Native XDP needs as many queues as the other end of the pair has.
-            Some(_) if self.has_driver(&["veth"]) => self.queues,
-            // These drivers take the other half of the queues for XDP.
-            Some(Channels { max, .. }) if self.has_driver(&["ena", "gve"]) => {
-                self.queues.min(cpus).min(max / 2)
-            }
-            Some(_) => self.queues.min(cpus),
-        };
-        queues.clamp(1, *limits::WORKERS.end())
-    }
-
-    /// Whether the interface has this number of queues or can be set to it.
-    pub fn supports_queues(&self, queues: u32) -> bool {
-        match self.channels {
-            Some(Channels { max, .. }) if self.has_driver(&["virtio_net"]) => {
-                queues == max.min(*limits::WORKERS.end())
-            }
-            Some(Channels { max, .. }) => queues <= max,
-            None => queues == self.queues,
-        }
-    }
-
-    /// The arguments with which ethtool sets the number of queues.
-    pub fn queue_arguments(&self, queues: u32) -> String {
-        match self.channels {
-            Some(Channels { combined: false, .. }) => {
-                format!("-L {} rx {queues} tx {queues}", self.name)
-            }
-            _ => format!("-L {} combined {queues}", self.name),
-        }
+    /// The number of workers that suits this interface.
+    pub fn recommended_workers(&self, cpus: u32) -> u32 {
+        self.queues.min(cpus).clamp(1, *limits::WORKERS.end())
     }
 
     /// The interface's name and first address, for a list of candidates.
@@ -289,24 +241,6 @@ mod tests {
         assert_eq!(names(&facts, &[], &[]), "eth1, bond0.10");
         assert_eq!(names(&facts, &[], &[ip("10.0.0.3")]), "bond0.10");
         assert_eq!(names(&facts, &[ip("192.0.2.1")], &[ip("10.0.0.3")]), "eth1");
-    }
-
-    #[test]
-    fn recommended_queues_depend_on_the_driver() {
-        for (driver, queues, max, recommended) in [
-            ("ixgbe", 63, 63, 4),
-            ("ixgbe", 2, 63, 2),
-            ("virtio_net", 4, 8, 8),
-            ("ena", 4, 4, 2),
-            ("ena", 1, 1, 1),
-            ("veth", 8, 8, 8),
-        ] {
-            let channels = Some(Channels { combined: true, max });
-            let card = Link { driver: Some(driver.into()), queues, channels, ..Link::default() };
-            assert_eq!(card.recommended_queues(4), recommended, "{driver} {queues}");
-            assert!(card.supports_queues(recommended) && !card.supports_queues(max + 1));
-        }
-        assert_eq!(Link { queues: 16, ..Link::default() }.recommended_queues(4), 16);
     }
 
     #[test]

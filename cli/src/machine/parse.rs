@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use holdfast_schema::prefix::Prefix;
 use serde_json::Value;
 
-use super::{Address, Channels, Link, Offload, Route};
+use super::{Address, Link, Offload, Route};
 
 fn items(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()
@@ -81,19 +81,6 @@ pub fn field<'t>(text: &'t str, key: &str) -> Option<&'t str> {
     text.lines().find_map(|line| Some(line.strip_prefix(key)?.strip_prefix(':')?.trim()))
 }
 
-/// Parses `ethtool -l`. Returns the number of receive queues in use, and the limits.
-pub fn channels(text: &str) -> Option<(u32, Channels)> {
-    let (maximum, current) = text.split_once("Current hardware settings")?;
-    let count = |part, key| field(part, key).and_then(|n| n.parse::<u32>().ok()).unwrap_or(0);
-    let combined = count(current, "Combined") > 0;
-    let max = match combined {
-        true => count(maximum, "Combined"),
-        false => count(maximum, "RX").min(count(maximum, "TX")),
-    };
-    let queues = count(current, "RX") + count(current, "Combined");
-    (queues > 0).then_some((queues, Channels { combined, max }))
-}
-
 /// Parses `ethtool -k`.
 pub fn offloads(text: &str) -> BTreeMap<String, Offload> {
     let offload = |line: &str| {
@@ -147,21 +134,5 @@ mod tests {
             example::route("192.0.2.9/32", "", "a"),
         ];
         assert_eq!(routes(&json, "0.0.0.0/0"), expected);
-    }
-
-    #[test]
-    fn combined_and_separate_channels_are_counted() {
-        let output = |maximum: &str, current: &str| {
-            channels(&format!("Pre-set maximums:\n{maximum}Current hardware settings:\n{current}"))
-        };
-        assert_eq!(
-            output("RX:\t\tn/a\nCombined:\t8\n", "RX:\t\tn/a\nCombined:\t2\n"),
-            Some((2, Channels { combined: true, max: 8 }))
-        );
-        assert_eq!(
-            output("RX:\t\t8\nTX:\t\t4\n", "RX:\t\t3\nTX:\t\t3\nCombined:\tn/a\n"),
-            Some((3, Channels { combined: false, max: 4 }))
-        );
-        assert_eq!(output("RX:\t\t0\n", "RX:\t\t0\n"), None);
     }
 }

@@ -124,15 +124,11 @@ async fn inspect(link: &mut Link) {
     let ethtool = async |option: &str| query("ethtool", &[option, &name]).await.unwrap_or_default();
     link.driver = parse::field(&ethtool("-i").await, "driver").map(str::to_owned);
     link.offloads = parse::offloads(&ethtool("-k").await);
-    let channels = parse::channels(&ethtool("-l").await);
-    link.channels = channels.map(|(_, channels)| channels);
-    link.queues = channels.map_or_else(|| listed_queues(&name), |(queues, _)| queues);
-    if link.bond_mode.is_some() {
-        // A packet keeps the index of the queue on which the bond's member received it.
-        let members = entries(&name).into_iter();
-        let queues = members.filter_map(|entry| entry.strip_prefix("lower_").map(listed_queues));
-        link.queues = link.queues.min(queues.max().unwrap_or(1));
-    }
+    // Packets arrive on the queues of the lowest interfaces.
+    let cards =
+        lower_interfaces(&name).into_iter().filter(|lower| lower_interfaces(lower).is_empty());
+    link.queues =
+        cards.map(|card| listed_queues(&card)).max().unwrap_or_else(|| listed_queues(&name));
     for name in lower_interfaces(&name) {
         let offloads = parse::offloads(&query("ethtool", &["-k", &name]).await.unwrap_or_default());
         link.lower.push(Link { name, offloads, ..Link::default() });

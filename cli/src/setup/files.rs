@@ -152,38 +152,11 @@ pub fn networkd_drop_in() -> String {
     )
 }
 
-/// Returns the arguments of the ethtool commands that must run before the daemon starts. The daemon disables LRO, GRO
-/// and VLAN stripping itself. A command from an earlier run is kept, because the card would lose its setting at boot.
-pub fn card_commands(settings: &Settings, host: &Host) -> Vec<String> {
-    let (link, workers) = (&settings.link, u32::from(settings.workers));
-    let earlier = host.file(DAEMON_DROP_IN).unwrap_or_default();
-    let mut commands = Vec::new();
-    if link.channels.is_some()
-        && (link.queues != workers || earlier.contains(&format!(" -L {} ", link.name)))
-    {
-        commands.push(link.queue_arguments(workers));
-    }
-    // With this offload, a virtual card receives partial checksums from guests of the same hypervisor.
-    let (checksums, disable) =
-        (link.offload("rx-checksumming"), format!("-K {} rx off", link.name));
-    if link.has_driver(&["virtio_net", "vmxnet3"])
-        && (checksums.on && !checksums.fixed || earlier.contains(&disable))
-    {
-        commands.push(disable);
-    }
-    commands
-}
-
 /// Generates the drop-in for the daemon's unit. Returns `None` if the machine needs no drop-in.
 pub fn daemon_drop_in(settings: &Settings, host: &Host) -> Option<String> {
     let mut lines = String::new();
     if settings.peering.is_some() && host.has_bird_group {
         lines += "SupplementaryGroups=bird\n";
-    }
-    if let Some(ethtool) = &host.ethtool {
-        for arguments in card_commands(settings, host) {
-            let _ = writeln!(lines, "ExecStartPre=-{} {arguments}", ethtool.display());
-        }
     }
     let is_needed = !lines.is_empty() || host.file(DAEMON_DROP_IN).is_some();
     is_needed.then(|| sealed(&format!("[Service]\n{lines}")))

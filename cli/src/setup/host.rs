@@ -76,7 +76,6 @@ pub struct Host {
     pub daemon: Option<PathBuf>,
     /// The programs that must be copied into [`PROGRAM_DIR`].
     pub copies: Vec<PathBuf>,
-    pub ethtool: Option<PathBuf>,
     pub has_systemd: bool,
     pub has_networkd: bool,
     /// The running units.
@@ -139,7 +138,6 @@ impl Host {
         let mut host = Host {
             bird_path: absolute(&args.bird_config.clone().unwrap_or_else(bird::default_path))?,
             has_bird_group: matches!(nix::unistd::Group::from_name("bird"), Ok(Some(_))),
-            ethtool: read::find_program("ethtool").filter(|path| files::is_plain_path(path)),
             has_systemd: args.root.is_some() || read::runs_systemd(),
             has_networkd: root.locate("/run/systemd/netif/state").exists(),
             ..Host::default()

@@ -104,7 +104,7 @@ pub fn plan(
     if goal.is_some() && stored != wanted.as_deref() {
         plan.steps.push(Step::StoreToken(wanted));
     }
-    mark_stale_units(&mut plan, settings, host);
+    mark_stale_units(&mut plan, host);
     if args.writes_only() {
         return Ok(plan);
     }
@@ -269,14 +269,13 @@ fn system_files(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<(),
 }
 
 /// Records the units that must restart for the planned files to take effect.
-fn mark_stale_units(plan: &mut Plan, settings: &Settings, host: &Host) {
+fn mark_stale_units(plan: &mut Plan, host: &Host) {
     let node_changes = plan.writes(NODE_FILE);
-    let queues_differ = settings.link.queues != u32::from(settings.workers);
     let stale = [
         ("systemd-networkd", plan.writes(NETWORKD_DROP_IN)),
         ("bird", plan.writes(&host.bird_path)),
         ("holdfast-rules", node_changes),
-        ("holdfastd", node_changes || queues_differ || !host.copies.is_empty()),
+        ("holdfastd", node_changes || !host.copies.is_empty()),
     ];
     plan.journal
         .stale

@@ -104,7 +104,7 @@ impl Settings {
         Ok(Settings {
             name: name(args, token, host)?,
             peer_address: SocketAddr::new(address(args, facts, host, link, directors)?, port),
-            workers: workers(args, facts, host, link)?,
+            workers: workers(args, facts, host, link),
             max_sessions: (args.max_sessions.or(node.map(|node| node.max_sessions)))
                 .unwrap_or_else(|| max_sessions(facts.memory_bytes, peering.is_none())),
             admin_address: args.admin_address.or(node.and_then(|node| node.admin_address)),
@@ -260,23 +260,10 @@ fn address(
     })
 }
 
-fn workers(args: &SetupArgs, facts: &Facts, host: &Host, link: &Link) -> Result<u16, Missing> {
-    let recommended = link.recommended_queues(facts.cpus) as u16;
-    let is_supported = |workers: &u16| link.supports_queues(u32::from(*workers));
-    match args.workers {
-        Some(workers) if !is_supported(&workers) => Err(invalid(
-            format!(
-                "{} cannot be set to {workers} queues, and each queue needs exactly one worker",
-                link.name
-            ),
-            format!("omit --workers, or pass --workers {recommended}"),
-        )),
-        Some(workers) => Ok(workers),
-        None => {
-            let node = host.node.as_ref().filter(|node| node.interface == link.name);
-            Ok(node.map(|node| node.workers).filter(is_supported).unwrap_or(recommended))
-        }
-    }
+fn workers(args: &SetupArgs, facts: &Facts, host: &Host, link: &Link) -> u16 {
+    let earlier =
+        host.node.as_ref().filter(|node| node.interface == link.name).map(|node| node.workers);
+    args.workers.or(earlier).unwrap_or(link.recommended_workers(facts.cpus) as u16)
 }
 
 /// The size of the session table for a new director. A full table takes at most a quarter of the memory.

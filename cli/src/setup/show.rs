@@ -31,7 +31,7 @@ pub fn settings(settings: &Settings, facts: &Facts) -> String {
          sessions   at most {max_sessions} (--max-sessions)\nmode       {mode}",
         link.summary(),
         link.mtu,
-        if *workers == 1 { "queue" } else { "queues" },
+        if *workers == 1 { "worker" } else { "workers" },
         gateways.as_deref().unwrap_or("none"),
     )
 }
@@ -114,8 +114,7 @@ pub fn manual_start(settings: &Settings, plan: &Plan, host: &Host) -> String {
         "{} --config {NODE_FILE}",
         word(host.daemon.as_deref().unwrap_or(Path::new("holdfastd")))
     );
-    let mut commands: Vec<String> =
-        files::card_commands(settings, host).iter().map(|a| format!("ethtool {a}")).collect();
+    let mut commands = Vec::new();
     if settings.peering.is_some() {
         commands.push("sysctl -w net.ipv4.ip_local_port_range='49152 65535'".to_owned());
         commands.push(format!(

@@ -12,7 +12,7 @@ use super::plan::{Plan, Step, plan};
 use super::settings::{Missing, Settings, next_name};
 use crate::machine::bird::Peering;
 use crate::machine::example::{address, facts, ip, link, route};
-use crate::machine::{Channels, Facts, NODE_FILE, Offload};
+use crate::machine::{Facts, NODE_FILE};
 
 const BIRD: &str = "/etc/bird/bird.conf";
 
@@ -22,7 +22,6 @@ fn fresh() -> Host {
         has_bird_group: true,
         has_foreign_units: true,
         has_foreign_bird_drop_in: true,
-        ethtool: Some("/usr/sbin/ethtool".into()),
         has_systemd: true,
         admin_socket: "/run/holdfast/admin.sock".into(),
         data_dir: "/var/lib/holdfast".into(),
@@ -91,20 +90,12 @@ fn commands(plan: &Plan) -> Vec<String> {
 }
 
 #[test]
-fn card_settings_persist_and_survive_a_second_run() {
+fn card_keeps_its_queues_and_offloads() {
     let mut facts = facts();
-    let card = &mut facts.links[0];
-    (card.driver, card.queues) = (Some("virtio_net".into()), 2);
-    card.channels = Some(Channels { combined: true, max: 8 });
-    card.offloads.insert("rx-checksumming".into(), Offload { on: true, fixed: false });
+    (facts.links[0].queues, facts.cpus) = (128, 8);
     let host = director(&lan(), &facts);
-    assert_eq!(host.node.as_ref().unwrap().workers, 8);
-    let expected = "[Service]\nExecStartPre=-/usr/sbin/ethtool -L eth1 combined 8\n\
-                    ExecStartPre=-/usr/sbin/ethtool -K eth1 rx off\n";
-    assert!(host.file(DAEMON_DROP_IN).unwrap().ends_with(expected));
-
-    facts.links[0].queues = 8;
-    facts.links[0].offloads.clear();
+    assert_eq!((host.node.as_ref().unwrap().workers, host.file(DAEMON_DROP_IN)), (8, None));
+    facts.links[0].queues = 2;
     assert_eq!(try_plan(&SetupArgs::default(), &facts, &host).unwrap().steps, []);
 }
 

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
 use holdfast_schema::config::Tunnel;
 use holdfast_schema::session::ForwardingMode;
-use holdfast_test_support::link::{DIRECTOR_MAC, PEER_MAC};
+use holdfast_test_support::link::PEER_MAC;
 
 use crate::support::cluster::{ME, cluster};
 
@@ -80,7 +80,11 @@ impl Holdfast {
         for listener in cluster.listeners.values_mut() {
             (listener.spec.mode, listener.spec.options.tunnel) = (self.mode, self.tunnel);
         }
-        let hop = Some(NextHop { src_mac: DIRECTOR_MAC, dst_mac: PEER_MAC, mtu: 1_500 });
+        let hop = Some(NextHop {
+            src_mac: holdfast_director::port::alias(0),
+            dst_mac: PEER_MAC,
+            mtu: 1_500,
+        });
         // In `dsr-l2` mode, the backends must be on the local link, so each backend gets a host route.
         let bits = if self.backend == Family::V4 { 32 } else { 128 };
         let hosts = self.backend.backends().map(|ip| format!("{ip}/{bits}"));

@@ -17,6 +17,7 @@ use holdfast_schema::admin::CaptureStage;
 use parking_lot::Mutex;
 
 use crate::core::Verdict;
+use crate::fast_lane::FastLane;
 use crate::hook::Hook;
 use crate::inspect::{Filter, SessionFacts};
 use crate::session::SessionTable;
@@ -94,6 +95,7 @@ pub struct Capture {
     slots: Vec<Arc<TapSlot>>,
     readers: Vec<Reader>,
     lost: Arc<AtomicU64>,
+    fast_lane: Option<Arc<FastLane>>,
 }
 
 impl Capture {
@@ -105,7 +107,12 @@ impl Capture {
         tables: &ForwardingTables,
     ) -> Result<Capture, CaptureError> {
         let bytes = (BUFFER_BYTES / slots.len().max(1)).max(MIN_WORKER_BYTES);
-        let mut capture = Capture { slots: Vec::new(), readers: Vec::new(), lost: Arc::default() };
+        let mut capture = Capture {
+            slots: Vec::new(),
+            readers: Vec::new(),
+            lost: Arc::default(),
+            fast_lane: sessions.fast_lane().cloned(),
+        };
         for slot in slots {
             let (tap, reader) = Tap::new(filter.clone(), snap_length, bytes, capture.lost.clone());
             let mut parked = slot.parked.lock();
@@ -150,7 +157,11 @@ impl Capture {
     /// Takes the oldest buffered frame.
     pub fn take(&mut self) -> Option<(Record, Vec<u8>)> {
         let waiting = self.readers.iter_mut().filter_map(|r| Some((r.next_time_ns()?, r)));
-        waiting.min_by_key(|(time_ns, _)| *time_ns)?.1.take()
+        let (record, mut frame) = waiting.min_by_key(|(time_ns, _)| *time_ns)?.1.take()?;
+        if let Some(fast_lane) = &self.fast_lane {
+            fast_lane.resolve_aliases(&mut frame);
+        }
+        Some((record, frame))
     }
 
     /// The number of matching frames that did not fit in the buffer.

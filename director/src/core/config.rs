@@ -76,7 +76,8 @@ impl CoreConfig {
                 .min(max_sessions.max(1024)),
             waiting_packets: share(4096, 512),
             waiting_flows: share(2048, 256),
-            waiting_packets_per_flow: 32,
+            // A merged packet of 64 KiB has about 45 segments.
+            waiting_packets_per_flow: 96,
             waiting_bytes: 2048,
             pending_cookies: share(max_sessions.min(49_152), 1024),
             wait_ns: 20_000_000,

@@ -8,10 +8,15 @@ pub(super) const GROUP: usize = 16;
 pub(crate) const HOPS: usize = crate::tables::MAX_NEXT_HOP_IDS;
 /// The number of generations of next hops that are kept.
 pub(super) const GENERATIONS: usize = 4;
-/// The maximum number of receive queues.
-pub(super) const QUEUES: usize = 256;
+/// The number of the cards' receive queues. Each card has a fixed range of them.
+pub(crate) const CARD_QUEUES: u32 = crate::port::CARDS as u32 * crate::xdp::MAX_QUEUES;
+/// The number of *buckets*. At tc, a flow's hash selects a bucket, which takes the place of a receive queue.
+pub(super) const BUCKETS: u32 = 1_024;
 /// The magic number that marks a ticket in front of a frame.
-pub(super) const TICKET: u32 = 0x544b_4801;
+pub(super) const TICKET: u16 = 0x4801;
+/// The number of entries in the table of ports, and in the table that finds a port by its interface's index.
+pub(super) const PORTS: usize = 128;
+pub(super) const INDEXES: usize = 65_536;
 
 /// The number of words per flow entry. An entry describes one direction of a session and fills one cache line.
 pub(super) const ENTRY_WORDS: usize = 8;
@@ -62,16 +67,10 @@ pub(super) mod extension {
 
 /// Indexes of the words of the control block.
 pub(super) mod control {
-    /// The first interface's MAC address.
-    pub const MAC: usize = 0;
     /// The generation of the next hops.
-    pub const GENERATION: usize = 1;
+    pub const GENERATION: usize = 0;
     /// The time until which the XDP program may forward packets.
-    pub const LEASE: usize = 2;
-    /// The second interface's MAC address.
-    pub const SECOND_MAC: usize = 3;
-    /// The first of two words, each with an interface's index if frames may be redirected to that interface, or else 0.
-    pub const EGRESS: usize = 4;
+    pub const LEASE: usize = 1;
 }
 
 /// The states of a flow entry, and the other fields of its first word.
@@ -137,7 +136,7 @@ pub(crate) const DIRECT_TOLERANCE: u32 = 1 << 20;
 pub(crate) const DIRECT_WINDOW: u32 = 1 << 23;
 
 /// The XDP program's load-time parameters. They correspond to `struct setup` in the C source.
-pub(crate) type Setup = [u32; 8];
+pub(crate) type Setup = [u32; 10];
 
 /// Once this many consecutive packets of a direction have been passed to the worker, the fast lane resumes forwarding,
 /// even if it then overtakes some of those packets.
@@ -152,6 +151,7 @@ mod tests {
         let source = concat!(
             include_str!("../../bpf/flow_table.h"),
             include_str!("../../bpf/fast_lane.h"),
+            include_str!("../../bpf/ports.h"),
             include_str!("../../bpf/fin_notices.h")
         );
         let defined = |name: &str| -> Option<u64> {
@@ -168,7 +168,11 @@ mod tests {
             ("FIN_NOTICES", crate::fast_lane::FIN_NOTICES as u64),
             ("HOPS", HOPS as u64),
             ("GENERATIONS", GENERATIONS as u64),
-            ("FAST_LANE_QUEUES", QUEUES as u64),
+            ("CARDS", crate::port::CARDS as u64),
+            ("MAX_QUEUES", crate::xdp::MAX_QUEUES.into()),
+            ("BUCKETS", BUCKETS.into()),
+            ("PORTS", PORTS as u64),
+            ("INDEXES", INDEXES as u64),
             ("TICKET", u64::from(TICKET)),
             ("PROXY_LEN_SHIFT", u64::from(state::PROXY_LEN_SHIFT)),
             ("STATE_MASK", state::MASK),

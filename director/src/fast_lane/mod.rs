@@ -23,6 +23,7 @@ mod forward;
 pub(crate) mod layout;
 mod model;
 mod parse;
+mod ports;
 pub(crate) mod syns;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -43,6 +44,7 @@ use layout::{
 };
 pub use model::XdpOutcome;
 pub(crate) use parse::ParsedHeaders;
+pub(crate) use ports::PortEntry;
 
 /// The default time, in milliseconds, for which the XDP program keeps forwarding after the workers stop. The guard (the
 /// process that withdraws the routes of a crashed or hung daemon) may need this long to act.
@@ -50,12 +52,6 @@ const LEASE_MS: u64 = 1_000;
 
 /// The maximum number of flow entries (256 MiB). Sessions that get no entry are forwarded by a worker.
 const MAX_ENTRIES: usize = 1 << 22;
-
-/// The index of the per-CPU counter of packets that the second interface sent with `XDP_TX`.
-const SECOND_INTERFACE_PACKETS: usize = 6;
-
-/// The index of the per-CPU counter of packets that left through the interface on which they did not arrive.
-const REDIRECTED_PACKETS: usize = 7;
 
 const TICKET_BYTES: usize = 8;
 
@@ -68,6 +64,8 @@ pub(crate) struct Memory {
     pub(crate) entries: SharedWords,
     pub(crate) hops: SharedWords,
     pub(crate) control: SharedWords,
+    pub(crate) ports: SharedWords,
+    pub(crate) port_of_index: SharedWords,
     pub(crate) queues: SharedWords,
     pub(crate) fin_rings: SharedWords,
     pub(crate) cpu_stats: SharedWords,
@@ -111,11 +109,6 @@ pub struct FastLane {
     skip_sequence_check: std::sync::atomic::AtomicBool,
 }
 
-/// The index of the control word that holds an interface's MAC address.
-fn mac_word(port: usize) -> usize {
-    if port == 0 { control::MAC } else { control::SECOND_MAC }
-}
-
 impl FastLane {
     /// Computes the XDP program's load-time parameters. `key` is the hash key, which must be random in production.
     /// `chunk_bytes` is the size of a receive buffer, and `enabled` sets whether the program forwards anything.
@@ -129,7 +122,18 @@ impl FastLane {
         let entries = (max_sessions as usize * 4).clamp(GROUP, MAX_ENTRIES);
         let groups = (entries / GROUP).next_power_of_two();
         let max_ticket_frame = chunk_bytes.saturating_sub(HEADROOM + TICKET_BYTES as u32);
-        [key[0], key[1], key[2], key[3], groups as u32 - 1, max_ticket_frame, enabled.into(), 0]
+        [
+            key[0],
+            key[1],
+            key[2],
+            key[3],
+            groups as u32 - 1,
+            max_ticket_frame,
+            enabled.into(),
+            1,
+            0,
+            1,
+        ]
     }
 
     /// Creates the fast lane over memory that was allocated for `setup`.
@@ -166,7 +170,9 @@ impl FastLane {
             let ([a, b, c, d, e, f], [g, h, i, j, k, l]) = (hop.dst_mac, hop.src_mac);
             cell[0].store(u64::from_ne_bytes([a, b, c, d, e, f, g, h]), Ordering::Relaxed);
             cell[1].store(
-                u64::from(u32::from_ne_bytes([i, j, k, l])) | u64::from(hop.mtu) << 32,
+                u64::from(u32::from_ne_bytes([i, j, k, l]))
+                    | u64::from(hop.mtu) << 32
+                    | u64::from(hop.port()) << 48,
                 Ordering::Relaxed,
             );
         }
@@ -182,24 +188,6 @@ impl FastLane {
     /// passed to the workers.
     pub(crate) fn set_generation(&self, generation: u32) {
         self.write_control(control::GENERATION, (generation & state::GENERATION_MASK).into());
-    }
-
-    /// Sets an interface's MAC address. Frames that arrive on the interface for another address are left to the kernel.
-    pub(crate) fn set_mac_address(&self, port: usize, [a, b, c, d, e, f]: [u8; 6]) {
-        self.write_control(mac_word(port), u64::from_ne_bytes([a, b, c, d, e, f, 0, 0]));
-    }
-
-    /// Lets the XDP program redirect frames from the other interface to the interface `port`, whose index in the kernel
-    /// is `index`. With `None`, the workers forward those frames.
-    pub(crate) fn set_egress(&self, port: usize, index: Option<u32>) {
-        self.write_control(control::EGRESS + port.min(1), index.unwrap_or(0).into());
-    }
-
-    pub(crate) fn mac_address(&self, port: usize) -> [u8; 6] {
-        let control_word = self.memory.control.get().get(mac_word(port));
-        let [a, b, c, d, e, f, ..] =
-            control_word.map_or(0, |cell| cell.load(Ordering::Relaxed)).to_ne_bytes();
-        [a, b, c, d, e, f]
     }
 
     /// Renews the lease, which shows that the daemon is running.
@@ -259,24 +247,6 @@ impl FastLane {
         &self.memory.counter_slots
     }
 
-    /// Returns the number of packets that the XDP program has sent with `XDP_TX` on the interface `port`.
-    pub(crate) fn sent_by(&self, port: usize) -> u64 {
-        // The total is read first, so that packets that are forwarded meanwhile never count for the first interface.
-        let FastLaneCounters { to_backend_packets, to_client_packets, .. } = self.forwarded();
-        let to_client_packets = to_client_packets + self.answered_syns()[0];
-        let total = |counter: usize| -> u64 {
-            let cpu_stats = self.memory.cpu_stats.get().as_chunks::<CPU_STATS_WORDS>().0.iter();
-            cpu_stats.map(|per_cpu| per_cpu[counter].load(Ordering::Relaxed)).sum()
-        };
-        let second = total(SECOND_INTERFACE_PACKETS);
-        let others = second + total(REDIRECTED_PACKETS);
-        if port == 0 {
-            (to_backend_packets + to_client_packets).saturating_sub(others)
-        } else {
-            second
-        }
-    }
-
     /// The program's packet and byte counts, summed over all CPUs.
     pub(crate) fn forwarded(&self) -> FastLaneCounters {
         let mut sum = FastLaneCounters::default();
@@ -291,12 +261,25 @@ impl FastLane {
     }
 }
 
+/// The serial number of a packet among those of its receive queue or bucket.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Ticket {
+    pub(crate) queue: u32,
+    pub(crate) number: u32,
+}
+
 /// Returns the ticket that the XDP program has prepended to a frame, if any, and the ticket's length in bytes.
 #[inline]
-pub(crate) fn ticket(frame: &[u8]) -> Option<(u32, usize)> {
-    let [a, b, c, d, e, f, g, h] = *frame.first_chunk::<TICKET_BYTES>()?;
-    let marked = u32::from_ne_bytes([a, b, c, d]) == layout::TICKET;
-    marked.then(|| (u32::from_ne_bytes([e, f, g, h]), TICKET_BYTES))
+pub(crate) fn ticket(frame: &[u8]) -> Option<(Ticket, usize)> {
+    let [a, b, c, d, number @ ..] = *frame.first_chunk::<TICKET_BYTES>()?;
+    let ticket =
+        Ticket { queue: u16::from_ne_bytes([c, d]).into(), number: u32::from_ne_bytes(number) };
+    (u16::from_ne_bytes([a, b]) == layout::TICKET).then_some((ticket, TICKET_BYTES))
+}
+
+/// The number of rings of FIN notices: one for each queue that a card may have.
+pub(crate) fn fin_rings(setup: &layout::Setup) -> u32 {
+    layout::CARD_QUEUES.min(setup[7] * crate::xdp::MAX_QUEUES)
 }
 
 impl Memory {
@@ -312,8 +295,13 @@ impl Memory {
             entries: share("lines", groups * GROUP * ENTRY_WORDS)?,
             hops: share("hops", HOPS * layout::GENERATIONS * HOP_WORDS)?,
             control: share("control", CONTROL_WORDS)?,
-            queues: share("queues", layout::QUEUES * QUEUE_WORDS)?,
-            fin_rings: share("fin_rings", layout::QUEUES * fin_notices::RING_WORDS)?,
+            ports: share("ports", layout::PORTS * 2)?,
+            port_of_index: share("port_of_index", layout::INDEXES)?,
+            queues: share(
+                "queues",
+                (layout::CARD_QUEUES + layout::BUCKETS) as usize * QUEUE_WORDS,
+            )?,
+            fin_rings: share("fin_rings", fin_rings(setup) as usize * fin_notices::RING_WORDS)?,
             syn_notes: SharedWords::owned(groups * syns::NOTES_PER_GROUP),
             cpu_stats: share("tallies", cpus * CPU_STATS_WORDS)?,
             counter_slots: Arc::new(Traffic::new(share(

@@ -5,11 +5,12 @@
 use std::sync::atomic::Ordering;
 
 use super::layout::{
-    CLEAR, DONE, MAX_IN_A_ROW, QUEUE_WORDS, QUEUES, TICKETED, UNKNOWN, control, word,
+    CARD_QUEUES, CLEAR, DONE, MAX_IN_A_ROW, QUEUE_WORDS, TICKETED, UNKNOWN, control, word,
 };
 use super::{FastLane, FinNotice, ParsedHeaders};
 use crate::wire::ethernet;
 use crate::wire::frame::{Frame, HEADROOM};
+use crate::xdp::MAX_QUEUES;
 
 /// The action that the XDP program takes for a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,7 +22,8 @@ pub enum XdpOutcome {
 }
 
 impl FastLane {
-    /// Processes a frame for this director that arrived on `queue`, exactly as the XDP program would.
+    /// Processes a frame for this director that arrived on `queue`, exactly as the XDP program would. If `queue` is a
+    /// bucket, the frame has arrived at the first interface's tc hook.
     pub fn run_model(&self, queue: u32, frame: &mut Vec<u8>, now_ms: u64) -> XdpOutcome {
         let len = frame.len();
         frame.splice(..0, [0; HEADROOM]);
@@ -35,13 +37,12 @@ impl FastLane {
     fn try_run_model(&self, queue: u32, frame: &mut Frame<'_>, now_ms: u64) -> Option<XdpOutcome> {
         let headers = ParsedHeaders::parse(frame.packet())?;
         let read_control = |index: usize| self.memory.control.get()[index].load(Ordering::Acquire);
-        let has_second = self.setup[7] != 0;
-        let port = usize::from(has_second && queue as usize >= QUEUES / 2);
-        let mac = self.mac_address(port);
+        let (is_tc, port) = (queue >= CARD_QUEUES, (queue / MAX_QUEUES) as u8);
+        let mac = self.port(if is_tc { 0 } else { port }).mac;
         if mac != [0; 6] && *frame.packet().first_chunk()? != mac {
             return None;
         }
-        let fin_ring = self.fin_ring(queue)?;
+        let fin_ring = self.fin_ring(queue);
         let queue =
             self.memory.queues.get().get(queue as usize * QUEUE_WORDS..)?.get(..QUEUE_WORDS)?;
         let next_ticket = || (queue[0].fetch_add(1, Ordering::Relaxed) + 1) as u32;
@@ -51,10 +52,9 @@ impl FastLane {
         };
         let open = entry.has_generation(read_control(control::GENERATION) as u32)
             && read_control(control::LEASE) > now_ms;
-        let from = entry.rewrite.hop.src_mac;
-        let can_redirect =
-            from == self.mac_address(1 - port) && read_control(control::EGRESS + 1 - port) != 0;
-        let can_send = !has_second || from == mac || can_redirect;
+        let to = entry.rewrite.hop.port();
+        let can_send =
+            if is_tc { self.port(to).index != 0 } else { to == port || self.port(to).accepts_xdp };
         let eligible = open && can_send && self.is_eligible(&headers, &entry, frame);
         let order = &entry.words[word::ORDER];
         let set_order = |new: u32| {
@@ -83,10 +83,14 @@ impl FastLane {
         }
         set_order(CLEAR);
         let notice = FinNotice { key: headers.key, ack: headers.ack };
-        if headers.is_fin && (entry.rewrite.shift.is_some() || !fin_ring.push(&notice, now_ms)) {
+        if headers.is_fin
+            && (entry.rewrite.shift.is_some()
+                || !fin_ring.is_some_and(|ring| ring.push(&notice, now_ms)))
+        {
             return pass(0);
         }
         FastLane::forward_eligible(&headers, &entry, frame, now_ms)?;
+        self.resolve_aliases(frame.packet_mut());
         let bytes = (ethernet::HEADER_LEN + entry.rewrite.new_len(&headers.packet())) as u64;
         let from_backend = entry.rewrite.from_backend;
         let side = usize::from(from_backend);

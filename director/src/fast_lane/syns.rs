@@ -12,7 +12,7 @@ use super::layout::CPU_STATS_WORDS;
 pub(crate) const NOTES_PER_GROUP: usize = 4;
 
 /// The index of the per-CPU counter of SYNs that were answered with a cookie. The counter of their bytes follows.
-const COOKIES: usize = 8;
+const COOKIES: usize = 6;
 
 impl FastLane {
     /// The number of SYNs that the XDP program has answered with a cookie, and the bytes of their frames.

@@ -36,8 +36,8 @@ impl SessionTable {
 
     /// The fast lane, if there is one.
     #[inline]
-    pub fn fast_lane(&self) -> Option<&FastLane> {
-        self.fast_lane.get().map(Arc::as_ref)
+    pub fn fast_lane(&self) -> Option<&Arc<FastLane>> {
+        self.fast_lane.get()
     }
 
     /// Whether a flow's session is in the fast lane.

@@ -16,15 +16,15 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::Steering;
+use super::attach::AT_XDP;
 use super::tests::{XDP_DROP, XDP_PASS, XDP_REDIRECT, run};
 use crate::tables::access_tests::{
     build, denied_by, is_dnat_reply, random_cluster, random_reply, random_request,
 };
 use crate::tables::{ForwardingTables, fixture};
-use crate::xdp::FrameLayout;
 
 fn load(frame_bytes: u32) -> Steering {
-    Steering::load(16, FrameLayout { chunk_bytes: 4_096, frame_bytes }, None).unwrap()
+    Steering::for_test(16, frame_bytes)
 }
 
 fn install(steering: &mut Steering, tables: &ForwardingTables) {
@@ -35,7 +35,7 @@ fn install(steering: &mut Steering, tables: &ForwardingTables) {
 }
 
 fn frame(key: &FlowKey) -> Vec<u8> {
-    let (link, mut frame) = (PacketBuilder::ethernet2([2; 6], [4; 6]), Vec::new());
+    let (link, mut frame) = (PacketBuilder::ethernet2([2; 6], super::tests::MAC), Vec::new());
     let ip = match (key.src.to_ip(), key.dst.to_ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => link.ipv4(from.octets(), to.octets(), 64),
         _ => link.ipv6(key.src.0, key.dst.0, 64),
@@ -59,7 +59,7 @@ fn both_programs_match_the_model_for_random_lists() {
     }
     for frame_bytes in [4_096, 9_274] {
         let (mut steering, rng) = (load(frame_bytes), &mut SmallRng::seed_from_u64(2));
-        let (_socket, program) = (steering.add_idle_socket(), steering.program_fd().unwrap());
+        let (_socket, program) = (steering.add_idle_socket(), steering.program_fd(AT_XDP));
         let (mut previous, mut total) = (None, 0);
         for _ in 0..60 {
             let cluster = random_cluster(rng);
@@ -108,10 +108,10 @@ fn icmp_errors_and_later_fragments_reach_the_worker() {
         return;
     }
     let mut steering = load(4_096);
-    let (_socket, program) = (steering.add_idle_socket(), steering.program_fd().unwrap());
+    let (_socket, program) = (steering.add_idle_socket(), steering.program_fd(AT_XDP));
     install(&mut steering, &build(&cluster_denying(std::iter::empty()), None));
     let (mut denied, mut error) = (request_from(2), Vec::new());
-    PacketBuilder::ethernet2([2; 6], [4; 6])
+    PacketBuilder::ethernet2([2; 6], super::tests::MAC)
         .ipv4([10, 0, 0, 2], denied[30..34].try_into().unwrap(), 64)
         .icmpv4(Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::Port))
         .write(&mut error, &denied[14..])
@@ -131,7 +131,7 @@ fn list_changes_never_drop_an_admitted_client() {
         return;
     }
     let mut steering = load(4_096);
-    let (_socket, program) = (steering.add_idle_socket(), steering.program_fd().unwrap());
+    let (_socket, program) = (steering.add_idle_socket(), steering.program_fd(AT_XDP));
     let version = |n: u8| {
         let extra = (0..=255).map(|host| Prefix::host([11, 0, n, host].into()));
         build(&cluster_denying(extra), None)

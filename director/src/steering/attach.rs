@@ -1,158 +1,224 @@
-//! Attaches the XDP program to an interface, in native or SKB mode.
+//! Attaches the programs to interfaces, with native XDP, tcx or a classic tc filter.
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use holdfast_schema::config::XdpMode;
+use aya::Ebpf;
+use aya::maps::{Map, MapData, ProgramArray, XskMap};
+use aya::programs::tc::{self, NlOptions, TcAttachOptions, TcHandle};
+use aya::programs::{Program, ProgramError, ProgramFd, SchedClassifier, TcAttachType};
 
-use super::{Steering, error_chain};
-use crate::xdp::sys::link::{XdpFlags, link_interface, replace_program, xdp_link};
-use crate::xdp::{Interface, NativeSupport, XdpError};
+use super::{error_chain, take};
+use crate::xdp::sys::link::{link_interface, replace_program, tcx_link, xdp_link};
+use crate::xdp::{Interface, PrivatePair, Socket, XdpError, has_filter, remove_unused_clsact};
 
 /// How long to wait for another program to be detached.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How the program is attached.
+/// The programs of `bpf/steer.bpf.c`.
+pub(crate) const AT_XDP: &str = "holdfast_xdp";
+pub(crate) const AT_TC: &str = "holdfast_tc";
+pub(crate) const BEHIND_PAIR: &str = "holdfast_pair";
+const SEND: &str = "holdfast_send";
+const FILTER: &str = "holdfast_filter";
+
+/// The handle of the classic filters, which differs from that of `holdfast-backend`.
+const FILTER_HANDLE: TcHandle = TcHandle::new(0, 0x4844);
+
+/// The hook at which an interface's packets are handled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttachedMode {
-    /// Native mode: the driver runs the program.
+    /// Native XDP: the driver runs the program.
     Native,
-    /// SKB mode: the kernel runs the program after the driver, which is slower.
-    Skb {
-        /// The reason why native mode is not used.
+    /// The ingress of tc, after GRO.
+    Tc {
+        /// The reason why native XDP is not used.
         reason: String,
     },
 }
 
-impl Steering {
-    /// Attaches the program to an interface. With two interfaces, attach to the first interface before the second.
-    /// `Auto` mode tries native mode and falls back to SKB mode. `previous_link` is the native-mode BPF link that an
-    /// exited process left behind. That link is switched to this program atomically.
-    pub fn attach(
+/// The programs, each of which is loaded when it is first needed.
+pub(crate) struct Programs {
+    ebpf: Ebpf,
+    sockets: XskMap<MapData>,
+    /// Whether tcx is tried before a classic filter.
+    pub(crate) tries_tcx: bool,
+}
+
+fn attach_error(interface: &Interface, hook: &'static str, reason: String) -> XdpError {
+    XdpError::Attach { interface: interface.name().to_owned(), hook, reason }
+}
+
+impl Programs {
+    /// Loads the two programs that every director needs.
+    pub(super) fn new(mut ebpf: Ebpf) -> Result<Programs, XdpError> {
+        let mut programs = Programs { sockets: take(&mut ebpf, "sockets")?, ebpf, tries_tcx: true };
+        programs.load(AT_TC)?;
+        programs.load(BEHIND_PAIR)?;
+        Ok(programs)
+    }
+
+    fn program(&mut self, name: &str) -> Result<&mut Program, ProgramError> {
+        let program = self.ebpf.program_mut(name).ok_or(ProgramError::NotLoaded)?;
+        match program {
+            Program::Xdp(program) if program.fd().is_err() => program.load()?,
+            Program::SchedClassifier(program) if program.fd().is_err() => program.load()?,
+            _ => {}
+        }
+        Ok(program)
+    }
+
+    pub(crate) fn load(&mut self, name: &str) -> Result<ProgramFd, XdpError> {
+        let fd = self.program(name).and_then(|program| Ok(program.fd()?.try_clone()?));
+        fd.map_err(|e| XdpError::Load { reason: error_chain(&e) })
+    }
+
+    /// Steers frames to a socket. `index` is its position in the map `sockets`.
+    pub(crate) fn add_socket(&mut self, index: u32, socket: &Socket) -> Result<(), XdpError> {
+        let result = self.sockets.set(index, socket.as_fd().as_raw_fd(), 0);
+        result.map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
+    }
+
+    /// The descriptor without which the classic filters do nothing.
+    pub(crate) fn filter_target(&self) -> Option<BorrowedFd<'_>> {
+        let Map::ProgramArray(map) = self.ebpf.map("filter_target")? else { return None };
+        Some(map.fd().as_fd())
+    }
+
+    /// Attaches to a card's driver. If one of a previous process's links is there, its program is replaced atomically.
+    pub(crate) fn attach_native(
         &mut self,
         interface: &Interface,
-        mode: XdpMode,
-        previous_link: Option<OwnedFd>,
-    ) -> Result<AttachedMode, XdpError> {
-        let crashes = interface.crashes_on_xdp_tx();
-        let attached = self.attach_in_mode(interface, mode, previous_link)?;
-        // It is not too late to close the fast lane: it has forwarded nothing yet, because the workers start later.
-        if crashes && attached == AttachedMode::Native {
-            self.fast_lane.close(
-                "virtio_net would crash the kernel, because it uses more queues than there are processors",
-            );
+        previous: &mut Vec<OwnedFd>,
+    ) -> Result<OwnedFd, XdpError> {
+        let program = self.load(AT_XDP)?;
+        let replace = |link: &OwnedFd| {
+            link_interface(link.as_fd()).is_ok_and(|index| index == interface.index())
+                && replace_program(link.as_fd(), program.as_fd()).is_ok()
+        };
+        if let Some(position) = previous.iter().position(replace) {
+            return Ok(previous.swap_remove(position));
         }
-        Ok(attached)
+        let deadline = Instant::now() + DETACH_TIMEOUT;
+        loop {
+            match xdp_link(program.as_fd(), interface.index()) {
+                // The guard of a dead daemon keeps that daemon's program attached for a moment.
+                Err(e) if is_occupied(&e) && Instant::now() < deadline => {
+                    std::thread::sleep(Duration::from_millis(5))
+                }
+                link => {
+                    return link.map_err(|e| attach_error(interface, "native XDP", explain(&e)));
+                }
+            }
+        }
     }
 
-    fn attach_in_mode(
+    /// Attaches to a data interface's ingress. Returns the link, or `None` for a classic filter.
+    pub(crate) fn attach_tc(&mut self, interface: &Interface) -> Result<Option<OwnedFd>, XdpError> {
+        let program = self.load(AT_TC)?;
+        if let Some(map) = self.ebpf.map_mut("filter_target") {
+            let result = ProgramArray::try_from(map).and_then(|mut map| map.set(0, &program, 0));
+            result.map_err(|e| XdpError::Map { map: "filter_target", reason: error_chain(&e) })?;
+        }
+        self.attach_ingress(interface, AT_TC, FILTER)
+    }
+
+    /// Attaches the programs of the private pair, and returns their links.
+    pub(crate) fn attach_pair(&mut self, pair: &PrivatePair) -> Result<Vec<OwnedFd>, XdpError> {
+        let link = xdp_link(self.load(BEHIND_PAIR)?.as_fd(), pair.worker_end.index());
+        let mut links =
+            vec![link.map_err(|e| attach_error(&pair.worker_end, "native XDP", explain(&e)))?];
+        for end in [&pair.kernel_end, &pair.worker_end] {
+            links.extend(self.attach_ingress(end, SEND, SEND)?);
+        }
+        Ok(links)
+    }
+
+    fn attach_ingress(
         &mut self,
         interface: &Interface,
-        mode: XdpMode,
-        previous_link: Option<OwnedFd>,
-    ) -> Result<AttachedMode, XdpError> {
-        self.fast_lane.set_mac_address(self.restore.len(), interface.mac_address()?);
-        // Record the changes to the interface before anything can fail, so that dropping `self` reverts them.
-        let disabled = interface.disable_offloads();
-        self.restore.push(disabled);
-        let objection = match mode {
-            XdpMode::Skb => Some("the node file selects SKB mode"),
-            _ => NativeSupport::of(interface).objection(mode == XdpMode::Native),
-        };
-        match previous_link {
-            Some(link) if objection.is_none() => {
-                if self.take_over(interface, link)? {
-                    return Ok(AttachedMode::Native);
+        program: &str,
+        filter: &str,
+    ) -> Result<Option<OwnedFd>, XdpError> {
+        if self.tries_tcx {
+            match tcx_link(self.load(program)?.as_fd(), interface.index()) {
+                Err(e) if e.raw_os_error() == Some(libc::EINVAL) => self.tries_tcx = false,
+                link => {
+                    return link
+                        .map(Some)
+                        .map_err(|e| attach_error(interface, "tc", e.to_string()));
                 }
             }
-            // The old native-mode link would prevent attaching in SKB mode.
-            other => drop(other),
         }
-        let reason = match objection.map(str::to_owned) {
-            Some(reason) if mode == XdpMode::Native => {
-                let (interface, mode) = (interface.name().to_owned(), "native");
-                return Err(XdpError::Attach { interface, mode, reason });
-            }
-            Some(reason) => reason,
-            None => match self.attach_as(interface, XdpFlags::Driver) {
-                Ok(()) => return Ok(AttachedMode::Native),
-                Err(XdpError::Attach { reason, .. }) if mode == XdpMode::Auto => reason,
-                Err(e) => return Err(e),
-            },
+        self.add_filter(interface.name(), filter).map(|()| None).map_err(|e| {
+            let hint = "the kernel modules sch_ingress and cls_bpf are needed";
+            attach_error(interface, "tc", format!("{}; {hint}", error_chain(&e)))
+        })
+    }
+
+    fn add_filter(&mut self, interface: &str, name: &str) -> Result<(), ProgramError> {
+        let program: &mut SchedClassifier = self.program(name)?.try_into()?;
+        // The qdisc may exist already, and so may the filter of a previous process.
+        let _ = tc::qdisc_add_clsact(interface);
+        let _ = tc::qdisc_detach_program(interface, TcAttachType::Ingress, name);
+        let mut attach = |priority| {
+            let options = NlOptions { priority, handle: FILTER_HANDLE, classid: None };
+            program.attach_with_options(
+                interface,
+                TcAttachType::Ingress,
+                TcAttachOptions::Netlink(options),
+            )
         };
-        self.attach_as(interface, XdpFlags::Skb)?;
-        if let Some(disabled) = self.restore.last_mut() {
-            interface.disable_gro(disabled);
+        // Filters of different kinds cannot share a priority.
+        let mut link = attach(1);
+        for priority in 2..=64 {
+            link = link.or_else(|_| attach(priority));
         }
-        tracing::warn!(
-            interface = interface.name(),
-            "XDP is attached in SKB mode, which is slower than native: {reason}"
-        );
-        Ok(AttachedMode::Skb { reason })
+        // Aya would remove the filter together with the program.
+        program.take_link(link?).map(std::mem::forget)
     }
+}
 
-    /// Switches `link` to this program if the link belongs to `interface`. Returns whether the link was switched.
-    fn take_over(&mut self, interface: &Interface, link: OwnedFd) -> Result<bool, XdpError> {
-        let program = self.program()?.fd();
-        let program = program.map_err(|e| XdpError::Load { reason: error_chain(&e) })?.as_fd();
-        let same_interface =
-            link_interface(link.as_fd()).is_ok_and(|index| index == interface.index());
-        let done = same_interface && replace_program(link.as_fd(), program).is_ok();
-        self.links.extend(Some(link).filter(|_| done));
-        Ok(done)
+/// Whether a link, or else a classic filter, is still in place. Other programs can remove both.
+pub(crate) fn is_attached(interface: &Interface, link: Option<&OwnedFd>) -> bool {
+    match link {
+        Some(link) => link_interface(link.as_fd()).map(|index| index == interface.index()),
+        None => has_filter(interface.index(), FILTER),
     }
+    .unwrap_or(true)
+}
 
-    fn attach_as(&mut self, interface: &Interface, flags: XdpFlags) -> Result<(), XdpError> {
-        let mode = if flags == XdpFlags::Skb { "SKB" } else { "native" };
-        let failed =
-            |reason| XdpError::Attach { interface: interface.name().to_owned(), mode, reason };
-        let program = self.program()?.fd().map_err(|e| failed(error_chain(&e)))?;
-        let started = Instant::now();
-        let link = loop {
-            match xdp_link(program.as_fd(), interface.index(), flags) {
-                Ok(link) => break link,
-                // EEXIST means that another program is attached in the other mode. EBUSY means that another program is
-                // attached in the requested mode.
-                Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::EEXIST)) => {
-                    // The guard of a dead daemon keeps that daemon's program attached for a moment.
-                    if started.elapsed() > DETACH_TIMEOUT {
-                        return Err(XdpError::Occupied { interface: interface.name().to_owned() });
-                    }
-                    std::thread::sleep(Duration::from_millis(5));
-                }
-                Err(e) => return Err(failed(explain(&e))),
-            }
-        };
-        self.links.push(link);
-        Ok(())
+/// Removes the director's classic filter from an interface, if there is one.
+pub(crate) fn remove_filter(interface: &Interface) {
+    if tc::qdisc_detach_program(interface.name(), TcAttachType::Ingress, FILTER).is_ok() {
+        // The request fails if the interface has the qdisc `ingress`, which is not the director's.
+        let _ = remove_unused_clsact(interface.index());
     }
+}
 
-    /// Attaches the program for the local link to that link's interface. Call this after [`Steering::attach`].
-    pub(crate) fn attach_local(&mut self, interface: &Interface) -> Result<(), XdpError> {
-        let failed = |reason| XdpError::Attach {
-            interface: interface.name().to_owned(),
-            mode: "SKB",
-            reason,
-        };
-        let program = self.program_named("steer_local")?;
-        program.load().map_err(|e| failed(error_chain(&e)))?;
-        let program = program.fd().map_err(|e| failed(error_chain(&e)))?;
-        let link = xdp_link(program.as_fd(), interface.index(), XdpFlags::Skb)
-            .map_err(|e| failed(explain(&e)))?;
-        self.links.push(link);
-        Ok(())
-    }
+/// Removes the private pair and the filters that a daemon with these data interfaces has left behind. Fails if the
+/// daemon is running.
+pub fn remove_leftovers(interfaces: &[&str]) -> Result<(), XdpError> {
+    interfaces.first().map_or(Ok(()), |first| PrivatePair::remove_stale(first))?;
+    interfaces
+        .iter()
+        .flat_map(|name| Interface::open(name))
+        .for_each(|interface| remove_filter(&interface));
+    Ok(())
+}
 
-    /// Duplicates the descriptor of the link that keeps the program attached to the first interface.
-    pub fn link(&self) -> Option<OwnedFd> {
-        self.links.first()?.try_clone().ok()
-    }
+/// `EBUSY` reports another native program, and `EEXIST` a generic one.
+fn is_occupied(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EBUSY | libc::EEXIST))
 }
 
 /// Describes an attach error. For some errno values the likely cause is more useful than the standard text.
 fn explain(error: &io::Error) -> String {
     match error.raw_os_error() {
+        _ if is_occupied(error) => {
+            "it already has an XDP program (see `ip -details link`)".to_owned()
+        }
         Some(libc::EOPNOTSUPP) => {
             "the driver has no native XDP, at least with this MTU and these offloads (see `dmesg`)"
                 .to_owned()

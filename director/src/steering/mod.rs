@@ -1,26 +1,25 @@
-//! Loads and attaches the XDP program that steers frames to the AF_XDP sockets, and maintains the program's maps.
+//! Loads and attaches the BPF programs that steer frames to the AF_XDP sockets, and maintains their maps.
 //!
 //! The program steers the frames that are addressed to a VIP or a LIP.
 
 mod access;
 #[cfg(test)]
 mod access_tests;
-mod attach;
+pub(crate) mod attach;
 mod sources;
 mod syn_plan;
 mod syns;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod trie;
 
 use std::collections::hash_map::RandomState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, Hasher};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use aya::maps::{HashMap, Map, MapData, PerCpuArray, XskMap};
-use aya::programs::{ProgramError, Xdp};
+use aya::maps::{HashMap, Map, MapData, PerCpuArray};
 use aya::{Ebpf, EbpfLoader};
 use holdfast_schema::flow::Addr;
 use parking_lot::Mutex;
@@ -31,9 +30,10 @@ use crate::fast_lane::syns::NOTES_PER_GROUP;
 use crate::fast_lane::{FastLane, Memory};
 use crate::tables::DnatSources;
 use crate::xdp::sys::{self, Mapping};
-use crate::xdp::{DisabledFeatures, FrameLayout, SharedWords, Socket, XdpError};
+use crate::xdp::{FrameLayout, SharedWords, XdpError};
 pub use access::AccessMaps;
-pub use attach::AttachedMode;
+use attach::Programs;
+pub use attach::{AttachedMode, remove_leftovers};
 use sources::SourceMaps;
 pub(crate) use syns::SynMaps;
 
@@ -43,7 +43,7 @@ static PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/s
 /// The same program for multi-buffer frames, which not every kernel supports.
 static JUMBO_PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/jumbo.bpf.o"));
 
-/// Maximum number of VIPs and LIPs together. Must match `bpf/steer.bpf.c`.
+/// Maximum number of VIPs and LIPs together. Must match `bpf/classify.h`.
 pub const MAX_ADDRESSES: usize = 16_384;
 
 /// Value of a VIP in the map of addresses.
@@ -71,35 +71,39 @@ pub struct SteerCounters {
     pub dropped_vlan: u64,
     /// Frames that were dropped because their listener denies the client.
     pub dropped_denied: u64,
-    /// Frames that the program forwarded but the driver did not send, if the driver counts them.
+    /// Frames that a program could not send, or that the driver did not send, if the driver counts them.
     pub unsent: u64,
+    /// Frames that the private pair has dropped.
+    pub dropped_in_pair: u64,
 }
 
-/// The loaded program. It is detached when this value is dropped, or by the kernel when the process exits.
+/// The director's interfaces, as far as the programs must know them when they are loaded.
+#[derive(Clone, Copy, Debug)]
+pub struct Wiring {
+    /// The number of data interfaces.
+    pub interfaces: u32,
+    /// The index of the kernel's end of the private pair.
+    pub pair: u32,
+    /// The number of workers.
+    pub workers: u32,
+}
+
+/// The programs and their maps.
 pub struct Steering {
-    // The fields are dropped in declaration order. The BPF links, which keep the program attached, come first, so that
-    // the program never runs without its maps.
-    links: Vec<OwnedFd>,
-    restore: Vec<DisabledFeatures>,
-    ebpf: Ebpf,
+    pub(crate) programs: Arc<Mutex<Programs>>,
     addresses: HashMap<MapData, [u8; 16], u32>,
     installed: BTreeMap<Addr, u32>,
     sources: SourceMaps,
     access: Arc<AccessMaps>,
     syns: Arc<Mutex<SynMaps>>,
     own: BTreeSet<Addr>,
-    sockets: XskMap<MapData>,
-    local_sockets: XskMap<MapData>,
     fast_lane: Arc<FastLane>,
     counters: PerCpuArray<MapData, u64>,
 }
 
 impl std::fmt::Debug for Steering {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Steering")
-            .field("attached", &self.links.len())
-            .field("addresses", &self.installed.len())
-            .finish_non_exhaustive()
+        f.debug_struct("Steering").field("addresses", &self.installed.len()).finish_non_exhaustive()
     }
 }
 
@@ -116,13 +120,9 @@ where
 }
 
 impl Steering {
-    /// Loads the program into the kernel without attaching it. `sessions` is the fast lane's capacity, `layout` is the
-    /// frame layout of the sockets, and `second` is the index of the second interface, if there is one.
-    pub fn load(
-        sessions: u32,
-        layout: FrameLayout,
-        second: Option<u32>,
-    ) -> Result<Steering, XdpError> {
+    /// Loads the program into the kernel without attaching it. `sessions` is the fast lane's capacity, and `layout` is
+    /// the frame layout of the sockets.
+    pub fn load(sessions: u32, layout: FrameLayout, wiring: Wiring) -> Result<Steering, XdpError> {
         let key = random_key();
         let (program, hint) = match layout.is_multi_buffer() {
             true => (JUMBO_PROGRAM, " (with this MTU it needs Linux 6.6)"),
@@ -130,7 +130,7 @@ impl Steering {
         };
         let load = |sessions, enabled| {
             let mut setup = FastLane::setup(sessions, layout.chunk_bytes, key, enabled);
-            setup[7] = second.unwrap_or(0);
+            setup[7..].copy_from_slice(&[wiring.interfaces, wiring.pair, wiring.workers]);
             Steering::load_as(program, setup).map_err(|error| match error {
                 XdpError::Load { reason } => XdpError::Load { reason: reason + hint },
                 other => other,
@@ -166,16 +166,16 @@ impl Steering {
         let mut ebpf = EbpfLoader::new()
             .override_global("setup", &setup, true)
             .map_max_entries("lines", setup[4] + 1)
+            .map_max_entries("fin_rings", crate::fast_lane::fin_rings(&setup))
             .map_max_entries("tallies", cpus)
             .map_max_entries("accounts", cpus * COUNTER_SLOTS as u32)
             .map_max_entries("syn_counts", cpus * syn_plan::SYN_LISTENERS as u32)
             .map_max_entries("syn_notes", (setup[4] + 1) * NOTES_PER_GROUP as u32)
             .load(program)
             .map_err(|e| failed(&e))?;
-        let (addresses, sources, sockets, counters) = (
+        let (addresses, sources, counters) = (
             take(&mut ebpf, "addresses")?,
             SourceMaps::take(&mut ebpf)?,
-            take(&mut ebpf, "sockets")?,
             take(&mut ebpf, "counters")?,
         );
         let access = Arc::new(AccessMaps::take(&mut ebpf, cpus as usize)?);
@@ -184,51 +184,17 @@ impl Steering {
         })?;
         memory.syn_notes = map_shared_array(&ebpf, "syn_notes", memory.syn_notes.get().len())?;
         let fast_lane = Arc::new(FastLane::new(memory, setup));
-        let mut steering = Steering {
-            local_sockets: take(&mut ebpf, "local_sockets")?,
+        Ok(Steering {
             syns: Arc::new(Mutex::new(SynMaps::take(&mut ebpf, cpus as usize)?)),
-            links: Vec::new(),
-            restore: Vec::new(),
-            ebpf,
+            programs: Arc::new(Mutex::new(Programs::new(ebpf)?)),
             addresses,
             installed: BTreeMap::new(),
             sources,
             access,
             own: BTreeSet::new(),
-            sockets,
             fast_lane,
             counters,
-        };
-        steering.program()?.load().map_err(|e| failed(&e))?;
-        Ok(steering)
-    }
-
-    fn program(&mut self) -> Result<&mut Xdp, XdpError> {
-        self.program_named("steer")
-    }
-
-    fn program_named(&mut self, name: &str) -> Result<&mut Xdp, XdpError> {
-        let missing = || XdpError::Load { reason: format!("the object has no program `{name}`") };
-        let program = self.ebpf.program_mut(name).ok_or_else(missing)?;
-        program.try_into().map_err(|e: ProgramError| XdpError::Load { reason: e.to_string() })
-    }
-
-    /// Adds a socket for queue 0 that receives nothing. The caller must keep the socket open.
-    #[cfg(test)]
-    pub(crate) fn add_idle_socket(&mut self) -> impl Sized + use<> {
-        let layout = FrameLayout { chunk_bytes: 2_048, frame_bytes: 2_048 };
-        let size = crate::xdp::SocketConfig { chunks: 64, layout };
-        let idle = Socket::with_memory((0, 0), size).unwrap();
-        self.add_socket(&idle.0).unwrap();
-        idle
-    }
-
-    /// Duplicates the file descriptor of the loaded program.
-    #[cfg(test)]
-    pub(crate) fn program_fd(&mut self) -> Result<std::os::fd::OwnedFd, XdpError> {
-        let failed = |reason| XdpError::Load { reason };
-        let fd = self.program()?.fd().map_err(|e| failed(e.to_string()))?;
-        fd.as_fd().try_clone_to_owned().map_err(|e| failed(e.to_string()))
+        })
     }
 
     /// Replaces the steered addresses. New addresses are added before old ones are removed.
@@ -323,14 +289,6 @@ impl Steering {
         Ok(())
     }
 
-    /// Steers the frames of the socket's queue to the socket.
-    pub fn add_socket(&mut self, socket: &Socket) -> Result<(), XdpError> {
-        let is_local = socket.port() == crate::xdp::local_link::PORT as usize;
-        let map = if is_local { &mut self.local_sockets } else { &mut self.sockets };
-        map.set(socket.global_queue_index() % crate::xdp::MAX_QUEUES, socket.as_fd().as_raw_fd(), 0)
-            .map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
-    }
-
     /// The program's fast lane.
     pub fn fast_lane(&self) -> &Arc<FastLane> {
         &self.fast_lane
@@ -352,15 +310,9 @@ impl Steering {
             dropped_malformed: sum(3)?,
             dropped_vlan: sum(4)?,
             dropped_denied: sum(5)?,
-            unsent: 0,
+            unsent: sum(6)?,
+            dropped_in_pair: 0,
         })
-    }
-}
-
-impl Drop for Steering {
-    fn drop(&mut self) {
-        self.links.clear();
-        self.restore.iter().rev().for_each(DisabledFeatures::restore);
     }
 }
 

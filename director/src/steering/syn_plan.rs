@@ -70,10 +70,11 @@ fn target(
     let resolved = tables.resolved_hop(&backend.addr)?;
     let Rewrite { hop, src, dst, action, .. } =
         Rewrite::compile(&listener.direction(&key, backend), tables, |_| Some(resolved)).ok()?;
-    let fields: [&[u8]; 10] = [
+    let fields: [&[u8]; 11] = [
         &hop.dst_mac,
         &hop.src_mac,
-        &u32::from(hop.mtu).to_ne_bytes(),
+        &hop.mtu.to_ne_bytes(),
+        &u16::from(hop.port()).to_ne_bytes(),
         &src.0,
         &dst.0,
         &id.0.to_ne_bytes(),

@@ -40,8 +40,6 @@ impl NextHopIds {
         let known: HashMap<NextHop, (), RandomState> = all.iter().map(|hop| (*hop, ())).collect();
         let mut new: Vec<NextHop> =
             hops.resolved_hops().filter(|hop| !known.contains_key(hop)).collect();
-        // The XDP program cannot send through the local link.
-        new.retain(|hop| hop.src_mac != crate::xdp::local_link::MAC);
         new.sort_unstable();
         new.dedup();
         match before {

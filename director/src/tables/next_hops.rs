@@ -14,12 +14,19 @@ use super::requests::NeighbourRequests;
 /// The MAC addresses and the MTU with which a frame leaves this director.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct NextHop {
-    /// The source MAC address, which is that of the data interface.
+    /// The [alias](crate::port) of the outgoing interface.
     pub src_mac: [u8; 6],
     /// The destination MAC address, which is that of the neighbour.
     pub dst_mac: [u8; 6],
     /// Largest IP packet that the route carries.
     pub mtu: u16,
+}
+
+impl NextHop {
+    /// The outgoing interface.
+    pub fn port(&self) -> u8 {
+        crate::port::of_alias(self.src_mac).unwrap_or(0)
+    }
 }
 
 /// How packets reach the addresses of a prefix.

@@ -60,6 +60,11 @@ pub fn transport_ok(ip: &Ip<'_>) -> bool {
     })
 }
 
+/// Verifies a frame's transport checksum. Fragments pass unchecked, because their checksum covers the whole datagram.
+pub(crate) fn frame_ok(frame: &[u8]) -> bool {
+    Ip::in_frame(frame).is_ok_and(|ip| ip.fragment().is_some() || transport_ok(&ip))
+}
+
 /// The effect of changed words on a checksum (RFC 1624 equation 3: `HC' = ~(~HC + ~m + m')`). One set of changes can
 /// be applied to several checksums.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

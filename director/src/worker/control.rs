@@ -4,8 +4,13 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+
+use super::channel::{Channel, Endpoint};
 use super::{Heartbeat, IoCounters};
 use crate::hook::Hook;
+use crate::xdp::KernelStatistics;
 use crate::xdp::sys::EventFd;
 
 /// The state that a worker shares with its pool.
@@ -24,6 +29,12 @@ pub(super) struct Control {
     /// The error that ended the worker.
     pub(super) failure: OnceLock<String>,
     on_failure: Arc<Hook>,
+    /// The worker's sockets. The first is on the private pair.
+    pub(super) endpoints: ArcSwap<Vec<Arc<Endpoint>>>,
+    /// The channels that the worker has yet to take.
+    new_channels: Mutex<Vec<Channel>>,
+    channels_changed: AtomicBool,
+    closed_statistics: Mutex<KernelStatistics>,
 }
 
 impl Control {
@@ -38,10 +49,60 @@ impl Control {
             asleep: false.into(),
             failure: OnceLock::new(),
             on_failure,
+            endpoints: ArcSwap::default(),
+            new_channels: Mutex::default(),
+            channels_changed: false.into(),
+            closed_statistics: Mutex::default(),
         })
     }
 
-    /// Sets `stop` or `discard`, and wakes the worker.
+    /// Gives the worker a channel.
+    pub(super) fn add(&self, channel: Channel) {
+        self.endpoints.rcu(|all| Vec::from_iter(all.iter().chain([&channel.endpoint]).cloned()));
+        self.new_channels.lock().push(channel);
+        self.request(&self.channels_changed);
+    }
+
+    /// Makes the worker give up a channel.
+    pub(super) fn retire(&self, endpoint: &Arc<Endpoint>) {
+        let mut closed = self.closed_statistics.lock();
+        *closed += endpoint.socket.statistics().unwrap_or_default();
+        self.endpoints.rcu(|all| {
+            Vec::from_iter(all.iter().filter(|other| !Arc::ptr_eq(other, endpoint)).cloned())
+        });
+        endpoint.is_retired.store(true, Ordering::Relaxed);
+        self.request(&self.channels_changed);
+    }
+
+    /// Applies `add` and `retire` to the worker's list. A thread that holds the lock sets the flag again afterwards.
+    #[inline]
+    pub(super) fn update(&self, channels: &mut Vec<Channel>) {
+        if self.channels_changed.load(Ordering::Relaxed)
+            && self.channels_changed.swap(false, Ordering::AcqRel)
+            && let Some(mut new) = self.new_channels.try_lock()
+        {
+            channels.append(&mut new);
+            channels.retain(|channel| !channel.endpoint.is_retired.load(Ordering::Relaxed));
+        }
+    }
+
+    /// Closes the sockets of a worker that has ended. Wakers may keep this value alive.
+    pub(super) fn close(&self) {
+        self.new_channels.lock().clear();
+        self.endpoints.store(Arc::default());
+    }
+
+    /// The kernel's counters of all sockets that the worker has had.
+    pub(super) fn statistics(&self) -> io::Result<KernelStatistics> {
+        let closed = self.closed_statistics.lock();
+        let mut sum = *closed;
+        for endpoint in self.endpoints.load().iter() {
+            sum += endpoint.socket.statistics()?;
+        }
+        Ok(sum)
+    }
+
+    /// Sets a flag, and wakes the worker.
     pub(super) fn request(&self, flag: &AtomicBool) {
         flag.store(true, Ordering::Release);
         self.wake.signal();

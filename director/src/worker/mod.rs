@@ -1,20 +1,23 @@
-//! Runs the workers. A worker is a thread that moves the packets of one receive queue between the AF_XDP rings and the
+//! Runs the workers. A worker is a thread that moves packets between the AF_XDP rings and the
 //! packet core.
 //!
 //! A queue pair (`QueuePair`) owns the rings and the packet memory of one queue, and a [`PacketCore`] decides what
 //! happens to each packet. The thread in `run` drives both: it receives a batch, gets the verdicts, queues the frames
 //! to send, wakes the kernel once, and recycles chunks. It waits in poll() only when idle.
 
+mod channel;
 mod control;
 mod counters;
 mod forwarder;
 mod heartbeat;
+mod interfaces;
 mod moderation;
 mod monitor;
 mod observer;
 mod pool;
 pub(crate) mod queue_pair;
 mod run;
+mod unsent;
 
 use crate::core::{DropReason, Frame, Verdict};
 
@@ -22,6 +25,7 @@ pub use control::Waker;
 pub use counters::{IoCounters, IoSnapshot};
 pub(crate) use forwarder::{Forwarder, Incoming, RingConsumer, Shared, rings};
 pub use heartbeat::Heartbeat;
+pub use interfaces::InterfaceState;
 pub use pool::{DEFAULT_CHUNKS, Pool, PoolConfig, PoolCounters, QueueCounters};
 
 /// Sends a packet, or returns the drop reason to count.

@@ -1,10 +1,10 @@
-//! Starts and stops the worker threads of one or two interfaces, and the XDP program that passes frames to them.
+//! Starts and stops the worker threads, and the BPF programs that pass frames to them.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use holdfast_schema::cluster::ListenerId;
@@ -12,20 +12,21 @@ use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
 use parking_lot::Mutex;
 
+use super::channel::Channel;
 use super::control::{Control, Waker};
 use super::counters::IoSnapshot;
+use super::interfaces::{InterfaceState, Interfaces, Port};
 use super::moderation::Moderation;
 use super::monitor::InterfaceMonitor;
-use super::queue_pair::QueuePair;
-use super::run::{Port, Worker};
+use super::run::Worker;
 use super::{Heartbeat, PacketCore};
 use crate::fast_lane::FastLane;
 use crate::hook::Hook;
-use crate::steering::{AttachedMode, SteerCounters, Steering, SynMaps};
+use crate::port;
+use crate::steering::{SteerCounters, Steering, SynMaps, Wiring};
 use crate::tables::{AccessLists, DnatSources};
-use crate::xdp::ring::RxObserver;
 use crate::xdp::{
-    FrameLayout, Interface, KernelStatistics, MAX_QUEUES, RedirectPath, Socket, SocketConfig,
+    FrameLayout, Interface, Keeper, KernelStatistics, MAX_QUEUES, PrivatePair, SocketConfig,
     XdpError, lift_memlock_limit, local_link,
 };
 
@@ -37,14 +38,16 @@ pub const DEFAULT_CHUNKS: u32 = 4096;
 pub struct PoolConfig {
     /// The name of the network interface.
     pub interface: String,
-    /// The name of an optional second interface. Worker `n` then serves receive queue `n` of both interfaces.
-    pub second_interface: Option<String>,
+    /// The names of the interfaces of the following [ports](port).
+    pub other_interfaces: Vec<String>,
     /// Whether the [local link](local_link) exists, and the workers serve it.
     pub local_link: bool,
-    /// Number of workers. They serve consecutive receive queues, starting at 0.
+    /// Number of workers.
     pub workers: u16,
-    /// The mode in which the XDP program is attached.
+    /// The hook to which the program is attached.
     pub mode: XdpMode,
+    /// Whether tcx is preferred to a classic filter.
+    pub tcx: bool,
     /// Chunks of packet memory per worker, a power of two; see [`DEFAULT_CHUNKS`].
     pub chunks: u32,
     /// Nice value of the workers' threads, if it is to be changed.
@@ -60,15 +63,27 @@ impl PoolConfig {
     pub fn new(interface: impl Into<String>) -> PoolConfig {
         PoolConfig {
             interface: interface.into(),
-            second_interface: None,
+            other_interfaces: Vec::new(),
             local_link: false,
             workers: 1,
             mode: XdpMode::Auto,
+            tcx: true,
             chunks: DEFAULT_CHUNKS,
             nice: None,
             fast_lane_sessions: 0,
             heartbeats: Vec::new(),
         }
+    }
+
+    fn interfaces(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(&self.interface).chain(&self.other_interfaces).map(String::as_str)
+    }
+
+    /// The layout for the largest MTU of the interfaces that exist now.
+    pub(crate) fn frame_layout(&self) -> FrameLayout {
+        FrameLayout::for_mtu(
+            self.interfaces().flat_map(|name| Interface::open(name)?.mtu()).max().unwrap_or(0),
+        )
     }
 }
 
@@ -86,27 +101,21 @@ pub struct QueueCounters {
 pub struct PoolCounters {
     /// The XDP program's counters.
     pub steer: SteerCounters,
-    /// The counters of each worker, indexed by receive queue.
+    /// The counters of each worker.
     pub queues: Vec<QueueCounters>,
 }
 
-#[derive(Debug)]
-struct WorkerThread {
-    control: Arc<Control>,
-    queue: u32,
-    sockets: Vec<Arc<Socket>>,
-    receive_rings: Vec<RxObserver>,
-    thread: Option<JoinHandle<()>>,
-}
-
-/// The running workers. Dropping the pool stops them.
+/// The running workers. Dropping the pool stops them and detaches the programs.
 #[derive(Debug)]
 pub struct Pool {
-    workers: Vec<WorkerThread>,
-    heartbeats: Vec<Arc<Heartbeat>>,
-    monitors: Vec<InterfaceMonitor>,
+    workers: Vec<Arc<Control>>,
+    threads: Mutex<Vec<JoinHandle<()>>>,
+    monitor: InterfaceMonitor,
     steering: Mutex<Steering>,
-    mode: AttachedMode,
+    fast_lane: Arc<FastLane>,
+    /// For each card, whether the fast lane has sent packets on it.
+    has_sent: Vec<AtomicBool>,
+    link: OwnedFd,
     on_failure: Arc<Hook>,
 }
 
@@ -123,8 +132,8 @@ impl Pool {
 
     /// Loads the XDP program, binds a socket to each queue, attaches the program, and starts a thread per worker.
     ///
-    /// `previous_link` is the BPF link that keeps a previous process's program attached in native mode. The new program
-    /// replaces that program. `core` creates a worker's packet core. On an error, everything that was set up is undone.
+    /// `previous_link` is a previous process's [`Pool::link`], whose programs are replaced.
+    /// `core` creates a worker's packet core. On an error, everything that was set up is undone.
     pub fn start_replacing<C: PacketCore + 'static>(
         previous_link: Option<OwnedFd>,
         config: &PoolConfig,
@@ -133,17 +142,8 @@ impl Pool {
         mut core: impl FnMut(u32, Waker) -> C,
     ) -> Result<Pool, XdpError> {
         let workers = u32::from(config.workers);
-        // With two interfaces, each gets half of the queue indices.
-        let max = if config.second_interface.is_some() { MAX_QUEUES / 2 } else { MAX_QUEUES };
-        if workers == 0 || workers > max {
-            return Err(XdpError::WorkerCount { workers, max });
-        }
-        let interfaces =
-            Interface::open_all(&config.interface, config.second_interface.as_deref())?;
-        let mut layouts = Vec::new();
-        for interface in &interfaces {
-            check_queues(interface, workers)?;
-            layouts.push(interface.frame_layout()?);
+        if workers == 0 || workers > MAX_QUEUES {
+            return Err(XdpError::WorkerCount { workers, max: MAX_QUEUES });
         }
         if let Err(e) = lift_memlock_limit() {
             tracing::warn!(
@@ -151,142 +151,103 @@ impl Pool {
                  LimitMEMLOCK=infinity or grant CAP_IPC_LOCK"
             );
         }
-        let second = interfaces.get(1).map(Interface::index);
-        let layout = FrameLayout::common(&layouts);
-        let mut steering = Steering::load(config.fast_lane_sessions, layout, second)?;
-        steering.set_addresses(vips, lips)?;
-
-        let local =
-            config.local_link.then(|| Interface::open(local_link::WORKER_END)).transpose()?;
-        let chunks = config.chunks.max(64).next_power_of_two();
-        let mut heartbeats = Vec::new();
-        let mut ready = Vec::new();
-        let on_failure = Arc::new(Hook::default());
-        let mut make_worker =
-            |queue: u32, steering: &mut Steering| -> Result<Worker<C>, XdpError> {
-                let mut sockets = Vec::new();
-                for ((port, interface), layout) in (0..).zip(&interfaces).zip(&layouts) {
-                    let size = SocketConfig { chunks, layout: *layout };
-                    let (socket, rings) = Socket::open((port, interface), queue, size)?;
-                    steering.add_socket(&socket)?;
-                    sockets.push((Arc::new(socket), rings));
-                }
-                if let Some(local) = &local {
-                    // Only the first queue receives.
-                    let chunks = if queue == 0 { chunks } else { chunks.min(1_024) };
-                    let size = SocketConfig { chunks, layout: local.frame_layout()? };
-                    let (socket, rings) = Socket::open((local_link::PORT, local), queue, size)?;
-                    steering.add_socket(&socket)?;
-                    sockets.push((Arc::new(socket), rings));
-                }
-                let heartbeat = Arc::new(match config.heartbeats.get(queue as usize) {
-                    Some(cell) => Heartbeat::in_shared_cell(cell),
-                    None => Heartbeat::new(),
-                });
-                heartbeats.push(heartbeat.clone());
-                let thread_failed = |source| XdpError::Thread { worker: queue, source };
-                let control =
-                    Arc::new(Control::new(heartbeat, on_failure.clone()).map_err(thread_failed)?);
-                let port = |(socket, rings)| Port {
-                    queue_pair: QueuePair::new(rings, control.counters.clone()),
-                    socket,
-                    is_native: false,
-                };
-                Ok(Worker {
-                    queue,
-                    ports: sockets.into_iter().map(port).collect(),
-                    core: core(queue, Waker(control.clone())),
-                    fast_lane: steering.fast_lane().clone(),
-                    control,
-                    nice: config.nice,
-                    moderation: Moderation::new(chunks / 2),
-                    ticket_ns: 0,
-                })
-            };
-        for queue in 0..workers {
-            ready.push(make_worker(queue, &mut steering)?);
-        }
-        // The program may be attached only now that every queue has a socket.
-        let receive =
-            |interface: &Interface| interface.queues().map_or(workers, |queues| queues.receive);
-        let all_served = interfaces.iter().all(|interface| receive(interface) == workers);
-        let (mode, native) = attach(&mut steering, &interfaces, config.mode, previous_link)?;
-        // Attaching makes virtio_net enable spare queues for the program, and the driver also receives on those queues.
-        let queues = interfaces.iter().map(receive).min().filter(|_| all_served);
-        for queue in workers..queues.unwrap_or(workers).min(max) {
-            match make_worker(queue, &mut steering) {
-                Ok(worker) => ready.push(worker),
-                Err(e) => tracing::warn!(
-                    "cannot start a worker for a queue that the driver added for XDP: {e}"
-                ),
-            }
-        }
-        if let Some(local) = &local {
-            Interface::open(local_link::KERNEL_END)?.complete_checksums()?;
-            steering.attach_local(local)?;
-        }
-        // Start the monitors only now, because attaching may have changed the number of queues.
-        let monitor = |(port, interface): (usize, Interface)| {
-            let redirect = second.map(|_| RedirectPath {
-                from_native: native[1 - port],
-                to_native: native[port],
-                multi_buffer: layout.is_multi_buffer(),
-            });
-            InterfaceMonitor::start(
-                (port, interface),
-                ready.len() as u32,
-                redirect,
-                steering.fast_lane().clone(),
-                on_failure.clone(),
-            )
+        let size = SocketConfig {
+            chunks: config.chunks.max(64).next_power_of_two(),
+            layout: config.frame_layout(),
         };
-        let monitors = interfaces.into_iter().enumerate().map(monitor).collect::<Result<_, _>>();
-        let monitors = monitors.map_err(|source| XdpError::Thread { worker: 0, source })?;
-        let steering = Mutex::new(steering);
-        let mut pool =
-            Pool { workers: Vec::new(), heartbeats, monitors, steering, mode, on_failure };
-        for (mut worker, queue) in ready.into_iter().zip(0..) {
-            for (port, is_native) in worker.ports.iter_mut().zip(&native) {
-                port.is_native = *is_native;
-            }
-            let control = worker.control.clone();
-            let sockets = worker.ports.iter().map(|port| port.socket.clone()).collect();
-            let receive_rings =
-                worker.ports.iter().map(|port| port.queue_pair.observer()).collect();
+        let pair = PrivatePair::create(&config.interface, workers, size.layout.mtu())?;
+        let count = config.interfaces().count();
+        let wiring = Wiring { interfaces: count as u32, pair: pair.kernel_end.index(), workers };
+        let mut steering = Steering::load(config.fast_lane_sessions, size.layout, wiring)?;
+        steering.set_addresses(vips, lips)?;
+        let (programs, fast_lane) = (steering.programs.clone(), steering.fast_lane().clone());
+        programs.lock().tries_tcx = config.tcx;
+        let pair_links = programs.lock().attach_pair(&pair)?;
+
+        let on_failure = Arc::new(Hook::default());
+        let make_worker = |queue: u32| -> Result<Worker<C>, XdpError> {
+            let heartbeat = Arc::new(match config.heartbeats.get(queue as usize) {
+                Some(cell) => Heartbeat::in_shared_cell(cell),
+                None => Heartbeat::new(),
+            });
+            let thread_failed = |source| XdpError::Thread { worker: queue, source };
+            let control =
+                Arc::new(Control::new(heartbeat, on_failure.clone()).map_err(thread_failed)?);
+            control.add(Channel::open(
+                (&pair.worker_end, None),
+                queue,
+                size,
+                &control.counters,
+                &mut programs.lock(),
+            )?);
+            Ok(Worker {
+                queue,
+                channels: Vec::new(),
+                poll_entries: Vec::new(),
+                core: core(queue, Waker(control.clone())),
+                fast_lane: fast_lane.clone(),
+                control,
+                nice: config.nice,
+                moderation: Moderation::new(size.chunks / 2),
+                ticket_ns: 0,
+            })
+        };
+        let ready = (0..workers).map(make_worker).collect::<Result<Vec<_>, _>>()?;
+        let workers = Vec::from_iter(ready.iter().map(|worker| worker.control.clone()));
+
+        let keeper = Keeper::new().map_err(XdpError::Keeper)?;
+        let link = keeper.holder().map_err(XdpError::Keeper)?;
+        let interfaces = Interfaces {
+            mode: config.mode,
+            size,
+            workers: workers.clone(),
+            programs,
+            fast_lane: fast_lane.clone(),
+            pair,
+            pair_links,
+            keeper,
+            previous: previous_link.map(Keeper::unpack).unwrap_or_default(),
+            retired: Vec::new(),
+            disabled: Vec::new(),
+        };
+        let local = config.local_link.then_some((port::LOCAL, local_link::WORKER_END));
+        let ports = (0..port::LOCAL).zip(config.interfaces()).chain(local);
+        let monitor = InterfaceMonitor::start(
+            interfaces,
+            ports.map(|(number, name)| Port::new(number, name)).collect(),
+        )?;
+        let has_sent = (0..count.min(port::CARDS)).map(|_| false.into()).collect();
+        let (steering, threads) = (Mutex::new(steering), Mutex::default());
+        let pool =
+            Pool { workers, threads, monitor, steering, fast_lane, has_sent, link, on_failure };
+        for worker in ready {
+            let (queue, control) = (worker.queue, worker.control.clone());
             let run = move || {
-                let control = worker.control.clone();
                 if catch_unwind(AssertUnwindSafe(|| worker.run())).is_err() {
                     control.fail("the worker's thread has panicked");
                 }
             };
-            let thread = std::thread::Builder::new()
-                .name(format!("hf-worker-{queue}"))
-                .spawn(run)
-                .map_err(|source| XdpError::Thread { worker: queue, source })?;
-            pool.workers.push(WorkerThread {
-                control,
-                queue,
-                sockets,
-                receive_rings,
-                thread: Some(thread),
-            });
+            let thread = std::thread::Builder::new().name(format!("hf-worker-{queue}")).spawn(run);
+            pool.threads
+                .lock()
+                .push(thread.map_err(|source| XdpError::Thread { worker: queue, source })?);
         }
         Ok(pool)
     }
 
-    /// How the program is attached.
-    pub fn mode(&self) -> &AttachedMode {
-        &self.mode
+    /// The state of each data interface.
+    pub fn interfaces(&self) -> Arc<Vec<InterfaceState>> {
+        self.monitor.observations.interfaces.load_full()
     }
 
-    /// Duplicates the descriptor of the link that keeps the XDP program attached.
+    /// Duplicates the descriptor that keeps the programs attached to all interfaces.
     pub fn link(&self) -> Option<OwnedFd> {
-        self.steering.lock().link()
+        self.link.try_clone().ok()
     }
 
-    /// The fast lane of the pool's XDP program.
+    /// The fast lane of the pool's programs.
     pub fn fast_lane(&self) -> Arc<FastLane> {
-        self.steering.lock().fast_lane().clone()
+        self.fast_lane.clone()
     }
 
     /// The XDP program's maps for SYNs that get no session.
@@ -294,53 +255,42 @@ impl Pool {
         self.steering.lock().syns().clone()
     }
 
-    /// Number of receive queues without a worker. Packets for VIPs and LIPs on these queues are dropped, so a director
-    /// that has such a queue is not ready.
-    pub fn unserved_queues(&self) -> u32 {
-        let workers = self.workers.len() as u32;
-        self.monitors.iter().map(|monitor| monitor.queues().receive.saturating_sub(workers)).sum()
-    }
-
-    /// The number of workers without a transmit queue. The kernel accepts the packets of such a worker but drops them.
-    pub fn workers_without_tx_queue(&self) -> u32 {
-        let workers = self.workers.len() as u32;
-        self.monitors.iter().map(|monitor| workers.saturating_sub(monitor.queues().send)).sum()
-    }
-
-    /// The number of workers.
-    pub fn workers(&self) -> usize {
-        self.workers.len()
-    }
-
     /// The workers' heartbeats.
-    pub fn heartbeats(&self) -> &[Arc<Heartbeat>] {
-        &self.heartbeats
+    pub fn heartbeats(&self) -> Vec<&Heartbeat> {
+        self.workers.iter().map(|worker| &*worker.heartbeat).collect()
     }
 
     /// Records a heartbeat for each sleeping worker whose receive rings are empty. A worker that does not wake for a
     /// frame therefore counts as hung. Workers sleep long only after the first call, and the caller must then repeat
     /// the call at a fraction of the guard's timeout and of the length of a stall. Never blocks.
     pub fn supervise(&self, now_ns: u64) {
-        for WorkerThread { control, queue, sockets, receive_rings, .. } in &self.workers {
+        for (queue, control) in self.workers.iter().enumerate() {
             if !control.asleep.load(Ordering::Acquire) {
                 control.supervised.store(true, Ordering::Relaxed);
                 continue;
             }
-            // The removal of an interface does not end poll(). It affects all queues, so checking the first suffices.
-            match sockets.iter().filter(|_| *queue == 0).find_map(|socket| socket.take_error()) {
+            let endpoints = control.endpoints.load();
+            // The removal of the private pair does not end poll(). It affects all queues, so checking the first suffices.
+            match endpoints.first().filter(|_| queue == 0).and_then(|pair| pair.take_error()) {
                 Some(error) => control.fail(error),
-                None if receive_rings.iter().all(RxObserver::is_empty) => {
+                None if endpoints.iter().all(|endpoint| endpoint.receive_ring.is_empty()) => {
                     control.heartbeat.advance(now_ns)
                 }
                 None => {}
             }
         }
-        self.monitors.iter().for_each(InterfaceMonitor::wake_at_first_packets);
+        // The fast lane's packets are lost if a driver fails to send them, so the first ones are checked at once.
+        for (card, has_sent) in (0..).zip(&self.has_sent) {
+            if !has_sent.load(Ordering::Relaxed) && self.fast_lane.sent_by(card) > 0 {
+                has_sent.store(true, Ordering::Relaxed);
+                self.monitor.wake();
+            }
+        }
     }
 
-    /// Reads the interfaces' MAC addresses and queues at once, instead of within a second.
+    /// Reads the interfaces at once, instead of within a second.
     pub fn check_interfaces(&self) {
-        self.monitors.iter().for_each(InterfaceMonitor::wake);
+        self.monitor.wake();
     }
 
     /// Replaces the destination addresses whose packets the XDP program passes to the workers.
@@ -372,19 +322,15 @@ impl Pool {
 
     /// Discards the frames in the receive rings, for use after the process has stalled.
     pub fn discard_rings(&self) {
-        self.workers.iter().for_each(|w| w.control.request(&w.control.discard));
+        self.workers.iter().for_each(|w| w.request(&w.discard));
     }
 
     /// The reason why a worker exited on its own, if any did. That worker's heartbeats have stopped too.
     pub fn failure(&self) -> Option<String> {
-        // A removed interface needs its own check, because no worker exits: the sockets of that interface merely go
-        // idle, and the other interface keeps the workers running.
-        if let Some(removed) = self.monitors.iter().find_map(InterfaceMonitor::removed_interface) {
-            return Some(format!("the interface {removed} no longer exists"));
-        }
         self.workers
             .iter()
-            .find_map(|w| Some(format!("queue {}: {}", w.queue, w.control.failure.get()?)))
+            .enumerate()
+            .find_map(|(queue, w)| Some(format!("queue {queue}: {}", w.failure.get()?)))
     }
 
     /// The hook that is called when [`Pool::failure`] has a reason.
@@ -395,70 +341,40 @@ impl Pool {
     /// Returns a snapshot of the counters.
     pub fn counters(&self) -> Result<PoolCounters, XdpError> {
         let mut steer = self.steering.lock().counters()?;
-        steer.unsent = self.monitors.iter().map(InterfaceMonitor::unsent).sum();
-        let queue = |w: &WorkerThread| -> Result<QueueCounters, XdpError> {
-            let mut kernel = KernelStatistics::default();
-            for socket in &w.sockets {
-                kernel += socket.statistics().map_err(|source| XdpError::Socket {
-                    queue: w.queue,
-                    operation: "reading its statistics (XDP_STATISTICS)",
-                    source,
-                })?;
-            }
-            Ok(QueueCounters { io: w.control.counters.snapshot(), kernel })
-        };
-        let queues = self.workers.iter().map(queue).collect::<Result<_, _>>()?;
-        Ok(PoolCounters { steer, queues })
+        steer.unsent += self.monitor.observations.unsent.load(Ordering::Relaxed);
+        steer.dropped_in_pair = self.monitor.observations.dropped_in_pair.load(Ordering::Relaxed);
+        let queues = (0..).zip(&self.workers).map(|(queue, worker)| {
+            let operation = "reading its statistics (XDP_STATISTICS)";
+            let kernel = worker.statistics().map_err(|source| XdpError::Socket {
+                queue,
+                operation,
+                source,
+            })?;
+            Ok(QueueCounters { io: worker.counters.snapshot(), kernel })
+        });
+        Ok(PoolCounters { steer, queues: queues.collect::<Result<_, XdpError>>()? })
     }
 
-    /// Stops the workers and detaches the program.
-    pub fn stop(self) {
-        drop(self);
+    /// Stops the workers, and detaches the programs.
+    pub fn stop(&self) {
+        self.shut_down(true);
+    }
+
+    /// Stops the workers. The fast lane continues while a process holds the descriptor of [`Pool::link`].
+    pub fn hand_over(&self) {
+        self.shut_down(false);
+    }
+
+    fn shut_down(&self, detaches: bool) {
+        self.workers.iter().for_each(|worker| worker.request(&worker.stop));
+        self.threads.lock().drain(..).for_each(|thread| _ = thread.join());
+        self.workers.iter().for_each(|worker| worker.close());
+        self.monitor.stop(detaches);
     }
 }
 
 impl Drop for Pool {
     fn drop(&mut self) {
-        self.workers.iter().for_each(|w| w.control.request(&w.control.stop));
-        for worker in &mut self.workers {
-            let _ = worker.thread.take().map(JoinHandle::join);
-        }
+        self.stop();
     }
-}
-
-/// Attaches the program to all interfaces. Returns the slowest mode in use.
-/// Also returns, for each interface, whether the program runs in native mode.
-fn attach(
-    steering: &mut Steering,
-    interfaces: &[Interface],
-    mode: XdpMode,
-    mut previous_link: Option<OwnedFd>,
-) -> Result<(AttachedMode, Vec<bool>), XdpError> {
-    let (mut slowest, mut native) = (AttachedMode::Native, Vec::new());
-    for interface in interfaces {
-        let attached = steering.attach(interface, mode, previous_link.take())?;
-        native.push(attached == AttachedMode::Native);
-        if let (AttachedMode::Native, AttachedMode::Skb { reason }) = (&slowest, attached) {
-            slowest = match interfaces {
-                [_] => AttachedMode::Skb { reason },
-                _ => AttachedMode::Skb { reason: format!("{}: {reason}", interface.name()) },
-            };
-        }
-    }
-    Ok((slowest, native))
-}
-
-/// Checks that there are queues for the workers.
-fn check_queues(interface: &Interface, workers: u32) -> Result<(), XdpError> {
-    // A driver that reports no queue count has at least one queue. Binding to a missing queue fails later.
-    let Some(queues) = interface.queues() else { return Ok(()) };
-    let available = queues.receive.min(queues.send);
-    if available < workers {
-        return Err(XdpError::TooFewQueues {
-            interface: interface.name().to_owned(),
-            available,
-            requested: workers,
-        });
-    }
-    Ok(())
 }

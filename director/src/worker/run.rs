@@ -1,4 +1,4 @@
-//! Runs the loop of a worker thread, which forwards the packets of one receive queue.
+//! Runs the loop of a worker thread.
 //!
 //! An idle worker sleeps until a frame arrives or another thread wakes it. [`Pool::supervise`](super::Pool::supervise)
 //! records its heartbeats meanwhile.
@@ -10,13 +10,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::PacketCore;
+use super::channel::Channel;
 use super::control::Control;
 use super::counters::add;
 use super::moderation::Moderation;
-use super::queue_pair::QueuePair;
+use crate::core::DropReason;
 use crate::fast_lane::FastLane;
+use crate::port;
 use crate::xdp::sys::{self, Ready};
-use crate::xdp::{Socket, local_link};
 
 /// The maximum time that an idle worker sleeps. It then releases old tables and corrects its wall clock.
 const LONG_WAIT_MS: i32 = 1_000;
@@ -34,19 +35,13 @@ const BUSY_WAIT_MS: i32 = 1;
 /// A gap this long between heartbeats is a stall, and everything queued for the worker is then stale.
 const STALL_THRESHOLD: Duration = Duration::from_millis(300);
 
-/// A receive queue of one interface.
-pub(crate) struct Port {
-    pub(crate) queue_pair: QueuePair,
-    pub(crate) socket: Arc<Socket>,
-    /// Whether the XDP program runs in the driver. In SKB mode, several processors may run the program for one queue at
-    /// once, so the program cannot write FIN notices.
-    pub(crate) is_native: bool,
-}
-
-/// A worker: a packet core and one receive queue on each interface. The queue index equals the worker's index.
+/// A worker: a packet core and its sockets.
 pub(super) struct Worker<C> {
+    /// The worker's number, which is also that of its queue on the private pair.
     pub(crate) queue: u32,
-    pub(crate) ports: Vec<Port>,
+    /// The first channel is on the private pair.
+    pub(super) channels: Vec<Channel>,
+    pub(super) poll_entries: Vec<libc::pollfd>,
     pub(super) control: Arc<Control>,
     pub(crate) core: C,
     /// The fast lane, to which the worker reports the tickets of sent packets.
@@ -58,15 +53,21 @@ pub(super) struct Worker<C> {
     pub(crate) ticket_ns: u64,
 }
 
-impl Port {
-    /// Whether a packet must leave through this interface, that is, whether the packet's source MAC address is the
-    /// address of this interface.
-    fn is_egress_for(&self, packet: &[u8], fast_lane: &FastLane) -> bool {
-        let is_local = self.socket.port() == local_link::PORT as usize;
-        let mac =
-            if is_local { local_link::MAC } else { fast_lane.mac_address(self.socket.port()) };
-        packet.get(6..12) == Some(&mac[..])
-    }
+/// Whether a packet must leave through the card that has this alias.
+#[inline]
+fn leaves_through(card: Option<[u8; 6]>, packet: &[u8]) -> bool {
+    card.is_some_and(|alias| packet.get(6..12) == Some(&alias))
+}
+
+/// Sends a copy of a packet through its card, or else through the private pair, if that is among the channels.
+fn send_copy<'c>(
+    channels: impl DoubleEndedIterator<Item = &'c mut Channel>,
+    packet: &[u8],
+) -> Option<Result<(), DropReason>> {
+    let mut channels = channels.rev();
+    let channel =
+        channels.find(|c| c.endpoint.card.is_none() || leaves_through(c.egress(), packet))?;
+    Some(channel.queue_pair.send_copy(packet))
 }
 
 impl<C: PacketCore> Worker<C> {
@@ -105,7 +106,7 @@ impl<C: PacketCore> Worker<C> {
             add(&counters.stalls, 1);
         }
         if self.control.discard.swap(false, Ordering::AcqRel) || stalled {
-            let all = self.ports.iter_mut().map(|port| port.queue_pair.discard());
+            let all = self.channels.iter_mut().map(|channel| channel.queue_pair.discard());
             let (frames, bytes) =
                 all.fold((0, 0), |sum, counts| (sum.0 + counts.0, sum.1 + counts.1));
             self.core.on_discarded(frames, bytes);
@@ -115,34 +116,33 @@ impl<C: PacketCore> Worker<C> {
     /// Runs one loop iteration. An error is fatal.
     fn run_iteration(&mut self, now_ns: u64) -> io::Result<()> {
         add(&self.control.counters.rounds, 1);
-        for port in &mut self.ports {
-            port.queue_pair.recycle();
-            if port.is_native {
-                self.core.collect_fins(now_ns, port.socket.global_queue_index());
+        self.control.update(&mut self.channels);
+        for Channel { queue_pair, endpoint } in &mut self.channels {
+            queue_pair.recycle();
+            if let Some(card) = endpoint.card {
+                queue_pair.card = Some((port::alias(card), self.fast_lane.port(card).mac));
+                self.core.collect_fins(now_ns, endpoint.index);
             }
         }
         let received = self.forward(now_ns);
-        let (ports, fast_lane) = (&mut self.ports, &self.fast_lane);
         self.core.run_pending(now_ns, received, &mut |packet| {
-            let index =
-                ports.iter().position(|port| port.is_egress_for(packet, fast_lane)).unwrap_or(0);
-            ports.get_mut(index).map_or(Ok(()), |port| port.queue_pair.send_copy(packet))
+            send_copy(self.channels.iter_mut(), packet).unwrap_or(Err(DropReason::Internal))
         });
         let mut tx_pending = false;
-        for Port { queue_pair, socket, .. } in &mut self.ports {
-            tx_pending |= queue_pair.flush(|| socket.kick());
+        for Channel { queue_pair, endpoint } in &mut self.channels {
+            tx_pending |= queue_pair.flush(|| endpoint.socket.kick());
         }
         // Check all transmit rings, because a packet may leave through a different interface than it arrived on.
-        if self.ports.iter_mut().all(|port| port.queue_pair.is_empty()) {
-            for Port { queue_pair, socket, .. } in &mut self.ports {
-                if let Some(ticket) = queue_pair.take_ticket() {
-                    self.ticket_ns = now_ns;
-                    self.fast_lane.report_done(
-                        socket.global_queue_index(),
-                        ticket,
-                        self.core.has_waiting_packets(),
-                    );
-                }
+        if self.channels.iter_mut().all(|channel| channel.queue_pair.is_empty()) {
+            for ticket in
+                self.channels.iter_mut().flat_map(|channel| channel.queue_pair.take_tickets())
+            {
+                self.ticket_ns = now_ns;
+                self.fast_lane.report_done(
+                    ticket.queue,
+                    ticket.number,
+                    self.core.has_waiting_packets(),
+                );
             }
         }
         if let Some(accumulates) = self.moderation.record_iteration(now_ns, received) {
@@ -162,8 +162,9 @@ impl<C: PacketCore> Worker<C> {
             SHORT_WAIT_MS
         };
         add(&self.control.counters.waits, 1);
-        let sockets = self.ports.iter().map(|port| port.socket.as_fd());
-        let ready = sys::wait(sockets, self.control.wake.as_fd(), timeout_ms);
+        let sockets = self.channels.iter().map(|channel| channel.endpoint.socket.as_fd());
+        let ready =
+            sys::wait(&mut self.poll_entries, sockets, self.control.wake.as_fd(), timeout_ms);
         if timeout_ms == LONG_WAIT_MS {
             self.control.asleep.store(false, Ordering::Release);
             self.core.resume();
@@ -174,31 +175,29 @@ impl<C: PacketCore> Worker<C> {
     /// Prepares for a long sleep. Returns false if work may arrive that would not wake the worker.
     fn suspend(&mut self, now_ns: u64) -> bool {
         // Without a free chunk, the fill ring may be empty until the kernel completes transmissions.
-        let may_sleep = |port: &Port| {
-            let fins = self.fast_lane.fin_ring(port.socket.global_queue_index());
-            port.queue_pair.free_chunks() > 0 && fins.is_none_or(|ring| ring.close())
+        let may_sleep = |channel: &Channel| {
+            let fins = self.fast_lane.fin_ring(channel.endpoint.index);
+            channel.queue_pair.free_chunks() > 0 && fins.is_none_or(|ring| ring.close())
         };
         now_ns >= self.ticket_ns + ACCEPT_FINS_NS
             && self.control.supervised.load(Ordering::Relaxed)
-            && self.ports.iter().all(may_sleep)
+            && self.channels.iter().all(may_sleep)
             && self.core.suspend()
     }
 
     /// Forwards the frames received on each interface.
     fn forward(&mut self, now_ns: u64) -> usize {
-        if let [port] = &mut self.ports[..] {
-            return port.queue_pair.forward(now_ns, &mut self.core, None);
-        }
-        let (mut received, fast_lane) = (0, &self.fast_lane);
-        for index in 0..self.ports.len() {
-            let (before, rest) = self.ports.split_at_mut(index);
-            let Some((port, after)) = rest.split_first_mut() else { break };
-            let mut other_interface = |packet: &[u8]| {
-                let mut others = before.iter_mut().chain(after.iter_mut());
-                let other = others.find(|other| other.is_egress_for(packet, fast_lane))?;
-                Some(other.queue_pair.send_copy(packet))
+        let mut received = 0;
+        for index in 0..self.channels.len() {
+            let (before, rest) = self.channels.split_at_mut(index);
+            let Some((channel, after)) = rest.split_first_mut() else { break };
+            let card = channel.egress();
+            let mut other_interface = |packet: &[u8]| match leaves_through(card, packet) {
+                true => None,
+                false => send_copy(before.iter_mut().chain(after.iter_mut()), packet),
             };
-            received += port.queue_pair.forward(now_ns, &mut self.core, Some(&mut other_interface));
+            received +=
+                channel.queue_pair.forward(now_ns, &mut self.core, Some(&mut other_interface));
         }
         received
     }
@@ -211,8 +210,8 @@ impl<C: PacketCore> Worker<C> {
             return Ok(());
         }
         // When an interface is unregistered, its sockets get ENETDOWN, but on some kernels poll() never reports the
-        // error. The error is fatal: if the device comes back, the kernel treats it as a new interface.
-        match self.ports.iter().find_map(|port| port.socket.take_error()) {
+        // error. The loss of the private pair is fatal.
+        match self.channels.first().and_then(|pair| pair.endpoint.take_error()) {
             Some(error) => Err(error),
             None if ready.failed => {
                 Err(io::Error::other("poll() reported an error, but the socket has no error code"))

@@ -9,36 +9,36 @@ pub enum XdpError {
     /// There is no such interface in this network namespace.
     #[error(
         "interface `{interface}` does not exist in this network namespace; \
-         set `interface` in the node file to one that `ip -br link` lists"
+         create it, or name one in the node file that `ip -br link` lists"
     )]
     NoInterface { interface: String },
     /// The interface is down.
-    #[error(
-        "interface `{interface}` is down, so an AF_XDP socket cannot be bound to it; \
-         run `ip link set {interface} up`"
-    )]
+    #[error("interface `{interface}` is down; run `ip link set {interface} up`")]
     InterfaceDown { interface: String },
-    /// The interface is a member of a bond, so its packets are delivered to the bond.
-    #[error("interface `{interface}` is part of a bond: name the bond itself in the node file")]
+    /// The interface is a member of a bond or bridge, which has the addresses and routes.
+    #[error(
+        "interface `{interface}` is part of a bond or bridge: name that device in the node file"
+    )]
     BondMember { interface: String },
-    /// Two interfaces have the same MAC address.
+    /// The interface's frames have no Ethernet header.
+    #[error("interface `{interface}` is not an Ethernet interface")]
+    NotEthernet { interface: String },
+    /// The interface's frames do not fit into the packet memory.
     #[error(
-        "interfaces `{interface}` and `{other}` have the same MAC address, but the source MAC address selects a \
-         packet's outgoing interface; change one with `ip link set {interface} address`"
+        "interface `{interface}` has an MTU of {mtu}, but the daemon has started with buffers for {max}; restart holdfastd"
     )]
-    SameMacAddress { interface: String, other: String },
-    /// The interface has fewer queues than there are workers.
+    MtuRaised { interface: String, mtu: u32, max: u32 },
+    /// The private pair has sockets.
+    #[error("a running holdfastd uses interface `{interface}`")]
+    InUse { interface: String },
+    /// The private pair could not be set up.
     #[error(
-        "interface `{interface}` has {available} queue(s) to receive and send on, but {requested} worker(s) are configured; \
-         lower `workers` in the node file, or add queues with \
-         `ethtool -L {interface} combined {requested}`"
+        "setting up the workers' veth pair failed: {0}; it needs the kernel module veth and CAP_NET_ADMIN"
     )]
-    TooFewQueues {
-        interface: String,
-        /// The number of receive queues that the interface has.
-        available: u32,
-        requested: u32,
-    },
+    Pair(io::Error),
+    /// The descriptors of the attached programs could not be stored for other processes.
+    #[error("storing the links of the BPF programs failed: {0}")]
+    Keeper(io::Error),
     /// The number of workers is out of range.
     #[error(
         "{workers} workers are configured, but `workers` in the node file must be between 1 and {max}"
@@ -53,23 +53,16 @@ pub enum XdpError {
     /// A system call on the interface failed.
     #[error("interface `{interface}`: {operation} failed: {source}{}", remedy(source))]
     Query { interface: String, operation: &'static str, source: io::Error },
-    /// Another XDP program is attached.
-    #[error(
-        "interface `{interface}` already has an XDP program, from other software or a daemon that is still running; \
-         `ip -details link show {interface}` shows it, and `ip link set {interface} xdp off` removes it \
-         unless a process holds it"
-    )]
-    Occupied { interface: String },
-    /// The XDP program could not be attached to the interface.
-    #[error("interface `{interface}`: attaching the XDP program in {mode} mode failed: {reason}")]
+    /// A program could not be attached to the interface.
+    #[error("interface `{interface}`: attaching to {hook} failed: {reason}")]
     Attach {
         interface: String,
-        /// The attach mode: "native" or "SKB".
-        mode: &'static str,
+        /// "native XDP" or "tc".
+        hook: &'static str,
         reason: String,
     },
     /// Loading the program or its maps failed.
-    #[error("loading the XDP program failed: {reason}; {REMEDY_PRIVILEGE}")]
+    #[error("loading the BPF program failed: {reason}; {REMEDY_PRIVILEGE}")]
     Load {
         /// The kernel's or the loader's error.
         reason: String,

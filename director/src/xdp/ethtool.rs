@@ -107,6 +107,13 @@ impl Request {
         Ok(std::array::from_fn(|index| address[index] as u8))
     }
 
+    pub(super) fn is_ethernet(&mut self) -> io::Result<bool> {
+        self.call(libc::SIOCGIFHWADDR as _)?;
+        // SAFETY: SIOCGIFHWADDR fills this member.
+        let kind = unsafe { self.request.ifr_ifru.ifru_hwaddr }.sa_family;
+        Ok(kind == libc::ARPHRD_ETHER)
+    }
+
     fn channels(&mut self) -> io::Result<Channels> {
         let mut channels = Channels { command: ETHTOOL_GCHANNELS, ..Channels::default() };
         self.ethtool(&mut channels)?;

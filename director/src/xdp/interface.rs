@@ -4,6 +4,8 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use holdfast_schema::config::limits::SINGLE_BUFFER_MTU;
+
 use super::error::XdpError;
 use super::ethtool::{Queues, Request, control_socket};
 use super::offloads::Offload;
@@ -23,12 +25,11 @@ const MAX_MTU: u32 = 9216;
 pub struct Interface {
     name: String,
     index: u32,
-    is_bond: bool,
     control: Arc<OwnedFd>,
 }
 
 impl Interface {
-    /// Looks up an interface. Fails if an AF_XDP socket cannot be bound to the interface.
+    /// Looks up an interface. Fails if it cannot be a data interface.
     pub fn open(name: &str) -> Result<Interface, XdpError> {
         let control = control_socket().map_err(|source| XdpError::Query {
             interface: name.to_owned(),
@@ -37,28 +38,14 @@ impl Interface {
         })?;
         let interface = Interface::named(name, control)?;
         let flags = interface.query("reading its flags", Request::flags)?;
-        if flags & libc::IFF_SLAVE != 0 {
+        let is_bridged = std::fs::exists(format!("/sys/class/net/{name}/brport")).unwrap_or(false);
+        if flags & libc::IFF_SLAVE != 0 || is_bridged {
             return Err(XdpError::BondMember { interface: name.to_owned() });
         }
-        if flags & libc::IFF_UP == 0 {
-            return Err(XdpError::InterfaceDown { interface: name.to_owned() });
+        if !interface.query("reading its type", Request::is_ethernet)? {
+            return Err(XdpError::NotEthernet { interface: name.to_owned() });
         }
         Ok(interface)
-    }
-
-    /// Looks up the one or two interfaces of a director.
-    pub fn open_all(first: &str, second: Option<&str>) -> Result<Vec<Interface>, XdpError> {
-        let mut all = vec![Interface::open(first)?];
-        if let Some(name) = second {
-            let second = Interface::open(name)?;
-            // The source MAC address selects a packet's outgoing interface, so the two addresses must differ.
-            if second.mac_address()? == all[0].mac_address()? {
-                let (interface, other) = (name.to_owned(), first.to_owned());
-                return Err(XdpError::SameMacAddress { interface, other });
-            }
-            all.push(second);
-        }
-        Ok(all)
     }
 
     fn named(name: &str, control: Arc<OwnedFd>) -> Result<Interface, XdpError> {
@@ -67,13 +54,12 @@ impl Interface {
             Some(libc::ENODEV) => XdpError::NoInterface { interface: name.to_owned() },
             _ => XdpError::Query { interface: name.to_owned(), operation: "looking it up", source },
         })?;
-        let is_bond = std::fs::exists(format!("/sys/class/net/{name}/bonding")).unwrap_or(false);
-        Ok(Interface { name: name.to_owned(), index, is_bond, control })
+        Ok(Interface { name: name.to_owned(), index, control })
     }
 
-    /// Whether this interface is a bond. A bond has no native XDP, because its packets arrive on its member interfaces.
-    pub fn is_bond(&self) -> bool {
-        self.is_bond
+    /// Whether the interface is up.
+    pub(crate) fn is_up(&self) -> bool {
+        self.query("reading its flags", Request::flags).is_ok_and(|flags| flags & libc::IFF_UP != 0)
     }
 
     /// The lower interfaces on which this interface's packets arrive: the members of a bond, the parent of a VLAN, or
@@ -98,11 +84,6 @@ impl Interface {
         self.index
     }
 
-    /// Whether this interface's name now belongs to a different interface.
-    pub fn is_replaced(&self) -> bool {
-        self.query("looking it up", Request::index).is_ok_and(|index| index != self.index)
-    }
-
     fn query<T>(
         &self,
         operation: &'static str,
@@ -115,15 +96,6 @@ impl Interface {
 
     /// The number of queues in use, or `None` if the driver does not report it.
     pub fn queues(&self) -> Option<Queues> {
-        if self.is_bond {
-            // A packet keeps the index of the queue on which the bond's member received it.
-            let members = self.lower_interfaces();
-            let member_queues =
-                members.iter().filter_map(|lower| Some(lower.queues()?.receive)).max()?;
-            // If the bond has no queue with that index, the packet goes to the bond's first queue.
-            let receive = member_queues.min(self.listed_queues("rx-")?);
-            return Some(Queues { receive, send: self.listed_queues("tx-")? });
-        }
         let listed = self.listed_queues("rx-").zip(self.listed_queues("tx-"));
         let reported = self.query("counting its queues", Request::queues).ok();
         match (reported.filter(|queues| queues.receive > 0), listed) {
@@ -171,45 +143,36 @@ impl Interface {
         self.query("reading its MAC address", Request::mac_address)
     }
 
-    /// The layout of the interface's packets in packet memory.
-    pub fn frame_layout(&self) -> Result<FrameLayout, XdpError> {
-        let mtu = self.query("reading its MTU", Request::mtu)?;
-        FrameLayout::for_mtu(mtu).ok_or_else(|| XdpError::MtuTooLarge {
-            interface: self.name.clone(),
-            mtu,
-            max: MAX_MTU,
-        })
-    }
-
-    /// Disables the offloads that modify received packets. Some drivers reject XDP programs while these are enabled.
-    pub(crate) fn disable_offloads(&self) -> DisabledFeatures {
-        let mut disabled = DisabledFeatures::default();
-        self.disable_below(&mut disabled);
-        Offload::OF_DATA_INTERFACE
-            .iter()
-            .for_each(|offload| self.turn_off(&mut disabled, *offload));
-        disabled
-    }
-
-    /// Disables merging on all interfaces below this one, such as the members of a VLAN's bond. The lowest come first,
-    /// because a change may propagate downwards, and their original settings could then no longer be read.
-    fn disable_below(&self, disabled: &mut DisabledFeatures) {
-        for lower in self.lower_interfaces() {
-            lower.disable_below(disabled);
-            Offload::OF_LOWER_INTERFACE
-                .iter()
-                .for_each(|offload| lower.turn_off(disabled, *offload));
+    /// The interface's MTU. Fails if it exceeds the limit.
+    pub(crate) fn mtu(&self) -> Result<u32, XdpError> {
+        match self.query("reading its MTU", Request::mtu)? {
+            mtu @ ..=MAX_MTU => Ok(mtu),
+            mtu => Err(XdpError::MtuTooLarge { interface: self.name.clone(), mtu, max: MAX_MTU }),
         }
     }
 
-    /// Makes the kernel complete the packets that it sends through this interface.
-    pub(crate) fn complete_checksums(&self) -> Result<(), XdpError> {
-        self.query("disabling its checksum offload", |r| r.set(Offload::TransmitChecksums, false))
+    /// Disables the offloads that modify received packets. Some drivers reject XDP programs while these are enabled.
+    pub(crate) fn prepare_for_xdp(&self) -> DisabledFeatures {
+        let mut disabled = DisabledFeatures::default();
+        Offload::AT_XDP.iter().for_each(|offload| self.turn_off(&mut disabled, *offload));
+        disabled
     }
 
-    /// Disables GRO, as SKB (generic XDP) mode requires.
-    pub(crate) fn disable_gro(&self, disabled: &mut DisabledFeatures) {
-        self.turn_off(disabled, Offload::Gro);
+    /// Disables the kinds of merging that cannot be undone. The lowest interfaces come first, because a change may
+    /// propagate downwards, and their original settings could then no longer be read.
+    pub(crate) fn prepare_for_tc(&self, disabled: &mut DisabledFeatures) {
+        self.lower_interfaces().iter().for_each(|lower| lower.prepare_for_tc(disabled));
+        Offload::AT_TC.iter().for_each(|offload| self.turn_off(disabled, *offload));
+    }
+
+    /// Makes the kernel complete the packets that it sends through this interface.
+    pub(super) fn complete_checksums(&self) -> Result<(), XdpError> {
+        self.query("disabling its checksum offload", |r| {
+            match r.has(Offload::TransmitChecksums)? {
+                true => r.set(Offload::TransmitChecksums, false),
+                false => Ok(()),
+            }
+        })
     }
 
     fn turn_off(&self, disabled: &mut DisabledFeatures, offload: Offload) {
@@ -229,11 +192,6 @@ impl Interface {
             ),
         }
     }
-
-    /// Whether received packets may be merged (GRO or LRO).
-    pub fn merges_packets(&self) -> Result<bool, XdpError> {
-        self.query("reading its offloads", |r| Ok(r.has(Offload::Gro)? || r.has(Offload::Lro)?))
-    }
 }
 
 fn lacks_spare_queues(used: u32, max: u32, cpus: u32) -> bool {
@@ -246,10 +204,9 @@ pub(crate) struct DisabledFeatures(Vec<(Interface, Offload)>);
 
 impl DisabledFeatures {
     /// Enables the offloads again.
-    pub(crate) fn restore(&self) {
-        for (interface, offload) in self.0.iter().rev() {
-            if let Err(e) =
-                interface.query("turning an offload on again", |r| r.set(*offload, true))
+    pub(crate) fn restore(&mut self) {
+        for (interface, offload) in self.0.drain(..).rev() {
+            if let Err(e) = interface.query("turning an offload on again", |r| r.set(offload, true))
             {
                 tracing::warn!("an offload of `{}` remains disabled: {e}", interface.name);
             }
@@ -268,22 +225,21 @@ pub struct FrameLayout {
 }
 
 impl FrameLayout {
-    /// The layout for an MTU, or `None` if the MTU is too large.
-    fn for_mtu(mtu: u32) -> Option<FrameLayout> {
-        let frame_bytes = KERNEL_HEADROOM + LINK_HEADER_LEN + mtu;
-        let single_chunk = [2048, 4096].into_iter().find(|chunk| frame_bytes <= *chunk);
-        match single_chunk {
-            Some(chunk_bytes) => Some(FrameLayout { chunk_bytes, frame_bytes: chunk_bytes }),
-            None => (mtu <= MAX_MTU).then_some(FrameLayout { chunk_bytes: 4096, frame_bytes }),
-        }
+    /// The smallest layout for an MTU.
+    pub(crate) fn for_mtu(mtu: u32) -> FrameLayout {
+        const OVERHEAD: u32 = KERNEL_HEADROOM + LINK_HEADER_LEN;
+        let (chunk_bytes, frame_bytes) = match mtu {
+            _ if OVERHEAD + mtu <= 2_048 => (2_048, 2_048),
+            ..=SINGLE_BUFFER_MTU => (4_096, 4_096),
+            _ => (4_096, OVERHEAD + MAX_MTU),
+        };
+        FrameLayout { chunk_bytes, frame_bytes }
     }
 
-    /// The layout that one XDP program must assume to serve all of these interfaces.
-    pub fn common(layouts: &[FrameLayout]) -> FrameLayout {
-        let multi_buffer = layouts.iter().find(|layout| layout.is_multi_buffer());
-        let smallest = || layouts.iter().min_by_key(|layout| layout.chunk_bytes);
-        let none = FrameLayout { chunk_bytes: 2048, frame_bytes: 2048 };
-        *multi_buffer.or_else(smallest).unwrap_or(&none)
+    /// The largest MTU that has this layout.
+    pub(crate) fn mtu(self) -> u32 {
+        let fitting = self.frame_bytes - KERNEL_HEADROOM - LINK_HEADER_LEN;
+        if self.is_multi_buffer() { fitting } else { fitting.min(SINGLE_BUFFER_MTU) }
     }
 
     /// Whether packets may be longer than a chunk.
@@ -298,15 +254,18 @@ mod tests {
 
     #[test]
     fn chunk_size_depends_on_the_mtu() {
-        let layout_for = |mtu| {
-            FrameLayout::for_mtu(mtu).map(|layout| (layout.chunk_bytes, layout.is_multi_buffer()))
-        };
-        assert_eq!(layout_for(1500), Some((2048, false)));
-        assert_eq!(layout_for(1774), Some((2048, false)));
-        assert_eq!(layout_for(1775), Some((4096, false)));
-        assert_eq!(layout_for(3822), Some((4096, false)));
-        assert_eq!(layout_for(9000), Some((4096, true)));
-        assert_eq!(layout_for(9217), None);
+        for (mtus, expected) in [
+            ([68, 1_774], (2_048, false)),
+            ([1_775, 3_506], (4_096, false)),
+            ([3_507, 9_216], (4_096, true)),
+        ] {
+            for layout in mtus.map(FrameLayout::for_mtu) {
+                assert_eq!(
+                    ((layout.chunk_bytes, layout.is_multi_buffer()), layout.mtu()),
+                    (expected, mtus[1])
+                );
+            }
+        }
     }
 
     #[test]

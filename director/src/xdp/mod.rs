@@ -1,4 +1,4 @@
-//! Wraps the kernel's AF_XDP objects in a thin layer that depends only on libc.
+//! Wraps the kernel's AF_XDP objects and network interfaces in a thin layer.
 //!
 //! [`Socket`] is an AF_XDP socket that is bound to one receive queue. `Umem` is the packet memory that the socket
 //! shares with the kernel, and `ring` implements the four rings between the process and the kernel. [`Interface`]
@@ -9,9 +9,12 @@
 mod error;
 mod ethtool;
 mod interface;
+mod keeper;
 pub mod local_link;
 mod native;
+mod netlink;
 mod offloads;
+mod pair;
 mod redirect;
 pub(crate) mod ring;
 mod shared_words;
@@ -24,7 +27,10 @@ pub use error::XdpError;
 pub use ethtool::Queues;
 pub(crate) use interface::{DisabledFeatures, KERNEL_HEADROOM};
 pub use interface::{FrameLayout, Interface};
+pub(crate) use keeper::Keeper;
 pub(crate) use native::NativeSupport;
+pub(crate) use netlink::{has_filter, remove_unused_clsact};
+pub(crate) use pair::PrivatePair;
 pub(crate) use redirect::RedirectPath;
 pub(crate) use shared_words::SharedWords;
 pub(crate) use socket::Rings;

@@ -1,7 +1,7 @@
-//! Decides whether an XDP program in native mode can pass an interface's frames to AF_XDP sockets. Some drivers accept
-//! the program and then drop every such frame without a counter, so a successful attachment proves nothing.
+//! Decides whether native XDP suits an interface. Some drivers accept the program and then drop every frame for a
+//! socket without a counter, so a successful attachment proves nothing.
 
-use super::Interface;
+use super::{Interface, MAX_QUEUES};
 
 const NETDEV_XDP_ACT_BASIC: u64 = 1 << 0;
 const NETDEV_XDP_ACT_REDIRECT: u64 = 1 << 1;
@@ -10,22 +10,25 @@ const NETDEV_XDP_ACT_REDIRECT: u64 = 1 << 1;
 /// is the case before Linux 6.3 and with some drivers that are not part of the kernel.
 const WITHOUT_REDIRECT: [&str; 3] = ["ixgbevf", "nfp", "nicvf"];
 
+/// The drivers of hypervisors' cards.
+const VIRTUAL: [&str; 7] = ["ena", "gve", "hv_netvsc", "mana", "vif", "virtio_net", "vmxnet3"];
+
 /// Whether native mode reaches the sockets of an interface.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NativeSupport {
     /// It does, provided that the driver accepts the program.
     Expected,
-    /// It does now, but may stop at any time for this reason.
-    Unreliable(&'static str),
+    /// It does, but tc is better for this reason.
+    Inferior(&'static str),
     /// It does not, for this reason.
     Missing(&'static str),
 }
 
 impl NativeSupport {
-    /// Examines an interface. Call this after disabling its offloads, on which a driver's XDP features may depend.
+    /// Examines an interface without changing it.
     pub(crate) fn of(interface: &Interface) -> NativeSupport {
-        if interface.is_bond() {
-            return NativeSupport::Missing("a bond does not support native XDP");
+        if interface.queues().is_some_and(|queues| queues.receive > MAX_QUEUES) {
+            return NativeSupport::Missing("the card has more than 256 receive queues");
         }
         let features = super::redirect::features(interface.index()).ok();
         let has_lower = !interface.lower_interfaces().is_empty();
@@ -39,13 +42,11 @@ impl NativeSupport {
         };
         if has_lower {
             // A socket accepts only the frames of the device to which it is bound.
-            NativeSupport::Missing("the interface's packets arrive on a lower interface")
+            NativeSupport::Missing("its packets arrive on a lower interface")
         } else if !redirects {
             NativeSupport::Missing("the driver lacks XDP_REDIRECT, which AF_XDP requires")
-        } else if driver == Some("hv_netvsc") {
-            NativeSupport::Unreliable(
-                "Hyper-V can add a virtual function, whose packets would be dropped in native mode",
-            )
+        } else if driver.is_none_or(|name| VIRTUAL.contains(&name)) {
+            NativeSupport::Inferior("a virtual device keeps its offloads at this hook")
         } else {
             NativeSupport::Expected
         }
@@ -55,7 +56,7 @@ impl NativeSupport {
     pub(crate) fn objection(self, is_required: bool) -> Option<&'static str> {
         match self {
             NativeSupport::Expected => None,
-            NativeSupport::Unreliable(reason) => Some(reason).filter(|_| !is_required),
+            NativeSupport::Inferior(reason) => Some(reason).filter(|_| !is_required),
             NativeSupport::Missing(reason) => Some(reason),
         }
     }
@@ -72,7 +73,8 @@ mod tests {
             (Some(0b111), Some("ice"), false, [true, true]),
             (None, Some("ice"), false, [true, true]),
             (Some(0), Some("ice"), false, [true, true]),
-            (None, None, false, [true, true]),
+            (None, None, false, [false, true]),
+            (Some(0b111), Some("virtio_net"), false, [false, true]),
             (Some(0b001), Some("unlisted"), false, [false, false]),
             (None, Some("ixgbevf"), false, [false, false]),
             (Some(0), Some("ixgbevf"), false, [false, false]),

@@ -12,15 +12,13 @@ const ETH_SS_FEATURES: u32 = 4;
 /// The number of offloads that one block of a request describes.
 const BLOCK_BITS: usize = 32;
 
-/// Receive offloads that are incompatible with AF_XDP.
+/// Offloads that interfere with forwarding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Offload {
     /// The card merges packets (LRO).
     Lro,
-    /// The kernel merges packets (GRO). That happens after a native XDP program has run, but before one in SKB mode.
-    Gro,
-    /// The card or the hypervisor merges packets by the rules of GRO. With virtio_net, that is independent of `Gro`.
-    HardwareGro,
+    /// The kernel chains packets, each of which keeps its headers. A rewrite would reach only the first.
+    GroList,
     /// The card strips VLAN tags, which would make the frames of all VLANs look alike.
     VlanStripping,
     /// The kernel leaves checksums and segmentation to the card. The workers would receive such packets unfinished.
@@ -28,21 +26,17 @@ pub(super) enum Offload {
 }
 
 impl Offload {
-    /// The offloads to disable on a data interface in any XDP mode. The kernel or the driver disables `HardwareGro` on
-    /// the interface that has the XDP program.
-    pub(super) const OF_DATA_INTERFACE: [Offload; 2] = [Offload::Lro, Offload::VlanStripping];
+    /// The offloads to disable on a card with native XDP.
+    pub(super) const AT_XDP: [Offload; 2] = [Offload::Lro, Offload::VlanStripping];
 
-    /// The offloads to disable on the interfaces below a data interface, where packets are merged before the XDP program
-    /// runs. A VLAN interface needs the tags that its parent has stripped.
-    pub(super) const OF_LOWER_INTERFACE: [Offload; 3] =
-        [Offload::Lro, Offload::HardwareGro, Offload::Gro];
+    /// The offloads to disable on an interface with the tc hook, and below it. Ordinary GRO can stay on.
+    pub(super) const AT_TC: [Offload; 2] = [Offload::Lro, Offload::GroList];
 
     /// The kernel's name, which `ethtool -K` accepts too.
     pub(super) fn name(self) -> &'static str {
         match self {
             Offload::Lro => "rx-lro",
-            Offload::Gro => "rx-gro",
-            Offload::HardwareGro => "rx-gro-hw",
+            Offload::GroList => "rx-gro-list",
             Offload::VlanStripping => "rx-vlan-hw-parse",
             Offload::TransmitChecksums => "tx-checksum-ip-generic",
         }
@@ -51,9 +45,9 @@ impl Offload {
     /// What happens while the offload is enabled.
     pub(super) fn harm(self) -> &'static str {
         match self {
-            Offload::Lro | Offload::Gro | Offload::HardwareGro => "merged packets are dropped",
+            Offload::Lro | Offload::GroList => "merged packets are dropped",
             Offload::VlanStripping => "VLAN packets for a VIP are answered without their tag",
-            Offload::TransmitChecksums => "this machine's own packets are dropped",
+            Offload::TransmitChecksums => "packets with unfinished checksums are dropped",
         }
     }
 
@@ -98,18 +92,18 @@ mod tests {
     #[test]
     fn kernel_knows_every_offload_by_name() {
         let mut loopback = Request::new(&control_socket().unwrap(), "lo").unwrap();
-        for offload in Offload::OF_DATA_INTERFACE.into_iter().chain(Offload::OF_LOWER_INTERFACE) {
+        for offload in Offload::AT_XDP.into_iter().chain(Offload::AT_TC) {
             assert!(loopback.has(offload).is_ok(), "{offload:?}");
         }
     }
 
-    /// The mock card has all of its 40 offloads enabled, and `rx-gro-hw` is in the second block.
+    /// The mock card has all of its 40 offloads enabled, and `rx-gro-list` is in the second block.
     #[test]
-    fn lower_interface_stops_merging_in_hardware() {
+    fn tc_hook_leaves_gro_enabled() {
         let name = |bit| match bit {
             14 => "rx-gro",
             15 => "rx-lro",
-            35 => "rx-gro-hw",
+            35 => "rx-gro-list",
             _ => "other",
         };
         let mut active = [u32::MAX; 2];
@@ -131,8 +125,7 @@ mod tests {
             }
             Ok(())
         };
-        Offload::OF_LOWER_INTERFACE.iter().for_each(|o| o.set(&mut card, false).unwrap());
-        Offload::Gro.set(&mut card, true).unwrap();
+        Offload::AT_TC.iter().for_each(|o| o.set(&mut card, false).unwrap());
         assert_eq!(active, [!(1 << 15), !(1 << 3)]);
     }
 }

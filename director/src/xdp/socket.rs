@@ -12,7 +12,7 @@ use super::ring::{CompletionRing, FillRing, Layout, RxRing, TxRing};
 use super::sys::{self, Mapping};
 use super::umem::{Chunk, Umem};
 
-/// Maximum number of queues. Must match `bpf/steer.bpf.c`.
+/// Maximum number of queues of an interface. Must match `bpf/flow_table.h`.
 pub const MAX_QUEUES: u32 = 256;
 
 /// The socket option that limits the number of packets sent per wake-up (linux/if_xdp.h, Linux 6.18).
@@ -94,19 +94,16 @@ pub(crate) struct Rings {
 pub struct Socket {
     fd: OwnedFd,
     queue: u32,
-    /// The director's interface that the socket is bound to: 0 or 1.
-    port: u32,
 }
 
 impl Socket {
-    /// Opens a socket, registers new packet memory with it, and binds it to `queue`. `port` is 0 for the director's
-    /// first interface and 1 for its second.
+    /// Opens a socket, registers new packet memory with it, and binds it to `queue`.
     pub(crate) fn open(
-        (port, interface): (u32, &Interface),
+        interface: &Interface,
         queue: u32,
         config: SocketConfig,
     ) -> Result<(Socket, Rings), XdpError> {
-        let (socket, umem, chunks) = Socket::with_memory((port, queue), config)?;
+        let (socket, umem, chunks) = Socket::with_memory(queue, config)?;
         let failed = |operation| move |source| XdpError::Socket { queue, operation, source };
         socket.raise_limits();
         let rings = socket.map_rings(config, umem, chunks).map_err(failed("mapping its rings"))?;
@@ -123,7 +120,7 @@ impl Socket {
 
     /// Creates an unbound socket. Returns the socket, its packet memory and all chunks of that memory.
     pub(crate) fn with_memory(
-        (port, queue): (u32, u32),
+        queue: u32,
         config: SocketConfig,
     ) -> Result<(Socket, Umem, Vec<Chunk>), XdpError> {
         let failed = |operation| move |source| XdpError::Socket { queue, operation, source };
@@ -133,7 +130,7 @@ impl Socket {
             libc::socket(libc::AF_XDP, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0)
         })
         .map_err(failed("creating it"))?;
-        let socket = Socket { fd, queue, port };
+        let socket = Socket { fd, queue };
         socket.register(&umem).map_err(failed("registering packet memory (XDP_UMEM_REG)"))?;
         let entries = config.ring_entries();
         for (option, size, operation) in [
@@ -146,21 +143,6 @@ impl Socket {
             socket.set(libc::SOL_XDP, option, &size).map_err(failed(operation))?;
         }
         Ok((socket, umem, chunks))
-    }
-
-    /// The receive queue that the socket is bound to.
-    pub fn queue(&self) -> u32 {
-        self.queue
-    }
-
-    /// The director's interface that the socket is bound to: 0 or 1.
-    pub(crate) fn port(&self) -> usize {
-        self.port as usize
-    }
-
-    /// The index of the socket's queue among the queues of both interfaces.
-    pub fn global_queue_index(&self) -> u32 {
-        self.queue + self.port * (MAX_QUEUES / 2)
     }
 
     fn register(&self, umem: &Umem) -> io::Result<()> {

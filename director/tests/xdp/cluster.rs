@@ -67,8 +67,8 @@ pub fn cluster(vip: SocketAddr, lips: &[IpAddr], backends: &[SocketAddr]) -> Clu
 }
 
 /// Builds the cluster's tables, with a single next hop for all packets.
-pub fn tables(cluster: &ClusterState, src_mac: [u8; 6], dst_mac: [u8; 6]) -> Arc<ForwardingTables> {
-    let hop = NextHop { src_mac, dst_mac, mtu: 1500 };
+pub fn tables(cluster: &ClusterState, dst_mac: [u8; 6]) -> Arc<ForwardingTables> {
+    let hop = NextHop { src_mac: holdfast_director::port::alias(0), dst_mac, mtu: 1500 };
     let everywhere = "0.0.0.0/0".parse().expect("the prefix is valid");
     let next_hops = Arc::new(NextHops::new(vec![(everywhere, Some(hop))]));
     Arc::new(ForwardingTables::build(cluster, ME, &|_| true, next_hops, None))

@@ -15,7 +15,7 @@ use holdfast_director::director::{Director, DirectorConfig, WorkerId};
 use holdfast_director::tables::ForwardingTables;
 use holdfast_director::worker::DEFAULT_CHUNKS;
 use holdfast_schema::config::XdpMode;
-use holdfast_test_support::link::{DIRECTOR_MAC, ETHTOOL_SGRO, Link, PEER_MAC, wait_for};
+use holdfast_test_support::link::{ETHTOOL_SGRO, Link, PEER_MAC, wait_for};
 use holdfast_test_support::privileged;
 
 use crate::cluster::{ME, cluster, tables};
@@ -31,7 +31,7 @@ pub fn lips() -> Vec<IpAddr> {
 
 pub fn ready_tables(backends: &[SocketAddr]) -> Arc<ForwardingTables> {
     let state = cluster(VIP.parse().unwrap(), &lips(), backends);
-    tables(&state, DIRECTOR_MAC, PEER_MAC)
+    tables(&state, PEER_MAC)
 }
 
 /// Creates a veth pair whose peer end routes the VIP and the LIP through the director.
@@ -250,11 +250,11 @@ fn installing_tables_updates_backends_and_vips() {
     assert_eq!(director.sessions().sessions(), 1);
     let mut without = cluster(VIP.parse().unwrap(), &lips(), &[]);
     without.next.backend = 1;
-    director.install(tables(&without, DIRECTOR_MAC, PEER_MAC)).unwrap();
+    director.install(tables(&without, PEER_MAC)).unwrap();
     assert_eq!(director.sessions().sessions(), 0);
     // After the VIP is removed, its packets are passed to the kernel.
     let other = cluster("203.0.113.11:80".parse().unwrap(), &lips(), &[backend]);
-    director.install(tables(&other, DIRECTOR_MAC, PEER_MAC)).unwrap();
+    director.install(tables(&other, PEER_MAC)).unwrap();
     let passed = director.counters().unwrap().steer.passed;
     client.send_to(b"z", VIP).unwrap();
     wait_for("the packet to be passed on", || director.counters().unwrap().steer.passed > passed);
@@ -285,7 +285,7 @@ fn disabled_fast_lane_advises_restart_and_works_after_restart() {
         exchange().is_ok() && first.fast_lane().1.is_some()
     });
     let reason = first.fast_lane().1.unwrap();
-    assert!(reason.contains("gro on") && reason.contains("restart holdfastd"), "{reason}");
+    assert!(reason.contains("xdp-mode") && reason.contains("restart holdfastd"), "{reason}");
 
     link.peer.ethtool("p0", ETHTOOL_SGRO, 1);
     first.stop();

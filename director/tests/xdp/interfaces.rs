@@ -1,4 +1,4 @@
-//! Tests a director with two interfaces, one towards clients and one towards backends, on two veth pairs.
+//! Tests a director with several interfaces.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use etherparse::PacketBuilder;
 use holdfast_director::core::{DropReason, Frame, Verdict};
 use holdfast_director::director::{Director, DirectorConfig};
+use holdfast_director::port::alias;
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
 use holdfast_director::worker::{PacketCore, Pool, PoolConfig, SendPacket};
 use holdfast_director::xdp::XdpError;
@@ -18,6 +19,7 @@ use holdfast_test_support::netns::Namespace;
 use holdfast_test_support::privileged;
 
 use crate::cluster::{ME, cluster};
+use crate::reflector;
 
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 const LIP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
@@ -32,8 +34,8 @@ impl PacketCore for Relay {
         for (frame, verdict) in frames.iter_mut().zip(verdicts) {
             let packet = frame.packet_mut();
             let [to, from] = match packet[30..34] == VIP.octets() {
-                true => [INSIDE_MAC, SECOND_MAC],
-                false => [PEER_MAC, DIRECTOR_MAC],
+                true => [INSIDE_MAC, alias(1)],
+                false => [PEER_MAC, alias(0)],
             };
             packet[..6].copy_from_slice(&to);
             packet[6..12].copy_from_slice(&from);
@@ -73,7 +75,7 @@ fn backend_side(link: &Link, address: &str) -> Namespace {
 }
 
 fn start(link: &Link) -> Result<Pool, XdpError> {
-    let config = PoolConfig { second_interface: Some("d1".to_owned()), ..PoolConfig::new("d0") };
+    let config = PoolConfig { other_interfaces: vec!["d1".to_owned()], ..PoolConfig::new("d0") };
     link.director.run(|| Pool::start(&config, [Addr::from(VIP)], [Addr::from(LIP)], |_, _| Relay))
 }
 
@@ -127,7 +129,7 @@ fn fast_lane_redirects_only_to_interfaces_that_send() {
     if !privileged() {
         return;
     }
-    for mode in [XdpMode::Native, XdpMode::Skb] {
+    for mode in [XdpMode::Native, XdpMode::Tc] {
         let link = Link::new(1);
         let peer = backend_side(&link, "02:00:00:00:00:d1");
         link.peer.ethtool("p0", ETHTOOL_SGRO, 0);
@@ -135,13 +137,13 @@ fn fast_lane_redirects_only_to_interfaces_that_send() {
         let backend = Ipv4Addr::new(10, 0, 0, 2);
         let hop = |src_mac, dst_mac| Some(NextHop { src_mac, dst_mac, mtu: 1_500 });
         let hops = NextHops::new(vec![
-            ("0.0.0.0/0".parse().unwrap(), hop(DIRECTOR_MAC, PEER_MAC)),
-            ("10.0.0.0/8".parse().unwrap(), hop(SECOND_MAC, INSIDE_MAC)),
+            ("0.0.0.0/0".parse().unwrap(), hop(alias(0), PEER_MAC)),
+            ("10.0.0.0/8".parse().unwrap(), hop(alias(1), INSIDE_MAC)),
         ]);
         let state = cluster((VIP, 9).into(), &[LIP.into()], &[(backend, 9).into()]);
         let tables = Arc::new(ForwardingTables::build(&state, ME, &|_| true, Arc::new(hops), None));
         let config = DirectorConfig {
-            second_interface: Some("d1".to_owned()),
+            other_interfaces: vec!["d1".to_owned()],
             mode,
             ..DirectorConfig::new("d0", ME, 1).with_max_sessions(1_024)
         };
@@ -178,28 +180,25 @@ fn fast_lane_redirects_only_to_interfaces_that_send() {
 }
 
 #[test]
-fn interfaces_with_the_same_mac_are_refused() {
+fn sixty_four_interfaces_can_share_a_mac_address() {
     if !privileged() {
         return;
     }
     let link = Link::new(1);
-    let _peer = backend_side(&link, "02:00:00:00:00:d0");
-    let error = start(&link).unwrap_err().to_string();
-    assert!(error.contains("`d1` and `d0` have the same MAC address"), "{error}");
-}
-
-/// The failure must be detected explicitly: the workers keep running on the remaining interface, and their sockets on
-/// the removed interface merely go idle.
-#[test]
-fn removing_one_of_two_interfaces_is_reported_as_failure() {
-    if !privileged() {
-        return;
+    let other_interfaces = (1..64).map(|n| format!("d{n}")).collect();
+    let pool = reflector::start(
+        &link,
+        &PoolConfig { other_interfaces, workers: 3, ..PoolConfig::new("d0") },
+    )
+    .unwrap();
+    for n in 1..64 {
+        let (queues, peer) = (1 + n % 4, link.peer.path());
+        link.director.ip(&format!("link add d{n} up address 02:00:00:00:00:d0 numrxqueues {queues} type veth peer name p{n} netns {peer}"));
+        link.peer.ip(&format!("link set p{n} up"));
     }
-    let link = Link::new(1);
-    let _peer = backend_side(&link, "02:00:00:00:00:d1");
-    let pool = start(&link).unwrap();
+    for n in 0..64 {
+        let raw = link.peer.run(|| RawSocket::open(&format!("p{n}")));
+        reflector::wait_for_reflection(&raw, &reflector::datagram(VIP, n));
+    }
     assert_eq!(pool.failure(), None);
-    link.director.ip("link del d1");
-    let is_gone = |reason: String| reason == "the interface d1 no longer exists";
-    wait_for("a failure that names the interface", || pool.failure().is_some_and(is_gone));
 }

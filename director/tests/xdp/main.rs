@@ -4,6 +4,7 @@ mod attaching;
 mod cluster;
 mod director;
 mod interfaces;
+mod offloads;
 mod reflector;
 mod sleeping;
 mod steering;

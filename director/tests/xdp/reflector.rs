@@ -7,11 +7,12 @@ use std::os::fd::OwnedFd;
 
 use etherparse::PacketBuilder;
 use holdfast_director::core::{DropReason, Frame, Verdict};
+use holdfast_director::steering::AttachedMode;
 use holdfast_director::worker::{PacketCore, Pool, PoolConfig, SendPacket};
 use holdfast_director::xdp::XdpError;
 use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
-use holdfast_test_support::link::{DIRECTOR_MAC, Link, PEER_MAC};
+use holdfast_test_support::link::{DIRECTOR_MAC, Link, PEER_MAC, RawSocket, wait_for};
 
 pub const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 pub const LIP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
@@ -23,12 +24,12 @@ pub struct Reflector {
 }
 
 /// The frame that the reflector sends unprompted if `announce` is set.
-pub const GREETING: [u8; 60] = {
+const GREETING: [u8; 60] = {
     let mut frame = [0x5a; 60];
     let mut i = 0;
     while i < 6 {
         frame[i] = PEER_MAC[i];
-        frame[6 + i] = DIRECTOR_MAC[i];
+        frame[6 + i] = holdfast_director::port::alias(0)[i];
         i += 1;
     }
     frame
@@ -61,6 +62,23 @@ impl PacketCore for Reflector {
 
 pub fn config(workers: u16, mode: XdpMode) -> PoolConfig {
     PoolConfig { workers, mode, ..PoolConfig::new("d0") }
+}
+
+/// The hook of the first interface.
+pub fn mode_of(pool: &Pool) -> Option<AttachedMode> {
+    pool.interfaces()[0].mode.clone()
+}
+
+pub fn is_greeting(frame: &[u8]) -> bool {
+    frame[6..12] == DIRECTOR_MAC && frame[12..] == GREETING[12..]
+}
+
+/// Sends a frame until it is reflected.
+pub fn wait_for_reflection(raw: &RawSocket, frame: &[u8]) {
+    wait_for("the reflected frame", || {
+        raw.send(frame);
+        std::iter::from_fn(|| raw.receive()).any(|f| f == reflected(frame))
+    });
 }
 
 pub fn start(link: &Link, config: &PoolConfig) -> Result<Pool, XdpError> {

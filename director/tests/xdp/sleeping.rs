@@ -201,7 +201,7 @@ fn long_sleep_is_not_a_stall() {
 }
 
 #[test]
-fn removing_the_interface_of_sleeping_worker_calls_the_hook() {
+fn removing_the_private_pair_of_sleeping_worker_calls_the_hook() {
     if !privileged() {
         return;
     }
@@ -209,7 +209,7 @@ fn removing_the_interface_of_sleeping_worker_calls_the_hook() {
     let pool = reflector::start(&link, &config(1, XdpMode::Native)).unwrap();
     pool.on_failure().set(move || _ = sender.send(()));
     pool_falls_asleep(&pool);
-    link.director.ip("link del d0");
+    link.director.ip(&format!("link del {}", crate::attaching::private_pair(&link).unwrap()));
     pool.supervise(monotonic_ns());
     assert!(pool.failure().is_some());
     failures.recv_timeout(Duration::from_secs(5)).unwrap();

@@ -16,15 +16,14 @@ use holdfast_schema::flow::{Addr, Protocol};
 use holdfast_test_support::link::{DIRECTOR_MAC, Link, PEER_MAC, wait_for};
 use holdfast_test_support::privileged;
 
-use crate::reflector::{GREETING, LIP, Reflector, VIP, config, datagram, reflected, start};
+use crate::reflector::{
+    LIP, Reflector, VIP, config, datagram, is_greeting, mode_of, reflected, start,
+};
 
 fn assert_steers(mode: XdpMode) {
     let link = Link::new(1);
     let pool = start(&link, &config(1, mode)).unwrap();
-    match (mode, pool.mode()) {
-        (XdpMode::Skb, AttachedMode::Skb { reason }) => assert!(reason.contains("node file")),
-        (_, attached) => assert_eq!(attached, &AttachedMode::Native),
-    }
+    assert_eq!(mode_of(&pool) == Some(AttachedMode::Native), mode == XdpMode::Native);
     let raw = link.raw();
     for to in [VIP, LIP] {
         let frame = datagram(to, 1000);
@@ -54,9 +53,9 @@ fn native_mode_steers_only_vips_and_local_ips() {
 }
 
 #[test]
-fn skb_mode_steers_only_vips_and_local_ips() {
+fn tc_hook_steers_only_vips_and_local_ips() {
     if privileged() {
-        assert_steers(XdpMode::Skb);
+        assert_steers(XdpMode::Tc);
     }
 }
 
@@ -65,12 +64,12 @@ fn jumbo_frames_are_forwarded_intact() {
     if !privileged() {
         return;
     }
-    for mode in [XdpMode::Native, XdpMode::Skb] {
+    for mode in [XdpMode::Native, XdpMode::Tc] {
         let link = Link::new(1);
         link.director.ip("link set d0 mtu 9000");
         link.peer.ip("link set p0 mtu 9000");
         let pool = start(&link, &config(1, mode)).unwrap();
-        assert_eq!(pool.mode() == &AttachedMode::Native, mode == XdpMode::Native);
+        assert_eq!(mode_of(&pool) == Some(AttachedMode::Native), mode == XdpMode::Native);
         let raw = link.raw();
         for length in [20, 3_900, 8_958] {
             let builder = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC)
@@ -234,47 +233,21 @@ fn dnat_replies_are_steered_by_their_source() {
 }
 
 #[test]
-fn packets_on_queue_without_socket_are_dropped_and_counted() {
-    if !privileged() {
-        return;
-    }
-    let link = Link::new(2);
-    // If a packet for the VIP reached the kernel, the kernel would answer with "port unreachable".
-    link.director.ip(&format!("address add {VIP}/32 dev lo"));
-    let pool = start(&link, &config(1, XdpMode::Native)).unwrap();
-    assert_eq!(pool.unserved_queues(), 1);
-    let raw = link.raw();
-    const FLOWS: u64 = 64;
-    for port in 0..FLOWS {
-        raw.send(&datagram(VIP, 2000 + port as u16));
-    }
-    wait_for("all packets to be redirected or dropped", || {
-        let steer = pool.counters().unwrap().steer;
-        steer.redirected + steer.dropped_no_socket == FLOWS
-    });
-    let steer = pool.counters().unwrap().steer;
-    assert!(steer.dropped_no_socket > 0 && steer.redirected > 0, "{steer:?}");
-    let mut returned = 0;
-    wait_for("the redirected frames to come back", || {
-        while let Some(frame) = raw.receive() {
-            if frame[12..14] != [8, 0] {
-                continue;
-            }
-            assert_eq!(frame[23], 17, "the kernel must not send an ICMP error");
-            returned += 1;
+fn any_number_of_workers_serves_all_queues() {
+    if privileged() {
+        for (mode, queues, workers) in [
+            (XdpMode::Native, 2, 2),
+            (XdpMode::Native, 5, 2),
+            (XdpMode::Tc, 5, 2),
+            (XdpMode::Tc, 1, 3),
+        ] {
+            let link = Link::new(queues);
+            assert_all_workers_reflect(&link, &start(&link, &config(workers, mode)).unwrap());
         }
-        returned == steer.redirected
-    });
+    }
 }
 
-#[test]
-fn two_workers_serve_two_queues() {
-    if !privileged() {
-        return;
-    }
-    let link = Link::new(2);
-    let pool = start(&link, &config(2, XdpMode::Native)).unwrap();
-    assert_eq!((pool.unserved_queues(), pool.workers(), pool.heartbeats().len()), (0, 2, 2));
+fn assert_all_workers_reflect(link: &Link, pool: &Pool) {
     let raw = link.raw();
     let frames: Vec<Vec<u8>> = (0..64).map(|port| datagram(VIP, 3000 + port)).collect();
     frames.iter().for_each(|frame| raw.send(frame));
@@ -310,7 +283,7 @@ fn idle_worker_can_send_and_keeps_its_heartbeat() {
         })
         .unwrap();
     waker.unwrap().wake();
-    raw.receive_matching("the worker's own frame", |f| f == GREETING);
+    raw.receive_matching("the worker's own frame", is_greeting);
     let first = pool.heartbeats()[0].last_ns();
     wait_for("the idle worker's next beats", || {
         pool.heartbeats()[0].last_ns() > first + 20_000_000
@@ -345,12 +318,14 @@ fn priority_tag_is_not_treated_as_a_vlan() {
     if !privileged() {
         return;
     }
-    let link = Link::new(1);
-    let _pool = start(&link, &config(1, XdpMode::Native)).unwrap();
-    let raw = link.raw();
-    let frame = datagram(VIP, 1000);
-    let mut priority_tagged = frame.clone();
-    priority_tagged.splice(12..12, [0x81, 0, 0xa0, 0]);
-    raw.send(&priority_tagged);
-    raw.receive_matching("the frame without its tag", |f| f == reflected(&frame));
+    for mode in [XdpMode::Native, XdpMode::Tc] {
+        let link = Link::new(1);
+        let _pool = start(&link, &config(1, mode)).unwrap();
+        let raw = link.raw();
+        let frame = datagram(VIP, 1000);
+        let mut priority_tagged = frame.clone();
+        priority_tagged.splice(12..12, [0x81, 0, 0xa0, 0]);
+        raw.send(&priority_tagged);
+        raw.receive_matching("the frame without its tag", |f| f == reflected(&frame));
+    }
 }

@@ -8,8 +8,8 @@ use holdfast_director::core::{Count, MissAnswer};
 use holdfast_director::director::{Director, DirectorConfig};
 use holdfast_director::syn_cookie::CookieKeys;
 use holdfast_director::xdp::monotonic_ns;
-use holdfast_schema::config::SynCookies;
-use holdfast_test_support::link::{DIRECTOR_MAC, PEER_MAC, wait_for};
+use holdfast_schema::config::{SynCookies, XdpMode};
+use holdfast_test_support::link::{PEER_MAC, wait_for};
 use holdfast_test_support::privileged;
 
 use crate::cluster::{ME, cluster, tables};
@@ -20,15 +20,16 @@ fn program_issues_cookies_unless_the_fast_lane_is_disabled() {
     if !privileged() {
         return;
     }
-    for fast_lane in [true, false] {
+    for (mode, fast_lane) in [(XdpMode::Native, true), (XdpMode::Tc, true), (XdpMode::Tc, false)] {
         let link = link(1);
         let server = link.peer.run(|| TcpListener::bind((PEER, 0)).unwrap());
         let mut state = cluster(VIP.parse().unwrap(), &lips(), &[server.local_addr().unwrap()]);
         let config = DirectorConfig {
+            mode,
             fast_lane,
             ..DirectorConfig::new("d0", ME, 1).with_max_sessions(1_000)
         };
-        let first = tables(&state, DIRECTOR_MAC, PEER_MAC);
+        let first = tables(&state, PEER_MAC);
         let director = link.director.run(|| Director::start(config, first)).unwrap();
         director.set_fast_lane_lease(Some(Duration::from_secs(600)));
         director.supervise(monotonic_ns());
@@ -37,7 +38,7 @@ fn program_issues_cookies_unless_the_fast_lane_is_disabled() {
             .cookie_keys
             .set(&CookieKeys { keys: [[1, 2], [3, 4]], issues_second: true });
         state.listeners.values_mut().for_each(|l| l.spec.options.syn_cookies = SynCookies::Always);
-        let flooded = tables(&state, DIRECTOR_MAC, PEER_MAC);
+        let flooded = tables(&state, PEER_MAC);
         flooded.listeners().iter().for_each(|listener| _ = listener.flood.count_begun(10_000));
         director.install(flooded).unwrap();
 

@@ -14,7 +14,7 @@ use holdfast_director::steering::AttachedMode;
 use holdfast_director::worker::{PacketCore, Pool, PoolConfig, SendPacket};
 use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
-use holdfast_test_support::link::{DIRECTOR_MAC, ETHTOOL_STXCSUM, Link, PEER_MAC, wait_for};
+use holdfast_test_support::link::{DIRECTOR_MAC, Link, PEER_MAC, wait_for};
 use holdfast_test_support::privileged;
 
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
@@ -167,7 +167,7 @@ fn forwarding_resumes_when_interface_comes_back_up() {
 }
 
 #[test]
-fn auto_mode_falls_back_to_skb_with_a_reason() {
+fn auto_mode_chooses_tc_with_a_reason() {
     if !privileged() {
         return;
     }
@@ -176,7 +176,6 @@ fn auto_mode_falls_back_to_skb_with_a_reason() {
     let link = Link::new(1);
     link.director.ip("link add m0 link d0 address 02:00:00:00:00:cc type macvlan mode bridge");
     link.director.ip("link set m0 up");
-    link.peer.ethtool("p0", ETHTOOL_STXCSUM, 0);
     let config = PoolConfig { mode: XdpMode::Native, ..PoolConfig::new("m0") };
     let error = link
         .director
@@ -187,10 +186,9 @@ fn auto_mode_falls_back_to_skb_with_a_reason() {
     let config = PoolConfig { mode: XdpMode::Auto, ..PoolConfig::new("m0") };
     let (pool, control) = start(&link, &config);
     drop(control);
-    match pool.mode() {
-        AttachedMode::Skb { reason } => assert!(reason.contains("no native XDP"), "{reason}"),
-        AttachedMode::Native => panic!("a macvlan device unexpectedly supports native XDP"),
-    }
+    assert!(
+        matches!(crate::reflector::mode_of(&pool), Some(AttachedMode::Tc { reason }) if reason.contains("virtual"))
+    );
     let raw = link.raw();
     let frame = datagram(MACVLAN, 1);
     raw.send(&frame);

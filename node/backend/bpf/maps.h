@@ -20,11 +20,7 @@ static long (*const bpf_skb_store_bytes)(struct __sk_buff *skb, __u32 at, const 
 					 __u64 flags) = (void *)9;
 static long (*const bpf_l3_csum_replace)(struct __sk_buff *skb, __u32 at, __u64 from, __u64 to,
 					 __u64 size) = (void *)10;
-static long (*const bpf_l4_csum_replace)(struct __sk_buff *skb, __u32 at, __u64 from, __u64 to,
-					 __u64 flags) = (void *)11;
-static long (*const bpf_skb_load_bytes)(const void *skb, __u32 at, void *to, __u32 length) = (void *)26;
 static long (*const bpf_skb_change_tail)(struct __sk_buff *skb, __u32 length, __u64 flags) = (void *)38;
-static long (*const bpf_skb_adjust_room)(struct __sk_buff *skb, __s32 by, __u32 mode, __u64 flags) = (void *)50;
 static void *(*const bpf_sk_storage_get)(void *map, void *socket, void *value, __u64 flags) = (void *)107;
 static __u64 (*const bpf_get_netns_cookie)(void *ctx) = (void *)122;
 

@@ -39,6 +39,9 @@ struct Arguments {
     /// Install the routing rule and the blackhole routes for the last known configuration, and exit.
     #[arg(long, conflicts_with = "join")]
     install_rules: bool,
+    /// Remove the veth devices and tc filters that a stopped or crashed daemon has left, and exit.
+    #[arg(long, conflicts_with_all = ["join", "check", "install_rules"])]
+    clean_up: bool,
     /// The format of the log, which is written to stderr.
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
@@ -98,6 +101,9 @@ fn run(args: Arguments) -> anyhow::Result<()> {
         .thread_name("hf-runtime")
         .enable_all()
         .build()?;
+    if args.clean_up {
+        return runtime.block_on(install::clean_up(&spec));
+    }
     if args.install_rules {
         return runtime.block_on(install::rules(&spec));
     }

@@ -37,8 +37,6 @@ pub async fn start(api: &Api) -> anyhow::Result<Ledger> {
     tracing::info!(
         %me,
         incarnation,
-        interface = node.spec.interface,
-        second = node.spec.second_interface,
         "the packet forwarder is running"
     );
     node.notify();
@@ -91,9 +89,6 @@ fn open(
         let interfaces: Vec<&str> = spec.interfaces().collect();
         format!("starting the packet forwarder on {}", interfaces.join(" and "))
     })?;
-    if let (_, Some(reason)) = forwarder.mode() {
-        tracing::warn!(reason, "XDP runs in SKB mode, which is slower");
-    }
     if let Some((guard, link)) = api.announcer.guard.as_ref().zip(forwarder.link()) {
         guard.set_xdp_link(link);
     }

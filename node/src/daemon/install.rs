@@ -1,5 +1,5 @@
 //! Implements `holdfastd --install-rules`, which installs the routing state that must exist before the daemon starts
-//! and remain after it exits.
+//! and remain after it exits, and `holdfastd --clean-up`.
 
 use anyhow::Context;
 use holdfast_schema::config::NodeSpec;
@@ -35,5 +35,14 @@ pub async fn rules(spec: &NodeSpec) -> anyhow::Result<()> {
         rules.table,
         blackholes.len()
     );
+    Ok(())
+}
+
+/// Removes the devices and tc filters that a daemon has left behind. Fails if the daemon is forwarding.
+pub async fn clean_up(spec: &NodeSpec) -> anyhow::Result<()> {
+    holdfast_director::steering::remove_leftovers(&Vec::from_iter(spec.interfaces()))?;
+    if spec.is_lan() {
+        Netlink::open()?.remove_local_link().await?;
+    }
     Ok(())
 }

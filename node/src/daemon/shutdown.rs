@@ -114,11 +114,15 @@ pub async fn stop(api: &Api, running: Running, clean: bool) {
     }
     tokio::join!(saved::save(&api.persistence), drains::record(node, &api.forwarder));
     node.begin(Shutdown::Stopping);
-    // The XDP program is detached last, when the process exits.
     node.store.clone().shutdown().await;
     if let Some(heartbeat) = running.heartbeat {
         let _ = tokio::task::spawn_blocking(move || heartbeat.stop()).await;
     }
+    let (forwarder, is_alone) =
+        (api.forwarder.clone(), guard.as_ref().is_some_and(|guard| guard.is_alone()));
+    let stop = move || forwarder.get().map(|f| if is_alone { f.hand_over() } else { f.stop() });
+    // A hung worker must not prevent the exit.
+    let _ = tokio::time::timeout(WITHDRAWAL_TIMEOUT, tokio::task::spawn_blocking(stop)).await;
     if running.admin {
         // Remove the socket file, because a stale file would mislead clients and operators.
         let _ = std::fs::remove_file(&node.spec.admin_socket);

@@ -20,7 +20,7 @@ holdfast_schema::labels! {
     pub enum StoredFd {
         Sessions "sessions" "The memory of the session table.";
         Routes "routes" "The TUN device that carries the announced routes.";
-        Program "program" "The BPF link that attaches the XDP program in native mode.";
+        Program "program" "The descriptor that keeps the BPF programs attached.";
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 
 use holdfast_schema::prefix::Prefix;
-use nix::ifaddrs::getifaddrs;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrStorage, sendto};
 use socket2::{Domain, Socket, Type};
 
@@ -38,9 +38,14 @@ fn prefix_length(mask: IpAddr) -> u8 {
 impl Interface {
     /// Reads the state of an interface from the kernel.
     pub fn read(name: &str) -> io::Result<Interface> {
+        Interface::find(name, &Vec::from_iter(getifaddrs()?))
+    }
+
+    /// Collects an interface's state from the addresses of all interfaces.
+    pub fn find(name: &str, all: &[InterfaceAddress]) -> io::Result<Interface> {
         let (mut link, mut addresses) = (None, Vec::new());
         // An IPv4 address may have a label such as `eth0:1`.
-        for entry in getifaddrs()?.filter(|e| e.interface_name.split(':').next() == Some(name)) {
+        for entry in all.iter().filter(|e| e.interface_name.split(':').next() == Some(name)) {
             let Some(address) = entry.address else { continue };
             if let Some(address) = address.as_link_addr() {
                 link = Some(*address);

@@ -32,14 +32,21 @@ pub struct Readiness {
 impl Readiness {
     /// Returns the local problems that prevent this director from announcing its routes.
     pub fn local_problems(&self) -> Vec<String> {
-        let mut problems = Vec::new();
+        let (mut problems, required) = (Vec::new(), self.node.spec.required_interfaces());
+        let network = self.node.network.borrow().clone();
         let Some(cluster) = self.node.cluster() else {
             return vec!["no configuration yet".to_owned()];
         };
         match self.forwarder.get() {
             None => problems.push("the packet forwarder has not started".to_owned()),
             Some(forwarder) => {
-                problems.extend(forwarder.problems());
+                problems.extend(forwarder.failure());
+                for (state, (_, link)) in
+                    forwarder.interfaces().iter().zip(&network.links).take(required)
+                {
+                    problems
+                        .extend(state.fault.clone().filter(|_| link.up && state.mode.is_none()));
+                }
                 let (tables, revision) = (forwarder.tables(), cluster.revision);
                 if tables.revision != revision {
                     problems.push(format!("configuration revision {revision} is being applied"));
@@ -67,10 +74,11 @@ impl Readiness {
         match &self.lan {
             // A LAN needs no router.
             Some(lan) => {
-                problems.extend(self.node.network.borrow().link_problems());
+                problems.extend(network.link_problems(required));
                 problems.extend(lan::report::detachment(lan));
+                problems.dedup();
             }
-            None => problems.extend(self.node.network.borrow().problems(&cluster.vips())),
+            None => problems.extend(network.problems(&cluster.vips(), required)),
         }
         if self.persistence.is_copying() {
             problems.push("the persistence entries of the other directors are being copied".into());

@@ -13,10 +13,13 @@ use holdfast_director::director::{CounterSnapshot, Director, DirectorConfig, Dir
 use holdfast_director::session::SessionTable;
 use holdfast_director::steering::AttachedMode;
 use holdfast_director::tables::ForwardingTables;
-use holdfast_schema::admin::FastLaneStatus;
+use holdfast_director::worker::InterfaceState;
+use holdfast_schema::admin::{FastLaneStatus, HookStatus};
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::config::NodeSpec;
+use holdfast_schema::config::{NodeSpec, XdpMode};
 use tokio::sync::watch;
+
+use crate::os::netlink::watch::{Network, link_problem};
 
 /// The nice value of the workers, which lets them run before ordinary processes.
 const WORKER_NICE: i32 = -10;
@@ -65,8 +68,9 @@ holdfast_schema::labels! {
     pub enum KernelDrop {
         NoSocket "xdp_no_socket" "A packet for a VIP or LIP arrived on a queue without a socket.";
         Unsent "xdp_unsent"
-            "The driver failed to send a packet that the fast lane had forwarded. Only failures that the driver \
-             counts are included.";
+            "The outgoing interface is missing, or its driver failed to send a packet that native XDP had forwarded. \
+             Only failures that the driver counts are included.";
+        PairFull "pair_full" "The veth pair between the tc hook and the workers had no room for a packet.";
         Malformed "xdp_malformed" "A frame was too short for its own headers.";
         Vlan "xdp_vlan" "A packet for a VIP or LIP had a VLAN tag.";
         Denied "xdp_client_denied" "The listener's `allow` and `deny` lists deny the client.";
@@ -82,6 +86,7 @@ pub fn dropped_outside_the_core(counted: &CounterSnapshot) -> Vec<(&'static str,
     let packets = |reason| match reason {
         KernelDrop::NoSocket => steer.dropped_no_socket,
         KernelDrop::Unsent => steer.unsent,
+        KernelDrop::PairFull => steer.dropped_in_pair,
         KernelDrop::Malformed => steer.dropped_malformed,
         KernelDrop::Vlan => steer.dropped_vlan,
         KernelDrop::Denied => steer.dropped_denied,
@@ -103,7 +108,7 @@ pub struct Forwarder {
     /// The number of forwarding tables that were installed.
     pub tables_installed: AtomicU64,
     opens_sessions: AtomicBool,
-    /// Changes when a worker terminates or an interface disappears.
+    /// Changes when a worker terminates.
     failures: watch::Receiver<()>,
 }
 
@@ -141,7 +146,7 @@ impl Forwarder {
     ) -> Result<Forwarder, DirectorError> {
         let mut config = DirectorConfig::new(&spec.interface, me, incarnation)
             .with_max_sessions(spec.max_sessions);
-        config.second_interface = spec.second_interface.clone();
+        config.other_interfaces = spec.interfaces().skip(1).map(str::to_owned).collect();
         config.local_link = spec.is_lan();
         config.workers = spec.workers;
         config.mode = spec.xdp_mode;
@@ -173,17 +178,25 @@ impl Forwarder {
         TrafficTotals::from_counters(&self.director.packets())
     }
 
-    /// Like [`Director::link`], but only if the program runs in native (driver) mode.
-    pub fn native_link(&self) -> Option<OwnedFd> {
-        self.link().filter(|_| self.director.mode() == &AttachedMode::Native)
+    /// Whether all data interfaces use native XDP.
+    pub fn is_native(&self) -> bool {
+        self.interfaces().iter().all(|interface| interface.mode == Some(AttachedMode::Native))
     }
 
-    /// Returns the XDP mode, `native` or `skb`. For `skb`, the second value is the reason why native mode is not used.
-    pub fn mode(&self) -> (&'static str, Option<String>) {
-        match self.director.mode() {
-            AttachedMode::Native => ("native", None),
-            AttachedMode::Skb { reason } => ("skb", Some(reason.clone())),
-        }
+    /// The hook of each data interface. `mode` is the node file's choice.
+    pub fn hooks(&self, mode: XdpMode) -> Vec<HookStatus> {
+        let describe = |InterfaceState { name, mode: attached, fault }: &InterfaceState| {
+            let (hook, reason) = match attached {
+                Some(AttachedMode::Native) if mode == XdpMode::Native => {
+                    ("native", "the node file selects this hook")
+                }
+                Some(AttachedMode::Native) => ("native", "the card supports it"),
+                Some(AttachedMode::Tc { reason }) => ("tc", reason.as_str()),
+                None => ("none", fault.as_deref().unwrap_or_default()),
+            };
+            HookStatus { interface: name.clone(), hook: hook.to_owned(), reason: reason.to_owned() }
+        };
+        self.interfaces().iter().map(describe).collect()
     }
 
     /// Returns how much traffic the fast lane forwards. If the fast lane is not in use, the status gives the reason.
@@ -209,23 +222,18 @@ impl Forwarder {
         }
     }
 
-    /// The problems that prevent the forwarder from handling all traffic, if any.
-    pub fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::from_iter(self.director.failure());
-        match self.director.unserved_queues() {
-            0 => {}
-            n => problems.push(format!(
-                "{n} receive queues have no worker: raise `workers` in the node file, or lower the \
-                 queues with `ethtool -L`"
-            )),
-        }
-        match self.director.workers_without_tx_queue() {
-            0 => {}
-            n => problems.push(format!(
-                "{n} receive queues have no transmit queue: stop holdfastd, enable all queues of the network card \
-                 (`ethtool -L`), and set `workers` in the node file to that number"
-            )),
-        }
-        problems
+    /// Describes the data interfaces on which this director cannot forward. The loss of the first interface's link is
+    /// omitted, because the routers or the LAN's heartbeats detect it.
+    pub fn interface_faults(&self, network: &Network) -> Vec<String> {
+        let interfaces = self.interfaces();
+        let faults = interfaces.iter().zip(&network.links).enumerate().map(
+            |(port, (state, (name, link)))| {
+                let down = link_problem(name, link).or_else(|| {
+                    (!link.carrier).then(|| format!("interface {name} has no carrier"))
+                });
+                down.map_or_else(|| state.fault.clone(), |down| (port > 0).then_some(down))
+            },
+        );
+        faults.flatten().collect()
     }
 }

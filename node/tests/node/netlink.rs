@@ -286,7 +286,7 @@ async fn follow_gateway(_router: &str) {
     let limit = Duration::from_secs(10);
     // No packet has been sent, so the gateway is resolved only if the network watcher triggers the resolution itself.
     let vips = [address("203.0.113.10"), address("2001:db8::10")];
-    let resolved = network.wait_for(|n| n.problems(&vips).is_empty());
+    let resolved = network.wait_for(|n| n.problems(&vips, 1).is_empty());
     let seen = tokio::time::timeout(limit, resolved)
         .await
         .expect("the gateway is resolved in time")
@@ -294,7 +294,7 @@ async fn follow_gateway(_router: &str) {
         .clone();
     let hop = |n: &watch::Network, ip: &str| n.hops.route(address(ip)).hop();
     let to_world = hop(&seen, "192.0.2.1").expect("there is an IPv4 next hop");
-    assert_eq!((to_world.mtu, to_world.src_mac), (1500, seen.links[0].1.mac));
+    assert_eq!((to_world.mtu, to_world.src_mac), (1500, holdfast_director::port::alias(0)));
     assert_eq!(hop(&seen, "10.7.0.1").unwrap().dst_mac, to_world.dst_mac);
     let to_world_6 = hop(&seen, "2001:db8:9::1").expect("there is an IPv6 next hop");
     assert_eq!(to_world_6.dst_mac, to_world.dst_mac);
@@ -310,10 +310,10 @@ async fn follow_gateway(_router: &str) {
         .wait_for(|n| hop(n, "192.0.2.1").is_some_and(|h| h.dst_mac == [2, 0, 0, 0, 0, 0x99]));
     tokio::time::timeout(limit, moved).await.expect("the new MAC address is seen in time").unwrap();
     ip("route del default");
-    let lost = network.wait_for(|n| n.problems(&vips).iter().any(|p| p.contains("gateway")));
+    let lost = network.wait_for(|n| n.problems(&vips, 1).iter().any(|p| p.contains("gateway")));
     tokio::time::timeout(limit, lost).await.expect("the lost route is noticed in time").unwrap();
     let now = network.borrow();
-    assert_eq!(now.problems(&vips).len(), 1, "only IPv4 has lost its router");
-    assert_eq!(now.problems(&vips[1..]), Vec::<String>::new());
-    assert_eq!(now.problems(&[]), Vec::<String>::new(), "without VIPs, one router is enough");
+    assert_eq!(now.problems(&vips, 1).len(), 1, "only IPv4 has lost its router");
+    assert_eq!(now.problems(&vips[1..], 1), Vec::<String>::new());
+    assert_eq!(now.problems(&[], 1), Vec::<String>::new(), "without VIPs, one router is enough");
 }

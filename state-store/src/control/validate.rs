@@ -36,6 +36,14 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
                 break;
             }
             check_connected(cluster.format, spec, &member.name, &member.connected, &mut invalid);
+            // A director that has lost an interface must not prevent unrelated changes.
+            if invalid.len() > before && lan::applies(cluster.format, &member.connected) {
+                let mut known = Vec::new();
+                for running in [&cluster.spec, &services::checks::running(cluster)] {
+                    lan::check_addresses(running, &member.name, &member.connected, &mut known);
+                }
+                invalid.retain(|problem| !known.contains(problem));
+            }
             if cluster.format >= Format::THIRD {
                 check_neighbours(spec, &member.name, &member.connected, &mut invalid);
             }

@@ -12,7 +12,7 @@
 //! - *request*: the median time of a small request on a persistent connection (`wrk`).
 //!
 //! Client, balancer and backend compete for the machine's processors, so only the ratios within one run are meaningful.
-//! The lab disables the links' offloads, and they stay disabled except during the `nat, offloads` measurement.
+//! All offloads have their defaults.
 //!
 //! The rounds continue until the ranges of Holdfast's ratios to the kernel's NAT are narrow.
 //!

@@ -23,23 +23,14 @@ pub enum Setup {
     Holdfast,
     /// DNAT and masquerade by the kernel.
     Nat,
-    /// Like `Nat`, with the links' offloads enabled.
-    NatOffloads,
     Haproxy,
     /// Through nginx's `stream` module.
     Nginx,
 }
 
 impl Setup {
-    pub const ALL: [Setup; 7] = [
-        Setup::Direct,
-        Setup::Router,
-        Setup::Holdfast,
-        Setup::Nat,
-        Setup::NatOffloads,
-        Setup::Haproxy,
-        Setup::Nginx,
-    ];
+    pub const ALL: [Setup; 6] =
+        [Setup::Direct, Setup::Router, Setup::Holdfast, Setup::Nat, Setup::Haproxy, Setup::Nginx];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -47,7 +38,6 @@ impl Setup {
             Setup::Router => "bare router",
             Setup::Holdfast => "Holdfast",
             Setup::Nat => "nat",
-            Setup::NatOffloads => "nat, offloads",
             Setup::Haproxy => "haproxy",
             Setup::Nginx => "nginx stream",
         }
@@ -60,7 +50,6 @@ impl Setup {
             ("router", Setup::Router),
             ("holdfast", Setup::Holdfast),
             ("nat", Setup::Nat),
-            ("nat-offloads", Setup::NatOffloads),
             ("haproxy", Setup::Haproxy),
             ("nginx", Setup::Nginx),
         ];
@@ -115,12 +104,6 @@ impl Bench {
         stdout_of(sysctl.arg("-qw").args(settings))?;
         let mut iperf = command_in(&server, "iperf3");
         programs.push(Background::start(iperf.args(["-s", "-p", &STREAM_PORT.to_string()]))?);
-        // Configure these links like a director's link, with NAPI and fully computed checksums, so that results are
-        // comparable.
-        for (_, name) in [&links[1], &links[3]] {
-            let mut ethtool = command_in(&router, "ethtool");
-            stdout_of(ethtool.args(["-K", name, "tx", "off", "gro", "on"]))?;
-        }
         programs.extend(balancer::start(&lab, &balancers, backend, [PAGE_PORT, STREAM_PORT])?);
         for (name, port) in [("page", PAGE_PORT), ("stream", STREAM_PORT)] {
             lab.listen(name, lab.front(port), lab.server(0, port), "")?;
@@ -152,7 +135,7 @@ impl Bench {
         let ports = match setup {
             Setup::Direct | Setup::Router => return self.backend,
             Setup::Holdfast => return self.vip,
-            Setup::Nat | Setup::NatOffloads => PORTS.nat,
+            Setup::Nat => PORTS.nat,
             Setup::Haproxy => PORTS.haproxy,
             Setup::Nginx => PORTS.nginx,
         };
@@ -164,15 +147,9 @@ impl Bench {
         command_in(&self.client, program)
     }
 
-    /// Runs `work` with the links and routes that `setup` needs.
+    /// Runs `work` with the routes that `setup` needs.
     pub fn with_setup<T>(&self, setup: Setup, work: impl FnOnce() -> Result<T>) -> Result<T> {
         match setup {
-            Setup::NatOffloads => {
-                self.offloads("on")?;
-                let result = work();
-                self.offloads("off")?;
-                result
-            }
             Setup::Router => {
                 self.route_via_router("add")?;
                 let result = work();
@@ -197,17 +174,6 @@ impl Bench {
         ip(&["route", change, "default", "via", &hop, "table", TABLE])?;
         ip(&["rule", change, "iif", from, "to", &backend, "table", TABLE])?;
         ip(&["rule", change, "iif", to, "to", &client, "table", TABLE])
-    }
-
-    fn offloads(&self, state: &str) -> Result<()> {
-        for (netns, name) in &self.links {
-            for (netns, interface) in [(netns, "data0"), (&self.router, name.as_str())] {
-                let mut ethtool = command_in(netns, "ethtool");
-                ethtool.args(["-K", interface, "tx", state, "tso", state, "gso", state]);
-                stdout_of(&mut ethtool)?;
-            }
-        }
-        Ok(())
     }
 
     pub fn end(self) -> Result<()> {

@@ -29,8 +29,6 @@ pub struct BareForwarder {
 impl BareForwarder {
     pub fn start(lab: &Lab, router: &str) -> Result<BareForwarder> {
         let (name, netns) = (lab.clients[0].name.clone(), lab.client().to_owned());
-        let mut ethtool = command_in(router, "ethtool");
-        stdout_of(ethtool.args(["-K", &name, "tx", "off", "gro", "on"]))?;
         let mut command = command_in(&netns, binary("examples/bare_forwarder"));
         let mut forwarder =
             Background::start(command.args(["data0", &REFLECTED.ip().to_string()]))?;

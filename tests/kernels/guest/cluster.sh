@@ -2,11 +2,10 @@
 # Creates a cluster of one director, as described in docs/install.md, and waits until it serves.
 set -euo pipefail
 
-# A bond receives packets on the queues of its member interfaces.
-card=data0
-[ ! -d /sys/class/net/data0/bonding ] || read -r card _ </sys/class/net/data0/bonding/slaves
-queues=$(find "/sys/class/net/$card/queues" -name 'rx-*' | wc -l)
-sed "s/@WORKERS@/$queues/" "$HERE/node.toml" >/etc/holdfast/node.toml
+case $(cat /proc/cmdline) in
+    *layout=trunk*) echo 'extra-interfaces = ["data11", "data12"]' ;;
+    *layout=native*) echo 'xdp-mode = "native"' ;;
+esac | cat - "$HERE/node.toml" >/etc/holdfast/node.toml
 holdfast config check /etc/holdfast/node.toml
 systemctl enable --quiet bird holdfast-rules holdfastd
 systemctl restart bird holdfastd
@@ -16,8 +15,7 @@ holdfast apply -f "$HERE/cluster.toml"
 for _ in $(seq 60); do
     if holdfast status --check >/dev/null 2>&1 && [ "$(holdfast status | grep -c ' healthy')" = 2 ]; then
         holdfast status
-        mode=$(holdfast status | sed -n 's/^warning: XDP runs in SKB mode, which is slower/SKB mode/p')
-        echo "note: ${mode:-native XDP}, receive queues: $queues"
+        holdfast status | sed -n 's/^hook */note: /p'
         exit 0
     fi
     sleep 2

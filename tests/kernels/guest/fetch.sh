@@ -7,3 +7,5 @@ lane=$(holdfast status | grep '^fast lane' || true)
 echo "note: $lane"
 # The fast lane may be unavailable with some drivers, but all of these kernels must accept the XDP program.
 case $lane in *"the kernel rejected"*) exit 1 ;; esac
+errors=$(ip netns exec hf-peer nstat -as | grep CsumErrors || true)
+[ -z "$errors" ] || { echo "wrong checksums: $errors"; exit 1; }

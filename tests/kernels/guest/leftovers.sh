@@ -4,7 +4,8 @@ set -uo pipefail
 found=$(
     pgrep -l '^holdfast'
     { ip -4 rule; ip -6 rule; ip route show table all; } | grep -E '(lookup|table) 424[23]'
-    ip -o link | grep -E 'xdp|POINTOPOINT'
+    ip -o link | grep -E 'xdp|POINTOPOINT|: hf-'
+    tc qdisc | grep clsact
     ip neighbour show nud permanent
     ip -o address show lo | grep 'scope global'
     find /sys/fs/bpf /run -maxdepth 1 -name 'holdfast*'

@@ -12,7 +12,7 @@ show ethtool -i data0
 show ethtool -l data0
 show ethtool -k data0
 show ethtool -S data0
-show ip -s link show data0
+show ip -s link
 show ip rule
 show ip route show table all
 show ip netns exec hf-peer ip route

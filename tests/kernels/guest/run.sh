@@ -35,7 +35,7 @@ if [ "$test" = packages ]; then
         step proxy 200 && step agent 60 && step upgrade 300 && step remove 300
 else
     step install 120 && step network 60 && step servers 60 && step cluster 300 && step fetch 200 && step restart 300 &&
-        step crash 300
+        step crash 300 && step bond 300
 fi
 ./logs.sh >&3 2>&1
 echo "result ${failed:-pass}" >&3

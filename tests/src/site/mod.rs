@@ -70,15 +70,12 @@ impl Site {
     fn connect(&self, name: &str, v4: &str, v6: &str, host: u8) -> Result<Machine> {
         let machine = Machine::boot(&self.name, name, self.sysctls, &self.dir)?;
         ip(&format!(
-            "-n {} link add name eth1 numrxqueues 4 numtxqueues 4 type veth peer name to-{name} numrxqueues 1 \
-             numtxqueues 1 netns {}",
+            "-n {} link add name eth1 type veth peer name to-{name} netns {}",
             machine.netns, self.router.netns
         ))?;
-        // A veth device finishes no checksums, and receives from XDP only with GRO.
-        self.router
-            .ok(&format!("ethtool -K to-{name} tx off gro on && ip link set to-{name} up"))?;
+        self.router.ok(&format!("ip link set to-{name} up"))?;
         machine.ok(&format!(
-            "ethtool -L eth1 rx 1 tx 1 && ethtool -K eth1 tx off && ip link set eth1 up && \
+            "ip link set eth1 up && \
              ip address add {v4}{host}/24 dev eth1 && ip address add {v6}{host}/64 dev eth1 nodad && \
              ip route add default via {v4}1 && ip -6 route add default via {v6}1"
         ))?;

@@ -22,7 +22,8 @@ const PORT: u16 = 9000;
 /// The environment variable that makes this test program run as a server.
 const SERVE_ENV_VAR: &str = "HOLDFAST_TEST_SERVE";
 
-/// Connections of the first client to the first backend, which all pass through one director.
+/// Connections of the first client to the first backend, which all pass through one director. Both ends verify
+/// checksums, and the client's link loses 1 % of the packets.
 struct Flows<'a> {
     lab: &'a Lab,
     takeover: Takeover<'a>,
@@ -36,6 +37,11 @@ struct Flows<'a> {
 
 impl<'a> Flows<'a> {
     fn new(lab: &'a Lab) -> Result<Flows<'a>> {
+        // A veth device never verifies an unfinished checksum.
+        run_in(lab.router(), "ethtool -K c1 tx off && ethtool -K b1 tx off")?;
+        let lose = "meta l4proto { tcp, udp } numgen inc mod 100 == 99 drop";
+        net::filter(lab.router(), "prerouting", &format!("iifname c1 {lose}"))?;
+        net::filter(lab.client(), "prerouting", lose)?;
         let (takeover, file) = (Takeover::new(lab), random_file(lab, 32)?);
         let (listeners, exchanges, downloads) = Default::default();
         Ok(Flows { lab, takeover, listeners, exchanges, downloads, file })
@@ -88,6 +94,11 @@ impl<'a> Flows<'a> {
         }
         let killed = self.takeover.kill()?;
         killed.finish(self.exchanges)?;
+        for netns in [self.lab.client(), self.lab.backend()] {
+            for name in ["TcpInCsumErrors", "UdpInCsumErrors", "Udp6InCsumErrors"] {
+                ensure!(net::kernel_counter(netns, name)? == 0, "{netns} has {name}");
+            }
+        }
         self.downloads.into_iter().try_for_each(|download| {
             let entry = format!("{} {} /large", download.client.ip(), download.client.port());
             killed.wait_until_moved(download.client)?;
@@ -110,6 +121,12 @@ fn nginx(lab: &Lab, agent: &Agent, port: u16, is_proxied: bool) -> Result<Backgr
 fn proxy_headers_and_toa_pass_client_addresses_across_takeover() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &LAB_OPTIONS)?;
     let (agent, mut flows, mut servers) = (Agent::start(&lab, &[])?, Flows::new(&lab)?, Vec::new());
+    for (index, (name, front, server)) in lab.families(PORT).into_iter().enumerate() {
+        if index < 2 {
+            Echo::start(lab.backend(), server)?;
+        }
+        flows.exchange(name, front, server, "full-nat")?;
+    }
     for (method, port) in ["proxy-v1", "proxy-v2", "toa"].into_iter().zip(81..) {
         servers.push(nginx(&lab, &agent, 8000 + port, method != "toa")?);
         for (name, front, server) in lab.families(port) {

@@ -10,15 +10,13 @@ fn director_forwards_between_two_interfaces() -> Result<()> {
     run_in(&director.netns, &link)?;
     for (netns, address) in [(&*director.netns, "10.80.0.1/24"), (backend, "10.80.0.2/24")] {
         run_in(netns, &format!("ip address add {address} dev inside; ip link set inside up"))?;
-        // Disable checksum offload, or AF_XDP would see incomplete checksums.
-        run_in(netns, "ethtool -K inside tx off gro on")?;
     }
     run_in(backend, "ip route add 198.51.100.0/26 via 10.80.0.1")?;
 
     director.stop()?;
-    director.add_node_keys("second-interface = 'inside'")?;
+    director.add_node_keys("second-interface = 'inside'\nextra-interfaces = ['late']")?;
     let rules = stdout_of(director.daemon_command(None).arg("--install-rules"))?;
-    ensure_contains(rules, &["and inside lookup"])?;
+    ensure_contains(rules, &["and inside and late lookup"])?;
     let first = director.start(None)?;
     director.wait_until_announced()?;
 
@@ -32,6 +30,12 @@ fn director_forwards_between_two_interfaces() -> Result<()> {
     wait_for_rounds(&exchanges, 50)?;
     let sent = run_in(backend, "cat /sys/class/net/inside/statistics/tx_packets")?;
     ensure!(sent.trim().parse::<u64>()? > 100, "only {sent} replies used the second interface");
+
+    // The director serves without an extra interface, but at a lower preference.
+    let route = || run_in(&director.netns, &format!("ip route show table 4242 {}", to.ip()));
+    ensure_contains(route()?, &["metric 300"])?;
+    run_in(&director.netns, "ip link add late up link inside type macvlan")?;
+    wait_for_text(&["metric 100"], TIMEOUT, route)?;
 
     first.stop()?;
     let second = director.start(None)?;

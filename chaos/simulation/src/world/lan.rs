@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use holdfast_node::traffic::lan::frames::{Mac, Message};
 use holdfast_node::traffic::lan::heartbeat::Heartbeat;
 use holdfast_node::traffic::lan::linked::Linked;
-use holdfast_node::traffic::lan::machine::{Config, Machine, Output};
+use holdfast_node::traffic::lan::machine::{Arrival, Config, Machine, Output};
 use holdfast_node::traffic::lan::view::View;
 use holdfast_schema::admin::AddressKind;
 use holdfast_schema::cluster::DirectorId;
@@ -168,7 +168,7 @@ impl World {
         thread.machine.configure(Config {
             me: DirectorId(id),
             incarnation: process.incarnation,
-            macs: [mac; 2],
+            macs: vec![mac],
             peer_address: None,
             slack_ms: 0,
             others: cluster.members.keys().copied().filter(|other| other.0 != id).collect(),
@@ -193,7 +193,12 @@ impl World {
             match frame {
                 Frame::Heartbeat(heartbeat) => _ = thread.machine.on_heartbeat(heartbeat, now_ms),
                 Frame::Message(interface, message) => {
-                    thread.machine.on_message(&message, interface == Interface::First, now_ms);
+                    let arrival = if interface == Interface::First {
+                        Arrival::First
+                    } else {
+                        Arrival::Second
+                    };
+                    thread.machine.on_message(&message, arrival, now_ms);
                 }
             }
         }

@@ -367,6 +367,7 @@ pub fn status() -> Status {
         not_ready: vec![],
         tables: None,
         xdp_mode: "skb".into(),
+        hooks: Vec::new(),
         fast_lane: None,
         leading_drop: None,
         lan: None,

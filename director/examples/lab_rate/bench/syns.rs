@@ -48,7 +48,7 @@ fn tables() -> Result<Arc<ForwardingTables>> {
     let listener =
         cluster.listeners.get_mut("listener-tcp").expect("the cluster has a TCP listener");
     listener.spec.options.syn_cookies = SynCookies::Always;
-    let hop = NextHop { src_mac: DIRECTOR_MAC, dst_mac: PEER_MAC, mtu: 1_500 };
+    let hop = NextHop { src_mac: holdfast_director::port::alias(0), dst_mac: PEER_MAC, mtu: 1_500 };
     let hops = Arc::new(NextHops::new([("0.0.0.0/0".parse()?, Some(hop))].into()));
     Ok(Arc::new(ForwardingTables::build(&cluster, ME, &|_| true, hops, None)))
 }

@@ -23,8 +23,7 @@ use crate::drop_reason::DropReason;
 use crate::session::{NewSession, OpenError, Side, Slot};
 use crate::syn_cookie::Cookie;
 use crate::tables::{CLASS_PORTS, LOADED_TRIES, ListenerEntry, PORT_TRIES, Refusals};
-use crate::wire::Ip;
-use crate::wire::checksum::transport_ok;
+use crate::wire::checksum::frame_ok;
 
 /// The maximum number of backends tried for one new session.
 pub(super) const BACKEND_TRIES: usize = 3;
@@ -32,11 +31,6 @@ pub(super) const BACKEND_TRIES: usize = 3;
 /// The maximum number of port classes searched exhaustively for one packet. Such searches are rare, because ports are
 /// tried in rotation, so the allocator reaches a given run of used ports only once per pass through the class.
 const MAX_FULL_SEARCHES: usize = 2;
-
-/// Verifies the transport checksum. Fragments pass unchecked, because their checksum covers the whole datagram.
-fn checksum_ok(frame: &[u8]) -> bool {
-    Ip::in_frame(frame).is_ok_and(|ip| ip.fragment().is_some() || transport_ok(&ip))
-}
 
 /// The initial flags of a new session.
 fn opening_flags(listener: &ListenerEntry) -> SessionFlags {
@@ -174,7 +168,7 @@ impl Core {
         }
         // Forwarding adjusts the checksum incrementally, so a wrong checksum stays wrong and the backend would discard
         // the packet anyway.
-        if !checksum_ok(frame.packet()) {
+        if !frame_ok(frame.packet()) {
             return Some(self.drop(DropReason::TransportChecksum));
         }
         // A packet whose TTL has run out cannot be forwarded. Open no session for it, because the session would hold a

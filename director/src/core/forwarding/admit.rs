@@ -17,6 +17,7 @@ use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 use crate::session::{Session, Side, Slot};
 use crate::wire::TcpFlags;
+use crate::wire::checksum::frame_ok;
 
 /// The findings about an admitted packet that the later stages need.
 #[derive(Clone, Copy)]
@@ -99,6 +100,10 @@ impl Core {
         let (flags, expiring) = self.table.session(slot).flags_and_expiring();
         let tcp = key.protocol == Protocol::Tcp;
         let opens = tcp && segment.flags.opens();
+        // A backend that leaves its checksums unfinished would otherwise fail unnoticed.
+        if side == Side::Backend && !flags.established() && !frame_ok(frame.packet()) {
+            return Err(Obstacle::Drop(DropReason::TransportChecksum));
+        }
         if ctx.tables.has_fences() {
             self.check_fence(ctx, key.protocol, opens, (slot, side))?;
         }

@@ -3,15 +3,17 @@
 //! The *model* implements the program's logic in Rust, with the same `Rewrite::apply` as the workers.
 
 use std::collections::BTreeMap;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 use holdfast_schema::flow::Addr;
 
 use super::flows::{COUNT, MACS, corrupt, frame, hops};
-use super::run::{RunResult, run};
+use super::run::{RunResult, run, run_summed};
 use super::*;
 use crate::steering::Steering;
-use crate::xdp::{FrameLayout, monotonic_ns};
+use crate::steering::attach::{AT_TC, AT_XDP, BEHIND_PAIR};
+use crate::steering::tests::{LOOPBACK, TC_ACT_REDIRECT};
+use crate::xdp::monotonic_ns;
 
 const XDP_DROP: u32 = 1;
 const XDP_PASS: u32 = 2;
@@ -57,16 +59,33 @@ impl Pair<'_> {
     }
 }
 
-fn compare(packets: u32, frame_bytes: u32, second: Option<u32>) {
+/// Passes a frame through the tc program, and through the private pair if it goes there. The verdict is that of XDP.
+fn run_at_tc([tc, pair]: &[OwnedFd; 2], sent: &[u8], is_summed: bool) -> RunResult {
+    let mut result =
+        if is_summed { run_summed(tc.as_fd(), sent) } else { run(tc.as_fd(), sent, 1) };
+    if result.verdict != TC_ACT_REDIRECT {
+        result.verdict = XDP_PASS;
+    } else if result.frame[6..] != sent[6..] {
+        result.verdict = if result.frame[6..12] == MACS[1] { XDP_REDIRECT } else { XDP_TX };
+    } else {
+        result = run(pair.as_fd(), &result.frame, 1);
+        let start = result.frame.len() - sent.len();
+        assert_eq!(result.frame[start..][..6], crate::port::alias(0));
+        result.frame[start..][..6].copy_from_slice(&MACS[0]);
+    }
+    result
+}
+
+fn compare(packets: u32, frame_bytes: u32, is_tc: bool) {
     let flows: Vec<Flow> = (0..COUNT).map(Flow::new).collect();
-    let layout = FrameLayout { chunk_bytes: 4_096, frame_bytes };
-    let mut steering = Steering::load(COUNT, layout, second).unwrap();
+    let mut steering = Steering::for_test(COUNT, frame_bytes);
     // Only packets that are redirected to a socket get a ticket.
     let _socket = steering.add_idle_socket();
     let steered: Vec<Addr> =
         flows[..4].iter().flat_map(|flow| flow.keys.map(|key| key.dst)).collect();
     steering.set_addresses([], steered.clone()).unwrap();
-    let program = steering.program_fd().unwrap();
+    let [program, tc_programs @ ..] =
+        [AT_XDP, AT_TC, BEHIND_PAIR].map(|name| steering.program_fd(name));
     let real = steering.fast_lane().clone();
     assert_eq!(real.closed_reason(), None);
     let model = FastLane::simulated_as(&real);
@@ -75,7 +94,7 @@ fn compare(packets: u32, frame_bytes: u32, second: Option<u32>) {
     for fast_lane in pair.both {
         fast_lane.set_hops(GENERATION, hops().iter());
         fast_lane.set_generation(GENERATION);
-        (0..2).for_each(|port| fast_lane.set_mac_address(port, MACS[port]));
+        fast_lane.set_port(0, PortEntry { index: LOOPBACK, mac: MACS[0], accepts_xdp: false });
         fast_lane.renew_lease(now_ms + 36_000_000);
     }
     let mut rng = SmallRng::seed_from_u64(1);
@@ -88,8 +107,9 @@ fn compare(packets: u32, frame_bytes: u32, second: Option<u32>) {
             pair.toggle(number, flow, &mut rng);
         }
         if round % 1_024 == 0 {
-            let egress = second.filter(|_| rng.random_ratio(3, 4));
-            pair.both.iter().for_each(|fast_lane| fast_lane.set_egress(1, egress));
+            let index = if rng.random_ratio(7, 8) { SECOND_INTERFACE } else { 0 };
+            let second = PortEntry { index, mac: MACS[1], accepts_xdp: rng.random_ratio(7, 8) };
+            pair.both.iter().for_each(|fast_lane| _ = fast_lane.set_port(1, second));
         }
         // The rings of FIN notices are read so rarely that they are sometimes full. In the beginning they are closed.
         if round % 32_768 == 1_000 {
@@ -116,16 +136,28 @@ fn compare(packets: u32, frame_bytes: u32, second: Option<u32>) {
         }
         // The kernel may refuse to run a program on a frame that ends within the IP header.
         sent.resize(sent.len().max(if sent[12] == 0x86 { 54 } else { 34 }), 0);
-        let RunResult { verdict, frame: output, .. } = run(program.as_fd(), &sent, 1);
+        let RunResult { verdict, frame: output, .. } = if is_tc {
+            run_at_tc(&tc_programs, &sent, is_valid && rng.random())
+        } else {
+            run(program.as_fd(), &sent, 1)
+        };
+        let bucket = |headers: ParsedHeaders| {
+            layout::CARD_QUEUES + model.hash(&headers.key) % layout::BUCKETS
+        };
+        let queue = ParsedHeaders::parse(&sent).filter(|_| is_tc).map_or(0, bucket);
         let mut expected = sent.clone();
         let outcome =
             match ParsedHeaders::parse(&sent).is_some_and(|h| !steered.contains(&h.key.dst)) {
                 true => XdpOutcome::ToWorker(None),
-                false => model.run_model(0, &mut expected, now_ms),
+                false => model.run_model(queue, &mut expected, now_ms),
             };
         match outcome {
             XdpOutcome::Forwarded => {
-                let crosses = second.is_some() && expected[6..12] == MACS[1];
+                // At tc, a packet that becomes IPv4 may get a random ID. `check` verifies the header's checksum.
+                if is_tc && expected.len() < sent.len() {
+                    [18, 19, 24, 25].into_iter().for_each(|at| expected[at] = output[at]);
+                }
+                let crosses = expected[6..12] == MACS[1];
                 let action = if crosses { XDP_REDIRECT } else { XDP_TX };
                 assert_eq!((verdict, &output), (action, &expected), "{flow:?} {sent:02x?}");
                 if is_valid {
@@ -141,20 +173,25 @@ fn compare(packets: u32, frame_bytes: u32, second: Option<u32>) {
                 let before = &output[..output.len() - sent.len()];
                 assert_eq!(
                     crate::fast_lane::ticket(before).map(|(ticket, _)| ticket),
-                    ticket,
+                    ticket.map(|number| Ticket { queue, number }),
                     "{sent:02x?}"
                 );
                 ticketed += u32::from(ticket.is_some());
                 if let Some(ticket) = ticket.filter(|_| rng.random()) {
                     let parked = rng.random();
-                    pair.both.iter().for_each(|fast_lane| fast_lane.report_done(0, ticket, parked));
+                    pair.both
+                        .iter()
+                        .for_each(|fast_lane| fast_lane.report_done(queue, ticket, parked));
                 }
             }
         }
     }
-    assert_eq!(most_notices, crate::fast_lane::FIN_NOTICES);
+    assert_eq!(most_notices, if is_tc { 0 } else { FIN_NOTICES });
     assert_eq!(real.forwarded(), model.forwarded());
-    assert_eq!((real.sent_by(0), real.sent_by(1)), (u64::from(forwarded) - redirected, 0));
+    assert_eq!(
+        (real.sent_by(0), real.sent_by(1)),
+        (if is_tc { 0 } else { u64::from(forwarded) - redirected }, 0)
+    );
     let mut sum = [0; SLOT_WORDS];
     for flow in &flows {
         let [real, model] =
@@ -169,7 +206,7 @@ fn compare(packets: u32, frame_bytes: u32, second: Option<u32>) {
         [all.to_backend_packets, all.to_backend_bytes, all.to_client_packets, all.to_client_bytes]
     );
     assert!(
-        forwarded > packets / 10 && ticketed > packets / 10 && (redirected > 0) == second.is_some(),
+        forwarded > packets / 10 && ticketed > packets / 10 && redirected > 0,
         "{forwarded} packets were forwarded, {redirected} were redirected and {ticketed} got a ticket"
     );
 }
@@ -177,22 +214,20 @@ fn compare(packets: u32, frame_bytes: u32, second: Option<u32>) {
 #[test]
 fn xdp_program_matches_its_model() {
     if privileged() {
-        compare(1_000_000, 4_096, None);
+        compare(1_000_000, 4_096, false);
     }
 }
 
 #[test]
-fn xdp_program_for_two_interfaces_matches_its_model() {
+fn tc_program_matches_the_model() {
     if privileged() {
-        compare(100_000, 4_096, Some(SECOND_INTERFACE));
+        compare(300_000, 4_096, true);
     }
 }
 
 #[test]
 fn jumbo_program_matches_its_model() {
-    let layout = FrameLayout { chunk_bytes: 4_096, frame_bytes: 9_000 };
-    // Kernels before 5.18 cannot load any program for multi-buffer frames.
-    if privileged() && Steering::load(0, layout, None).is_ok() {
-        compare(100_000, layout.frame_bytes, Some(SECOND_INTERFACE));
+    if privileged() {
+        compare(100_000, 9_000, false);
     }
 }

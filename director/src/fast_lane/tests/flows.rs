@@ -48,7 +48,7 @@ pub(super) const COUNT: u32 = MODES.len() as u32 * 8;
 /// The next hops. Their MTUs lie within the range of the long packets, and the last one uses the second interface.
 pub(super) fn hops() -> [NextHop; 3] {
     [(0, 1_290), (0, 1_340), (1, 1_330)].map(|(port, mtu)| NextHop {
-        src_mac: MACS[port],
+        src_mac: crate::port::alias(port),
         dst_mac: [mtu as u8; 6],
         mtu,
     })

@@ -1,4 +1,4 @@
-//! Runs an XDP program on a frame, without an interface.
+//! Runs a program on a frame, without an interface.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -18,13 +18,32 @@ pub(crate) fn run(program: BorrowedFd<'_>, frame: &[u8], times: u32) -> RunResul
     try_run(program, frame, frame.len(), times).unwrap()
 }
 
+/// Runs a tc program on a packet whose sum a card has reported. Linux 6.11 and later verify the sum afterwards.
+pub(crate) fn run_summed(program: BorrowedFd<'_>, frame: &[u8]) -> RunResult {
+    const BPF_F_TEST_SKB_CHECKSUM_COMPLETE: u32 = 1 << 2;
+    match run_with(program, frame, frame.len(), 1, BPF_F_TEST_SKB_CHECKSUM_COMPLETE) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => run(program, frame, 1),
+        result => result.unwrap_or_else(|error| panic!("{error}: {frame:02x?}")),
+    }
+}
+
 /// Like [`run`], for a frame whose first buffer has `linear` bytes.
-#[allow(unsafe_code)]
 pub(crate) fn try_run(
     program: BorrowedFd<'_>,
     frame: &[u8],
     linear: usize,
     times: u32,
+) -> io::Result<RunResult> {
+    run_with(program, frame, linear, times, 0)
+}
+
+#[allow(unsafe_code)]
+fn run_with(
+    program: BorrowedFd<'_>,
+    frame: &[u8],
+    linear: usize,
+    times: u32,
+    flags: u32,
 ) -> io::Result<RunResult> {
     /// The `test` member of `union bpf_attr`.
     #[repr(C)]
@@ -41,6 +60,9 @@ pub(crate) fn try_run(
         context_size_in: u32,
         context_size_out: u32,
         context_in: u64,
+        context_out: u64,
+        flags: u32,
+        cpu: u32,
     }
     let mut out = vec![0; frame.len() + 64];
     let mut attributes = Attributes {
@@ -50,6 +72,7 @@ pub(crate) fn try_run(
         data_in: frame.as_ptr() as u64,
         data_out: out.as_mut_ptr() as u64,
         repeat: times,
+        flags,
         ..Attributes::default()
     };
     // `struct xdp_md`; its second member is `data_end`.

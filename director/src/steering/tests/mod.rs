@@ -15,19 +15,55 @@ use etherparse::{Icmpv4Type, Icmpv6Type, IpHeaders, PacketBuilder, PacketBuilder
 use holdfast_schema::flow::{Addr, Protocol};
 use holdfast_test_support::{privileged, skipped};
 
-use super::{MAX_ADDRESSES, Steering};
+use super::attach::{AT_TC, AT_XDP};
+use super::{MAX_ADDRESSES, Steering, Wiring};
+use crate::fast_lane::PortEntry;
+use crate::fast_lane::layout::CARD_QUEUES;
 use crate::fast_lane::tests::run::try_run;
-use crate::xdp::{FrameLayout, MAX_QUEUES};
+use crate::xdp::{FrameLayout, Socket, SocketConfig};
 
 pub(super) const XDP_DROP: u32 = 1;
 pub(super) const XDP_PASS: u32 = 2;
 pub(super) const XDP_REDIRECT: u32 = 4;
+pub(crate) const TC_ACT_REDIRECT: u32 = 7;
+const TC_ACT_UNSPEC: u32 = u32::MAX;
 
-const MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xd0];
+pub(super) const MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xd0];
 const CLIENT: u8 = 1;
 const VIP: u8 = 2;
 const BACKEND: u8 = 3;
 const DIRECTOR: u8 = 4;
+
+/// The interface on which the packets of a test run arrive.
+pub(crate) const LOOPBACK: u32 = 1;
+
+impl Steering {
+    /// Loads the programs for one interface with the address `MAC`.
+    pub(crate) fn for_test(sessions: u32, frame_bytes: u32) -> Steering {
+        let (layout, wiring) = (
+            FrameLayout { chunk_bytes: 4_096, frame_bytes },
+            Wiring { interfaces: 1, pair: 99, workers: 1 },
+        );
+        let steering = Steering::load(sessions, layout, wiring).unwrap();
+        steering.fast_lane.set_port(0, PortEntry { index: LOOPBACK, mac: MAC, accepts_xdp: false });
+        steering
+    }
+
+    /// Adds a socket that receives nothing, for both hooks. The caller must keep the socket open.
+    pub(crate) fn add_idle_socket(&self) -> impl Sized + use<> {
+        let idle =
+            Socket::with_memory(0, SocketConfig { chunks: 64, layout: FrameLayout::for_mtu(0) })
+                .unwrap();
+        for index in [0, CARD_QUEUES] {
+            self.programs.lock().add_socket(index, &idle.0).unwrap();
+        }
+        idle
+    }
+
+    pub(crate) fn program_fd(&self, name: &str) -> OwnedFd {
+        self.programs.lock().load(name).unwrap().as_fd().try_clone_to_owned().unwrap()
+    }
+}
 
 fn address(host: u8, is_v6: bool) -> IpAddr {
     match is_v6 {
@@ -105,20 +141,18 @@ fn cases(is_v6: bool) -> Vec<(&'static str, Vec<u8>, u32)> {
 }
 
 /// Loads the program for frames of `frame_bytes` bytes, and calls `check` with that program once for each test case.
-fn for_each_case(frame_bytes: u32, check: impl Fn(&OwnedFd, &str, &[u8], u32)) {
+fn for_each_case(program: &str, frame_bytes: u32, check: impl Fn(&OwnedFd, &str, &[u8], u32)) {
     if !privileged() {
         return;
     }
-    let mut steering =
-        Steering::load(16, FrameLayout { chunk_bytes: 4_096, frame_bytes }, None).unwrap();
+    let mut steering = Steering::for_test(16, frame_bytes);
     assert!(!cfg!(target_arch = "x86_64") || steering.fast_lane().closed_reason().is_none());
     let _socket = steering.add_idle_socket();
     let both = |host| [false, true].map(|is_v6| Addr::from(address(host, is_v6)));
     steering.set_addresses(both(VIP), []).unwrap();
     let sources = both(BACKEND).map(|addr| (addr, 53, Protocol::Udp));
     steering.set_sources(&sources.into_iter().collect()).unwrap();
-    steering.fast_lane().set_mac_address(0, MAC);
-    let program = steering.program_fd().unwrap();
+    let program = steering.program_fd(program);
     for (is_v6, family) in [(false, "IPv4"), (true, "IPv6")] {
         for (name, frame, verdict) in cases(is_v6) {
             check(&program, &format!("{name}, {family}"), &frame, verdict);
@@ -129,10 +163,25 @@ fn for_each_case(frame_bytes: u32, check: impl Fn(&OwnedFd, &str, &[u8], u32)) {
 #[test]
 fn both_programs_steer_single_buffer_frames() {
     for frame_bytes in [4_096, 9_274] {
-        for_each_case(frame_bytes, |program, name, frame, verdict| {
+        for_each_case(AT_XDP, frame_bytes, |program, name, frame, verdict| {
             assert_eq!(run(program, frame, frame.len()).unwrap(), verdict, "{name}");
         });
     }
+}
+
+#[test]
+fn tc_program_leaves_foreign_frames_to_other_programs() {
+    for_each_case(AT_TC, 4_096, |program, name, frame, verdict| {
+        // The kernel refuses to run a program on a truncated header.
+        if name.starts_with("a truncated") {
+            return;
+        }
+        let result = try_run(program.as_fd(), frame, frame.len(), 1).unwrap();
+        match verdict {
+            XDP_REDIRECT => assert_eq!(result.verdict, TC_ACT_REDIRECT, "{name}"),
+            _ => assert_eq!((result.verdict, &result.frame[..]), (TC_ACT_UNSPEC, frame), "{name}"),
+        }
+    });
 }
 
 /// The mlx5 driver leaves the first buffer of a frame empty. `BPF_PROG_TEST_RUN` cannot reproduce that exactly, because
@@ -144,7 +193,7 @@ fn frame_with_headers_beyond_first_buffer_is_steered() {
     if version.lt([6, 18]) {
         return skipped("the XDP program's test with a short first buffer, which needs Linux 6.18");
     }
-    for_each_case(9_274, |program, name, frame, verdict| {
+    for_each_case(AT_XDP, 9_274, |program, name, frame, verdict| {
         for linear in 14..frame.len() {
             let got = run(program, frame, linear).unwrap();
             assert_eq!(got, verdict, "{name}, {linear} bytes in the first buffer");
@@ -172,7 +221,7 @@ fn both_programs_load_without_cap_perfmon() {
         // SAFETY: as above. Only this short-lived thread loses capabilities.
         assert_eq!(unsafe { libc::syscall(libc::SYS_capset, &raw mut header, &raw mut sets) }, 0);
         for frame_bytes in [4_096, 9_274] {
-            Steering::load(16, FrameLayout { chunk_bytes: 4_096, frame_bytes }, None).unwrap();
+            Steering::for_test(16, frame_bytes).program_fd(AT_XDP);
         }
     };
     std::thread::spawn(load).join().unwrap();
@@ -180,7 +229,6 @@ fn both_programs_load_without_cap_perfmon() {
 
 #[test]
 fn limits_match_the_bpf_source() {
-    let source = include_str!("../../../bpf/steer.bpf.c");
+    let source = include_str!("../../../bpf/classify.h");
     assert!(source.contains(&format!("#define MAX_ADDRESSES {MAX_ADDRESSES}\n")));
-    assert!(source.contains(&format!("#define MAX_QUEUES {MAX_QUEUES}\n")));
 }

@@ -21,7 +21,7 @@ use crate::steering::Steering;
 use crate::steering::syn_plan::{SYN_LISTENERS, SYN_PAGES, SYN_SLOTS, SYN_TARGETS};
 use crate::syn_cookie::CookieKeys;
 use crate::tables::{ForwardingTables, NextHop, NextHops, fixture};
-use crate::xdp::{FrameLayout, monotonic_ns};
+use crate::xdp::monotonic_ns;
 
 const XDP_TX: u32 = 3;
 const MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xd0];
@@ -156,10 +156,8 @@ struct Pair {
 impl Pair {
     fn load(frame_bytes: u32) -> Option<Pair> {
         (privileged() && cfg!(target_arch = "x86_64")).then_some(())?;
-        let layout = FrameLayout { chunk_bytes: 4_096, frame_bytes };
-        let mut steering = Steering::load(1_024, layout, None).unwrap();
+        let steering = Steering::for_test(1_024, frame_bytes);
         assert_eq!(steering.fast_lane().closed_reason(), None);
-        steering.fast_lane().set_mac_address(0, MAC);
         let table = Arc::new(SessionTable::new(1_024, 256, DirectorId(1), 1));
         table.set_fast_lane(steering.fast_lane().clone());
         // The worker's clock is an hour ahead, so that the lease outlasts the test.
@@ -168,7 +166,7 @@ impl Pair {
         let (worker, config) = (table.register_worker(), CoreConfig::for_workers(1_024, 1));
         let core = Core::new(table, worker, config, 1, Arc::default());
         let tables = Arc::new(fixture::tables(&fixture::cluster(&[1]), 1));
-        Some(Pair { program: steering.program_fd().unwrap(), steering, core, tables, now_ns })
+        Some(Pair { program: steering.program_fd(super::AT_XDP), steering, core, tables, now_ns })
     }
 
     /// Installs tables in which all listeners are flooded.

@@ -13,7 +13,7 @@ use self::reassembly::{ReassembledPacket, Reassembler, XDP_PKT_CONTD};
 use super::PacketCore;
 use super::counters::{IoCounters, add};
 use crate::core::{BATCH, DropReason, Frame, Verdict};
-use crate::fast_lane;
+use crate::fast_lane::{self, Ticket};
 use crate::xdp::Rings;
 use crate::xdp::ring::{CompletionRing, Descriptor, FillRing, RxObserver, RxRing, TxRing};
 use crate::xdp::umem::{Chunk, Umem};
@@ -29,6 +29,9 @@ const SMALL_BATCH: usize = 4;
 /// The maximum number of kicks (system calls that make the kernel send) per flush. Any remaining frames wait for the
 /// worker's next loop iteration.
 const MAX_KICKS: u32 = 32;
+
+/// The maximum number of unreported tickets. If a ticket is not reported, one more packet of its queue needs the worker.
+const MAX_TICKETS: usize = 1_024;
 
 /// A received frame that the worker holds.
 #[derive(Debug)]
@@ -52,8 +55,10 @@ pub(crate) struct QueuePair {
     held: [Option<HeldFrame>; BATCH],
     reassembler: Reassembler,
     counters: Arc<IoCounters>,
-    /// The last ticket among the frames that were taken from the receive ring.
-    ticket: Option<u32>,
+    /// The tickets of the frames that were taken from the receive ring.
+    tickets: Vec<Ticket>,
+    /// For a card's queue, the card's alias and MAC address. On the private pair, the BPF programs exchange the two.
+    pub(crate) card: Option<([u8; 6], [u8; 6])>,
 }
 
 impl QueuePair {
@@ -76,7 +81,8 @@ impl QueuePair {
             held,
             reassembler,
             counters,
-            ticket: None,
+            tickets: Vec::with_capacity(MAX_TICKETS),
+            card: None,
         };
         queue_pair.refill();
         queue_pair
@@ -147,6 +153,11 @@ impl QueuePair {
             }
             None => Frame::new(&mut [], 0, 0),
         });
+        if let Some((alias, _)) = self.card {
+            let destinations =
+                frames[..count].iter_mut().filter_map(|f| f.packet_mut().first_chunk_mut());
+            destinations.for_each(|destination| *destination = alias);
+        }
         core.process(now_ns, &mut frames[..count], &mut verdicts[..count]);
         let extents = frames.map(|frame| (frame.offset(), frame.len()));
         for index in 0..count {
@@ -228,7 +239,10 @@ impl QueuePair {
     fn record_ticket(&mut self, chunk: &mut Chunk, start: usize, length: usize) -> usize {
         let frame = self.umem.bytes(chunk).get(start..start + length);
         let Some((ticket, bytes)) = frame.and_then(fast_lane::ticket) else { return 0 };
-        self.ticket = Some(ticket);
+        self.tickets.pop_if(|last| last.queue == ticket.queue);
+        if self.tickets.len() < MAX_TICKETS {
+            self.tickets.push(ticket);
+        }
         bytes
     }
 
@@ -286,12 +300,28 @@ impl QueuePair {
         (waiting, bytes)
     }
 
-    fn transmit(&mut self, chunk: Chunk, start: usize, length: usize) -> Result<(), DropReason> {
+    /// Gives the frame that begins at `start` the card's source address.
+    #[inline]
+    fn set_source(&self, chunk: &mut Chunk, start: usize) {
+        if let Some(((_, mac), source)) =
+            self.card.zip(self.umem.bytes(chunk).get_mut(start + 6..start + 12))
+        {
+            source.copy_from_slice(&mac);
+        }
+    }
+
+    fn transmit(
+        &mut self,
+        mut chunk: Chunk,
+        start: usize,
+        length: usize,
+    ) -> Result<(), DropReason> {
         if length == 0 {
             self.free.push(chunk);
             add(&self.counters.bad_length, 1);
             return Err(DropReason::BadLength);
         }
+        self.set_source(&mut chunk, start);
         let address = self.umem.lend(chunk) + start as u64;
         if self.tx.push(Descriptor { address, length: length as u32, options: 0 }) {
             add(&self.counters.transmitted, 1);
@@ -326,6 +356,9 @@ impl QueuePair {
             let Some(mut chunk) = self.free.pop() else { break };
             if let Some(to) = self.umem.bytes(&mut chunk).get_mut(..buffer.len()) {
                 to.copy_from_slice(buffer);
+            }
+            if number == 1 {
+                self.set_source(&mut chunk, 0);
             }
             let options = if number < buffer_count { XDP_PKT_CONTD } else { 0 };
             let address = self.umem.lend(chunk);
@@ -393,9 +426,9 @@ impl QueuePair {
         self.tx.outstanding() == 0
     }
 
-    /// Takes the ticket of the most recently received packet that had a ticket.
-    pub(crate) fn take_ticket(&mut self) -> Option<u32> {
-        self.ticket.take()
+    /// Takes the tickets of the received packets, oldest first.
+    pub(crate) fn take_tickets(&mut self) -> impl Iterator<Item = Ticket> {
+        self.tickets.drain(..)
     }
 
     /// A view of the receive ring for another thread.

@@ -1,30 +1,28 @@
-//! Creates and updates the BPF links that keep an XDP program attached.
+//! Creates and updates the BPF links that keep a program attached.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use super::{check, owned};
 
-/// How an XDP program runs on an interface (linux/if_link.h).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum XdpFlags {
-    /// In the kernel's network stack, after the driver has received the packet (generic XDP).
-    Skb = 1 << 1,
-    /// In the driver.
-    Driver = 1 << 2,
+/// Attaches a program in an interface's driver.
+pub(crate) fn xdp_link(program: BorrowedFd<'_>, interface: u32) -> io::Result<OwnedFd> {
+    const BPF_XDP: u32 = 37;
+    const XDP_FLAGS_DRV_MODE: u32 = 1 << 2;
+    create(program, interface, BPF_XDP, XDP_FLAGS_DRV_MODE)
 }
 
-/// Attaches an XDP program to an interface (`BPF_LINK_CREATE`). The program stays attached as long as the returned
-/// descriptor, or a duplicate of it, is open.
-pub(crate) fn xdp_link(
-    program: BorrowedFd<'_>,
-    interface: u32,
-    flags: XdpFlags,
-) -> io::Result<OwnedFd> {
+/// Attaches a program to an interface's ingress, ahead of all others. Fails with `EINVAL` before Linux 6.6.
+pub(crate) fn tcx_link(program: BorrowedFd<'_>, interface: u32) -> io::Result<OwnedFd> {
+    const BPF_TCX_INGRESS: u32 = 46;
+    const BPF_F_BEFORE: u32 = 1 << 3;
+    create(program, interface, BPF_TCX_INGRESS, BPF_F_BEFORE)
+}
+
+/// The program stays attached as long as the returned descriptor, or a duplicate of it, is open.
+fn create(program: BorrowedFd<'_>, interface: u32, hook: u32, flags: u32) -> io::Result<OwnedFd> {
     const BPF_LINK_CREATE: libc::c_int = 28;
-    const BPF_XDP: u32 = 37;
-    let attributes =
-        [program.as_raw_fd().cast_unsigned(), interface, BPF_XDP, flags as u32, 0, 0, 0, 0];
+    let attributes = [program.as_raw_fd().cast_unsigned(), interface, hook, flags, 0, 0, 0, 0];
     // SAFETY: the attributes have the layout that this command expects, and they outlive the call. The call creates a
     // new descriptor.
     let result = unsafe {
@@ -44,7 +42,7 @@ pub(crate) fn replace_program(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> 
     check(result as libc::c_int).map(drop)
 }
 
-/// The interface index of an XDP link, or 0 if the interface is gone (`BPF_OBJ_GET_INFO_BY_FD`).
+/// The interface index of an XDP or tcx link, or 0 if the interface is gone (`BPF_OBJ_GET_INFO_BY_FD`).
 pub(crate) fn link_interface(link: BorrowedFd<'_>) -> io::Result<u32> {
     const BPF_OBJ_GET_INFO_BY_FD: libc::c_int = 15;
     /// The start of `struct bpf_link_info` for XDP: type, ID, program, padding, interface index.

@@ -63,9 +63,6 @@ impl EventFd {
     }
 }
 
-/// Maximum number of sockets that one thread waits for.
-const MAX_SOCKETS: usize = 3;
-
 /// The events that ended a [`wait`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ready {
@@ -78,15 +75,18 @@ pub(crate) struct Ready {
 }
 
 /// Waits until one of the sockets or `wake` is readable, for at most `timeout_ms`.
+///
+/// `fds` is memory that successive calls reuse.
 pub(crate) fn wait<'f>(
+    fds: &mut Vec<libc::pollfd>,
     sockets: impl Iterator<Item = BorrowedFd<'f>>,
     wake: BorrowedFd<'_>,
     timeout_ms: i32,
 ) -> io::Result<Ready> {
     let entry = |fd: i32| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-    let mut fds = [entry(-1); MAX_SOCKETS + 1]; // poll() ignores negative descriptors
-    fds[0] = entry(wake.as_raw_fd());
-    fds[1..].iter_mut().zip(sockets).for_each(|(to, socket)| *to = entry(socket.as_raw_fd()));
+    fds.clear();
+    fds.push(entry(wake.as_raw_fd()));
+    fds.extend(sockets.map(|socket| entry(socket.as_raw_fd())));
     // SAFETY: `fds` is a valid array of `fds.len()` entries for the duration of the call.
     let result =
         check(unsafe { libc::poll(fds.as_mut_ptr(), fds.len() as libc::nfds_t, timeout_ms) });
@@ -169,18 +169,6 @@ pub(crate) fn own_addresses() -> io::Result<Vec<Addr>> {
     Ok(all)
 }
 
-/// Opens a generic netlink socket. The kernel replies while it receives a request, so the socket need not block.
-pub(super) fn generic_netlink_socket() -> io::Result<OwnedFd> {
-    let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
-    // SAFETY: the call accesses no memory.
-    let fd = unsafe { libc::socket(libc::AF_NETLINK, kind, libc::NETLINK_GENERIC) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the descriptor was just created and has no other owner.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -208,8 +196,10 @@ mod tests {
     #[test]
     fn signal_ends_wait_until_cleared() {
         let [first, second, wake] = [0; 3].map(|_| EventFd::new().unwrap());
-        let wait =
-            |ms| wait([first.as_fd(), second.as_fd()].into_iter(), wake.as_fd(), ms).unwrap();
+        let wait = |ms| {
+            wait(&mut Vec::new(), [first.as_fd(), second.as_fd()].into_iter(), wake.as_fd(), ms)
+                .unwrap()
+        };
         let idle = Ready { socket: false, failed: false, woken: false };
         assert_eq!(wait(0), idle);
         wake.signal();

@@ -40,10 +40,6 @@ pub fn build_status(api: &Api) -> Status {
         Phase::Member => "member",
     };
     let mut warnings = Vec::new();
-    let mode = api.forwarder.get().map(|f| f.mode());
-    if let Some((_, Some(reason))) = &mode {
-        warnings.push(format!("XDP runs in SKB mode, which is slower: {reason}"));
-    }
     warnings.extend(api.node.store.damage());
     let data_dir = &api.node.spec.data_dir;
     warnings.extend(crate::os::disk::Disk::of(data_dir).and_then(|disk| disk.warning(data_dir)));
@@ -115,7 +111,12 @@ pub fn build_status(api: &Api) -> Status {
             // Truncate the hash to 48 bits so that it equals the value in the metrics, which is stored as a double.
             TablesStatus { revision, health_version, hash: tables.hash & 0xffff_ffff_ffff }
         }),
-        xdp_mode: mode.map_or_else(|| "none".to_owned(), |(mode, _)| mode.to_owned()),
+        xdp_mode: api
+            .forwarder
+            .get()
+            .map_or("none", |f| if f.is_native() { "native" } else { "skb" })
+            .to_owned(),
+        hooks: api.forwarder.get().map(|f| f.hooks(api.node.spec.xdp_mode)).unwrap_or_default(),
         fast_lane: api.forwarder.get().map(|forwarder| forwarder.fast_lane()),
         leading_drop: api.outages.leading_drop(),
         lan: api.lan.as_deref().map(lan::report::status),

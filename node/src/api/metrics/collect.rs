@@ -182,7 +182,7 @@ fn dedicated_metric(count: Count) -> Option<(&'static str, &'static str)> {
 }
 
 fn packets(forwarder: &Forwarder, out: &mut Scrape) {
-    out.flag("holdfast_xdp_native", &[], forwarder.mode().0 == "native");
+    out.flag("holdfast_xdp_native", &[], forwarder.is_native());
     let counted = match forwarder.counters() {
         Ok(counted) => counted,
         Err(error) => {

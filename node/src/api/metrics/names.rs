@@ -146,7 +146,7 @@ definitions! {
     counter "holdfast_xdp_frames_total" [verdict]
         "Frames seen by the XDP program: passed to the kernel, redirected to a worker's socket, forwarded by the \
          program itself (the fast lane).";
-    gauge "holdfast_xdp_native" [] "Whether the XDP program is attached natively (0: SKB mode, slower).";
+    gauge "holdfast_xdp_native" [] "Whether all data interfaces use native XDP (0: some use tc).";
     counter "holdfast_worker_events_total" [queue, event] "Ring events counted by each worker.";
     counter "holdfast_socket_events_total" [queue, event]
         "Events that the kernel counted for each worker's AF_XDP socket.";

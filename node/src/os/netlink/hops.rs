@@ -6,6 +6,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use holdfast_director::port;
 use holdfast_director::tables::Route;
 use holdfast_director::xdp::local_link::MAC;
 use holdfast_schema::prefix::Prefix;
@@ -170,9 +171,13 @@ fn exits<'a>(
     route.via.iter().filter_map(move |via| Some((link(via)?, via.gateway)))
 }
 
-fn hop(link: &Link, mac: [u8; 6], mtu: Option<u32>) -> Hop {
+fn port_of(links: &[Link], link: &Link) -> u8 {
+    links.iter().position(|other| other.index == link.index).unwrap_or(0) as u8
+}
+
+fn hop(links: &[Link], link: &Link, mac: [u8; 6], mtu: Option<u32>) -> Hop {
     let mtu = mtu.unwrap_or(link.mtu).min(link.mtu).min(u32::from(u16::MAX)) as u16;
-    Hop { src_mac: link.mac, dst_mac: mac, mtu }
+    Hop { src_mac: port::alias(port_of(links, link)), dst_mac: mac, mtu }
 }
 
 /// Computes the next hops.
@@ -196,8 +201,9 @@ pub fn compute(
         |prefix| routes.covering(prefix).filter_map(|route| routed.get(&route.prefix).copied());
     let mut table = BTreeMap::new();
     // Without a local link, packets for this machine's own addresses go to the router, which sends them back.
-    let local =
-        routes.local_mtu.map(|mtu| Route::Neighbour(Hop { src_mac: MAC, dst_mac: MAC, mtu }));
+    let local = routes
+        .local_mtu
+        .map(|mtu| Route::Neighbour(Hop { src_mac: port::alias(port::LOCAL), dst_mac: MAC, mtu }));
     for own in routes.own_addresses.iter().copied().map(Prefix::host) {
         table.insert(
             own,
@@ -208,7 +214,7 @@ pub fn compute(
                              mac: Option<[u8; 6]>,
                              kind: fn(Hop) -> Route| {
         if let Some((link, mtu)) = routes.on_link(links, ip).find(|(link, _)| link.index == index) {
-            let route = mac.map_or(Route::Unusable, |mac| kind(hop(link, mac, mtu)));
+            let route = mac.map_or(Route::Unusable, |mac| kind(hop(links, link, mac, mtu)));
             table.entry(Prefix::host(ip)).or_insert(route);
         }
     };
@@ -223,9 +229,9 @@ pub fn compute(
         let direct = exits(links, route).find(|(_, gateway)| gateway.is_none());
         table.entry(*prefix).or_insert(match (routed.get(prefix), direct) {
             (Some(hop), _) => Route::Gateway(*hop),
-            (None, Some((link, _))) => {
-                Route::OnLink(gateways_towards(*prefix).find(|hop| hop.src_mac == link.mac))
-            }
+            (None, Some((link, _))) => Route::OnLink(
+                gateways_towards(*prefix).find(|hop| hop.port() == port_of(links, link)),
+            ),
             (None, None) => Route::Unusable,
         });
     }
@@ -262,7 +268,7 @@ fn through_gateways(
                     || gateways.get(&gateway).is_some_and(|known| known.blocks_route),
             };
             gateways.insert(gateway, state);
-            let hop_via = |mac| hop(link, mac, route.mtu);
+            let hop_via = |mac| hop(links, link, mac, route.mtu);
             found = found.or(mac.map(hop_via));
             fallback = fallback.or(last_macs.get(&gateway).copied().map(hop_via));
         }
@@ -329,7 +335,7 @@ mod tests {
         }
         let tracked = [(key(3), Some([3; 6])), (key(4), None), (key(9), Some([9; 6]))].into();
         let hops = super::compute(&[LINK], &routes, &kernel, &tracked, &mut BTreeMap::new());
-        let to = |mac| hop(&LINK, mac, None);
+        let to = |mac| hop(&[LINK], &LINK, mac, None);
         for (host, expected, case) in [
             (1, Route::Neighbour(to(ROUTER)), "the gateway"),
             (2, Route::Gateway(to(ROUTER)), "this machine"),
@@ -356,7 +362,7 @@ mod tests {
             route("10.9.0.0/24", 0, via(3, Some("10.8.0.1"))),
         ];
         let hops = compute(&[LINK], &routes, &neighbours(Some(ROUTER)), &mut BTreeMap::new());
-        let expected = Hop { src_mac: LINK.mac, dst_mac: ROUTER, mtu: 1500 };
+        let expected = Hop { src_mac: port::alias(0), dst_mac: ROUTER, mtu: 1500 };
         assert_eq!(lookup(&hops, "192.0.2.1"), Some(expected));
         assert_eq!(
             lookup(&hops, "10.0.0.1"),
@@ -469,7 +475,7 @@ mod tests {
             [("2600::1", LINK, 1), ("2001:db8::7", inside, 2), ("10.1.0.5", inside, 3)]
         {
             let hop = lookup(&hops, ip).unwrap();
-            assert_eq!((hop.src_mac, hop.dst_mac[5]), (link.mac, last), "{ip}");
+            assert_eq!((hop.port(), hop.dst_mac[5]), (u8::from(link != LINK), last), "{ip}");
             assert_eq!(u32::from(hop.mtu), link.mtu, "{ip}");
         }
         assert_eq!(

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use holdfast_director::xdp::local_link::{KERNEL_END, MAC, QUEUES, WORKER_END};
+use holdfast_director::xdp::local_link::{KERNEL_END, MAC, WORKER_END};
 use rtnetlink::packet_route::address::AddressScope;
 use rtnetlink::packet_route::link::{
     InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
@@ -17,24 +17,18 @@ use super::{Netlink, NetlinkError, request_error};
 /// strict one. A loopback address conflicts with no network, and is never the source of a packet to another host.
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 72, 70, 1);
 
-fn end(name: &str, mtu: u32, queues: u32) -> LinkMessage {
+fn end(name: &str, mtu: u32) -> LinkMessage {
     let mut link = LinkUnspec::new_with_name(name).address(MAC.to_vec()).mtu(mtu).build();
     (link.header.flags, link.header.change_mask) = (LinkFlags::Noarp, LinkFlags::Noarp);
-    link.attributes
-        .extend([LinkAttribute::NumTxQueues(queues), LinkAttribute::NumRxQueues(queues)]);
     link
 }
 
 impl Netlink {
     /// Creates the link with the MTU of `interface`. A previous daemon's link is removed first, and its routes with it.
     pub async fn create_local_link(&self, interface: &str) -> Result<(), NetlinkError> {
-        if let Ok(old) = self.link(KERNEL_END).await {
-            let removal = self.handle.link().del(old.index).execute();
-            removal.await.map_err(request_error(format!("remove {KERNEL_END}")))?;
-        }
-        let mtu = self.link(interface).await?.mtu;
-        let (mut pair, peer) =
-            (end(KERNEL_END, mtu, 1), InfoVeth::Peer(end(WORKER_END, mtu, QUEUES)));
+        self.remove_local_link().await?;
+        let mtu = self.link(interface).await.map_or(1_500, |link| link.mtu);
+        let (mut pair, peer) = (end(KERNEL_END, mtu), InfoVeth::Peer(end(WORKER_END, mtu)));
         let info = vec![LinkInfo::Kind(InfoKind::Veth), LinkInfo::Data(InfoData::Veth(peer))];
         pair.attributes.push(LinkAttribute::LinkInfo(info));
         let creation = self.handle.link().add(pair).execute();
@@ -43,6 +37,17 @@ impl Netlink {
         let mut addition = self.handle.address().add(index, ADDRESS.into(), 32);
         addition.message_mut().header.scope = AddressScope::Host;
         addition.execute().await.map_err(request_error(format!("add an address to {KERNEL_END}")))
+    }
+
+    /// Removes the link, if it exists.
+    pub async fn remove_local_link(&self) -> Result<(), NetlinkError> {
+        let Ok(old) = self.link(KERNEL_END).await else { return Ok(()) };
+        self.handle
+            .link()
+            .del(old.index)
+            .execute()
+            .await
+            .map_err(request_error(format!("remove {KERNEL_END}")))
     }
 
     /// Returns the interface's index.

@@ -13,6 +13,7 @@ pub mod routes;
 pub mod rules;
 pub mod watch;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::{Handle, RouteMessageBuilder};
 use tokio::sync::Mutex;
 
-use hops::{Link, Neighbour, RouteEntry, Via};
+use hops::{Link, Neighbour, NeighbourKey, RouteEntry, Via};
 
 /// A request to the kernel failed.
 #[derive(Debug, thiserror::Error)]
@@ -164,13 +165,16 @@ impl Netlink {
         Ok(routes)
     }
 
-    /// The neighbours on an interface.
-    pub async fn neighbours(&self, ifindex: u32) -> Result<Vec<(IpAddr, Neighbour)>, NetlinkError> {
+    /// The neighbours on these interfaces.
+    pub async fn neighbours(
+        &self,
+        links: &[Link],
+    ) -> Result<BTreeMap<NeighbourKey, Neighbour>, NetlinkError> {
         let _dump_lock = self.dumping.lock().await;
-        let mut found = Vec::new();
+        let mut found = BTreeMap::new();
         let mut dump = self.handle.neighbours().get().execute();
         while let Some(message) = dump.try_next().await.map_err(request_error("list neighbours"))? {
-            if message.header.ifindex != ifindex {
+            if links.iter().all(|link| link.index != message.header.ifindex) {
                 continue;
             }
             let (mut address, mut mac) = (None, None);
@@ -201,7 +205,8 @@ impl Netlink {
             // A packet's forged source address may be the subnet's broadcast address, which resolves to a broadcast MAC
             // address. Broadcast and multicast MAC addresses are therefore ignored unless the entry is permanent.
             let mac = mac.filter(|mac| usable && (mac[0] & 1 == 0 || state == S::Permanent));
-            found.push((address, Neighbour { mac, confirmed, is_static }));
+            found
+                .insert((message.header.ifindex, address), Neighbour { mac, confirmed, is_static });
         }
         Ok(found)
     }

@@ -94,13 +94,21 @@ impl PartialEq for ResolutionRequests {
 
 impl Eq for ResolutionRequests {}
 
+/// Describes an interface that is down or missing.
+pub fn link_problem(name: &str, link: &Link) -> Option<String> {
+    (!link.up).then(|| match link.index {
+        0 => format!("interface {name} does not exist"),
+        _ => format!("interface {name} is down: run `ip link set {name} up`"),
+    })
+}
+
 impl Network {
     /// Returns the problems that prevent packets from being sent. The clients of `vips` must be reachable, so a router
     /// is needed for each address family that occurs in `vips`. If `vips` is empty, a router of either family is
-    /// enough.
-    pub fn problems(&self, vips: &[IpAddr]) -> Vec<String> {
-        let mut problems = self.link_problems();
-        let [v4, v6] = [false, true].map(|v6| self.router_problem(v6));
+    /// enough. Only the first `required` interfaces must work.
+    pub fn problems(&self, vips: &[IpAddr], required: usize) -> Vec<String> {
+        let mut problems = self.link_problems(required);
+        let [v4, v6] = [false, true].map(|v6| self.router_problem(v6, required));
         if vips.is_empty() {
             problems.extend(v4.filter(|_| v6.is_some()));
         } else {
@@ -110,23 +118,23 @@ impl Network {
         problems
     }
 
-    /// Describes the data interfaces that are down or missing.
-    pub fn link_problems(&self) -> Vec<String> {
-        let down = self.links.iter().filter(|(_, link)| !link.up);
-        down.map(|(name, link)| match link.index {
-            0 => format!("interface {name} does not exist any more"),
-            _ => format!("interface {name} is down: run `ip link set {name} up`"),
-        })
-        .collect()
+    /// Describes those of the first `required` interfaces that are down or missing.
+    pub fn link_problems(&self, required: usize) -> Vec<String> {
+        self.links
+            .iter()
+            .take(required)
+            .filter_map(|(name, link)| link_problem(name, link))
+            .collect()
     }
 
-    fn router_problem(&self, v6: bool) -> Option<String> {
+    fn router_problem(&self, v6: bool, required: usize) -> Option<String> {
         let gateways = || self.hops.gateways.iter().filter(|((_, ip), _)| ip.is_ipv6() == v6);
         // Each interface needs a resolved gateway, unless its destinations are reachable through another interface.
         let answers = |on: u32| gateways().any(|((at, _), gateway)| *at == on && gateway.resolved);
         let silent =
             || gateways().filter(|((on, _), gateway)| gateway.blocks_route && !answers(*on));
-        if gateways().next().is_some() && silent().next().is_none() {
+        let is_extra = |on: u32| self.links.iter().skip(required).any(|(_, link)| link.index == on);
+        if gateways().next().is_some() && silent().all(|((on, _), _)| is_extra(*on)) {
             return None;
         }
         let names: Vec<String> = silent().map(|((_, ip), _)| ip.to_string()).collect();
@@ -145,7 +153,7 @@ impl Network {
     }
 }
 
-/// Starts the watcher. Fails if one of the interfaces does not exist. `routing` is notified after the kernel's routes or
+/// Starts the watcher. `routing` is notified after the kernel's routes or
 /// rules have changed.
 pub async fn start(
     netlink: Netlink,
@@ -322,11 +330,7 @@ impl Watcher {
         if change == Change::Routes {
             self.read_routes().await?;
         }
-        let mut neighbours = BTreeMap::new();
-        for link in &self.links {
-            let entries = self.netlink.neighbours(link.index).await?;
-            neighbours.extend(entries.into_iter().map(|(ip, entry)| ((link.index, ip), entry)));
-        }
+        let neighbours = self.netlink.neighbours(&self.links).await?;
         let actions = self.resolver.step(&neighbours, mono_ms());
         let tracked = self.resolver.tracked();
         let hops =
@@ -352,8 +356,7 @@ impl Watcher {
         let mut links = Vec::new();
         for name in &self.interfaces {
             links.push(match self.netlink.link(name).await {
-                // The interface has disappeared since the start. Mark it as missing and keep using any other interface.
-                Err(NetlinkError::NoInterface(_)) if !self.links.is_empty() => {
+                Err(NetlinkError::NoInterface(_)) => {
                     Link { index: 0, mac: [0; 6], mtu: 0, up: false, carrier: false }
                 }
                 link => link?,
@@ -424,17 +427,17 @@ mod tests {
     #[test]
     fn unresponsive_router_is_reported_only_if_no_other_router_works() {
         let both: &[(&str, &[u32])] = &[("0.0.0.0/0", &[1, 2])];
-        assert_eq!(network(both, &[1, 2]).problems(&[]), [""; 0]);
+        assert_eq!(network(both, &[1, 2]).problems(&[], 2), [""; 0]);
         assert_eq!(
-            network(both, &[1]).problems(&[]),
+            network(both, &[1]).problems(&[], 2),
             [""; 0],
             "the other router is an alternative"
         );
-        assert!(network(both, &[]).problems(&[])[0].contains("192.0.1.1, 192.0.2.1"));
+        assert!(network(both, &[]).problems(&[], 2)[0].contains("192.0.1.1, 192.0.2.1"));
 
         let apart: &[(&str, &[u32])] = &[("0.0.0.0/0", &[1]), ("10.0.0.0/8", &[2])];
-        assert_eq!(network(apart, &[1, 2]).problems(&[]), [""; 0]);
-        let problems = network(apart, &[1]).problems(&[]);
+        assert_eq!(network(apart, &[1, 2]).problems(&[], 2), [""; 0]);
+        let problems = network(apart, &[1]).problems(&[], 2);
         assert_eq!(problems, ["the router (192.0.2.1) does not answer ARP"]);
     }
 
@@ -442,6 +445,7 @@ mod tests {
     fn missing_interface_is_not_reported_as_down() {
         let mut network = network(&[("0.0.0.0/0", &[1])], &[1]);
         network.links[1].1 = Link { index: 0, mac: [0; 6], mtu: 0, up: false, carrier: false };
-        assert_eq!(network.problems(&[]), ["interface eth1 does not exist any more"]);
+        assert_eq!(network.problems(&[], 2), ["interface eth1 does not exist"]);
+        assert_eq!(network.problems(&[], 1), [""; 0], "an extra interface may be missing");
     }
 }

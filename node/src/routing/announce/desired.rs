@@ -84,6 +84,14 @@ impl DesiredLevels {
     }
 }
 
+/// Lowers the preference of a director that lacks data interfaces. Each of the first four outweighs the ownership of a
+/// LIP, but directors that lack equally many keep their own LIPs. A draining director remains the last choice.
+pub fn demoted(mut routes: DesiredRoutes, lacking: usize) -> DesiredRoutes {
+    let penalty = [0, 200, 310, 420, 530][lacking.min(4)];
+    routes.values_mut().for_each(|metric| *metric = METRIC_DRAINING.min(*metric + penalty));
+    routes
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -97,6 +105,19 @@ mod tests {
 
     fn list(rows: &[(&str, u32)]) -> Vec<(String, u32)> {
         rows.iter().map(|(a, m)| ((*a).to_owned(), *m)).collect()
+    }
+
+    #[test]
+    fn fewer_lacking_interfaces_win_and_then_the_owner() {
+        let ip = IpAddr::from([192, 0, 2, 1]);
+        let metric = |metric, lacking| demoted([(ip, metric)].into(), lacking)[&ip];
+        let order =
+            (0..=4).flat_map(|lacking| [METRIC_BEST, METRIC_OTHERS].map(|m| metric(m, lacking)));
+        assert!(
+            order
+                .chain([metric(METRIC_WORSE, 64), metric(METRIC_DRAINING, 0)])
+                .is_sorted_by(|a, b| a < b)
+        );
     }
 
     #[test]

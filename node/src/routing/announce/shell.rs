@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use super::desired::{
-    DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE,
+    DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE, demoted,
 };
 use super::flush_job::FlushJob;
 use super::machine::{ClusterRequest, Inputs, Machine, Stage};
@@ -69,6 +69,8 @@ struct Shell {
     address_groups: Option<(Arc<ClusterState>, Vec<AddressGroup>)>,
     /// The last time at which this director was out of service on the LAN.
     unusable_ms: u64,
+    /// The number of unusable data interfaces.
+    lacking: usize,
 }
 
 /// Converts BIRD's exported routes into announcement levels. Addresses that should not be announced are ignored.
@@ -78,6 +80,7 @@ fn exported_levels(
     me: DirectorId,
     desired: DesiredLevels,
     withheld: &BTreeSet<IpAddr>,
+    lacks_interface: bool,
 ) -> DesiredLevels {
     let vips: Vec<IpAddr> = cluster.vips().into_iter().filter(|v| !withheld.contains(v)).collect();
     let (own_lips, others): (Vec<_>, Vec<_>) =
@@ -94,6 +97,7 @@ fn exported_levels(
             () if !announced => Level::Nothing,
             () if exported.none_better(set.iter().copied(), METRIC_DRAINING) => Level::Draining,
             () if normal => Level::Normal,
+            () if lacks_interface && desired_level == Level::Normal => Level::Normal,
             () => Level::Worse,
         }
     };
@@ -138,6 +142,7 @@ pub async fn run(
         guard_retry_ms: 0,
         address_groups: None,
         unusable_ms: mono_ms(),
+        lacking: 0,
     };
     let mut changes = node.changes();
     let mut exits = signal(SignalKind::child())?;
@@ -174,6 +179,7 @@ impl Shell {
     /// Runs one step. Returns the interval until the next step, unless an input changes earlier.
     async fn step(&mut self) -> Duration {
         let now_ms = mono_ms();
+        self.follow_interfaces();
         self.detect_route_loss(now_ms);
         let cluster = self.node.cluster();
         let withheld = cluster.as_ref().map(|c| self.withheld(c, now_ms)).unwrap_or_default();
@@ -214,6 +220,21 @@ impl Shell {
             _ if self.machine.is_idle(&inputs) && is_settled => TICK,
             Stage::Serving | Stage::Drained => TIMER_INTERVAL,
             _ => BUSY_INTERVAL,
+        }
+    }
+
+    fn follow_interfaces(&mut self) {
+        let network = self.node.network.borrow().clone();
+        self.lacking =
+            self.shared.forwarder.get().map_or(0, |f| f.interface_faults(&network).len());
+        // A guard cannot send its farewell on an interface that was created after it.
+        if let (Some(_), Some(guard), Some((_, first))) =
+            (&self.shared.lan, &self.shared.guard, network.links.first())
+            && guard.is_holding()
+            && first.up
+            && guard.page().ifindex.load(Ordering::Relaxed) != u64::from(first.index)
+        {
+            guard.command_release();
         }
     }
 
@@ -263,9 +284,14 @@ impl Shell {
         local_problems.extend(self.guard_error.clone());
         let levels = match (&self.shared.bird, cluster, node.me()) {
             (Some(bird), Some(cluster), Some(me)) => match &*bird.latest() {
-                Ok(exported) => {
-                    Some(exported_levels(exported, cluster, me, self.last_desired, withheld))
-                }
+                Ok(exported) => Some(exported_levels(
+                    exported,
+                    cluster,
+                    me,
+                    self.last_desired,
+                    withheld,
+                    self.lacking > 0,
+                )),
                 Err(_) => None,
             },
             // Without BIRD, the desired levels count as reached immediately.
@@ -327,14 +353,14 @@ impl Shell {
         if let Some(lan) = &self.shared.lan {
             let mut routes = DesiredRoutes::new();
             if let (Some(cluster), Some(me)) = (self.node.cluster(), self.node.me()) {
-                routes = desired.routes(&cluster, me, withheld);
+                routes = demoted(desired.routes(&cluster, me, withheld), self.lacking);
                 lan.demote_without_lips(&mut routes, &cluster, me);
                 if !self.address_groups.as_ref().is_some_and(|(of, _)| Arc::ptr_eq(of, &cluster)) {
                     self.address_groups =
                         Some((cluster.clone(), AddressGroup::partition(cluster.all_listeners())));
                 }
                 let (view, now_ms) = (lan.view(), mono_ms());
-                if desired.vips != Level::Normal || !view.is_usable() {
+                if desired.vips != Level::Normal || !view.is_usable() || self.lacking > 0 {
                     self.unusable_ms = now_ms;
                 }
                 let groups = self.address_groups.as_ref().map_or(&[][..], |(_, groups)| groups);
@@ -356,7 +382,9 @@ impl Shell {
         }
         let ifindex = guard.page().ifindex.load(Ordering::Relaxed) as u32;
         let routes = match (self.node.cluster(), self.node.me()) {
-            (Some(cluster), Some(me)) => desired.routes(&cluster, me, withheld),
+            (Some(cluster), Some(me)) => {
+                demoted(desired.routes(&cluster, me, withheld), self.lacking)
+            }
             _ => DesiredRoutes::new(),
         };
         let due = Instant::now() >= self.next_reconcile;

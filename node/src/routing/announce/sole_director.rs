@@ -86,7 +86,7 @@ impl SoleDirector {
                 None if announcer.lan.is_some() => {}
                 None => return,
             }
-            if let Some(link) = announcer.forwarder.get().and_then(|f| f.native_link()) {
+            if let Some(link) = announcer.forwarder.get().and_then(|f| f.link()) {
                 announcer.fd_store.store(StoredFd::Program, link);
             }
             self.routes_kept = true;

@@ -29,7 +29,7 @@ const FLOOD_DROPS_PER_ROUND: u64 = 1_000;
 const FAULTS: [(&str, &str); 9] = [
     (
         "transport_checksum",
-        "run `ethtool -K DEVICE tx off` on senders that share a hypervisor with the director",
+        "set `xdp-mode = \"tc\"` in the node file if clients or backends share a host with the director",
     ),
     (
         "no_route",
@@ -43,8 +43,11 @@ const FAULTS: [(&str, &str); 9] = [
     ),
     ("session_table_full", "raise `max-sessions`"),
     ("too_big", "raise the MTU on the route to the backends, or set the listener's `mss`"),
-    ("xdp_no_socket", "give the director a worker for each receive queue (`workers`)"),
-    ("xdp_vlan", "deliver VIP and LIP traffic untagged"),
+    ("xdp_no_socket", "see the director's log for the reason why a receive queue has no socket"),
+    (
+        "xdp_vlan",
+        "deliver VIP and LIP traffic untagged, or name the VLAN's interface in the node file",
+    ),
 ];
 
 /// The drop reasons that mean that clients' packets are lost, but that also occur briefly in normal operation. Each
@@ -69,6 +72,7 @@ const HARMFUL: [(&[&str], &str); 6] = [
             "tx_ring_full",
             "no_free_chunk",
             "stale",
+            "pair_full",
             "xsk_rx_ring_full",
             "xsk_rx_dropped",
         ],

@@ -47,7 +47,8 @@ impl Outages {
                 format!("holds no address: {cause}"),
                 "check the cable, the switch port and its VLAN",
             );
-        } else if let Some(second) = settings.interfaces.get(1).filter(|_| view.second_link_silent)
+        } else if let Some(second) =
+            settings.interfaces.get(lan.checked_link()).filter(|_| view.second_link_silent)
         {
             add(
                 format!(
@@ -73,7 +74,7 @@ impl Outages {
                     "cannot hold {}, which no data interface has in its subnet",
                     list(&outside)
                 ),
-                "choose VIPs and `lip-pool` from the subnet of `interface`, or correct the interface's address",
+                "restore the interface of that subnet, or choose VIPs and `lip-pool` from a data interface's subnet, or correct the interface's address",
             );
         }
         findings.extend(conflicts(&view));

@@ -125,7 +125,7 @@ impl Prober {
                 continue;
             }
             let router = || {
-                let (name, link) = network.links.iter().find(|(_, l)| l.mac == hop.src_mac)?;
+                let (name, link) = network.links.get(usize::from(hop.port()))?;
                 let mut gateways = network.hops.gateways.iter().filter(|(_, g)| g.resolved);
                 let ((_, gateway), _) = gateways
                     .find(|((interface, ip), _)| *interface == link.index && ip.is_ipv6() == v6)?;
@@ -135,7 +135,7 @@ impl Prober {
                 let (_, source) = own.max_by_key(|(_, ip)| common_bits(*ip, *gateway))?;
                 Some(Router {
                     interface: name.clone(),
-                    own_mac: hop.src_mac,
+                    own_mac: link.mac,
                     mac: hop.dst_mac,
                     source: *source,
                     gateway: *gateway,

@@ -200,6 +200,11 @@ impl Watch {
                 )
             },
         ));
+        let remedy = "correct that, or remove the interface from the node file; other directors are preferred meanwhile";
+        let faults = forwarder.interface_faults(&network).into_iter().filter(|_| active);
+        report
+            .findings
+            .extend(faults.map(|fault| Finding::new(OutageKind::Interface, fault, remedy)));
         // On a LAN, no router stands between the hosts and the directors.
         if outages.lan.is_none() {
             self.check_delivery(&context, &traffic, &mut report);

@@ -13,7 +13,7 @@ use socket2::{Domain, Socket, Type};
 use super::Settings;
 use super::frames::solicited_node;
 use crate::os::clock::mono_ms;
-use crate::os::netlink::Netlink;
+use crate::os::netlink::{Netlink, NetlinkError};
 
 /// The number of groups that one socket joins. The kernel limits the memory of a socket's options.
 const GROUPS_PER_SOCKET: usize = 128;
@@ -40,7 +40,7 @@ fn loosen_filter(interface: &str) -> io::Result<()> {
     let path = |name: &str| format!("/proc/sys/net/ipv4/conf/{name}/rp_filter");
     let read = |name| std::fs::read_to_string(path(name)).unwrap_or_default();
     // The kernel uses the larger of the two values.
-    if read("all").max(read(interface)).trim() == "1" {
+    if read("all").max(read(interface)).trim() == "1" && std::fs::exists(path(interface))? {
         std::fs::write(path(interface), "2")?;
         tracing::info!(interface, "changed the reverse-path filter from strict to loose");
     }
@@ -101,6 +101,12 @@ impl Kernel {
         });
         if wanted.is_empty() && self.routes.is_empty() {
             return;
+        }
+        if let (Err(NetlinkError::NoInterface(_)), Some(first)) =
+            (netlink.link(KERNEL_END).await, settings.interfaces.first())
+        {
+            // The next step reports a failure.
+            let _ = netlink.create_local_link(&first.name).await;
         }
         if let Err(error) = netlink.set_local_routes(&self.routes, &wanted).await {
             tracing::warn!(%error, "programs on this machine may not reach the addresses that it holds");

@@ -25,7 +25,7 @@ pub mod view;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
@@ -49,10 +49,10 @@ pub struct Settings {
     pub config: machine::Config,
     /// The key of the heartbeats.
     pub key: Key,
-    /// The data interfaces. Heartbeats use the first.
+    /// The data interfaces, without the extra ones that are unusable. Heartbeats use the first.
     pub interfaces: Vec<Interface>,
     /// For each interface, the hosts whose replies show that its link works.
-    pub neighbours: [Vec<IpAddr>; 2],
+    pub neighbours: Vec<Vec<IpAddr>>,
 }
 
 impl Settings {
@@ -92,6 +92,7 @@ pub struct Lan {
     events: [AtomicU64; Event::ALL.len()],
     /// The last time at which this director was without the LAN, or 0.
     detached_ms: AtomicU64,
+    checked_link: AtomicUsize,
 }
 
 impl Lan {
@@ -106,6 +107,7 @@ impl Lan {
             wake: EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC)?,
             events: Default::default(),
             detached_ms: AtomicU64::new(0),
+            checked_link: AtomicUsize::new(1),
         })
     }
 
@@ -152,6 +154,12 @@ impl Lan {
     pub fn was_detached(&self) -> bool {
         let at_ms = self.detached_ms.load(Ordering::Relaxed);
         at_ms != 0 && mono_ms() < at_ms + RECOVERY_MS
+    }
+
+    /// The position of the current *second link*. All interfaces but the first take turns, so that the rate of link
+    /// checks does not grow with their number.
+    pub fn checked_link(&self) -> usize {
+        self.checked_link.load(Ordering::Relaxed)
     }
 
     /// The number of events of one kind.

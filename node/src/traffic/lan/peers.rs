@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::config::limits;
 
 use super::assign::Table;
 use super::frames::Mac;
@@ -27,7 +28,8 @@ const LISTED_MS: u64 = 400;
 #[derive(Debug, Default)]
 pub struct Peer {
     stamp: Stamp,
-    macs: [Mac; 2],
+    /// The MAC addresses of the last heartbeats, newest first.
+    macs: Vec<Mac>,
     received_ms: u64,
     /// The time of the last heartbeat that counted.
     confirmed_ms: u64,
@@ -96,7 +98,10 @@ impl Peers {
         }
         let restarted = heartbeat.stamp.incarnation != peer.stamp.incarnation;
         let is_new = restarted || now_ms >= peer.received_ms + LISTED_MS + self.slack_ms;
-        (peer.stamp, peer.macs, peer.received_ms) = (heartbeat.stamp, heartbeat.macs, now_ms);
+        (peer.stamp, peer.received_ms) = (heartbeat.stamp, now_ms);
+        peer.macs.retain(|mac| !restarted && !heartbeat.macs.contains(mac));
+        peer.macs.splice(..0, heartbeat.macs);
+        peer.macs.truncate(limits::INTERFACES);
         let mut effect = Effect { changed: is_new, needs_table: is_new };
         if restarted || heartbeat.is_farewell() {
             peer.die();

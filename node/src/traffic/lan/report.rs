@@ -66,7 +66,10 @@ pub fn detachment(lan: &Lan) -> Option<String> {
     };
     match lan.view().attachment {
         Attachment::Listening | Attachment::Attached => None,
-        Attachment::NoCarrier => Some(format!("interface {} has no carrier", interfaces())),
+        Attachment::NoCarrier => {
+            let cause = node.network.borrow().link_problems(node.spec.required_interfaces()).pop();
+            cause.or_else(|| Some(format!("interface {} has no carrier", interfaces())))
+        }
         Attachment::Silent => Some(format!(
             "no other director, gateway or backend replies on {}",
             node.spec.interface

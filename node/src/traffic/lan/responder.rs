@@ -12,13 +12,14 @@ use std::time::{Duration, SystemTime};
 
 use holdfast_director::wire::ethernet::TYPE_IPV6;
 use holdfast_schema::admin::AddressKind;
+use holdfast_schema::config::limits::INTERFACES;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{LinkAddr, recvfrom, setsockopt, sockopt};
 use socket2::{SockFilter, Socket};
 
 use super::frames::{self, ADVERTISEMENT, ICMP_V6, Message, SOLICITATION, TYPE_ARP};
 use super::heartbeat::{self, Rejection};
-use super::machine::{Machine, Output};
+use super::machine::{Arrival, Machine, Output};
 use super::view::View;
 use super::{Event, Lan, Settings};
 use crate::cluster::Shutdown;
@@ -117,8 +118,8 @@ struct Responder<'n> {
     /// The requests to answer, each with the time at which its answer stops waiting.
     requests: Vec<(Message, u64)>,
     /// The host that was last received on each interface.
-    last_hosts: [Option<IpAddr>; 2],
-    link_checks: [usize; 2],
+    last_hosts: [Option<IpAddr>; INTERFACES],
+    link_checks: [usize; INTERFACES],
     first_step_ms: Option<u64>,
 }
 
@@ -136,8 +137,8 @@ pub fn run(lan: &Lan, page: &'static SharedPage, forwarder: &ForwarderCell, sock
         first_term: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
         offered: (0, None),
         requests: Vec::new(),
-        last_hosts: [None; 2],
-        link_checks: [0; 2],
+        last_hosts: [None; INTERFACES],
+        link_checks: [0; INTERFACES],
         first_step_ms: None,
     };
     let mut configured: Option<Arc<Settings>> = None;
@@ -235,7 +236,12 @@ impl Responder<'_> {
     fn on_message(&mut self, settings: &Settings, index: usize, message: Message, now_ms: u64) {
         let (interface, addresses) = (&settings.interfaces[index], &settings.config.addresses);
         let on_link = |address: &IpAddr| interface.source_for(*address).is_some();
-        self.machine.on_message(&message, index == 0, now_ms);
+        let arrival = match index {
+            0 => Arrival::First,
+            _ if index == self.lan.checked_link() => Arrival::Second,
+            _ => Arrival::Other,
+        };
+        self.machine.on_message(&message, arrival, now_ms);
         if settings.config.macs.contains(&message.mac) {
             return;
         }
@@ -305,7 +311,17 @@ impl Responder<'_> {
                 self.send(interface, &frame, Some(Event::Probed));
             }
             Output::CheckLink { urgent } => self.check_link(settings, 0, urgent),
-            Output::CheckSecondLink { urgent } => self.check_link(settings, 1, urgent),
+            Output::CheckSecondLink { urgent } => {
+                // An interface keeps its turn until it has replied.
+                let turns = (self.lan.checked_link() + usize::from(!urgent)..INTERFACES)
+                    .chain(1..INTERFACES);
+                let mut turns = turns.filter(|index| {
+                    settings.neighbours.get(*index).is_some_and(|hosts| !hosts.is_empty())
+                });
+                let Some(index) = turns.next() else { return };
+                self.lan.checked_link.store(index, Ordering::Relaxed);
+                self.check_link(settings, index, urgent);
+            }
         }
     }
 
@@ -317,7 +333,7 @@ impl Responder<'_> {
         };
         let count = if urgent { LINK_CHECK_HOSTS.min(known.len()) } else { 0 };
         let next = (0..count).map(|n| known[(self.link_checks[index] + n) % known.len()]);
-        let last = self.last_hosts[index];
+        let last = self.last_hosts[index].filter(|host| interface.source_for(*host).is_some());
         for host in last.into_iter().chain(next.filter(|host| Some(*host) != last)) {
             self.send(
                 interface,

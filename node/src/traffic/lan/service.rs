@@ -10,6 +10,7 @@ use holdfast_schema::admin::AddressKind;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::config::NodeSpec;
 use holdfast_schema::prefix::Prefix;
+use nix::ifaddrs::getifaddrs;
 
 use super::frames::mac_text;
 use super::heartbeat::Key;
@@ -45,7 +46,6 @@ fn settings(
     interfaces: Vec<Interface>,
     (linked, has_quorum): (BTreeSet<DirectorId>, bool),
 ) -> Option<Settings> {
-    let (first, last) = (interfaces.first()?, interfaces.last()?);
     let vips = cluster.vips().into_iter().map(|vip| (vip, AddressKind::Vip));
     let mut addresses: BTreeMap<IpAddr, AddressKind> =
         cluster.lips.keys().map(|lip| (*lip, AddressKind::Lip)).chain(vips).collect();
@@ -66,23 +66,46 @@ fn settings(
             .take(MAX_NEIGHBOURS)
             .collect()
     };
-    let neighbours = [hosts_on(first), interfaces.get(1).map(hosts_on).unwrap_or_default()];
+    let neighbours = Vec::from_iter(interfaces.iter().map(hosts_on));
+    let mut distinct = BTreeSet::new();
     let config = Config {
         me,
         incarnation,
-        macs: [first.mac(), last.mac()],
+        macs: interfaces.iter().map(Interface::mac).filter(|mac| distinct.insert(*mac)).collect(),
         others: cluster.members.keys().copied().filter(|id| *id != me).collect(),
         peer_address: Some(spec.peer_address),
         slack_ms: spec.guard_timeout_ms.saturating_sub(USUAL_GUARD_TIMEOUT_MS).into(),
         linked,
         has_quorum,
         addresses,
-        carrier: network.links.iter().all(|(_, link)| link.up && link.carrier),
-        has_neighbours: !neighbours[0].is_empty(),
-        checks_second_link: !neighbours[1].is_empty(),
+        carrier: network
+            .links
+            .iter()
+            .take(spec.required_interfaces())
+            .all(|(_, link)| link.up && link.carrier),
+        has_neighbours: !neighbours.first()?.is_empty(),
+        checks_second_link: neighbours.iter().skip(1).any(|hosts| !hosts.is_empty()),
     };
     let key = Key::derive(&cluster.cluster_id, &cluster.bucket_key);
     Some(Settings { config, key, interfaces, neighbours })
+}
+
+/// Reads the data interfaces. A required one that has disappeared keeps its last state, and an unusable extra one is
+/// omitted.
+fn read_interfaces(
+    spec: &NodeSpec,
+    network: &Network,
+    old: Option<&Settings>,
+) -> Option<Vec<Interface>> {
+    let (all, mut interfaces) = (Vec::from_iter(getifaddrs().into_iter().flatten()), Vec::new());
+    for (index, (name, link)) in network.links.iter().enumerate() {
+        let found = Interface::find(name, &all).ok();
+        match index < spec.required_interfaces() {
+            true => interfaces.push(found.or_else(|| old?.interfaces.get(index).cloned())?),
+            false => interfaces.extend(found.filter(|_| link.up && link.carrier)),
+        }
+    }
+    Some(interfaces)
 }
 
 /// Runs until the daemon withdraws its addresses to shut down.
@@ -102,11 +125,9 @@ pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
                 (node.cluster(), node.me(), node.store.incarnation())
         {
             (refresh_ms, last_contact) = (now_ms + REFRESH_MS, contact.clone());
-            // An interface that has disappeared keeps its last state. The network watcher reports it as down.
             let old = lan.settings();
-            let interfaces = node.spec.interfaces().map(Interface::read).collect::<Result<_, _>>();
-            let interfaces = interfaces.ok().or_else(|| Some(old.as_ref()?.interfaces.clone()));
-            let interfaces = interfaces.unwrap_or_default();
+            let interfaces =
+                read_interfaces(&node.spec, &network, old.as_deref()).unwrap_or_default();
             let new =
                 settings(&cluster, (me, incarnation), &node.spec, &network, interfaces, contact);
             if let Some(new) = new.filter(|new| old.as_deref() != Some(new)) {
@@ -148,8 +169,8 @@ fn log_changes(lan: &Lan, old: &View, new: &View, me: DirectorId) {
         tracing::info!(from = ?old.attachment, to = ?new.attachment, "connection to the LAN");
     }
     match (old.second_link_silent, new.second_link_silent) {
-        (false, true) => tracing::warn!("no host replies on the second interface"),
-        (true, false) => tracing::info!("the second interface works again"),
+        (false, true) => tracing::warn!("no host replies on one of the further interfaces"),
+        (true, false) => tracing::info!("the further interfaces work again"),
         _ => {}
     }
     for director in old.alive.symmetric_difference(&new.alive) {

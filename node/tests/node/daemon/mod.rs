@@ -436,8 +436,9 @@ fn startup_errors_exit_with_a_message() {
     };
     refused(&["--join", "nonsense"], 1, "token");
     refused(&["--colour"], 2, "--colour");
-    machine.director.ip("link set eth0 name eth7");
-    refused(&[], 1, "there is no interface `eth0`");
+    machine.director.ip("link add br0 type bridge");
+    machine.director.ip("link set eth0 master br0");
+    refused(&[], 1, "interface `eth0` is part of a bond or bridge");
     let check = machine.run(&["--check"]);
     assert!(check.status.success());
     let file = machine.path("node.toml");

@@ -34,9 +34,9 @@ pub struct MachineEntry {
 pub struct Machine {
     /// The director's name.
     pub director: String,
-    /// `interface`, followed by `second-interface` if the node file has that key.
+    /// `interface`, followed by `second-interface` and `extra-interfaces`.
     pub interfaces: Vec<DataInterface>,
-    /// The number of workers for each interface.
+    /// The number of workers.
     pub workers: u16,
     /// `bgp` or `lan`, or `None` if the director announces nothing.
     pub announce: Option<crate::config::AnnounceMode>,

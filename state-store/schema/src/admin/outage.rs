@@ -22,6 +22,7 @@ crate::labels! {
         Flood "flood" "Most of a director's traffic is a flood, which the director drops for a single reason.";
         PeerAddress "peer_address" "A director's machine no longer has the address in `peer-address`.";
         Storage "storage" "A director's replicas have stopped, usually because its disk is full or read-only.";
+        Interface "interface" "A director cannot forward on one of its data interfaces.";
     }
 }
 

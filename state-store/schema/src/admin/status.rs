@@ -29,8 +29,12 @@ pub struct Status {
     /// The forwarding tables in use. `None` until the director has built its first tables.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tables: Option<TablesStatus>,
-    /// The mode in which the XDP program is attached: `native` or `skb`.
+    /// `native` if all data interfaces use native XDP, `none` if the director does not forward, and otherwise `skb`, which
+    /// stands for tc. `hooks` has the details.
     pub xdp_mode: String,
+    /// The hook of each data interface.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hooks: Vec<HookStatus>,
     /// Statistics of the fast lane, in which the XDP program forwards packets by itself. The first releases of Holdfast
     /// do not report them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -44,6 +48,29 @@ pub struct Status {
     /// Warnings for the operator. The entries of `cluster.outages` are repeated here, for older API clients that do not
     /// know that field.
     pub warnings: Vec<String>,
+}
+
+/// The place in the kernel at which a director handles an interface's packets.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct HookStatus {
+    /// The data interface.
+    pub interface: String,
+    /// `native`, `tc` or `none`.
+    pub hook: String,
+    /// The reason for this hook.
+    pub reason: String,
+}
+
+impl HookStatus {
+    /// The hook and the reason, for operators.
+    pub fn describe(&self) -> String {
+        format!(
+            "{} ({})",
+            if self.hook == "native" { "native XDP" } else { &self.hook },
+            self.reason
+        )
+    }
 }
 
 /// Statistics of a director's fast lane, in which the XDP program forwards packets inside the kernel instead of passing

@@ -31,6 +31,12 @@ pub const NAME_CHARS: usize = 63;
 pub const SOCKET_PATH_BYTES: usize = 107;
 /// Maximum length of an interface name in characters (`IFNAMSIZ` without its NUL).
 pub const INTERFACE_CHARS: usize = 15;
+/// Maximum number of a director's data interfaces.
+pub const INTERFACES: usize = 64;
+/// The number of data interfaces that can use native XDP.
+pub const NATIVE_INTERFACES: usize = 8;
+/// The largest MTU whose frames fit into one buffer of a veth device. A larger one needs Linux 6.6.
+pub const SINGLE_BUFFER_MTU: u32 = 3_506;
 
 /// The range of a cluster file's `revision`.
 pub const REVISION: RangeInclusive<u32> = 1..=4_294_967_295;

@@ -24,9 +24,12 @@ pub struct NodeSpec {
     /// An optional second interface, for example towards the backends.
     #[serde(default)]
     pub second_interface: Option<String>,
-    /// The number of the interface's receive queues that have a worker.
+    /// Further interfaces, without which the director still serves.
+    #[serde(default)]
+    pub extra_interfaces: Vec<String>,
+    /// The number of worker threads.
     pub workers: u16,
-    /// The mode in which the XDP program is attached: native mode, SKB mode, or native mode with fallback to SKB mode.
+    /// The hook at which packets are handled.
     pub xdp_mode: XdpMode,
     /// Whether the XDP program forwards established sessions by itself.
     pub fast_lane: bool,
@@ -74,7 +77,15 @@ pub struct NodeSpec {
 impl NodeSpec {
     /// The interfaces that carry VIP and LIP traffic.
     pub fn interfaces(&self) -> impl Iterator<Item = &str> {
-        std::iter::once(self.interface.as_str()).chain(self.second_interface.as_deref())
+        std::iter::once(&self.interface)
+            .chain(&self.second_interface)
+            .chain(&self.extra_interfaces)
+            .map(String::as_str)
+    }
+
+    /// The number of interfaces, from the first on, without which the director does not become ready.
+    pub fn required_interfaces(&self) -> usize {
+        1 + usize::from(self.second_interface.is_some())
     }
 
     /// Whether the director answers ARP and neighbour solicitations instead of announcing routes.
@@ -111,14 +122,14 @@ pub enum AnnounceMode {
     Lan,
 }
 
-/// How the XDP program is attached.
+/// The hook at which packets are handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum XdpMode {
-    /// Use native mode, and fall back to SKB mode if that fails.
+    /// Use native XDP for physical cards that support it, and otherwise tc.
     Auto,
     /// Use native mode, and fail if it is unavailable.
     Native,
-    /// SKB mode.
-    Skb,
+    /// Use tc.
+    Tc,
 }

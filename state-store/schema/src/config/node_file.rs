@@ -30,7 +30,7 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
     let workers = top.integer("workers");
     let xdp_mode = top.one_of("xdp-mode").map(|word| match word {
         "native" => XdpMode::Native,
-        "skb" => XdpMode::Skb,
+        "tc" | "skb" => XdpMode::Tc,
         _ => XdpMode::Auto,
     });
     let fast_lane = top.boolean("fast-lane");
@@ -74,8 +74,11 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
     }
     let guard_timeout_ms = top.millis("guard-timeout");
     let udp_ask_ms = top.millis("udp-ask");
-    let interfaces = [interface.as_deref(), second_interface.as_deref()];
-    let announce = top.table("announce").and_then(|table| announce(&table, interfaces));
+    let extra_interfaces = top.interfaces("extra-interfaces").unwrap_or_default();
+    let interfaces =
+        Vec::from_iter(interface.iter().chain(&second_interface).chain(&extra_interfaces));
+    check_extra_interfaces(top, &extra_interfaces, &interfaces, xdp_mode);
+    let announce = top.table("announce").and_then(|table| announce(&table, &interfaces));
     Some(NodeSpec {
         id: id?,
         peer_address: peer_address?,
@@ -83,6 +86,7 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
         data_dir: data_dir?,
         interface: interface?,
         second_interface,
+        extra_interfaces,
         workers: workers.and_then(|n| u16::try_from(n).ok())?,
         xdp_mode: xdp_mode?,
         fast_lane: fast_lane?,
@@ -107,14 +111,39 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
     })
 }
 
-fn announce(table: &Table<'_, '_>, interfaces: [Option<&str>; 2]) -> Option<AnnounceSpec> {
+fn check_extra_interfaces(
+    top: &Table<'_, '_>,
+    extra: &[String],
+    all: &[&String],
+    mode: Option<XdpMode>,
+) {
+    let (max, hint) = match mode {
+        Some(XdpMode::Native) => (limits::NATIVE_INTERFACES, "remove some, or omit `xdp-mode`"),
+        _ => (limits::INTERFACES, "remove some"),
+    };
+    if all.len() > max {
+        let message =
+            format!("brings the data interfaces to {}, but the maximum is {max}", all.len());
+        top.invalid("extra-interfaces", &message, hint);
+    } else if let Some(name) =
+        extra.iter().find(|name| all.iter().filter(|other| *other == name).count() > 1)
+    {
+        top.invalid(
+            "extra-interfaces",
+            &format!("repeats the data interface {name}"),
+            "name each interface once",
+        );
+    }
+}
+
+fn announce(table: &Table<'_, '_>, interfaces: &[&String]) -> Option<AnnounceSpec> {
     let mode = table.one_of("mode").map(|word| match word {
         "lan" => AnnounceMode::Lan,
         _ => AnnounceMode::Bgp,
     });
     let bird_socket = socket_path(table, "bird-socket");
     let device = table.interface("device");
-    if device.is_some() && interfaces.contains(&device.as_deref()) {
+    if device.as_ref().is_some_and(|device| interfaces.contains(&device)) {
         table.invalid(
             "device",
             "is an interface that carries the traffic",

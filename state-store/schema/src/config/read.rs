@@ -542,24 +542,33 @@ impl<'r, 'd> Table<'r, 'd> {
     }
 
     pub(super) fn interface(&self, name: &str) -> Option<String> {
+        self.value(name, |value, _| Self::interface_name(string(value)?, "is"))
+    }
+
+    pub(super) fn interfaces(&self, name: &str) -> Option<Vec<String>> {
         self.value(name, |value, _| {
-            let text = string(value)?;
-            let bad = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
-            let max = limits::INTERFACE_CHARS;
-            if text.is_empty()
-                || text.len() > max
-                || text.contains(bad)
-                || text == "."
-                || text == ".."
-            {
-                let message = format!(
-                    "is \"{}\", which is not the name of an interface",
-                    text.escape_debug()
-                );
-                return Err(problem(message, format!("1 to {max} bytes, as `ip link` shows it")));
-            }
-            Ok(text.to_owned())
+            let items = value.as_array().ok_or_else(|| {
+                let message = format!("must be a list of interfaces, not {}", type_name(value));
+                problem(message, format!("for example {name} = [\"bond0.20\", \"bond0.30\"]"))
+            })?;
+            items
+                .iter()
+                .map(|item| Self::interface_name(string(item.get_ref())?, "contains"))
+                .collect()
         })
+    }
+
+    fn interface_name(text: &str, verb: &str) -> Result<String, ValueError> {
+        let bad = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
+        let max = limits::INTERFACE_CHARS;
+        if matches!(text, "" | "." | "..") || text.len() > max || text.contains(bad) {
+            let message = format!(
+                "{verb} \"{}\", which is not the name of an interface",
+                text.escape_debug()
+            );
+            return Err(problem(message, format!("1 to {max} bytes, as `ip link` shows it")));
+        }
+        Ok(text.to_owned())
     }
 
     /// Reads a list of prefixes, each with its span. Invalid prefixes are reported and omitted.

@@ -562,3 +562,27 @@ fn parse_time_stays_linear_with_many_errors() {
         assert!(ticks <= allowed, "{case}: {ticks} ticks, {allowed} are allowed");
     }
 }
+
+#[test]
+fn extra_interfaces_are_distinct_and_limited() {
+    let parse = |keys: &str| {
+        let text =
+            format!("kind='node'\nid='d1'\npeer-address='192.0.2.1:7400'\ninterface='v0'\n{keys}");
+        parse_node(&text, "node.toml")
+    };
+    let extra = |count| {
+        format!("extra-interfaces={:?}", Vec::from_iter((1..=count).map(|n| format!("v{n}"))))
+    };
+    assert_eq!(parse(&extra(63)).unwrap().interfaces().count(), 64);
+    assert_eq!(parse("xdp-mode='skb'").unwrap(), parse("xdp-mode='tc'").unwrap());
+    for (keys, message) in [
+        (&extra(64)[..], "the maximum is 64"),
+        (&(extra(8) + "\nxdp-mode='native'"), "the maximum is 8"),
+        ("extra-interfaces=['v0']", "repeats the data interface v0"),
+        ("extra-interfaces=['a b']", "not the name of an interface"),
+        ("extra-interfaces='v1'", "must be a list"),
+    ] {
+        let error = parse(keys).unwrap_err().to_string();
+        assert!(error.contains(message), "{error}");
+    }
+}

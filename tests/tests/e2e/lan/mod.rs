@@ -2,6 +2,7 @@
 //! wire, by ARP requests and neighbour solicitations.
 
 mod addresses;
+mod extra_interfaces;
 mod failover;
 mod local_programs;
 mod survivor;

@@ -55,13 +55,11 @@ fn directors_serve_on_a_lan_and_doctor_finds_their_faults() -> Result<()> {
     d2.ok("ip rule del iif eth1")?;
     wait_for_faults(&d2, "", &["warning routes: the rule that keeps the kernel away"])?;
     d1.ok("printf '\\x2c\\x01' | dd of=/run/clock conv=notrunc; ip link set eth1 mtu 1400")?;
-    // A change of the queues interrupts the carrier, after which the director may not be ready.
-    d2.ok("ethtool -K eth1 rxvlan on; ethtool -L eth1 rx 2")?;
+    d2.ok("ethtool -K eth1 rx-gro-list on")?;
     let expected = [
         "warning clocks: the clock of d1 is 300 s ahead",
         "problem mtu: directors differ in MTU",
-        "warning offloads: eth1 strips VLAN tags",
-        "problem queues: eth1: receive queues 2, workers 1",
+        "problem offloads: list GRO is enabled on eth1",
     ];
     wait_for_faults(&d2, "", &expected)?;
     d2.expect(5, "holdfast doctor")?;
@@ -95,7 +93,7 @@ fn create_on_terminal(d1: &Machine) -> Result<String> {
     assert_eq!(snapshot(d1)?, before);
 
     let command = next_command(&d1.expect(0, &on_terminal("\\n\\ny\\n"))?)?;
-    assert_eq!(d1.ok("ls /sys/class/net/eth1/queues | grep -c rx")?, "2\n");
+    assert_eq!(d1.ok("ls /sys/class/net/hf-xsk-*/queues | grep -c rx")?, "2\n");
     d1.ok("cmp /etc/bird/bird.conf /usr/share/bird2/bird.conf")?;
     assert_contains(&d1.expect(0, "holdfast setup")?, "nothing to change");
     Ok(command)

@@ -18,8 +18,6 @@ fn doctor_finds_each_fault_before_setup() -> Result<()> {
             "mkdir -p /etc/holdfast; printf 'kind=\"node\"\\nid=\"d1\"\\n{keys}\\n' >/etc/holdfast/node.toml"
         )
     };
-    let too_many_workers =
-        node_file("interface=\"eth1\"\\npeer-address=\"192.0.2.11:7400\"\\nworkers=3");
     let foreign_address = node_file("interface=\"eth1\"\\npeer-address=\"192.0.2.99:7400\"");
     for (fault, options, finding, repair) in [
         (
@@ -72,12 +70,6 @@ fn doctor_finds_each_fault_before_setup() -> Result<()> {
             "ip link delete br0",
         ),
         (
-            "ip link add link eth1 name mac0 up type macvlan; ip address add 10.8.0.2/24 dev mac0",
-            "--interface mac0",
-            "warning driver: mac0 (macvlan) will probably run XDP in SKB mode",
-            "ip link delete mac0",
-        ),
-        (
             "mount -t tmpfs tmpfs /dev/net",
             "--bgp",
             "problem kernel: /dev/net/tun is missing",
@@ -88,12 +80,6 @@ fn doctor_finds_each_fault_before_setup() -> Result<()> {
             "--bgp",
             "problem bgp: BIRD is not",
             "umount /usr/sbin/bird",
-        ),
-        (
-            too_many_workers.as_str(),
-            "",
-            "problem queues: eth1: receive queues 1, workers 3",
-            "rm -r /etc/holdfast",
         ),
         (
             foreign_address.as_str(),
@@ -133,7 +119,7 @@ fn setup_replaces_no_edited_file_unasked() -> Result<()> {
             "not in a subnet of eth1",
         ),
         (2, "holdfast setup --yes --router 192.0.2.1 --router-as 1 --local-as 1", "need eBGP"),
-        (2, "holdfast setup --yes --lan --workers 5", "cannot be set to 5 queues"),
+        (2, "holdfast setup --yes --lan --workers 65", "65"),
         (2, "holdfast setup --yes --lan --address 192.0.2.99", "not an address of this machine"),
         (2, "holdfast setup --yes --lan --name 'a\"b'", "a name has"),
         (2, "holdfast setup --yes --lan --join hfj1-AQ", "truncated"),

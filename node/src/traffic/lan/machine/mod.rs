@@ -67,8 +67,8 @@ pub struct Config {
     pub me: DirectorId,
     /// This director's boot count.
     pub incarnation: u64,
-    /// The MAC addresses of this director's data interfaces.
-    pub macs: [Mac; 2],
+    /// The different MAC addresses of this director's data interfaces, beginning with that of the first.
+    pub macs: Vec<Mac>,
     /// The address at which this director's store listens.
     pub peer_address: Option<SocketAddr>,
     /// The time that is added to every timeout, for machines that pause.
@@ -81,12 +81,23 @@ pub struct Config {
     pub has_quorum: bool,
     /// The VIPs and LIPs that are on the LAN.
     pub addresses: BTreeMap<IpAddr, AddressKind>,
-    /// Whether all data interfaces have a carrier.
+    /// Whether all required data interfaces have a carrier.
     pub carrier: bool,
     /// Whether the LAN has a gateway or a backend. Only then does silence show that this director has lost the LAN.
     pub has_neighbours: bool,
     /// Whether there is a second data interface with hosts that link checks can use.
     pub checks_second_link: bool,
+}
+
+/// The interface on which a frame has arrived.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Arrival {
+    /// The interface of the heartbeats.
+    First,
+    /// The interface of the last [`Output::CheckSecondLink`].
+    Second,
+    /// Any other data interface.
+    Other,
 }
 
 /// A frame to send.
@@ -154,6 +165,7 @@ impl Machine {
         }
         if config.macs != self.config.macs {
             self.addresses.values_mut().for_each(Address::announce_now);
+            self.table_requested = true;
         }
         self.peers.slack_ms = config.slack_ms;
         self.peers.retain(|id| config.others.contains(id));
@@ -169,7 +181,15 @@ impl Machine {
 
     /// The frame that the guard sends if it releases in the current term.
     pub fn farewell(&self) -> Heartbeat {
-        Heartbeat::farewell(self.config.me, self.config.incarnation, self.term, self.config.macs)
+        Heartbeat::farewell(self.config.me, self.config.incarnation, self.term, self.macs())
+    }
+
+    /// The MAC addresses for the current heartbeat, which has room for two. All but the first take turns.
+    fn macs(&self) -> [Mac; 2] {
+        let Some((first, others)) = self.config.macs.split_first() else {
+            return Default::default();
+        };
+        [*first, *others.get(self.sequence as usize % others.len().max(1)).unwrap_or(first)]
     }
 
     /// Handles an authentic heartbeat. Returns false if it is a replay or not from another member.
@@ -188,16 +208,17 @@ impl Machine {
         true
     }
 
-    /// Handles an ARP or neighbour discovery message. `first_interface` is set if it arrived where heartbeats do.
-    pub fn on_message(&mut self, message: &Message, first_interface: bool, now_ms: u64) {
+    /// Handles an ARP or neighbour discovery message.
+    pub fn on_message(&mut self, message: &Message, arrival: Arrival, now_ms: u64) {
         if self.config.macs.contains(&message.mac) {
             return;
         }
         // Only a reply shows that the link carries frames in both directions.
         if message.target.is_none() && !self.peers.has_mac(message.mac) {
-            match first_interface {
-                true => self.lan_ms = Some(now_ms),
-                false => self.second_link.on_reply(),
+            match arrival {
+                Arrival::First => self.lan_ms = Some(now_ms),
+                Arrival::Second => self.second_link.on_reply(),
+                Arrival::Other => {}
             }
         }
         if let Some(address) = message.sender.and_then(|sender| self.addresses.get_mut(&sender))
@@ -402,6 +423,21 @@ impl Machine {
             };
             addresses.insert(*ip, view);
         }
+        // Another director may hold an address whose interface this director lacks.
+        for (id, table) in &others {
+            for (ip, Entry { kind, foreign, .. }) in table.iter().filter(|(_, entry)| entry.held) {
+                let (kind, holder, foreign) = (*kind, Some(*id), *foreign);
+                let (probing, moving, reclaims) = Default::default();
+                addresses.entry(*ip).or_insert(AddressView {
+                    kind,
+                    holder,
+                    foreign,
+                    probing,
+                    moving,
+                    reclaims,
+                });
+            }
+        }
         let alive = peers.alive().map(|(id, _)| id).collect();
         self.view = Some(View {
             attachment: self.attachment,
@@ -463,14 +499,14 @@ impl Machine {
         let is_new = self.version != self.sent_version;
         let count = if is_new || (self.table_requested && since_ms >= RESEND_MS) {
             (self.sent_version, self.table_requested) = (self.version, false);
-            pages
+            pages.max(self.config.macs.len().saturating_sub(1))
         } else if since_ms >= if wants_reply { URGENT_MS } else { HEARTBEAT_MS } {
             1
         } else {
             return;
         };
         self.heartbeat_ms = now_ms;
-        let Config { me, incarnation, macs, .. } = self.config;
+        let Config { me, incarnation, .. } = self.config;
         let is_unlinked = self.peers.alive().any(|(id, _)| !self.config.linked.contains(&id));
         for _ in 0..count {
             self.sequence += 1;
@@ -478,7 +514,7 @@ impl Machine {
             out.push(Output::Heartbeat(Heartbeat {
                 from: me,
                 stamp: Stamp { incarnation, term: self.term, sequence: self.sequence },
-                macs,
+                macs: self.macs(),
                 wants_reply,
                 receives: self.peers.received(now_ms),
                 version: self.version,

@@ -79,7 +79,7 @@ impl Lan {
         let config = Config {
             me: DirectorId(n as u32),
             incarnation: self.directors[n].machine.config.incarnation + 1,
-            macs: [mac(n); 2],
+            macs: vec![mac(n)],
             slack_ms: 0,
             linked: others.clone(),
             has_quorum: true,
@@ -151,7 +151,7 @@ impl Lan {
             }
             Output::CheckSecondLink { .. } if !self.directors[from].second_link_broken => {
                 let reply = Message { mac: GATEWAY, sender: Some(vip(253)), target: None };
-                self.directors[from].machine.on_message(&reply, false, self.now_ms);
+                self.directors[from].machine.on_message(&reply, Arrival::Second, self.now_ms);
             }
             Output::Probe(_) | Output::CheckLink { .. } | Output::CheckSecondLink { .. } => {}
         }
@@ -169,7 +169,9 @@ impl Lan {
                 for (_, frame) in director.inbox.drain(..arrived) {
                     match frame {
                         Frame::Heartbeat(h) => _ = director.machine.on_heartbeat(h, now_ms),
-                        Frame::Message(m) => director.machine.on_message(&m, true, now_ms),
+                        Frame::Message(m) => {
+                            director.machine.on_message(&m, Arrival::First, now_ms)
+                        }
                     }
                 }
                 let outputs = director.machine.step(now_ms);
@@ -419,7 +421,7 @@ fn random_faults_end_with_one_announced_holder_each() {
 fn new_mac_address_is_announced_at_once() {
     let mut lan = Lan::settled(2, 2);
     lan.caches.clear();
-    (0..2).for_each(|n| lan.reconfigure(n, |config| config.macs[1] = mac(n + 10)));
+    (0..2).for_each(|n| lan.reconfigure(n, |config| config.macs.push(mac(n + 10))));
     lan.run(URGENT_MS);
     lan.assert_settled("after the change");
 }

@@ -32,7 +32,7 @@ pub static NODE: Section = Section {
         Key::new(
             "interface",
             Kind::Interface,
-            "The interface that carries VIP and LIP traffic. The XDP program is attached to it.",
+            "The interface that carries VIP and LIP traffic.",
         ).required(),
         Key::new(
             "second-interface",
@@ -41,6 +41,12 @@ pub static NODE: Section = Section {
              through the interface of their route.",
         ).absent("only `interface` is used"),
         Key::new(
+            "extra-interfaces",
+            Kind::Texts,
+            "Further data interfaces, such as the VLANs of a trunk, up to 64 in total. A director that lacks one of \
+             them still serves, but the other directors are preferred.",
+        ).absent("there are none"),
+        Key::new(
             "data-dir",
             Kind::Path,
             "The directory for the director's identity, Raft log and checkpoints. Never copy it to another machine.",
@@ -48,19 +54,19 @@ pub static NODE: Section = Section {
         Key::new(
             "workers",
             Kind::Integer(limits::WORKERS),
-            "The number of receive queues of `interface` that have a worker, each with one thread and one AF_XDP \
-             socket. The same number applies to `second-interface`.",
+            "The number of threads for the packets that the fast lane does not forward. It is independent of the \
+             interfaces' queues.",
         ).default("1"),
         Key::new(
             "xdp-mode",
-            Kind::OneOf(&["auto", "native", "skb"]),
-            "How the XDP program is attached. `auto`: in native mode if the driver supports it, otherwise in SKB \
-             mode. `native`: in native mode; the daemon does not start if that fails. `skb`: in SKB mode.",
+            Kind::OneOf(&["auto", "native", "tc", "skb"]),
+            "The hook at which packets are handled. `auto`: native XDP for physical cards that support it, otherwise tc. \
+             `native`: native XDP; the daemon does not start if that fails. `tc`, or its former name `skb`: tc.",
         ).default("\"auto\""),
         Key::new(
             "fast-lane",
             Kind::Bool,
-            "Whether the XDP program forwards packets of established sessions by itself. With `false`, workers \
+            "Whether packets of established sessions are forwarded inside the kernel. With `false`, workers \
              forward every packet.",
         ).default("true"),
         Key::new(

@@ -1,0 +1,39 @@
+//! Chooses the hook of each director in a lab.
+
+use anyhow::Result;
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+use super::plan::{Machine, MachineKind, Plan};
+use crate::command::run_in;
+
+/// The hooks at which the directors handle packets.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Hooks {
+    /// tc, which directors choose for the lab's links; all offloads keep their defaults
+    #[default]
+    Tc,
+    /// Native XDP
+    Native,
+    /// Native XDP on the directors with even numbers, and tc on the others
+    Mixed,
+}
+
+impl Hooks {
+    /// Whether a director's node file selects native XDP.
+    pub(super) fn is_native(self, director: Machine) -> bool {
+        self == Hooks::Native || self == Hooks::Mixed && director.number.is_multiple_of(2)
+    }
+}
+
+/// Makes the far end of a link behave like a cable if the machine may use native XDP, as older releases do. The end must
+/// finish checksums, and receives the frames of `XDP_TX` only with GRO.
+pub(super) async fn prepare_port(plan: &Plan, machine: Machine, port: &str) -> Result<()> {
+    if machine.kind == MachineKind::Director
+        && (plan.hooks.is_native(machine) || plan.older_bin_dir.is_some())
+    {
+        run_in(&plan.switch(), &["ethtool", "-K", port, "tx", "off", "gro", "on"]).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,104 @@
+/* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
+/*
+ * Gives the shared code access to a frame at any hook. All functions are inlined and the hook is a constant in each
+ * program, so a program contains only the code for its own hook.
+ */
+#ifndef HOLDFAST_CONTEXT_H
+#define HOLDFAST_CONTEXT_H
+
+#include "helpers.h"
+
+#define TC_ACT_UNSPEC -1
+#define TC_ACT_SHOT 2
+
+enum hook {
+	AT_XDP,      /* in the driver of a data interface */
+	AT_TC,       /* at the ingress of a data interface, where a packet may stand for many segments (GRO, GSO) */
+	BEHIND_PAIR, /* XDP at the workers' end of the private pair */
+};
+
+/* What tc knows about the current packet. This is kept in a map, so that the verifier does not track each value. */
+struct shape {
+	__u32 bucket;  /* a hash of the flow, which takes the place of a receive queue */
+	__u32 headers; /* the length of the IP and transport headers */
+	__u32 extra;   /* the number of segments after the first */
+	/* For `apply_with_offloads`: */
+	__u16 old_checksum, pseudo_delta;
+	__u64 whole_sum;
+	__u32 new_headers[22]; /* at most IPv6 in GUE over IPv6 */
+};
+
+#define SHAPE(ctx, field) ((ctx)->hook == AT_TC ? ONCE((ctx)->shape->field) : 0)
+
+struct context {
+	enum hook hook;
+	struct xdp_md *xdp;
+	struct __sk_buff *skb;
+	__u64 port; /* the receiving interface's value in `port_of_index` */
+	struct shape *shape; /* only at tc */
+};
+
+/*
+ * Reads a field of the kernel's context. The load is in assembly, because the compiler may otherwise compute the field's
+ * address first, and the verifier rejects a load through such a pointer.
+ */
+#define FIELD(of, field)                                                                   \
+	({                                                                                 \
+		__u64 value;                                                               \
+		asm volatile("%0 = *(u32 *)(%1 + %2)"                                      \
+			     : "=r"(value)                                                 \
+			     : "r"(of), "i"(__builtin_offsetof(typeof(*(of)), field))      \
+			     : "memory");                                                  \
+		value;                                                                     \
+	})
+
+static __always_inline void *frame_data(struct context *ctx)
+{
+	return (void *)(ctx->hook == AT_TC ? FIELD(ctx->skb, data) : FIELD(ctx->xdp, data));
+}
+
+/* The end of the bytes that can be accessed directly. */
+static __always_inline void *frame_end(struct context *ctx)
+{
+	return (void *)(ctx->hook == AT_TC ? FIELD(ctx->skb, data_end) : FIELD(ctx->xdp, data_end));
+}
+
+/* Copies a header out of the frame, and returns whether the frame is long enough. */
+static __always_inline int read_at(struct context *ctx, __u64 at, void *to, const int length)
+{
+	/* Without CAP_PERFMON, the verifier requires that a helper's destination is initialised. */
+	__builtin_memset(to, 0, length);
+	if (ctx->hook == AT_TC)
+		return !bpf_skb_load_bytes(ctx->skb, at, to, length);
+#ifdef MULTI_BUFFER
+	/* Some drivers leave the first buffer empty (mlx5 with striding receive queues). Linux 5.10 lacks this helper. */
+	return !bpf_xdp_load_bytes(ctx->xdp, at, to, length);
+#else
+	void *from = frame_data(ctx) + at;
+
+	asm volatile("" : "+r"(from));
+	if (from + length > frame_end(ctx))
+		return 0;
+	__builtin_memcpy(to, from, length);
+	return 1;
+#endif
+}
+
+/* The verdict that leaves a frame to the kernel, and at tc also to other programs. */
+static __always_inline int pass_verdict(struct context *ctx)
+{
+	return ctx->hook == AT_TC ? TC_ACT_UNSPEC : XDP_PASS;
+}
+
+static __always_inline int drop_verdict(struct context *ctx)
+{
+	return ctx->hook == AT_TC ? TC_ACT_SHOT : XDP_DROP;
+}
+
+/* The length on the wire of the longest segment of an IP packet of `length` bytes. */
+static __always_inline __u32 segment_len(struct context *ctx, __u32 length)
+{
+	return SHAPE(ctx, extra) ? SHAPE(ctx, headers) + FIELD(ctx->skb, gso_size) : length;
+}
+
+#endif

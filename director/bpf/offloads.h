@@ -1,0 +1,129 @@
+/* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
+/* Handles what offloads do to a packet at tc: it may be fragmented in memory, stand for many segments, or lack a checksum. */
+#ifndef HOLDFAST_OFFLOADS_H
+#define HOLDFAST_OFFLOADS_H
+
+#include "flow_table.h"
+#include "rewrite.h"
+
+struct {
+	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
+	__uint(max_entries, 1);
+	__type(key, __u32);
+	__type(value, struct shape);
+} shapes SEC(".maps");
+
+/* Makes the first bytes of the IP packet accessible through `ip`. Fails if the frame is shorter. */
+static __always_inline int pull(struct context *ctx, __u64 length, void **ip)
+{
+	if (frame_data(ctx) + LINK_LEN + length > frame_end(ctx))
+		bpf_skb_pull_data(ctx->skb, LINK_LEN + length);
+	*ip = frame_data(ctx) + LINK_LEN;
+	return *ip + length <= frame_end(ctx);
+}
+
+/* Makes the headers accessible, and describes the packet in its shape. Like a card, it hashes fragments without ports. */
+static __always_inline void inspect(struct context *ctx, const int is_v6)
+{
+	__u32 protocol, headers = 0, size, payload;
+	struct flow_key key;
+	struct ipv4_fields *ipv4;
+	__u64 prefixes;
+	void *ip;
+
+	ctx->shape->bucket = ctx->shape->extra = 0;
+	if (!pull(ctx, IP_LEN(is_v6), &ip))
+		return;
+	ipv4 = ip;
+	protocol = is_v6 ? ((struct ipv6_fields *)ip)->protocol : ipv4->protocol;
+	if (!is_v6 && (ipv4->version_ihl != 0x45 || ipv4->fragment & hf_htons(0x3fff)))
+		protocol = 0;
+	key = (struct flow_key){ WORD32(is_v6 ? ip + 20 : ip + 12), WORD32(ip + IP_LEN(is_v6) - 4) };
+	prefixes = is_v6 ? hash_prefixes(ip) : 0;
+	if (protocol == UDP && pull(ctx, IP_LEN(is_v6) + 8, &ip)) {
+		key.ports = WORD32(ip + IP_LEN(is_v6));
+		headers = IP_LEN(is_v6) + 8;
+	} else if (protocol == TCP && pull(ctx, IP_LEN(is_v6) + 20, &ip)) {
+		key.ports = WORD32(ip + IP_LEN(is_v6));
+		headers = IP_LEN(is_v6) + (((struct tcp_fields *)(ip + IP_LEN(is_v6)))->offset >> 4) * 4;
+		pull(ctx, headers, &ip);
+	}
+	ctx->shape->headers = headers;
+	ctx->shape->bucket = flow_hash(prefixes, &key, headers ? protocol : 0) % BUCKETS;
+	/* The kernel's own count is 0 in packets from a virtual machine. */
+	size = FIELD(ctx->skb, gso_size);
+	payload = FIELD(ctx->skb, len) - LINK_LEN - headers;
+	ctx->shape->extra = size && (__s32)payload > 0 ? (payload - 1) / size : 0;
+}
+
+/* The sum of the first `length` bytes of the IP packet. */
+static __always_inline __u64 sum_headers(struct context *ctx, __u64 length)
+{
+	struct shape *shape = ctx->shape;
+	__u64 last = length - 1;
+
+	asm volatile("" : "+r"(last));
+	__builtin_memset(shape->new_headers, 0, sizeof(shape->new_headers));
+	if (last < sizeof(shape->new_headers))
+		bpf_skb_load_bytes(ctx->skb, LINK_LEN, shape->new_headers, last + 1);
+	return sum_words(shape->new_headers, sizeof(shape->new_headers) / 4);
+}
+
+/*
+ * Like `apply`, for a packet at tc.
+ *
+ * `apply` treats the transport checksum as finished. An unfinished one covers only the pseudo header and is not
+ * inverted, and only the kernel knows which kind a packet has. So the kernel repeats the change, in two parts.
+ *
+ * Some cards report the sum of the whole packet instead. The checksum is then finished, but a receiver on this machine
+ * relies on that sum.
+ */
+static __always_inline int apply_with_offloads(struct context *ctx, const struct rewrite *r, __u32 length, __u8 protocol,
+					       const int is_v6)
+{
+	__s64 reported = bpf_csum_update(ctx->skb, 0);
+	void *ip = frame_data(ctx) + LINK_LEN, *l4 = ip + IP_LEN(is_v6), *end = frame_end(ctx);
+	struct shape *shape = ctx->shape;
+	__u16 rest, *field;
+	__u64 at, flags;
+	int result;
+
+	if (l4 + 8 > end)
+		return DAMAGED;
+	shape->old_checksum = ONCE(((struct udp_fields *)l4)->checksum);
+	if (is_segment(protocol, l4, end))
+		shape->old_checksum = ONCE(((struct tcp_fields *)l4)->checksum);
+	/* This is also the amount by which the sum of the segment or datagram decreases. */
+	shape->pseudo_delta = 0;
+	if (r->action == TRANSLATE)
+		shape->pseudo_delta = fold_checksum((__u64)WORD32(l4) + (__u32)~r->ports +
+						    (protocol == TCP || shape->old_checksum ? r->l4_delta : 0));
+	shape->whole_sum = 0;
+	if (reported >= 0)
+		shape->whole_sum = reported + (__u32)~fold_checksum(sum_words(ip, IP_LEN(is_v6) / 4) + shape->pseudo_delta);
+
+	result = apply(ctx, r, length, protocol, is_v6);
+	if (result != APPLIED)
+		return result;
+	if (shape->whole_sum) {
+		shape->whole_sum += sum_headers(ctx, IP_LEN(is_v6) + growth(r->action, is_v6, r->to_v6));
+		bpf_csum_update(ctx->skb, fold_checksum(shape->whole_sum + (__u32)~bpf_csum_update(ctx->skb, 0)));
+		return APPLIED;
+	}
+	if (r->action != TRANSLATE)
+		return APPLIED;
+	at = LINK_LEN + IP_LEN(r->to_v6) + (protocol == UDP ? 6 : 16);
+	flags = protocol == UDP ? BPF_F_MARK_MANGLED_0 : 0;
+	field = frame_data(ctx) + at;
+	asm volatile("" : "+r"(field));
+	if ((void *)(field + 1) > frame_end(ctx))
+		return DAMAGED;
+	rest = fold_checksum((__u64)(__u16)~*field + shape->old_checksum + (__u16)~shape->pseudo_delta);
+	*field = shape->old_checksum;
+	if (bpf_l4_csum_replace(ctx->skb, at, 0, shape->pseudo_delta, flags | BPF_F_PSEUDO_HDR) ||
+	    bpf_l4_csum_replace(ctx->skb, at, 0, rest, flags))
+		return DAMAGED;
+	return APPLIED;
+}
+
+#endif

@@ -1,0 +1,23 @@
+//! Numbers a director's interfaces. A *port* is an interface's position in the node file.
+//!
+//! Interfaces can share a MAC address, as the VLANs of a trunk do. Inside the director, frames and next hops therefore
+//! have a port's *alias* in place of that address. The source alias selects a frame's outgoing interface.
+
+use holdfast_schema::config::limits;
+
+/// The port of the local link.
+pub const LOCAL: u8 = limits::INTERFACES as u8;
+
+/// The number of ports that can use native XDP.
+pub(crate) const CARDS: usize = limits::NATIVE_INTERFACES;
+
+/// A port's alias. Must match `bpf/ports.h`.
+pub const fn alias(port: u8) -> [u8; 6] {
+    [0x02, b'H', b'F', 0, 1, port]
+}
+
+/// The port that has this alias.
+#[inline]
+pub fn of_alias(mac: [u8; 6]) -> Option<u8> {
+    (mac == alias(mac[5])).then_some(mac[5])
+}

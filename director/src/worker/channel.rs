@@ -1,0 +1,69 @@
+//! Describes the sockets that a worker serves: one on the private pair, and its share of the cards' receive queues.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::IoCounters;
+use super::queue_pair::QueuePair;
+use crate::fast_lane::layout::CARD_QUEUES;
+use crate::steering::attach::Programs;
+use crate::xdp::ring::RxObserver;
+use crate::xdp::{Interface, MAX_QUEUES, Socket, SocketConfig, XdpError};
+
+/// The part of a channel that other threads can access.
+#[derive(Debug)]
+pub(super) struct Endpoint {
+    pub(super) socket: Socket,
+    pub(super) receive_ring: RxObserver,
+    /// The card's port, or `None` on the private pair.
+    pub(super) card: Option<u8>,
+    /// The number of the queue among those of all interfaces.
+    pub(super) index: u32,
+    /// Whether the card has a transmit queue with this receive queue's number.
+    pub(super) can_send: AtomicBool,
+    /// Whether the worker must stop using the socket.
+    pub(super) is_retired: AtomicBool,
+}
+
+impl Endpoint {
+    /// Takes the error of a socket on the private pair.
+    pub(super) fn take_error(&self) -> Option<std::io::Error> {
+        let error = self.socket.take_error()?;
+        Some(std::io::Error::other(format!("the veth pair to the workers was removed: {error}")))
+    }
+}
+
+/// A socket with its rings.
+#[derive(Debug)]
+pub(super) struct Channel {
+    pub(super) queue_pair: QueuePair,
+    pub(super) endpoint: Arc<Endpoint>,
+}
+
+impl Channel {
+    /// Opens a socket, and steers its queue's frames to it.
+    pub(super) fn open(
+        (interface, card): (&Interface, Option<u8>),
+        queue: u32,
+        size: SocketConfig,
+        counters: &Arc<IoCounters>,
+        programs: &mut Programs,
+    ) -> Result<Channel, XdpError> {
+        let (socket, rings) = Socket::open(interface, queue, size)?;
+        let queue_pair = QueuePair::new(rings, counters.clone());
+        let index = card.map_or(CARD_QUEUES, |port| u32::from(port) * MAX_QUEUES) + queue;
+        programs.add_socket(index, &socket)?;
+        let (receive_ring, (can_send, is_retired)) = (queue_pair.observer(), Default::default());
+        let endpoint = Endpoint { socket, receive_ring, card, index, can_send, is_retired };
+        Ok(Channel { queue_pair, endpoint: Arc::new(endpoint) })
+    }
+
+    /// The alias of the card through which this channel sends directly.
+    #[inline]
+    pub(super) fn egress(&self) -> Option<[u8; 6]> {
+        self.queue_pair
+            .card
+            .filter(|_| self.endpoint.can_send.load(Ordering::Relaxed))
+            .map(|(alias, _)| alias)
+    }
+}

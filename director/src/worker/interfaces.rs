@@ -1,0 +1,296 @@
+//! Keeps each data interface attached to its hook, and gives the workers a socket for each queue of a native card.
+//!
+//! The same steps run at the start and after every change, so an interface can appear, disappear or change at any time.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use holdfast_schema::config::XdpMode;
+use parking_lot::Mutex;
+
+use super::channel::{Channel, Endpoint};
+use super::control::Control;
+use super::unsent::{UNSENT_REASON, UnsentTracker};
+use crate::fast_lane::{FastLane, PortEntry};
+use crate::port;
+use crate::steering::AttachedMode;
+use crate::steering::attach::{Programs, is_attached, remove_filter};
+use crate::xdp::{
+    DisabledFeatures, Interface, Keeper, MAX_QUEUES, NativeSupport, PrivatePair, Queues,
+    RedirectPath, SocketConfig, XdpError,
+};
+
+/// The least packet memory of a socket whose worker serves several queues of a card.
+const MIN_CHUNKS: u32 = 1_024;
+
+/// The state of a data interface.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct InterfaceState {
+    /// The interface's name.
+    pub name: String,
+    /// The hook, if the program is attached.
+    pub mode: Option<AttachedMode>,
+    /// The reason why some or all of its packets are not forwarded.
+    pub fault: Option<String>,
+}
+
+struct Attachment {
+    interface: Interface,
+    mode: AttachedMode,
+    /// `None` for a classic filter.
+    link: Option<OwnedFd>,
+}
+
+/// A data interface, which need not exist.
+#[derive(Default)]
+pub(super) struct Port {
+    number: u8,
+    name: String,
+    attachment: Option<Attachment>,
+    /// With native XDP, the socket of each receive queue.
+    sockets: Vec<Arc<Endpoint>>,
+    pub(super) unsent: UnsentTracker,
+    /// The number of `XDP_TX` frames at the last reading of the driver's counters.
+    checked_frames: Option<u64>,
+    pub(super) fault: Option<XdpError>,
+}
+
+impl Port {
+    pub(super) fn new(number: u8, name: &str) -> Port {
+        Port { number, name: name.to_owned(), ..Port::default() }
+    }
+
+    pub(super) fn state(&self) -> Option<InterfaceState> {
+        (self.number != port::LOCAL).then(|| InterfaceState {
+            name: self.name.clone(),
+            mode: self.attachment.as_ref().map(|attachment| attachment.mode.clone()),
+            fault: self.fault.as_ref().map(XdpError::to_string),
+        })
+    }
+
+    fn is_native(&self) -> bool {
+        self.attachment.as_ref().is_some_and(|attachment| attachment.mode == AttachedMode::Native)
+    }
+}
+
+/// The resources that all ports share.
+pub(super) struct Interfaces {
+    pub(super) mode: XdpMode,
+    pub(super) size: SocketConfig,
+    pub(super) workers: Vec<Arc<Control>>,
+    pub(super) programs: Arc<Mutex<Programs>>,
+    pub(super) fast_lane: Arc<FastLane>,
+    pub(super) pair: PrivatePair,
+    pub(super) pair_links: Vec<OwnedFd>,
+    pub(super) keeper: Keeper,
+    /// The links of the previous process, until they have been replaced.
+    pub(super) previous: Vec<OwnedFd>,
+    /// Sockets that a worker may still use. A worker must not close them, because that takes milliseconds.
+    pub(super) retired: Vec<Arc<Endpoint>>,
+    pub(super) disabled: Vec<DisabledFeatures>,
+}
+
+impl Interfaces {
+    /// Brings all ports up to date. A port's own failure is recorded in the port.
+    pub(super) fn update(&mut self, ports: &mut [Port]) -> Result<(), XdpError> {
+        self.retired.retain(|endpoint| Arc::strong_count(endpoint) > 1);
+        for port in ports.iter_mut() {
+            port.fault = self.update_port(port).err();
+        }
+        self.previous.clear();
+        let cards = ports.iter().filter(|port| port.is_native()).count();
+        ports
+            .iter()
+            .filter(|port| cards > usize::from(port.is_native()))
+            .for_each(|port| self.check_redirect(port));
+        let links = ports.iter().filter_map(|port| port.attachment.as_ref()?.link.as_ref());
+        let programs = self.programs.lock();
+        let all = links.chain(&self.pair_links).map(AsFd::as_fd).chain(programs.filter_target());
+        self.keeper.set(all).map_err(XdpError::Keeper)?;
+        self.pair.configure()
+    }
+
+    /// Detaches from all interfaces, even if another process holds the links.
+    pub(super) fn detach_all(&mut self, ports: &mut [Port]) {
+        // After a failure, the programs stay attached until the last holder has exited.
+        let _ = self.keeper.set(std::iter::empty());
+        ports.iter_mut().for_each(|port| self.detach(port));
+        self.disabled.iter_mut().rev().for_each(DisabledFeatures::restore);
+    }
+
+    fn detach(&mut self, port: &mut Port) {
+        self.close_sockets(port, 0);
+        self.fast_lane.set_port(port.number, PortEntry::default());
+        if let Some(Attachment { interface, link: None, .. }) = port.attachment.take() {
+            remove_filter(&interface);
+        }
+    }
+
+    fn update_port(&mut self, port: &mut Port) -> Result<(), XdpError> {
+        let found = Interface::open(&port.name);
+        let is_gone = |old: &Attachment| match &found {
+            Ok(interface) => interface.index() != old.interface.index(),
+            Err(error) => !matches!(error, XdpError::Query { .. }),
+        };
+        if port.attachment.as_ref().is_some_and(is_gone) {
+            self.detach(port);
+        }
+        let interface = found?;
+        let (index, mac, mtu) = (interface.index(), interface.mac_address()?, interface.mtu()?);
+        if !self
+            .fast_lane
+            .set_port(port.number, PortEntry { index, mac, ..self.fast_lane.port(port.number) })
+        {
+            let reason =
+                "it is another name of a data interface, or has the same index modulo 65,536"
+                    .to_owned();
+            return Err(XdpError::Attach {
+                interface: port.name.clone(),
+                hook: "any hook",
+                reason,
+            });
+        }
+        if port
+            .attachment
+            .as_ref()
+            .is_none_or(|attachment| !is_attached(&interface, attachment.link.as_ref()))
+        {
+            self.close_sockets(port, 0);
+            port.attachment = None;
+            let (mode, link) = self.attach(port, &interface)?;
+            match &mode {
+                AttachedMode::Native => {
+                    tracing::info!(interface = port.name, "attached to native XDP")
+                }
+                AttachedMode::Tc { reason } => {
+                    tracing::info!(interface = port.name, reason, "attached to tc")
+                }
+            }
+            port.attachment = Some(Attachment { interface: interface.clone(), mode, link });
+        }
+        if port.is_native() {
+            // Attaching can add queues, as it does with virtio_net.
+            self.open_sockets(port, &interface)?;
+            self.check_unsent(port, &interface);
+        }
+        match self.size.layout.mtu() {
+            max if mtu > max => Err(XdpError::MtuRaised { interface: port.name.clone(), mtu, max }),
+            _ => Ok(()),
+        }
+    }
+
+    fn attach(
+        &mut self,
+        port: &mut Port,
+        interface: &Interface,
+    ) -> Result<(AttachedMode, Option<OwnedFd>), XdpError> {
+        let is_required = self.mode == XdpMode::Native && port.number != port::LOCAL;
+        let objection = match self.mode {
+            XdpMode::Tc => Some("the node file selects this hook"),
+            _ => NativeSupport::of(interface).objection(is_required),
+        };
+        let too_late = (usize::from(port.number) >= port::CARDS)
+            .then_some("only the first eight interfaces can use native XDP");
+        let native = match objection.or(too_late) {
+            Some(reason) => Err(XdpError::Attach {
+                interface: port.name.clone(),
+                hook: "native XDP",
+                reason: reason.to_owned(),
+            }),
+            None => self.attach_native(port, interface),
+        };
+        let reason = match native {
+            Ok(link) => return Ok((AttachedMode::Native, Some(link))),
+            Err(error) if is_required || matches!(error, XdpError::InterfaceDown { .. }) => {
+                return Err(error);
+            }
+            Err(XdpError::Attach { reason, .. }) => reason,
+            Err(error) => error.to_string(),
+        };
+        let link = self.programs.lock().attach_tc(interface)?;
+        let mut disabled = DisabledFeatures::default();
+        interface.prepare_for_tc(&mut disabled);
+        self.disabled.push(disabled);
+        Ok((AttachedMode::Tc { reason }, link))
+    }
+
+    fn attach_native(
+        &mut self,
+        port: &mut Port,
+        interface: &Interface,
+    ) -> Result<OwnedFd, XdpError> {
+        if interface.crashes_on_xdp_tx() {
+            self.fast_lane.close("virtio_net would crash the kernel, because it uses more queues than there are processors");
+        }
+        // The sockets come first, so that the program drops no frame.
+        let link = self.open_sockets(port, interface).and_then(|()| {
+            let mut disabled = interface.prepare_for_xdp();
+            let link = self.programs.lock().attach_native(interface, &mut self.previous);
+            link.inspect_err(|_| disabled.restore()).inspect(|_| self.disabled.push(disabled))
+        });
+        link.inspect_err(|_| self.close_sockets(port, 0))
+    }
+
+    fn worker_of(&self, queue: usize) -> &Control {
+        &self.workers[queue % self.workers.len()]
+    }
+
+    /// Makes the sockets match the card's queues.
+    fn open_sockets(&mut self, port: &mut Port, interface: &Interface) -> Result<(), XdpError> {
+        if !interface.is_up() {
+            // Frames would stay in the transmit rings, and hold back the tickets of all interfaces.
+            self.close_sockets(port, 0);
+            return Err(XdpError::InterfaceDown { interface: port.name.clone() });
+        }
+        let Queues { receive, send } = interface.queues().unwrap_or(Queues { receive: 1, send: 1 });
+        self.close_sockets(port, receive as usize);
+        let share =
+            self.size.chunks / receive.div_ceil(self.workers.len() as u32).next_power_of_two();
+        let size =
+            SocketConfig { chunks: share.max(MIN_CHUNKS.min(self.size.chunks)), ..self.size };
+        for queue in port.sockets.len() as u32..receive.min(MAX_QUEUES) {
+            let (card, worker) = ((interface, Some(port.number)), self.worker_of(queue as usize));
+            let channel =
+                Channel::open(card, queue, size, &worker.counters, &mut self.programs.lock())?;
+            port.sockets.push(channel.endpoint.clone());
+            worker.add(channel);
+        }
+        for (queue, endpoint) in (0..).zip(&port.sockets) {
+            endpoint.can_send.store(queue < send, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Closes the sockets of all queues from `first` on.
+    fn close_sockets(&mut self, port: &mut Port, first: usize) {
+        for (queue, endpoint) in (first..).zip(port.sockets.drain(first.min(port.sockets.len())..))
+        {
+            self.worker_of(queue).retire(&endpoint);
+            self.retired.push(endpoint);
+        }
+    }
+
+    /// Closes the fast lane if the driver does not send its packets.
+    fn check_unsent(&self, port: &mut Port, interface: &Interface) {
+        let frames = self.fast_lane.sent_by(port.number);
+        if port.checked_frames.replace(frames) != Some(frames)
+            && self.fast_lane.closed_reason().is_none()
+            && port.unsent.record(interface.unsent_frames(), frames)
+        {
+            self.fast_lane.close(UNSENT_REASON);
+        }
+    }
+
+    /// Lets the cards' XDP program redirect frames to a port for as long as its interface sends them.
+    fn check_redirect(&self, port: &Port) {
+        let Some(Attachment { interface, .. }) = &port.attachment else { return };
+        let path = RedirectPath {
+            to_native: port.is_native(),
+            multi_buffer: self.size.layout.is_multi_buffer(),
+        };
+        let entry =
+            PortEntry { accepts_xdp: path.works(interface), ..self.fast_lane.port(port.number) };
+        self.fast_lane.set_port(port.number, entry);
+    }
+}
