@@ -143,6 +143,8 @@ fn limits_hold_across_directors_and_spare_takeovers() -> Result<()> {
 
     check_rate(&cluster, &clients, 83, "rate_limit")?;
     check_rate(&cluster, &clients, 84, "client_rate_limit")?;
+    // Workers handle packets in order, so the last refused SYNs have been counted when these connections complete.
+    clients.sample(tcp(86), 30)?;
     let before = cluster.drops("client_rate_limit")?;
     clients.sample(tcp(84), 3 * RATE as usize)?;
     ensure!(
