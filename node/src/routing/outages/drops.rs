@@ -238,7 +238,7 @@ mod tests {
         let retransmissions = [1, 1, 0, 1, 0, 0, 0, 1].map(|n| (n, n));
         let finding = drops_after("transport_checksum", &retransmissions).finding().unwrap();
         assert!(
-            finding.message.contains("`transport_checksum`") && finding.remedy.contains("tx off")
+            finding.message.contains("`transport_checksum`") && finding.remedy.contains("xdp-mode")
         );
         let over = [&retransmissions[..], &[(0, 0); WINDOW_ROUNDS]].concat();
         assert_eq!(drops_after("transport_checksum", &over).leading(), None);
@@ -304,11 +304,13 @@ mod tests {
     #[test]
     fn remedy_tables_use_only_existing_drop_reasons() {
         let is_core_reason = |reason| DropReason::ALL.iter().any(|known| known.label() == reason);
-        assert!(
-            FAULTS.iter().all(|(reason, _)| reason.starts_with("xdp_") || is_core_reason(*reason))
-        );
+        let kernel_drops = crate::traffic::forward::KernelDrop::ALL;
+        let exists = |reason| {
+            is_core_reason(reason) || kernel_drops.iter().any(|known| known.label() == reason)
+        };
+        assert!(FAULTS.iter().all(|(reason, _)| exists(*reason)));
         assert!(BACKSCATTER.into_iter().all(is_core_reason));
         let mut harmful = HARMFUL.iter().flat_map(|(reasons, _)| *reasons);
-        assert!(harmful.all(|reason| reason.starts_with('x') || is_core_reason(*reason)));
+        assert!(harmful.all(|reason| exists(*reason)));
     }
 }

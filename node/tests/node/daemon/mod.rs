@@ -436,9 +436,8 @@ fn startup_errors_exit_with_a_message() {
     };
     refused(&["--join", "nonsense"], 1, "token");
     refused(&["--colour"], 2, "--colour");
-    machine.director.ip("link add br0 type bridge");
-    machine.director.ip("link set eth0 master br0");
-    refused(&[], 1, "interface `eth0` is part of a bond or bridge");
+    machine.director.ip("addr flush dev eth0");
+    refused(&[], 1, "10.78.0.2");
     let check = machine.run(&["--check"]);
     assert!(check.status.success());
     let file = machine.path("node.toml");
