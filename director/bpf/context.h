@@ -11,6 +11,19 @@
 #define TC_ACT_UNSPEC -1
 #define TC_ACT_SHOT 2
 
+/* The parameters that the daemon sets when the program is loaded. */
+struct setup {
+	__u32 key[4];           /* hash key; needed because clients choose the hashed values */
+	__u32 mask;             /* number of groups minus one */
+	__u32 max_ticket_frame; /* length of the longest frame that has room for a ticket */
+	__u32 enabled;          /* 0: the fast lane is disabled, and needs no kernel features */
+	__u32 interfaces;       /* number of data interfaces */
+	__u32 pair;             /* index of the kernel's end of the private pair */
+	__u32 workers;
+	__u32 copies_headers;   /* 1: a helper reads the headers at XDP, as the verifier requires without CAP_PERFMON */
+};
+const volatile struct setup setup = {};
+
 enum hook {
 	AT_XDP,      /* in the driver of a data interface */
 	AT_TC,       /* at the ingress of a data interface, where a packet may stand for many segments (GRO, GSO) */
@@ -74,6 +87,8 @@ static __always_inline int read_at(struct context *ctx, __u64 at, void *to, cons
 	/* Some drivers leave the first buffer empty (mlx5 with striding receive queues). Linux 5.10 lacks this helper. */
 	return !bpf_xdp_load_bytes(ctx->xdp, at, to, length);
 #else
+	if (setup.copies_headers)
+		return !bpf_xdp_load_bytes(ctx->xdp, at, to, length);
 	void *from = frame_data(ctx) + at;
 
 	asm volatile("" : "+r"(from));

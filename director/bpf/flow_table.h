@@ -115,18 +115,6 @@ struct counter_slot {
 	} from[2]; /* from clients, from backends */
 };
 
-/* The parameters that the daemon sets when the program is loaded. */
-struct setup {
-	__u32 key[4];           /* hash key; needed because clients choose the hashed values */
-	__u32 mask;             /* number of groups minus one */
-	__u32 max_ticket_frame; /* length of the longest frame that has room for a ticket */
-	__u32 enabled;          /* 0: the fast lane is disabled, and needs no kernel features */
-	__u32 interfaces;       /* number of data interfaces */
-	__u32 pair;             /* index of the kernel's end of the private pair */
-	__u32 workers;
-};
-const volatile struct setup setup = {};
-
 #define SHARED(name, entries, of)                         \
 	struct {                                          \
 		__uint(type, BPF_MAP_TYPE_ARRAY);         \

@@ -46,7 +46,9 @@ static __always_inline void inspect(struct context *ctx, const int is_v6)
 	} else if (protocol == TCP && pull(ctx, IP_LEN(is_v6) + 20, &ip)) {
 		key.ports = WORD32(ip + IP_LEN(is_v6));
 		headers = IP_LEN(is_v6) + (((struct tcp_fields *)(ip + IP_LEN(is_v6)))->offset >> 4) * 4;
-		pull(ctx, headers, &ip);
+		/* Without CAP_PERFMON, the verifier permits only constant offsets, so this tests for the longest header. */
+		if (headers > IP_LEN(is_v6) + 20 && ip + IP_LEN(is_v6) + 60 > frame_end(ctx))
+			bpf_skb_pull_data(ctx->skb, LINK_LEN + headers);
 	}
 	ctx->shape->headers = headers;
 	ctx->shape->bucket = flow_hash(prefixes, &key, headers ? protocol : 0) % BUCKETS;

@@ -64,6 +64,9 @@ static __always_inline void prepend_ticket(struct context *ctx, __u32 queue, __u
 {
 	struct ticket *ticket;
 
+	/* Without the fast lane there are no tickets, and the verifier may forbid the following addition. */
+	if (!setup.enabled)
+		return;
 #ifndef MULTI_BUFFER
 	/* Pointers are compared but never subtracted, because subtraction would need an additional capability. */
 	if (frame_data(ctx) + (setup.max_ticket_frame & 0xffff) < frame_end(ctx))

@@ -24,13 +24,16 @@ static __always_inline __u64 reaches(__u64 mss, const int size)
 /* Packs the options up to the first malformed one into seven bits. Returns -1 if there are too many. */
 static __always_inline int pack_options(struct tcp_fields *tcp, void *end, const int is_v6)
 {
-	__u64 at = sizeof(*tcp), limit = (tcp->offset >> 4) * 4, mss = 0, scale = NO_SCALE, sack = 0, size;
+	/* The verifier cannot compute this zero. It therefore checks the loop once, instead of once for each list of options. */
+	const __u64 zero = ONCE(WORD32(tcp->seq)) ^ ONCE(WORD32(tcp->seq));
+	__u64 at = sizeof(*tcp), limit = (tcp->offset >> 4) * 4, mss = zero, scale = NO_SCALE ^ zero, sack = zero, size;
 
 #pragma nounroll
 	for (int i = 0; at < limit; i++) {
 		__u8 *option;
 		__u64 length;
 
+		at ^= zero;
 		asm volatile("%0 &= 63" : "+r"(at));
 		option = (void *)tcp + at;
 		if (i == MAX_SYN_OPTIONS)

@@ -20,6 +20,8 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use aya::maps::{HashMap, Map, MapData, PerCpuArray};
+use aya::programs::ProgramType;
+use aya::sys::{BpfHelper, is_helper_supported};
 use aya::{Ebpf, EbpfLoader};
 use holdfast_schema::flow::Addr;
 use parking_lot::Mutex;
@@ -130,7 +132,11 @@ impl Steering {
         };
         let load = |sessions, enabled| {
             let mut setup = FastLane::setup(sessions, layout.chunk_bytes, key, enabled);
-            setup[7..].copy_from_slice(&[wiring.interfaces, wiring.pair, wiring.workers]);
+            let copies_headers = !enabled
+                && is_helper_supported(ProgramType::Xdp, BpfHelper::BPF_FUNC_xdp_load_bytes)
+                    .unwrap_or(false);
+            let Wiring { interfaces, pair, workers } = wiring;
+            setup[7..].copy_from_slice(&[interfaces, pair, workers, copies_headers.into()]);
             Steering::load_as(program, setup).map_err(|error| match error {
                 XdpError::Load { reason } => XdpError::Load { reason: reason + hint },
                 other => other,
