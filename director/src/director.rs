@@ -19,7 +19,7 @@ use holdfast_schema::config::XdpMode;
 use parking_lot::Mutex;
 
 use crate::capture::{Capture, CaptureError};
-use crate::core::{CoreConfig, Count, Counters, MissAnswer, MissQuery, QueryLimits};
+use crate::core::{CoreConfig, Count, Counters, MissQuery, QueryLimits, Resolution};
 use crate::fast_lane::{FastLane, FastLaneCounters};
 use crate::hook::Hook;
 use crate::inspect::{Filter, Journal};
@@ -321,10 +321,10 @@ impl Director {
 
     /// Delivers the answer to a worker's query. If the worker's queue is full or the worker does not exist, drops the
     /// answer, counts the drop and returns false. Never blocks.
-    pub fn answer(&self, worker: WorkerId, answer: MissAnswer) -> bool {
+    pub fn answer(&self, worker: WorkerId, answer: impl Into<Resolution>) -> bool {
         let accepted = match self.workers.get(usize::from(worker.0)) {
             Some((shared, waker)) => {
-                let pushed = shared.answers.push(answer).is_ok();
+                let pushed = shared.answers.push(answer.into()).is_ok();
                 waker.wake();
                 pushed
             }
@@ -388,7 +388,7 @@ impl Director {
     fn update_syn_maps(&self) {
         // The tables are read under the lock, so that a concurrent call cannot restore older ones.
         let mut syns = self.syns.lock();
-        let keys = self.sessions.cookie_keys.get();
+        let keys = self.sessions.cookie_keys.issuing();
         if let Err(error) = syns.update(self.tables(), keys, self.sessions.counter_slots()) {
             tracing::warn!(%error, "cannot update the XDP program, so the workers handle all SYNs");
         }

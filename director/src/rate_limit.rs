@@ -1,10 +1,6 @@
 //! Implements token buckets, which limit the average rate and the burst size of an action.
-//!
-//! The budgets in this module limit queries, which a director sends to the other directors when a packet's session is
-//! unknown.
 
 use ahash::RandomState;
-use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::flow::Addr;
 
 /// A rate and a burst size, stored as durations for the generic cell rate algorithm (ITU-T I.371).
@@ -41,20 +37,15 @@ impl TokenBucket {
         self.full_at_ns = self.full_at_ns.saturating_sub(tokens * rate.interval_ns);
     }
 
-    /// Empties the bucket, so that its next token is available at `until_ns` at the earliest.
-    pub fn suspend(&mut self, rate: &Rate, until_ns: u64) {
-        self.full_at_ns = self.full_at_ns.max(until_ns + rate.burst_ns - rate.interval_ns);
-    }
-
-    /// Cancels an overdraft or a suspension.
-    pub fn resume(&mut self, rate: &Rate, now_ns: u64) {
-        self.full_at_ns = self.full_at_ns.min(now_ns + rate.burst_ns);
-    }
-
     /// Whether a token is available.
     #[inline]
     pub fn has_token(&self, rate: &Rate, now_ns: u64) -> bool {
         self.full_at_ns.max(now_ns) + rate.interval_ns - now_ns <= rate.burst_ns
+    }
+
+    /// Whether at least half of the burst is available.
+    pub fn is_half_full(&self, rate: &Rate, now_ns: u64) -> bool {
+        self.full_at_ns.saturating_sub(now_ns) <= rate.burst_ns / 2
     }
 
     /// Takes a token even if none is available.
@@ -108,98 +99,41 @@ impl PrefixBudget {
         }
     }
 
-    /// Whether at least half of the overall burst is still available.
-    pub fn is_half_full(&self, now_ns: u64) -> bool {
-        self.overall.full_at_ns.saturating_sub(now_ns) <= self.overall_rate.burst_ns / 2
-    }
-
-    /// Whether at least half of the overall burst, and of the burst of the source's prefix, is still available.
-    pub fn is_half_full_for(&self, source: &Addr, now_ns: u64) -> bool {
-        let has_half = |bucket: &TokenBucket| {
-            bucket.full_at_ns.saturating_sub(now_ns) <= self.prefix_rate.burst_ns / 2
-        };
-        self.is_half_full(now_ns)
-            && self.prefixes.get(self.prefix_index(source)).is_some_and(has_half)
-    }
-
-    /// Returns the tokens that one call of [`Self::take`] took.
-    pub fn refund(&mut self, source: Option<&Addr>) {
-        self.overall.refund(&self.overall_rate, 1);
-        let index = source.map(|addr| self.prefix_index(addr));
-        if let Some(bucket) = index.and_then(|index| self.prefixes.get_mut(index)) {
-            bucket.refund(&self.prefix_rate, 1);
-        }
-    }
-
     fn prefix_index(&self, addr: &Addr) -> usize {
         let prefix = u128::from_be_bytes(addr.0) >> if addr.is_v4() { 8 } else { 72 };
         self.hasher.hash_one(prefix) as usize % PREFIX_BUCKETS
     }
 
-    /// Takes a token from both the overall bucket and the bucket of the source's prefix, or from neither. If `source`
-    /// is `None`, only the overall bucket applies. Callers pass `None` for packets from backends. Backends are few and
-    /// trusted, and their replies cause a burst of queries when this director takes over another director's local
-    /// address.
-    pub fn take(&mut self, source: Option<&Addr>, now_ns: u64) -> Result<(), BudgetError> {
-        let prefix = source
-            .map(|addr| self.prefix_index(addr))
-            .and_then(|index| self.prefixes.get_mut(index));
-        if let Some(bucket) = &prefix
-            && !bucket.has_token(&self.prefix_rate, now_ns)
-        {
+    /// Checks that the overall bucket and the bucket of the source's prefix have a token, or half of their bursts.
+    /// Callers pass no source for backends, which are few and trusted.
+    pub fn check(
+        &self,
+        source: Option<&Addr>,
+        needs_half: bool,
+        now_ns: u64,
+    ) -> Result<(), BudgetError> {
+        let suffices = |bucket: &TokenBucket, rate| {
+            bucket.has_token(rate, now_ns) && (!needs_half || bucket.is_half_full(rate, now_ns))
+        };
+        let prefix = source.and_then(|addr| self.prefixes.get(self.prefix_index(addr)));
+        if prefix.is_some_and(|bucket| !suffices(bucket, &self.prefix_rate)) {
             return Err(BudgetError::Prefix);
         }
-        if !self.overall.take(&self.overall_rate, now_ns) {
-            return Err(BudgetError::Overall);
-        }
-        if let Some(bucket) = prefix {
+        suffices(&self.overall, &self.overall_rate).then_some(()).ok_or(BudgetError::Overall)
+    }
+
+    /// Takes a token from both buckets, even if they have none.
+    pub fn charge(&mut self, source: Option<&Addr>, now_ns: u64) {
+        self.overall.charge(&self.overall_rate, now_ns);
+        let index = source.map(|addr| self.prefix_index(addr));
+        if let Some(bucket) = index.and_then(|index| self.prefixes.get_mut(index)) {
             bucket.charge(&self.prefix_rate, now_ns);
         }
-        Ok(())
-    }
-}
-
-/// The number of listener buckets. Listeners that hash to the same bucket share its tokens.
-const LISTENER_BUCKETS: usize = 1024;
-
-/// Each query that finds a session returns this many tokens to the listener's bucket.
-const FOUND_CREDIT: u64 = 16;
-
-/// A per-listener limit on those queries about UDP flows that find no session.
-///
-/// After a change in the cluster, an unknown datagram may belong to a session that another director has not replicated
-/// yet. On a listener such as DNS nearly all datagrams start new flows, and a query for each of them would overload the
-/// cluster. So a query costs a token only if it finds no session. A listener whose flows are found keeps querying. A
-/// listener whose flows are new soon stops querying, without affecting other listeners.
-#[derive(Debug)]
-pub struct UdpQueryBudget {
-    rate: Rate,
-    listeners: Box<[TokenBucket; LISTENER_BUCKETS]>,
-}
-
-impl UdpQueryBudget {
-    /// Creates a budget with full buckets.
-    pub fn new(rate: Rate) -> UdpQueryBudget {
-        UdpQueryBudget { rate, listeners: Box::new([TokenBucket::default(); LISTENER_BUCKETS]) }
     }
 
-    /// Whether the listener's budget allows another query.
-    pub fn allows(&self, listener: ListenerId, now_ns: u64) -> bool {
-        let bucket = self.listeners.get(listener.0 as usize % LISTENER_BUCKETS);
-        bucket.is_some_and(|bucket| bucket.has_token(&self.rate, now_ns))
-    }
-
-    /// Records the outcome of a query. Queries are charged only when they finish, so they can overdraw the bucket. The
-    /// overdraft is limited to one burst.
-    pub fn record(&mut self, listener: ListenerId, found: bool, now_ns: u64) {
-        let Some(bucket) = self.listeners.get_mut(listener.0 as usize % LISTENER_BUCKETS) else {
-            return;
-        };
-        if found {
-            bucket.refund(&self.rate, FOUND_CREDIT);
-        } else {
-            bucket.overdraw(&self.rate, 1, now_ns);
-        }
+    /// Takes a token from both buckets, or from neither.
+    pub fn take(&mut self, source: Option<&Addr>, now_ns: u64) -> Result<(), BudgetError> {
+        self.check(source, false, now_ns).map(|()| self.charge(source, now_ns))
     }
 }
 

@@ -23,12 +23,13 @@ use ring::pbkdf2;
 
 use crate::codec;
 use crate::codec::disk::ControlRecord;
+pub use crate::error::BackupError;
 use crate::history::History;
 use crate::keyring::{KEY_LEN, StorageKey};
+use crate::limits::{BACKUP_VERSION, MIN_PASSPHRASE_LEN};
 use crate::pki::sha256;
 
 const MAGIC: &[u8; 16] = b"holdfast-backup\n";
-const VERSION: u16 = 3;
 /// The number of PBKDF2 iterations. Each guess at the passphrase then takes about a quarter of a second.
 const ITERATIONS: u32 = 600_000;
 /// The maximum iteration count that a file may specify. The limit prevents a damaged file from keeping a director busy.
@@ -36,9 +37,6 @@ const MAX_ITERATIONS: u32 = 10_000_000;
 const SALT_LEN: usize = 16;
 const HEADER_LEN: usize = MAGIC.len() + 2 + 4 + SALT_LEN + NONCE_LEN + 8;
 const CHECKSUM_LEN: usize = 32;
-
-/// The minimum length of the passphrase for a new backup, in bytes.
-pub const MIN_PASSPHRASE_LEN: usize = 8;
 
 /// The content of a backup file.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -102,39 +100,6 @@ impl Backup {
     }
 }
 
-/// The reason why a backup cannot be written or read.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BackupError {
-    /// The passphrase for a new backup is too short.
-    #[error("the passphrase is too short: use at least {MIN_PASSPHRASE_LEN} characters")]
-    PassphraseTooShort,
-    /// The file is not a Holdfast backup.
-    #[error("this file is not a Holdfast backup")]
-    NotABackup,
-    /// The backup was written by a newer release.
-    #[error(
-        "the backup has version {0}, but this release reads up to {VERSION}; install a newer release"
-    )]
-    Newer(u16),
-    /// The end of the file is missing.
-    #[error("the backup is truncated: {have} of {want} bytes")]
-    Truncated {
-        /// The actual length in bytes.
-        have: u64,
-        /// The expected length in bytes.
-        want: u64,
-    },
-    /// The file is complete but corrupted.
-    #[error("the backup is damaged: its checksum does not match")]
-    Damaged,
-    /// Decryption failed with this passphrase.
-    #[error("the passphrase is wrong")]
-    Passphrase,
-    /// The file decrypts, but its content does not decode.
-    #[error("the backup's content cannot be decoded: {0}")]
-    Content(String),
-}
-
 fn key(passphrase: &str, salt: &[u8], iterations: u32) -> Result<LessSafeKey, BackupError> {
     let iterations = NonZeroU32::new(iterations).filter(|n| n.get() <= MAX_ITERATIONS);
     let iterations = iterations.ok_or(BackupError::Damaged)?;
@@ -185,7 +150,7 @@ pub fn open(file: &[u8], passphrase: &str) -> Result<Backup, BackupError> {
     let (header, rest) = file.split_at_checked(HEADER_LEN).ok_or(cut(HEADER_LEN))?;
     let mut fields = &header[MAGIC.len()..];
     let version = u16::from_le_bytes(take(&mut fields));
-    if version > VERSION {
+    if version > BACKUP_VERSION {
         return Err(BackupError::Newer(version));
     }
     let iterations = u32::from_le_bytes(take(&mut fields));

@@ -53,8 +53,10 @@
 pub mod backup;
 pub mod codec;
 pub mod control;
+mod error;
 pub mod history;
 pub mod keyring;
+mod limits;
 pub mod liveness;
 pub mod membership;
 pub mod memory;
@@ -71,8 +73,7 @@ mod store;
 pub mod transport;
 pub mod witness;
 
-pub use store::error::{Busy, StoreError};
-pub use store::types::{
-    Fsync, GroupStatus, Limits, MissVerdict, PeerCalls, PeerStatus, Phase, StoreConfig,
-};
+pub use error::{Busy, StoreError};
+pub use limits::Limits;
+pub use store::types::{Fsync, GroupStatus, PeerCalls, PeerStatus, Phase, StoreConfig};
 pub use store::{RegistrarHandle, Store, authority_expiry_s};

@@ -28,8 +28,6 @@ pub enum Loss {
     TimedOut,
     /// Expected data did not arrive.
     Stalled,
-    /// The connection may have got a second backend connection.
-    Duplicated,
 }
 
 /// A row of the table.

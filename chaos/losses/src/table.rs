@@ -1,8 +1,8 @@
 //! The rows. The rates were measured over 3,000 seeds, over 1,200 for SYN cookies, or over 2,000 for lost shards. Rates
-//! of at most 20 losses, and that of `CookieLost`, are estimates.
+//! of at most 20 losses, and those of `CookieLost` and `Unarbitrated`, are estimates.
 
 use crate::Kind::{Inherent, KnownFault};
-use crate::Loss::{Duplicated, Reset, Stalled, TimedOut};
+use crate::Loss::{Reset, Stalled, TimedOut};
 use crate::Row;
 
 macro_rules! table {
@@ -95,13 +95,10 @@ table! {
         "only the issuer of a cookie probes its client", rates: &[(Stalled, 100, 3)];
     Unregistered: KnownFault, "Connections with a cookie whose director dies or hangs during the backend's handshake",
         "the cookie is spent before another director has the session", rates: &[(TimedOut, 20, 3), (Reset, 20, 3)];
-    KeyLost: KnownFault, "Handshakes whose cookie expires early",
-        "a director started while it could reach no director with the cookie's key", rates: &[(Reset, 10, 2), (TimedOut, 10, 2)];
-    Unarbitrated: KnownFault, "**A request can run twice**, and connections from its port can be reset or change backend",
-        "an unanswered claim of a cookie is granted, so a partition, slow link or hang lets two claims succeed",
-        rates: &[(Duplicated, 600, 5)];
-    Forgotten: KnownFault, "**A request can run twice**, with the same consequences",
-        "every arbiter missed or lost the cookie's first claim in an outage", rates: &[(Duplicated, 40, 2)];
+    Unarbitrated: Inherent("The cookie may have been used, and a second use would run the request twice."),
+        "Handshakes with a cookie that are in progress when a partition or a second outage begins, or that move during it",
+        "too many of the directors that record the cookie's use are unreachable, or have lost their records",
+        rates: &[(Reset, 400, 26), (TimedOut, 300, 5), (Stalled, 20, 2)];
 
     // Proxies
     ProxyLost: Inherent("A connection cannot outlive its endpoint."),

@@ -33,8 +33,11 @@ enum Command {
         /// Omit partitions into groups, a degraded peer network, stalled disks, upgrades and attacks.
         #[arg(long, conflicts_with = "fair")]
         mild: bool,
+        /// Use round trips of up to 100 ms, and up to 10 % loss, between the directors.
+        #[arg(long, conflicts_with = "mild")]
+        distant: bool,
         /// Run without faults, packet loss or duplication.
-        #[arg(long)]
+        #[arg(long, conflicts_with = "distant")]
         fair: bool,
     },
     /// Runs many seeds.
@@ -54,6 +57,9 @@ enum Command {
         /// Omit partitions into groups, a degraded peer network, stalled disks, upgrades and attacks.
         #[arg(long)]
         mild: bool,
+        /// Use round trips of up to 100 ms, and up to 10 % loss, between the directors.
+        #[arg(long, conflicts_with = "mild")]
+        distant: bool,
         /// Run only the seeds that use LAN mode: 8, 16 and so on.
         #[arg(long, conflicts_with_all = ["mild", "marks"])]
         lan: bool,
@@ -127,10 +133,11 @@ fn print_costs() -> Result<(), String> {
 
 fn main() -> ExitCode {
     let passed = match Args::parse().command {
-        Command::Run { seed, without, mild, fair } => {
+        Command::Run { seed, without, mild, distant, fair } => {
             let plan = match (mild, fair) {
                 (_, true) => Plan::fault_free(seed),
                 (true, false) => Plan::mild(seed),
+                _ if distant => Plan::distant(seed),
                 (false, false) => Plan::from_seed(seed),
             };
             let plan = Plan { without: without.map(|disabled| disabled.0), ..plan };
@@ -146,12 +153,25 @@ fn main() -> ExitCode {
             outcome.violation.is_none()
         }
         Command::Scale => print_costs().inspect_err(|reason| print_line(reason)).is_ok(),
-        Command::Soak { seeds, from, jobs, without, mild, lan, placed, stop, marks, reaching } => {
+        Command::Soak {
+            seeds,
+            from,
+            jobs,
+            without,
+            mild,
+            distant,
+            lan,
+            placed,
+            stop,
+            marks,
+            reaching,
+        } => {
             let jobs = jobs.unwrap_or_else(|| {
                 std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
             });
             let without = without.map(|disabled| disabled.0);
-            let soak = Soak { from, seeds, jobs, without, mild, lan, placed, stop, reaching };
+            let soak =
+                Soak { from, seeds, jobs, without, mild, distant, lan, placed, stop, reaching };
             let last_printed = std::sync::Mutex::new(Duration::ZERO);
             let interval = match std::io::stderr().is_terminal() {
                 true => Duration::from_millis(200),

@@ -51,6 +51,7 @@ fn replay_command(plan: &Plan) -> Option<String> {
     let seed = plan.seed;
     let drawn = [
         (Plan::from_seed(seed), ""),
+        (Plan::distant(seed), " --distant"),
         (Plan::mild(seed), " --mild"),
         (Plan::fault_free(seed), " --fair"),
     ];

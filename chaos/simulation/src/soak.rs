@@ -29,6 +29,8 @@ pub struct Soak {
     pub without: Option<Without>,
     /// Whether to omit the harsher faults, such as a degraded network between directors or a stalled disk.
     pub mild: bool,
+    /// Whether to draw long round trips and loss between the directors.
+    pub distant: bool,
     /// Whether to run only seeds that use LAN mode. They are counted in steps of [`lan::ONE_IN`].
     pub lan: bool,
     /// Whether to run only seeds with placed shards. They are counted by [`placement::nth_seed`].
@@ -92,7 +94,13 @@ impl Soak {
                 }
                 let seed = if self.lan { seed * lan::ONE_IN } else { seed };
                 let seed = if self.placed { placement::nth_seed(seed) } else { seed };
-                let plan = if self.mild { Plan::mild(seed) } else { Plan::from_seed(seed) };
+                let plan = if self.mild {
+                    Plan::mild(seed)
+                } else if self.distant {
+                    Plan::distant(seed)
+                } else {
+                    Plan::from_seed(seed)
+                };
                 let plan = Plan { without: self.without, ..plan };
                 let outcome = run::plan(plan.clone());
                 let again = seed.is_multiple_of(REPEAT_ONE_IN).then(|| run::plan(plan).hash);

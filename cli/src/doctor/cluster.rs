@@ -210,6 +210,20 @@ fn services(cluster: &ClusterStatus, is_lan: bool, report: &mut Report) {
     }
 }
 
+/// Reports the directors that are too far away for the guarantees to hold.
+pub fn distances(machines: Option<&MachineList>, report: &mut Report) {
+    const MAX_ROUND_TRIP_MS: u64 = 100;
+    let entries = machines.iter().flat_map(|list| &list.machines);
+    for entry in entries.filter(|entry| entry.link_round_trip_ms > MAX_ROUND_TRIP_MS) {
+        let (name, ms) = (&entry.machine.director, entry.link_round_trip_ms);
+        report.warning(
+            Check::Cluster,
+            format!("the round trip to {name} is {ms} ms; above {MAX_ROUND_TRIP_MS} ms, connections can be lost when they move"),
+            "check the link for congestion, or run a separate cluster at each site",
+        );
+    }
+}
+
 /// Compares the other directors' clocks with this director's clock.
 pub fn clocks(machines: Option<&MachineList>, report: &mut Report) {
     let Some(MachineList { machines, missing }) = machines else {

@@ -141,6 +141,7 @@ async fn examine_with(client: &Client, options: &Options, token: Option<&TokenFi
         cluster::check(status, subject.mode, &mut report);
         if status.cluster.is_some() {
             cluster::clocks(machines.as_ref(), &mut report);
+            cluster::distances(machines.as_ref(), &mut report);
         }
     }
     report.finish()
@@ -160,6 +161,7 @@ async fn examine_remotely(client: &Client) -> Report {
             let own = machines.as_ref().and_then(|list| list.machines.first());
             cluster::check(&status, own.and_then(|entry| entry.machine.announce), &mut report);
             cluster::clocks(machines.as_ref(), &mut report);
+            cluster::distances(machines.as_ref(), &mut report);
         }
         Err(failure) => report.problem(Check::Daemon, failure.message(), failure.hint()),
     }

@@ -137,7 +137,7 @@ fn waiting_packet_is_captured_once_its_session_matches() {
     let Worker { rig: Rig { core, sessions, tables, .. }, tap, .. } = &mut second;
     core.take_queries(NOW_NS, &mut queries);
     let answer = MissAnswer::Found { id: queries[0].id, record: records.remove(0) };
-    core.answer(tables, NOW_NS, &answer, &mut |frame, verdict| {
+    core.answer(tables, NOW_NS, &answer.into(), &mut |frame, verdict| {
         tap.as_mut().unwrap().released((tables, sessions), frame.packet(), verdict, 3);
     });
     let to_client = first.process(&from_backend);

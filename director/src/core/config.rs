@@ -17,19 +17,6 @@ pub struct CoreConfig {
     pub waiting_bytes: u32,
     /// The maximum number of remembered SYN cookies that have no session yet.
     pub pending_cookies: u32,
-    /// The maximum time that a packet may wait, in nanoseconds.
-    pub wait_ns: u64,
-    /// The maximum time that a client's first packet may wait for its persistence claim, in nanoseconds. It is longer
-    /// than `wait_ns`, because a director that gives up may choose another backend than the other directors.
-    pub claim_wait_ns: u64,
-    /// The interval at which an unanswered query is repeated, in nanoseconds.
-    pub repeat_ns: u64,
-    /// The time for which a denial is cached, in nanoseconds.
-    pub denial_ttl_ns: u64,
-    /// A client is reset only if its session is denied twice, at least this many nanoseconds apart. This time must
-    /// exceed the time to register a session with its witnesses, and stay below TCP's retransmission timeout (200 ms in
-    /// Linux).
-    pub confirm_denial_ns: u64,
     /// The maximum average number of queries per second.
     pub queries_per_second: u32,
     /// The maximum burst of queries.
@@ -38,16 +25,6 @@ pub struct CoreConfig {
     pub prefix_queries_per_second: u32,
     /// The maximum burst of queries about the clients of one /24.
     pub prefix_query_burst: u32,
-    /// The maximum number of queries per second that find no session and had no hint that it exists.
-    pub futile_queries_per_second: u32,
-    /// The maximum burst of queries that find no session.
-    pub futile_query_burst: u32,
-    /// The maximum number of fruitless queries per second about one listener's UDP flows. A query is fruitless if it
-    /// finds no session. Directors query for unknown UDP flows after a change in the cluster, and the queries for new
-    /// flows are fruitless.
-    pub futile_udp_queries_per_second: u32,
-    /// The maximum burst of queries about one listener's UDP flows.
-    pub futile_udp_query_burst: u32,
     /// The maximum number of ICMP packet-too-big errors per second, to all prefixes together.
     pub too_big_per_second: u32,
     /// The maximum burst of packet-too-big errors, to all prefixes together.
@@ -64,8 +41,8 @@ pub struct CoreConfig {
 impl CoreConfig {
     /// The default limits of a director with `max_sessions` sessions, divided equally among its workers.
     ///
-    /// The waiting room is sized for the query rate. If 20,000 queries are sent per second and each takes 20 ms, then
-    /// 400 flows wait at a time, and more during bursts.
+    /// The waiting room is sized for the query rate. If 20,000 queries are sent per second and each takes 100 ms, then
+    /// 2,000 flows wait at a time.
     pub fn for_workers(max_sessions: u32, workers: u16) -> CoreConfig {
         let workers = u32::from(workers.max(1));
         let share = |total: u32, min: u32| total.div_ceil(workers).max(min);
@@ -80,19 +57,10 @@ impl CoreConfig {
             waiting_packets_per_flow: 96,
             waiting_bytes: 2048,
             pending_cookies: share(max_sessions.min(49_152), 1024),
-            wait_ns: 20_000_000,
-            claim_wait_ns: 100_000_000,
-            repeat_ns: 5_000_000,
-            denial_ttl_ns: 100_000_000,
-            confirm_denial_ns: 150_000_000,
             queries_per_second: share(20_000, 1_000),
             query_burst: share(2_000, 200),
             prefix_queries_per_second: share(5_000, 500),
             prefix_query_burst: share(1_000, 100),
-            futile_queries_per_second: share(500, 25),
-            futile_query_burst: share(2_000, 200),
-            futile_udp_queries_per_second: share(50, 10),
-            futile_udp_query_burst: share(500, 100),
             too_big_per_second: share(10_000, 1_000),
             too_big_burst: share(2_000, 200),
             icmp_errors_per_second: share(1_000, 100),
@@ -128,8 +96,6 @@ impl CoreConfig {
             query_burst: share(limits.per_second / 10),
             prefix_queries_per_second: share(limits.prefix_per_second),
             prefix_query_burst: share(limits.prefix_per_second / 5),
-            futile_queries_per_second: share(limits.per_second / 40),
-            futile_query_burst: share(limits.per_second / 10),
             ..self
         }
     }

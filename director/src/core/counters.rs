@@ -39,6 +39,7 @@ holdfast_schema::labels! {
         CookiesUntracked "cookies_untracked" "Steps of handshakes with a SYN cookie that a worker had no room to remember.";
         CookiesTimedOut "cookies_timed_out" "Clients that were reset because their listener refused their SYN cookie for a minute.";
         CookiesRepeated "cookies_repeated" "Valid SYN cookies that opened no session, because they had opened one before.";
+        CookiesUndecided "cookies_undecided" "Valid SYN cookies that opened no session, because too few directors could rule out an earlier use.";
         AnsweredTooBig "answered_too_big" "Packets answered with ICMP fragmentation needed.";
         AnsweredTtl "answered_ttl" "Packets answered with ICMP time exceeded.";
         AnsweredProbe "answered_probe"

@@ -45,21 +45,21 @@ pub use config::{CoreConfig, QueryLimits};
 pub use counters::{Count, Counters, SharedCounters};
 pub use packet::frame::{Frame, HEADROOM, Verdict};
 pub use probes::delivery_probe::DELIVERY_PROBE_MAGIC;
-pub use recovery::fetch::FETCH_WAIT_NS;
-pub use recovery::miss::{MissAnswer, MissKind, MissQuery};
+pub use recovery::miss::{ClaimResult, MissAnswer, MissKind, MissQuery, Resolution};
+pub use recovery::tuning;
 
 use crate::counter_slots::Path;
 use crate::counter_slots::traffic::Traffic;
-use crate::rate_limit::{PrefixBudget, Rate, TokenBucket, UdpQueryBudget};
+use crate::rate_limit::{PrefixBudget, Rate, TokenBucket};
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};
 use crate::tables::ForwardingTables;
-use admission::placement::Placed;
 use cookies::{Claim, PendingCookies};
 use hop_cache::HopCache;
 use packet::packet_meta::{Class, Meta};
-use recovery::futile_queries::FutileQueries;
-use recovery::miss::DenialCache;
-use recovery::waiting_room::{RoomSize, WaitFor, WaitingRoom};
+use recovery::denials::DenialCache;
+use recovery::limiter::Limiter;
+use recovery::waiting_release::Outcome;
+use recovery::waiting_room::{Flow, WaitingRoom};
 
 /// The maximum number of frames that are looked up together.
 pub const BATCH: usize = 64;
@@ -71,23 +71,17 @@ const MAX_PENDING_YOUNG: usize = 4_096;
 /// ([`Verdict::Transmit`] or [`Verdict::Drop`]).
 pub type Release<'r> = dyn FnMut(&mut Frame<'_>, Verdict) + 'r;
 
-/// The forwarding tables and the time of the current batch.
+/// The forwarding tables and the time of the current batch. For a released packet, also the result of its wait.
 #[derive(Clone, Copy)]
 struct BatchContext<'t> {
     tables: &'t ForwardingTables,
     now_ns: u64,
     now_ms: u64,
-}
-
-/// Records whether a packet has already been in the waiting room when its session is looked up.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum PacketHistory {
-    /// The packet was just received.
-    Fresh,
-    /// The packet was parked, and its session was not denied.
-    Waited,
-    /// The packet was parked, and its session was authoritatively denied.
-    Denied,
+    /// The flow in which the packet has waited.
+    waited: Option<&'t Flow>,
+    outcome: Option<Outcome>,
+    /// The result of claiming the packet's SYN cookie.
+    claim: Option<Claim>,
 }
 
 /// The data that the steps of a batch pass to each other. The vectors are reused to avoid allocation.
@@ -112,38 +106,16 @@ pub struct Core {
     batch: Batch,
     room: WaitingRoom,
     pending: PendingCookies,
-    waiting_keys: Vec<recovery::waiting_room::WaitingFlow>,
-    next_check_ns: u64,
-    /// No event brings the next check of the waiting flows forward beyond this time.
-    earliest_check_ns: u64,
-    /// Until this time, the directors count as overloaded because a fetch has timed out.
-    overloaded_until_ns: u64,
     young: Vec<Slot>,
     denials: DenialCache,
-    budget: PrefixBudget,
-    /// Limits the fetches that are pending or have found nothing.
-    fetch_budget: PrefixBudget,
-    /// Limits the queries that are sent when a later fragment arrives without its first fragment.
-    fragment_budget: PrefixBudget,
+    limiter: Limiter,
     /// Limits the cookies that are verified for the keys of open sessions.
     guess_budget: PrefixBudget,
-    udp_budget: UdpQueryBudget,
-    futile: FutileQueries,
     /// Limits ICMP packet-too-big errors. Path MTU discovery depends on them, so they have their own budget, which
     /// neither other ICMP errors nor a single prefix can use up.
     too_big_budget: PrefixBudget,
     icmp_rate: Rate,
     icmp_bucket: TokenBucket,
-    /// While packets are being released from the waiting room, the time at which they began to wait.
-    waited_since_ns: Option<u64>,
-    /// Whether a query was sent for the packets that are being released.
-    was_queried: bool,
-    /// Whether that query has neither found nor denied the session of what may be a hashed handshake.
-    is_unfound: bool,
-    /// While packets that waited for the choice of their backend are being released, the result of that wait.
-    placed: Option<Placed>,
-    /// While packets are being released, the result of claiming their SYN cookie.
-    claim: Option<Claim>,
     /// Counts session replacements. A change invalidates the lookups already made for the current batch.
     replaced: u64,
     next_lip: usize,
@@ -169,21 +141,9 @@ impl Core {
         shared: Arc<SharedCounters>,
     ) -> Core {
         let hasher = |n: u64| RandomState::with_seeds(seed, seed.rotate_left(17), !seed, n);
-        let size = RoomSize {
-            packets: config.waiting_packets,
-            flows: config.waiting_flows,
-            packets_per_flow: config.waiting_packets_per_flow,
-            bytes_per_packet: config.waiting_bytes,
-        };
         let query_rate = Rate::new(config.queries_per_second, config.query_burst);
-        let prefix_query_rate =
-            Rate::new(config.prefix_queries_per_second, config.prefix_query_burst);
-        // Fragments are easy to forge, so they have their own budget and cannot starve queries for sessions.
-        let fragment_budget = PrefixBudget::new(query_rate, prefix_query_rate, hasher(4));
         let icmp_rate = Rate::new(config.icmp_errors_per_second, config.icmp_error_burst);
         let too_big_rate = Rate::new(config.too_big_per_second, config.too_big_burst);
-        let udp_rate =
-            Rate::new(config.futile_udp_queries_per_second, config.futile_udp_query_burst);
         Core {
             cache: FlowCache::new(config.flow_cache_sessions, seed),
             query_udp: false,
@@ -194,28 +154,15 @@ impl Core {
                 metas: Vec::with_capacity(BATCH),
                 found: vec![None; BATCH],
             },
-            room: WaitingRoom::new(size, hasher(1)),
+            room: WaitingRoom::new(&config, hasher(1)),
             pending: PendingCookies::new(config.pending_cookies as usize, hasher(9)),
-            waiting_keys: Vec::with_capacity(config.waiting_flows as usize),
-            next_check_ns: 0,
-            earliest_check_ns: 0,
-            overloaded_until_ns: 0,
             young: Vec::with_capacity(MAX_PENDING_YOUNG),
             denials: DenialCache::new(hasher(2)),
-            budget: PrefixBudget::new(query_rate, prefix_query_rate, hasher(3)),
-            fetch_budget: recovery::fetch::budget(&config, hasher(8)),
-            fragment_budget,
+            limiter: Limiter::new(&config, hasher(3)),
             guess_budget: PrefixBudget::new(query_rate, Rate::new(100, 1_000), hasher(6)),
-            udp_budget: UdpQueryBudget::new(udp_rate),
-            futile: FutileQueries::new(&config, hasher(7)),
             too_big_budget: PrefixBudget::new(too_big_rate, icmp_rate, hasher(5)),
             icmp_rate,
             icmp_bucket: TokenBucket::default(),
-            waited_since_ns: None,
-            was_queried: false,
-            is_unfound: false,
-            placed: None,
-            claim: None,
             replaced: 0,
             next_lip: 0,
             inspection: Default::default(),
@@ -256,7 +203,7 @@ impl Core {
             self.reconfigured_until_ms =
                 now_ms + u64::from(holdfast_schema::session::HALF_OPEN_LINGER_MS);
         }
-        BatchContext { tables, now_ns, now_ms }
+        BatchContext { tables, now_ns, now_ms, waited: None, outcome: None, claim: None }
     }
 
     fn process_batch(
@@ -311,7 +258,7 @@ impl Core {
             let found = if stale { &None } else { found };
             if let (Some(frame), Some(verdict)) = (frames.get_mut(*index), verdicts.get_mut(*index))
             {
-                *verdict = self.process_flow(ctx, frame, key, meta, *found, PacketHistory::Fresh);
+                *verdict = self.process_flow(ctx, frame, key, meta, *found);
             }
         }
         // Fragments are processed last, so that a reset earlier in the batch has already taken effect on their session.
@@ -319,7 +266,7 @@ impl Core {
             let index = fragments.trailing_zeros() as usize;
             fragments &= fragments - 1;
             if let (Some(frame), Some(verdict)) = (frames.get_mut(index), verdicts.get_mut(index)) {
-                *verdict = self.process_fragment(ctx, frame, PacketHistory::Fresh);
+                *verdict = self.process_fragment(ctx, frame);
             }
         }
         self.batch = batch;
@@ -327,7 +274,7 @@ impl Core {
 
     fn end_batch(&mut self) {
         self.worker.quiescent();
-        self.counters.set_parked(u64::from(self.room.len()));
+        self.counters.set_parked(self.room.len() as u64);
         self.shared.publish(&self.counters);
     }
 
@@ -340,18 +287,16 @@ impl Core {
         key: &FlowKey,
         meta: &Meta,
         cached: Option<(Slot, Side)>,
-        history: PacketHistory,
     ) -> Verdict {
         // Queue behind the flow's waiting packets to preserve order. A SYN starts a new connection and need not wait.
-        if self.room.len() > 0
-            && history == PacketHistory::Fresh
-            && !meta.opens()
-            && self.room.contains(key)
-        {
-            match self.try_park(ctx, frame, key, meta, WaitFor::Lock) {
+        if self.room.len() > 0 && ctx.waited.is_none() && !meta.opens() && self.room.contains(key) {
+            match self.defer(ctx, frame.packet(), key) {
                 Ok(()) => return Verdict::Parked,
-                // The waiting packets are about to be released. Reordering this packet is better than dropping it.
-                Err(_) if self.has_session_arrived(key) => {}
+                // With a session or a record to fall back on, reordering this packet is better than dropping it.
+                Err(_)
+                    if self.room.get(key).is_some_and(|flow| {
+                        flow.query.known.is_some() || self.has_session_arrived(flow)
+                    }) => {}
                 Err(reason) => return self.drop(reason),
             }
         }
@@ -364,10 +309,10 @@ impl Core {
                         self.cache.insert(key, slot, side);
                         (slot, side)
                     }
-                    Lookup::Absent => return self.process_unknown(ctx, frame, key, meta, history),
+                    Lookup::Absent => return self.process_unknown(ctx, frame, key, meta),
                     Lookup::Contended => {
                         self.counters.add(Count::ContendedLookups, 1);
-                        return self.park(ctx, frame, key, meta, WaitFor::Lock);
+                        return self.park(ctx, frame, key);
                     }
                 }
             }
@@ -382,8 +327,7 @@ impl Core {
                 return verdict;
             }
             if (may_be_stale || !flags.established())
-                && let Some(verdict) =
-                    self.accept_hashed_over(ctx, frame, (key, meta), (found.0, history))
+                && let Some(verdict) = self.accept_hashed_over(ctx, frame, (key, meta), found.0)
             {
                 return verdict;
             }
@@ -407,7 +351,7 @@ impl Core {
             meta
         };
         if may_be_stale && self.needs_revalidation(ctx.now_ms, key, meta, found) {
-            if history == PacketHistory::Fresh {
+            if ctx.waited.is_none() {
                 return self.revalidate(ctx, frame, key, meta, found);
             }
             return self.handle_mismatch(ctx, frame, key, meta, found, DropReason::MissUnknown);
@@ -464,15 +408,9 @@ impl Core {
         self.counters.add(Count::RegistrationsDropped, dropped as u64);
     }
 
-    /// Counts a query that could not be sent because its queue was full, and repeats it later.
-    pub fn query_refused(&mut self, now_ns: u64, query: &MissQuery) {
-        self.counters.add(Count::QuestionsRefused, 1);
-        self.room.repeat_query(query.id, now_ns + self.config.repeat_ns);
-    }
-
     /// The number of packets in the waiting room.
     pub fn parked(&self) -> u32 {
-        self.room.len()
+        self.room.len() as u32
     }
 
     /// This worker's counters.

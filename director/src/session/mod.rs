@@ -68,6 +68,7 @@ pub use lifecycle::idle_expiry::{IdleVerdict, PROBES_PER_SECOND, Probe};
 pub use lifecycle::open::{NewSession, OpenError};
 pub use lifecycle::sweep::{SweepPolicy, SweepProgress, Sweeper};
 pub use replication::duplicate::DuplicateVerdict;
+pub(crate) use replication::duplicate::MIN_UNANSWERED_SYN_MS;
 pub use replication::flush::AwaitedSessions;
 #[cfg(not(all(test, feature = "loom")))]
 pub use replication::restart_recovery::{PreviousSlab, RecoveryError};

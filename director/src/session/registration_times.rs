@@ -49,6 +49,11 @@ impl SessionTable {
         }
     }
 
+    /// Forgets the registration of a key whose session no director has, so that the key justifies no further query.
+    pub(crate) fn forget_registration(&self, key: &FlowKey) {
+        self.registrations.fingerprints.remove(key);
+    }
+
     /// Whether a session was registered for this key. A later registration of another key may erase that fact.
     pub fn was_registered(&self, key: &FlowKey) -> bool {
         self.registrations.fingerprints.contains(key)

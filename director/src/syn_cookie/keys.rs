@@ -5,7 +5,7 @@
 //! the low byte.
 
 use std::hash::Hasher;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use holdfast_schema::flow::FlowKey;
 use siphasher::sip::SipHasher24;
@@ -41,33 +41,69 @@ impl CookieKeys {
     }
 
     /// Returns the cookie that a client's first segment acknowledges, if that cookie is valid.
-    pub(crate) fn verify(&self, flow: &FlowKey, seq: u32, ack: u32) -> Option<Cookie> {
+    pub fn verify(&self, flow: &FlowKey, seq: u32, ack: u32) -> Option<Cookie> {
         let (isn, cookie) = (seq.wrapping_sub(1), ack.wrapping_sub(1));
         (self.compute(flow, isn, cookie as u8) == cookie).then(|| Cookie::new(cookie))
     }
 }
 
-/// Shares the keys with the workers. A reader may see a key that is being replaced, whose cookies have expired.
+/// A pair of keys that the workers read. A reader may see a key that is being replaced, whose cookies have expired.
 #[derive(Default)]
-pub struct KeyRing {
+struct KeyPair {
     keys: [[AtomicU64; 2]; 2],
     /// The index of the issuing key plus one, or 0 while there are no keys.
     issuing: AtomicUsize,
 }
 
-impl KeyRing {
-    /// Replaces the keys. Until the first call, no listener uses cookies or forwards SYNs without a session.
-    pub fn set(&self, keys: &CookieKeys) {
-        for (to, from) in self.keys.as_flattened().iter().zip(keys.keys.as_flattened()) {
+impl KeyPair {
+    fn set(&self, keys: Option<&CookieKeys>) {
+        let words = keys.iter().flat_map(|keys| keys.keys.as_flattened());
+        for (to, from) in self.keys.as_flattened().iter().zip(words) {
             to.store(*from, Ordering::Relaxed);
         }
-        self.issuing.store(usize::from(keys.issues_second) + 1, Ordering::Release);
+        self.issuing
+            .store(keys.map_or(0, |keys| usize::from(keys.issues_second) + 1), Ordering::Release);
     }
 
-    /// The current keys.
-    pub fn get(&self) -> Option<CookieKeys> {
+    fn get(&self) -> Option<CookieKeys> {
         let issues_second = self.issuing.load(Ordering::Acquire).checked_sub(1)? == 1;
         let load = |key: &[AtomicU64; 2]| key.each_ref().map(|half| half.load(Ordering::Relaxed));
         Some(CookieKeys { keys: self.keys.each_ref().map(load), issues_second })
+    }
+}
+
+/// The cluster's keys, and the keys that only this process has. It uses those while it cannot claim shared cookies.
+#[derive(Default)]
+pub struct KeyRing {
+    shared: KeyPair,
+    own: KeyPair,
+    issues_own: AtomicBool,
+}
+
+impl KeyRing {
+    /// Replaces the cluster's keys. Until the first call, no listener uses cookies or forwards SYNs without a session.
+    pub fn set(&self, keys: &CookieKeys) {
+        self.shared.set(Some(keys));
+    }
+
+    /// The cluster's keys.
+    pub fn get(&self) -> Option<CookieKeys> {
+        self.shared.get()
+    }
+
+    /// Replaces this process's keys, and sets whether they issue the cookies.
+    pub fn set_own(&self, keys: Option<&CookieKeys>, issues: bool) {
+        self.own.set(keys);
+        self.issues_own.store(issues && keys.is_some(), Ordering::Release);
+    }
+
+    /// This process's keys, while any of their cookies can be valid.
+    pub fn own(&self) -> Option<CookieKeys> {
+        self.own.get()
+    }
+
+    /// The keys for new cookies.
+    pub fn issuing(&self) -> Option<CookieKeys> {
+        if self.issues_own.load(Ordering::Acquire) { self.own() } else { self.get() }
     }
 }

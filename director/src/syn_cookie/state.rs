@@ -32,7 +32,8 @@ pub struct Cookie {
 }
 
 impl Cookie {
-    pub(crate) fn new(cookie: u32) -> Cookie {
+    /// The state of a cookie whose backend has not answered.
+    pub fn new(cookie: u32) -> Cookie {
         Cookie { delta: cookie.wrapping_add(1), options: cookie & CLIENT_OPTIONS }
     }
 

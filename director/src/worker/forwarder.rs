@@ -14,7 +14,7 @@ use super::observer::Observer;
 use super::{PacketCore, SendPacket};
 use crate::capture::TapSlot;
 use crate::core::{
-    BATCH, Core, CoreConfig, DropReason, Frame, MissAnswer, MissQuery, SharedCounters, Verdict,
+    BATCH, Core, CoreConfig, DropReason, Frame, MissQuery, Resolution, SharedCounters, Verdict,
 };
 use crate::hook::Hook;
 use crate::inspect::Journal;
@@ -72,7 +72,7 @@ pub(crate) fn rings(consumer: Arc<RingConsumer>) -> (Outgoing, Incoming) {
 /// The state that a worker's forwarder shares with other threads.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    pub(crate) answers: ArrayQueue<MissAnswer>,
+    pub(crate) answers: ArrayQueue<Resolution>,
     pub(crate) probes: ArrayQueue<Probe>,
     pub(crate) checks: ArrayQueue<ReachCheck>,
     pub(crate) counters: Arc<SharedCounters>,

@@ -63,7 +63,7 @@ fn client_port_is_reusable_after_backend_death() {
         // directors are queried. In this test, no director has such a session.
         assert_eq!(lab.process_one(&again.bytes()).0, Verdict::Parked);
         lab.advance_ms(100);
-        let (verdict, sent) = lab.poll().remove(0);
+        let (verdict, sent) = lab.time_out().remove(0);
         assert_eq!(verdict, Verdict::Transmit);
         verified_endpoints(&sent).1
     };

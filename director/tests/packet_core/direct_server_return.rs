@@ -97,7 +97,7 @@ fn verdict_without_answer(case: &mut Case, tcp: (u8, u32, u32), payload: &[u8]) 
     }
     case.lab.take_queries();
     case.lab.advance_ms(100);
-    case.lab.poll().pop().expect("the packet is released").0
+    case.lab.time_out().pop().expect("the packet is released").0
 }
 
 /// The previous connection from this client port ended at another director, which is unable to report that.

@@ -4,11 +4,9 @@ use std::net::SocketAddrV4;
 
 use holdfast_director::core::{CoreConfig, Count, DropReason, MissAnswer, Verdict};
 use holdfast_schema::bucket::ShardSet;
-use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::config::NewUdp;
-use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord, SessionSink};
+use holdfast_schema::session::{SessionFlags, SessionRecord, SessionSink};
 
-use super::forged_flows::member;
 use super::forged_misses::forged;
 use super::misses::{RemoteSession, found, remote_session};
 use super::support::packet::*;
@@ -56,17 +54,15 @@ fn slow_fetch_keeps_backend_and_local_port() {
 }
 
 #[test]
-fn only_packets_of_other_shards_wait_longer() {
+fn only_queries_for_other_shards_are_fetches() {
     let real = replicated(false);
     let reply = Packet::tcp(real.backend, real.local, ACK, 501, 101).bytes();
     let shard = cluster().shards.shard(real.record.bucket(&KEY));
-    for (stored, waiting) in [(ShardSet::NONE.with(shard), 0), (ShardSet::ALL.without(shard), 2)] {
+    for (stored, fetches) in [(ShardSet::NONE.with(shard), 0), (ShardSet::ALL.without(shard), 2)] {
         let mut lab = outsider();
         lab.table.set_stored_shards(stored);
         lab.batch(&[request(real.client, false), reply.clone()]);
-        lab.advance_ms(21);
-        lab.poll();
-        assert_eq!(lab.core.parked(), waiting);
+        assert_eq!(lab.take_queries().iter().filter(|query| query.is_fetch).count(), fetches);
     }
 }
 
@@ -91,6 +87,7 @@ fn successful_fetches_use_no_budget() {
 #[test]
 fn busy_flows_leave_room_for_other_fetches() {
     let mut lab = outsider();
+    lab.table.set_shards_with_quorum(ShardSet::ALL);
     for port in 1..=200 {
         lab.batch(&vec![request(at(CLIENT, port), true); 32]);
     }
@@ -123,15 +120,15 @@ fn floods_cause_a_bounded_number_of_fetches() {
 #[test]
 fn flow_keeps_its_session_during_a_flood_of_datagrams() {
     let (mut lab, real) = (outsider(), replicated(true));
-    let mut messages = 0;
+    let mut urgent = 0;
     for ms in 0..3_000 {
         lab.advance_ms(1);
         lab.batch(&(ms * 4..ms * 4 + 4).map(|n| request(forged(n), true)).collect::<Vec<_>>());
         let queries = lab.take_queries();
-        messages += u32::from(ms >= 2_000 && !queries.is_empty());
+        urgent += queries.iter().filter(|query| ms >= 2_000 && !query.is_bulk).count();
         queries.iter().for_each(|query| drop(lab.answer(MissAnswer::Denied { id: query.id })));
     }
-    assert_eq!(messages, 40, "the fetches of a second leave in bulk");
+    assert!(urgent <= 1, "the fetches leave in bulk, unless two keys have the same hash");
     assert_eq!(lab.process_one(&request(real.client, true)).0, Verdict::Parked);
     lab.advance_ms(25);
     let query = lab.take_queries().pop().unwrap();
@@ -157,19 +154,22 @@ fn fetch_timeouts_shed_only_the_flood() {
     assert_eq!(flood(&mut lab, 60..70, 100), 7_000, "slow fetches shed nothing");
     lab.process_one(&request(forged(30_000), true));
     lab.advance_ms(250);
-    lab.poll();
+    lab.time_out();
     let before = flood(&mut lab, 70..130, 10);
-    assert!(flood(&mut lab, 130..140, 10) - before <= 2, "only samples open sessions");
+    assert!(
+        flood(&mut lab, 130..140, 10) - before <= 50,
+        "only the allowance of 100 ms opens sessions"
+    );
     flood(&mut lab, 140..141, 0);
     let datagram = request(real.client, true);
     assert_eq!(lab.process_one(&datagram).0, Verdict::Drop(DropReason::AskBudget));
     lab.advance_ms(200);
     // Fetches that time out do not use up the flow's retransmissions.
     for n in 0..3 {
-        lab.batch(&[request(forged(21_000 + n), true)]);
+        flood(&mut lab, 210 + 2 * n..212 + 2 * n, 0);
         assert_eq!(lab.process_one(&datagram).0, Verdict::Parked);
         lab.advance_ms(250);
-        lab.poll();
+        lab.time_out();
     }
     lab.batch(&[request(forged(20_000), true), datagram]);
     lab.advance_ms(25);
@@ -184,48 +184,17 @@ fn late_fetch_opens_a_session_only_if_the_shard_is_unreachable() {
         let (mut lab, real) = (outsider(), replicated(true));
         lab.table.set_shards_with_quorum(quorum);
         lab.process_one(&request(real.client, true));
-        let id = lab.take_queries()[0].id;
-        lab.advance_ms(300);
-        lab.answer(MissAnswer::Unknown { id });
-        lab.poll();
+        lab.time_out();
         assert_eq!((lab.core.parked(), lab.table.sessions()), (0, sessions));
     }
 }
 
 #[test]
-fn dnat_reply_waits_for_the_registration_of_its_session() {
-    let mut cluster = cluster();
-    cluster.members = (1..=6).map(DirectorId).map(|id| (id, member(id))).collect();
-    cluster.listeners.get_mut("web").unwrap().spec.mode = ForwardingMode::Dnat;
-    let [mut owner, mut other] = [(); 2].map(|()| outsider());
-    [&mut owner, &mut other].into_iter().for_each(|lab| lab.install(&cluster));
-    for (port, is_registered) in [(1, true), (2, false)] {
-        let syn = Packet::tcp(at(CLIENT, port), at(VIP, WEB), SYN, 100, 0);
-        let (client, backend) = verified_endpoints(&owner.sent(&syn.bytes()));
-        other.process_one(&Packet::tcp(backend, client, SYN | ACK, 500, 101).bytes());
-        for _ in 0..2 {
-            let id = other.take_queries()[0].id;
-            assert!(other.answer(MissAnswer::Denied { id }).is_empty());
-            other.advance_ms(5);
-        }
-        let query = other.take_queries()[0];
-        let record = owner.table.find(&query.key).session().unwrap();
-        let (answer, expected) = match is_registered {
-            true => (found(&query, &SessionRecord { owner: OTHER, ..record }), Verdict::Transmit),
-            false => (MissAnswer::Denied { id: query.id }, Verdict::Drop(DropReason::ReplyDenied)),
-        };
-        assert_eq!(other.answer(answer)[0].0, expected);
-    }
-}
-
-#[test]
-fn inconclusive_fetch_delays_new_flow_briefly() {
+fn inconclusive_fetch_opens_a_session() {
     let mut lab = outsider();
     lab.process_one(&request(at(CLIENT, 1), true));
     let id = lab.take_queries()[0].id;
-    lab.answer(MissAnswer::Unknown { id });
-    lab.advance_ms(20);
-    assert!(matches!(lab.poll()[..], [(Verdict::Transmit, _)]));
+    assert!(matches!(lab.answer(MissAnswer::Unknown { id })[..], [(Verdict::Transmit, _)]));
 }
 
 #[test]
@@ -239,7 +208,7 @@ fn provisional_session_yields_only_to_replicated_session() {
         lab.process_one(&datagram);
         let query = lab.take_queries()[0];
         lab.advance_ms(250);
-        let (local, backend) = verified_endpoints(&lab.poll()[0].1);
+        let (local, backend) = verified_endpoints(&lab.time_out()[0].1);
         lab.sent(&Packet::udp(backend, local).bytes());
         match by_witness {
             true => lab.table.duplicate_found(record),
@@ -247,5 +216,19 @@ fn provisional_session_yields_only_to_replicated_session() {
         }
         let expected = if yields { (real.local, real.backend) } else { (local, backend) };
         assert_eq!(verified_endpoints(&lab.sent(&datagram)), expected);
+    }
+}
+
+#[test]
+fn spent_budget_drops_a_moved_flow_but_not_a_new_one() {
+    for (is_new, verdict) in
+        [(false, Verdict::Drop(DropReason::AskBudgetPrefix)), (true, Verdict::Transmit)]
+    {
+        let mut lab = outsider();
+        lab.table.set_shards_with_quorum(ShardSet::ALL);
+        // Segments spend only the budget, whereas datagrams also show that the listener's flows are new.
+        lab.batch(&(1..=1_500).map(|port| request(at(CLIENT, port), is_new)).collect::<Vec<_>>());
+        lab.take_queries().iter().for_each(|query| drop(lab.answer(unopposed(query))));
+        assert_eq!(lab.process_one(&request(at(CLIENT, 3_000), true)).0, verdict);
     }
 }

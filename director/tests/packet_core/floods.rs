@@ -40,10 +40,9 @@ fn unknown_packet_flood_is_rate_limited_and_spares_known_sessions() {
         query_burst: 100,
         prefix_queries_per_second: 200,
         prefix_query_burst: 20,
-        // `forged_misses` tests this lower limit.
-        futile_query_burst: 10_000,
         ..CoreConfig::for_workers(4_000, 1)
     };
+    let record = super::misses::remote_session(1, false).record;
     for (one_prefix, budget, reason) in [
         (true, 200..=220, DropReason::AskBudgetPrefix),
         (false, 1_000..=1_100, DropReason::AskBudget),
@@ -51,6 +50,7 @@ fn unknown_packet_flood_is_rate_limited_and_spares_known_sessions() {
         let (mut lab, known) = with_session(config.clone());
         for step in 0..1_000u16 {
             lab.advance_ms(1);
+            let table = lab.table.clone();
             batch_with(&mut lab, &known, |n| {
                 let number = step.wrapping_mul(BATCH as u16).wrapping_add(n);
                 let [a, b] = number.to_be_bytes();
@@ -58,10 +58,15 @@ fn unknown_packet_flood_is_rate_limited_and_spares_known_sessions() {
                     true => std::net::Ipv4Addr::new(198, 51, 100, b),
                     false => std::net::Ipv4Addr::new(11, a, b, 1),
                 };
-                Packet::tcp(at(ip, 1_024 + number % 60_000), at(VIP, WEB), ACK, 1, 1).bytes()
+                // A registered key needs no allowance, so only the budget limits these queries.
+                let (from, mut record) = (at(ip, 1_024 + number % 60_000), record.clone());
+                (record.key.src, record.key.src_port) =
+                    (std::net::IpAddr::from(ip).into(), from.port());
+                holdfast_schema::session::SessionSink::registered(&*table, &[record]);
+                Packet::tcp(from, at(VIP, WEB), ACK, 1, 1).bytes()
             });
             assert!(lab.take_queries().len() <= 256, "each parked flow causes at most one query");
-            lab.poll();
+            lab.time_out();
             assert!(lab.core.parked() <= 256);
         }
         // The flood lasts one second, so the number of queries is at most the rate limit plus the allowed burst.

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use etherparse::Icmpv4Type;
 use etherparse::icmpv4::DestUnreachableHeader;
 use holdfast_director::core::{CoreConfig, Count, MissAnswer, QueryLimits, Verdict};
+use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{SessionRecord, SessionSink};
 
 use super::fragments::split;
@@ -102,17 +103,15 @@ fn every_kind_of_flood_causes_few_queries() {
         [ack, lip_ack, reset, icmp_error, datagram, fragment].into_iter().enumerate()
     {
         let queries = Flood::start(packet).run(1_000);
-        // The query for a lone fragment always times out, which costs five tokens.
-        let expected = if kind == 5 { 0..=2 } else { 9..=11 };
-        assert!(expected.contains(&queries), "flood {kind} caused {queries} queries");
+        assert!((9..=11).contains(&queries), "flood {kind} caused {queries} queries");
     }
 }
 
 #[test]
-fn spent_allowance_is_sampled_until_a_session_is_found() {
+fn found_sessions_refill_a_spent_allowance() {
     let mut flood = Flood::with_budget(ack, 8_000);
-    assert_eq!(flood.run(1_000), 10, "the allowance would permit 200 queries");
-    flood.lab.advance_ms(100);
+    assert_eq!(flood.run(1_000), 8_000 / 40);
+    flood.lab.advance_ms(5);
     for port in 40_000..40_100 {
         let mut real = remote_session(port, false);
         real.record.reply.dst_port = port;
@@ -154,6 +153,19 @@ fn other_director_takes_over_at_first_retransmission() {
 #[test]
 fn repeated_keys_stop_counting_as_retransmissions() {
     let mut flood = Flood::start(repeated_ack);
+    flood.run(7_000);
+    let queries = flood.run(1_000);
+    assert!(queries <= 11, "{queries} queries");
+}
+
+#[test]
+fn keys_of_ended_connections_cause_few_queries() {
+    let mut flood = Flood::start(repeated_ack);
+    let ended = (0..110).map(|n| SessionRecord {
+        key: FlowKey::new(Protocol::Tcp, forged(n).into(), at(VIP, WEB).into()),
+        ..remote_session(40_000, false).record
+    });
+    flood.lab.table.registered(&ended.collect::<Vec<_>>());
     flood.run(7_000);
     let queries = flood.run(1_000);
     assert!(queries <= 11, "{queries} queries");

@@ -69,7 +69,7 @@ fn process_without_answer(lab: &mut Lab, packet: &Packet) -> (Verdict, Vec<u8>) 
     }
     lab.take_queries();
     lab.advance_ms(100);
-    lab.poll().pop().expect("the packet is released")
+    lab.time_out().pop().expect("the packet is released")
 }
 
 /// Forges segments, lets the connections idle for `idle_ms`, and checks that they still work. `ends` lists the

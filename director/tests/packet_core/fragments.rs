@@ -452,7 +452,7 @@ fn wait_for_first_fragment_is_limited_in_time_and_space() {
     assert_eq!(drop_reason(&mut lab, &last(7, 64)), DropReason::FragmentRoomFull);
     assert_eq!(lab.process_one(&split(&datagram(8, 100), 1, 200)[0]).0, Verdict::Transmit);
     lab.advance_ms(20);
-    let gone = lab.poll();
+    let gone = lab.time_out();
     assert_eq!(gone.len(), 64);
     assert!(gone.iter().all(|(verdict, _)| *verdict == Verdict::Drop(DropReason::FragmentAlone)));
     assert_eq!(lab.process_one(&last(7, 64)).0, Verdict::Parked);
@@ -511,11 +511,7 @@ fn fragment_without_first_fragment_triggers_query() {
     // No director has seen the first fragment yet.
     assert_eq!(first.table.find(&key).session(), None);
     let id = queries[0].id;
-    assert!(second.answer(MissAnswer::Unknown { id }).is_empty());
-    assert!(second.answer(MissAnswer::Denied { id }).is_empty());
     let first_fragment = first.sent(&parts[0]);
-    second.advance_ms(5);
-    assert_eq!(second.take_queries(), queries, "the query is repeated");
     let record = first.table.find(&key).session().expect("the first fragment opened a session");
     let rest = second.answer(MissAnswer::Found { id, record });
     let mut receiver = Reassembler::default();

@@ -208,7 +208,8 @@ fn dnat_reply_is_restored_after_a_timeout() {
     let reply = director.reply((ACK, 901, 101), b"220");
     assert_eq!(director.0.lab.process_one(&reply).0, Verdict::Parked);
     director.0.lab.advance_ms(20);
-    let verdicts = Vec::from_iter(director.0.lab.poll().into_iter().map(|(verdict, _)| verdict));
+    let verdicts =
+        Vec::from_iter(director.0.lab.time_out().into_iter().map(|(verdict, _)| verdict));
     assert_eq!(verdicts, [Verdict::Transmit]);
 }
 

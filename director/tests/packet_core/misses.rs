@@ -142,26 +142,34 @@ fn packets_wait_for_the_answer_and_leave_in_order() {
 }
 
 #[test]
-fn queries_are_repeated_until_the_timeout() {
+fn packet_is_dropped_if_its_result_is_lost() {
     let mut lab = Lab::new();
     let packet = Packet::tcp(at(CLIENT, 44_001), at(VIP, WEB), ACK, 1, 1).bytes();
     assert_eq!(lab.process_one(&packet).0, Verdict::Parked);
-    let first = lab.take_queries();
-    assert_eq!(first.len(), 1);
-    let mut repeated = Vec::new();
-    for _ in 0..19 {
-        lab.advance_ms(1);
-        assert_eq!(lab.poll(), []);
-        repeated.extend(lab.take_queries());
-    }
-    assert_eq!(repeated, vec![first[0]; 3], "the query is repeated after 5, 10 and 15 ms");
-    lab.advance_ms(1);
+    assert_eq!(lab.take_queries().len(), 1);
+    lab.advance_ms(1_500);
+    assert_eq!(
+        (lab.poll(), lab.take_queries()),
+        (vec![], vec![]),
+        "only the resolver repeats queries"
+    );
+    lab.advance_ms(500);
     assert_eq!(lab.poll(), [(Verdict::Drop(DropReason::MissTimeout), packet)]);
-    assert_eq!(lab.core.parked(), 0);
-    assert!(lab.take_queries().is_empty());
-    let counters = lab.counters();
-    assert_eq!(counters.count(Count::Questions), 1);
-    assert_eq!(counters.count(Count::QuestionsRepeated), 3);
+}
+
+#[test]
+fn only_second_query_can_reset_the_client() {
+    let (mut lab, packet) =
+        (Lab::new(), Packet::tcp(at(CLIENT, 1), at(VIP, WEB), ACK, 1, 1).bytes());
+    for (kind, verdict) in [
+        (MissKind::Tcp, Verdict::Drop(DropReason::DeniedOnce)),
+        (MissKind::Reset, Verdict::Transmit),
+    ] {
+        lab.process_one(&packet);
+        let query = lab.take_queries()[0];
+        assert_eq!((query.kind, lab.answer(unopposed(&query))[0].0), (kind, verdict));
+        lab.advance_ms(200);
+    }
 }
 
 #[test]
@@ -172,7 +180,7 @@ fn late_answer_still_installs_the_session() {
     lab.process_one(&up.bytes());
     let query = lab.take_queries()[0];
     lab.advance_ms(20);
-    lab.poll();
+    lab.time_out();
     assert_eq!(lab.answer(found(&query, &remote.record)), []);
     assert_eq!(lab.counters().count(Count::AnswersLate), 1);
     assert_eq!(lab.sent(&up.bytes()), up.forwarded(remote.local, remote.backend).bytes());
@@ -188,17 +196,16 @@ fn denial_after_worker_stall_causes_no_reset() {
     let park_and_stall = |lab: &mut Lab| {
         assert_eq!(lab.process_one(&up.bytes()).0, Verdict::Parked);
         let query = lab.take_queries()[0];
-        lab.advance_ms(300);
+        lab.advance_ms(2_000);
         query
     };
-    let expired = [(Verdict::Drop(DropReason::MissTimeout), up.bytes())];
     let id = park_and_stall(&mut lab).id;
-    assert_eq!(lab.answer(MissAnswer::Denied { id }), expired);
-    let id = park_and_stall(&mut lab).id;
-    assert_eq!(lab.answer(MissAnswer::Unknown { id }), expired, "the denial was not cached");
+    assert_eq!(lab.answer(MissAnswer::Denied { id }), []);
+    assert_eq!(lab.poll(), [(Verdict::Drop(DropReason::MissTimeout), up.bytes())]);
     let query = park_and_stall(&mut lab);
-    assert_eq!(lab.answer(found(&query, &remote.record)), expired);
-    assert_eq!(lab.counters().count(Count::AnswersLate), 3);
+    lab.answer(found(&query, &remote.record));
+    lab.poll();
+    assert_eq!(lab.counters().count(Count::AnswersLate), 2);
     // The session's record was still installed.
     assert_eq!(lab.sent(&up.bytes()), up.forwarded(remote.local, remote.backend).bytes());
 }
@@ -362,9 +369,8 @@ fn registration_clears_a_cached_denial() {
     lab.advance_ms(1);
     lab.table.tick(lab.now_ns / MS);
     lab.table.registered(std::slice::from_ref(&remote.record));
-    let dropped = Verdict::Drop(DropReason::MissUnknown);
-    assert_eq!(lab.answer(MissAnswer::Denied { id }), [(dropped, packet.clone())]);
-    lab.advance_ms(1);
+    assert_eq!(lab.answer(MissAnswer::Denied { id }), []);
+    lab.advance_ms(5);
     assert_eq!(send_and_deny(&mut lab, &packet)[0].0, Verdict::Transmit);
 }
 
@@ -529,9 +535,9 @@ fn exhausted_query_budget_stops_queries_but_not_new_udp_flows() {
 }
 
 /// The answer's record is rejected, because its local port belongs to a local session that takes precedence. The parked
-/// packets then share one new query, and still time out at their original deadline.
+/// packets then share one new query, and are dropped after the fourth.
 #[test]
-fn rejected_record_is_queried_again_within_original_timeout() {
+fn rejected_record_is_queried_at_most_four_times() {
     let config = CoreConfig { query_burst: 2, ..CoreConfig::for_workers(1_000, 1) };
     let mut lab = Lab::with_config(1_000, config);
     let holder = Packet::tcp(at(CLIENT, 44_010), at(VIP, WEB), SYN, 1, 0);
@@ -545,18 +551,14 @@ fn rejected_record_is_queried_again_within_original_timeout() {
     for _ in 0..5 {
         assert_eq!(lab.process_one(&packet).0, Verdict::Parked);
     }
-    let first = lab.take_queries()[0];
-    lab.advance_ms(12);
-    assert_eq!(lab.answer(found(&first, &record)), [], "all packets are parked again");
-    assert_eq!(lab.core.parked(), 5);
-    lab.advance_ms(4);
-    assert!(lab.take_queries().is_empty(), "an answer does not trigger the next query at once");
-    lab.advance_ms(1);
-    let again = lab.take_queries();
-    assert_eq!(again.len(), 1);
-    assert_ne!(again[0].id, first.id);
-    lab.advance_ms(3);
-    assert_eq!(lab.poll(), vec![(Verdict::Drop(DropReason::MissTimeout), packet); 5]);
+    for dropped in [0, 0, 0, 5] {
+        let [query] = lab.take_queries()[..] else { panic!("the packets must share one query") };
+        let expected = vec![(Verdict::Drop(DropReason::MissUnknown), packet.clone()); dropped];
+        assert_eq!(lab.answer(found(&query, &record)), expected);
+        lab.advance_ms(4);
+        assert!(lab.take_queries().is_empty(), "an answer does not trigger the next query at once");
+        lab.advance_ms(1);
+    }
 }
 
 #[test]
@@ -581,8 +583,8 @@ fn number_of_parked_packets_is_limited() {
     assert_eq!(lab.process_one(&ack(3, 0)).0, Verdict::Parked);
     assert_eq!(lab.process_one(&ack(4, 0)).0, Verdict::Drop(DropReason::WaitingRoomFull));
     assert_eq!(lab.process_one(&ack(3, 0)).0, Verdict::Parked);
-    assert_eq!(lab.process_one(&ack(2, 0)).0, Verdict::Drop(DropReason::WaitingRoomFull));
+    assert_eq!(lab.process_one(&ack(2, 0)).0, Verdict::Drop(DropReason::WaitingFlowFull));
     lab.advance_ms(20);
-    assert_eq!(lab.poll().len(), 6);
+    assert_eq!(lab.time_out().len(), 6);
     assert_eq!(lab.core.parked(), 0);
 }

@@ -42,9 +42,18 @@ fn new_flow_is_forwarded_for_every_query_outcome() {
         lab.advance_ms(delay_ms);
         let mut released = reply(id).map(|answer| lab.answer(answer)).unwrap_or_default();
         lab.advance_ms(20);
-        released.extend(lab.poll());
+        released.extend(lab.time_out());
         assert!(matches!(released[..], [(Verdict::Transmit, _)]), "{:?}, {delay_ms}", reply(id));
     }
+}
+
+#[test]
+fn registered_flow_is_looked_up_at_any_time() {
+    let mut lab = after_a_change(|_| {});
+    lab.core.set_query_udp(false);
+    lab.table.registered(&[super::misses::remote_session(1, true).record]);
+    let verdicts = [1, 2].map(|port| lab.process_one(&datagram(port, GAME)).0);
+    assert_eq!(verdicts, [Verdict::Parked, Verdict::Transmit]);
 }
 
 /// Sends 4,000 new flows within half a second, and answers every query with "no such session".
@@ -63,7 +72,8 @@ fn listener_stops_querying_when_queries_find_no_sessions() {
     let mut lab = after_a_change(|_| {});
     flood_with_new_flows(&mut lab);
     let count = |count| lab.counters().count(count);
-    assert!(count(Count::Questions) <= 600, "{} queries", count(Count::Questions));
+    // The allowance has 2,000 tokens, and gains 500 a second.
+    assert!(count(Count::Questions) <= 2_250, "{} queries", count(Count::Questions));
     assert_eq!(count(Count::ToBackendPackets), 4_000);
     assert_eq!(
         lab.process_one(&datagram(1, GAME)).0,

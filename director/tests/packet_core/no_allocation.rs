@@ -168,7 +168,7 @@ impl Bench {
         let Lab { core, tables, now_ns, .. } = &mut self.lab;
         // Take the answers by value, as a worker takes them from its queue.
         for answer in answers {
-            core.answer(tables, *now_ns, &answer, &mut |_, _| released += 1);
+            core.answer(tables, *now_ns, &answer.into(), &mut |_, _| released += 1);
         }
         // The vector was allocated by the test and is not counted.
         self.allocated += counting::count() - before;
@@ -200,7 +200,7 @@ impl Bench {
         let Lab { core, tables, now_ns, .. } = &mut self.lab;
         for query in &self.queries {
             let answer = MissAnswer::Denied { id: query.id };
-            core.answer(tables, *now_ns, &answer, &mut |_, _| released += 1);
+            core.answer(tables, *now_ns, &answer.into(), &mut |_, _| released += 1);
         }
         self.allocated += counting::count() - before;
         released
@@ -268,7 +268,7 @@ fn the_packet_path_allocates_nothing() {
         assert_eq!(bench.deny_all(), usize::from(FLOWS));
         bench.lab.advance_ms(200);
         bench.process(&flows(&unknown));
-        bench.lab.advance_ms(25);
+        bench.lab.advance_ms(2_000);
         assert_eq!(bench.poll(), usize::from(FLOWS));
         // Send packets for which there is no listener, and garbage frames.
         let nowhere = |port| Packet::tcp(at(CLIENT, port), at(VIP, 9), SYN, 1, 0);
@@ -393,7 +393,7 @@ fn probing_and_resetting_expired_sessions_allocates_nothing() {
             bench.allocated += counting::count() - before;
         }
     }
-    assert_eq!(probed, 2 * FLOWS);
+    assert_eq!(probed, 4 * FLOWS);
     let backends = ends.iter().map(|&(local, backend)| Packet::tcp(backend, local, ACK, 10, 2));
     let backends: Vec<_> = backends.map(|answer| answer.bytes()).collect();
     let clients = (0..ends.len()).map(|n| Packet::tcp(client(n), vip, ACK, 2, 10).bytes());
@@ -402,9 +402,8 @@ fn probing_and_resetting_expired_sessions_allocates_nothing() {
     bench.lab.advance_ms(1_000);
     bench.process(&backends);
     assert_eq!(bench.take_queries(), ends.len());
-    // The queries get no answer, so nothing shows that another director has received packets from the clients.
-    bench.lab.advance_ms(20);
-    bench.poll();
+    // No other director has received packets from the clients.
+    bench.deny_all();
     bench.process(&clients.collect::<Vec<_>>());
     let reset = |count| bench.lab.counters().count(count);
     let resets = (reset(Count::ExpiredClientsReset), reset(Count::ExpiredBackendsReset));

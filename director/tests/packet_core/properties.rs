@@ -152,7 +152,7 @@ proptest! {
             }
         }
         lab.advance_ms(21);
-        lab.poll();
+        lab.time_out();
         lab.poll();
         prop_assert_eq!(lab.core.parked(), 0);
     }

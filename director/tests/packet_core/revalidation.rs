@@ -157,7 +157,7 @@ fn mismatching_segment_triggers_revalidation() {
             (None, Some(answer)) => stale.lab.answer(answer(query.id)),
             (None, None) => {
                 stale.lab.advance_ms(18);
-                stale.lab.poll()
+                stale.lab.time_out()
             }
         };
         if n == 0 {
@@ -571,4 +571,14 @@ fn final_ack_is_not_revalidated() {
     lab.table.tick(lab.now_ns / MS);
     lab.table.created(&closed);
     assert_eq!(lab.process_one(&last.bytes()).0, Verdict::Parked);
+}
+
+#[test]
+fn full_queue_of_a_revalidated_flow_drops_nothing() {
+    let config = CoreConfig { waiting_packets_per_flow: 2, ..CoreConfig::for_workers(1_000, 1) };
+    let mut stale = StaleRecord::with(40_000, config);
+    for _ in 0..2 {
+        assert_eq!(stale.lab.process_one(&stale.data(NEW).bytes()).0, Verdict::Parked);
+    }
+    stale.assert_forwarded(&stale.data(OLD));
 }

@@ -11,7 +11,8 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
 use holdfast_director::core::{
-    Core, CoreConfig, Count, Counters, Frame, MissAnswer, MissQuery, SharedCounters, Verdict,
+    ClaimResult, Core, CoreConfig, Count, Counters, Frame, MissAnswer, MissQuery, Resolution,
+    SharedCounters, Verdict,
 };
 use holdfast_director::counter_slots::Totals;
 use holdfast_director::fast_lane::FastLane;
@@ -193,6 +194,24 @@ pub struct Lab {
     /// Whether to check the session table's counters per listener and backend. The check is valid only if no other
     /// worker updates those counters.
     pub check_counter_slots: bool,
+    /// The queries that have no result yet.
+    pub unresolved: std::collections::BTreeMap<u64, MissQuery>,
+}
+
+/// The result of a query that no other director knows anything about: a granted claim, or a denial.
+pub fn unopposed(query: &MissQuery) -> Resolution {
+    match Resolution::unanswered(query) {
+        Resolution::Claim(id, _) => Resolution::Claim(id, ClaimResult::Granted),
+        Resolution::Lookup(_) => MissAnswer::Denied { id: query.id }.into(),
+    }
+}
+
+/// A refused claim, or an inconclusive lookup.
+pub fn unsuccessful(query: &MissQuery) -> Resolution {
+    match Resolution::unanswered(query) {
+        Resolution::Claim(id, _) => Resolution::Claim(id, ClaimResult::Refused),
+        Resolution::Lookup(_) => MissAnswer::Unknown { id: query.id }.into(),
+    }
 }
 
 impl Lab {
@@ -222,7 +241,15 @@ impl Lab {
         fast_lane.prepare(&tables);
         table.set_fast_lane(Arc::new(fast_lane));
         let core = Core::new(table.clone(), worker, config, 0x5eed, shared.clone());
-        Lab { core, table, tables, shared, now_ns: START, check_counter_slots: true }
+        Lab {
+            core,
+            table,
+            tables,
+            shared,
+            now_ns: START,
+            check_counter_slots: true,
+            unresolved: Default::default(),
+        }
     }
 
     /// Processes one packet, and returns its verdict and the resulting frame.
@@ -274,11 +301,23 @@ impl Lab {
     pub fn take_queries(&mut self) -> Vec<MissQuery> {
         let mut out = Vec::new();
         self.core.take_queries(self.now_ns, &mut out);
+        self.unresolved.extend(out.iter().map(|query| (query.id, *query)));
         out
     }
 
-    pub fn answer(&mut self, answer: MissAnswer) -> Vec<(Verdict, Vec<u8>)> {
-        let mut released = Vec::new();
+    /// Polls, and then reports all queries as unanswered.
+    pub fn time_out(&mut self) -> Vec<(Verdict, Vec<u8>)> {
+        let mut released = self.poll();
+        self.take_queries();
+        for query in std::mem::take(&mut self.unresolved).values() {
+            released.extend(self.answer(Resolution::unanswered(query)));
+        }
+        released
+    }
+
+    pub fn answer(&mut self, answer: impl Into<Resolution>) -> Vec<(Verdict, Vec<u8>)> {
+        let (answer, mut released) = (answer.into(), Vec::new());
+        self.unresolved.remove(&answer.id());
         self.core.answer(&self.tables, self.now_ns, &answer, &mut |frame, verdict| {
             released.push((verdict, frame.packet().to_vec()));
         });

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use holdfast_director::core::{Count, MissAnswer};
+use holdfast_director::core::{ClaimResult, Count, Resolution};
 use holdfast_director::director::{Director, DirectorConfig};
 use holdfast_director::syn_cookie::CookieKeys;
 use holdfast_director::xdp::monotonic_ns;
@@ -46,7 +46,9 @@ fn program_issues_cookies_unless_the_fast_lane_is_disabled() {
         client.write_all(b"hello").unwrap();
         wait_for("the session to open", || {
             director.take_queries(8, |worker, query| {
-                _ = director.answer(worker, MissAnswer::Denied { id: query.id })
+                let granted =
+                    query.kind.cookie().map(|_| Resolution::Claim(query.id, ClaimResult::Granted));
+                _ = director.answer(worker, granted.unwrap_or(Resolution::unanswered(&query)))
             });
             director.count(Count::ToBackendPackets) >= 3
         });

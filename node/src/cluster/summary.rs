@@ -83,6 +83,9 @@ pub struct Summary {
     /// The clock that selects the keys of SYN cookies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cookie_clock: Option<CookieClock>,
+    /// Whether the director's ledger may lack the claims of valid SYN cookies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_claims: bool,
     /// The listeners whose SYNs get no session on the director because of a flood.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub defending_listeners: BTreeSet<holdfast_schema::cluster::ListenerId>,

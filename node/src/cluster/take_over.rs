@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_state_store::control::take_over::{self, Superseded};
+use holdfast_state_store::history::superseded::{self, Superseded};
 use serde::{Deserialize, Serialize};
 
 use super::node::{Call, Node};
@@ -58,7 +58,7 @@ pub async fn run(node: Arc<Node>) {
 
 /// The warning about superseded revisions, which lasts until the next change of the configuration.
 pub fn warning(node: &Node) -> Option<String> {
-    let (first, last) = take_over::last_archived(&node.store.history())?.into_inner();
+    let (first, last) = superseded::last_archived(&node.store.history())?.into_inner();
     let revisions = match first == last {
         true => format!("revision {last} is"),
         false => format!("revisions {first} to {last} are"),

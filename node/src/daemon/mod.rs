@@ -29,7 +29,7 @@ use crate::os::disk::Disk;
 use crate::os::fd_store::FdStorage;
 use crate::os::heartbeat;
 use crate::routing::{announce, outages, tables};
-use crate::traffic::sessions::misses::MissHandler;
+use crate::traffic::sessions::misses::Misses;
 use crate::traffic::sessions::{sweep, young};
 use crate::traffic::{forward, lan, ports, precautions, quarantine};
 
@@ -248,14 +248,23 @@ impl Tasks {
         self.essential("the persistence task").spawn(api.persistence.clone().run());
         self.essential("the SYN cookie task")
             .spawn(api.syn_cookies.clone().run(api.forwarder.clone()));
+        self.essential("the ledger of SYN cookies")
+            .spawn(api.syn_cookies.clone().maintain_ledger());
         self.essential("the precautions task")
             .spawn(precautions::run(node(), api.forwarder.clone()));
         let (sessions, runtime) = (api.sessions.clone(), tokio::runtime::Handle::current());
         self.essential("the session sweep")
             .spawn_thread("hf-sweep", move || sweep::run(&sessions, &runtime))?;
         let sessions = api.sessions.clone();
-        let misses =
-            MissHandler::new(sessions.clone(), api.persistence.clone(), api.syn_cookies.clone())?;
+        let (misses, queue) =
+            Misses::new(sessions.clone(), api.persistence.clone(), api.syn_cookies.clone());
+        let resolver = misses.clone().run(queue);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        self.essential("the resolver").spawn_thread("hf-queries", move || {
+            // Packets wait for this thread. The workers' priority is higher still, so that their rings do not overflow.
+            forward::use_control_priority();
+            runtime.block_on(resolver);
+        })?;
         self.essential("the session registration thread").spawn_thread("hf-young", move || {
             forward::use_worker_priority();
             young::run(&sessions, &misses);

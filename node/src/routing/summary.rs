@@ -52,6 +52,7 @@ impl SummaryBuilder {
                 .map(|t| t.defending_listeners())
                 .unwrap_or_default(),
             cookie_clock: Some(self.syn_cookies.clock()),
+            lacks_claims: !self.syn_cookies.has_all_claims(),
             owned: forwarder.map_or(0, |f| f.sessions().stats().pass.owned_open),
             healthy_vips: cluster
                 .map_or_else(BTreeSet::new, |c| (*self.health.healthy_vips(&c)).clone()),

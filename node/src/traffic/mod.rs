@@ -8,5 +8,6 @@ pub mod persistence;
 pub mod ports;
 pub mod precautions;
 pub mod quarantine;
+pub mod resolver;
 pub mod sessions;
 pub mod syn_cookies;

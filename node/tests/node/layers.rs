@@ -1,4 +1,4 @@
-//! Checks that the imports of `node` and `director` run one way, in the order that docs/ARCHITECTURE.md shows.
+//! Checks that the imports of `node`, `director` and `state-store` run one way, in the order that docs/ARCHITECTURE.md shows.
 
 use std::path::{Path, PathBuf};
 
@@ -119,6 +119,11 @@ fn imports_of_node_run_one_way() {
 #[test]
 fn imports_of_director_run_one_way() {
     assert_one_way("director");
+}
+
+#[test]
+fn imports_of_state_store_run_one_way() {
+    assert_one_way("state-store");
 }
 
 #[test]

@@ -73,8 +73,8 @@ fn documented_limits_match_the_code() {
             vec![
                 core.waiting_packets.into(),
                 core.waiting_packets_per_flow.into(),
-                core.wait_ns / 1_000_000,
-                core.claim_wait_ns / 1_000_000,
+                holdfast_director::core::tuning::LIFETIME_NS / 1_000_000_000,
+                holdfast_director::core::tuning::CLAIM_NS / 1_000_000_000,
             ],
         ),
         (

@@ -5,6 +5,7 @@
 //! the oldest revision can be discarded without changing any other.
 
 mod delta;
+pub mod superseded;
 #[cfg(test)]
 mod tests;
 

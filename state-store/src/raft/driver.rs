@@ -28,9 +28,9 @@ use super::recover::{LogEnd, Rebuild};
 use super::status::GroupState;
 use crate::codec::subscription::Subscriptions;
 use crate::codec::wire::{Address, RaftEnvelope};
+use crate::limits::Limits;
 use crate::metrics::{Metrics, count};
 use crate::peer::TrafficClass;
-use crate::store::types::Limits;
 
 /// The time for which session changes are collected before they are sent as a batch, unless the driver is busy.
 const BATCH_DELAY: Duration = Duration::from_millis(2);

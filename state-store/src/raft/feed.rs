@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use holdfast_schema::session::SessionChange;
 use parking_lot::Mutex;
 
-use crate::store::error::Busy;
-use crate::store::types::Limits;
+use crate::error::Busy;
+use crate::limits::Limits;
 
 /// Holds each shard's changes until they are proposed. Other threads add changes, and the Raft driver takes them.
 pub struct Feed {

@@ -27,9 +27,9 @@ use super::{CAUGHT_UP_ENTRIES, ELECTION_TICKS, config, logger};
 use crate::codec;
 use crate::codec::disk::GroupMeta;
 use crate::codec::wire::Address;
+use crate::error::StoreError;
 use crate::metrics::{Metrics, count};
 use crate::storage::{self, Batch, Database, Tag};
-use crate::store::error::StoreError;
 
 /// Ticks without a message from the leader after which a learner reports no leader. This equals a voter's longest
 /// election timeout.

@@ -10,8 +10,8 @@ use raft::{Error as RaftError, GetEntriesContext, RaftState, Storage, StorageErr
 use super::tail::{Tail, size};
 use crate::codec;
 use crate::codec::disk::GroupMeta;
+use crate::error::StoreError;
 use crate::storage::{self, Batch, Database, Tag};
-use crate::store::error::StoreError;
 
 /// A snapshot that is ready to be sent.
 #[derive(Clone)]

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::error::StoreError;
 use crate::raft::{Disk, Job, Report, Writer, WriterStopped};
 use crate::storage::{Backend, Batch, Database, Rows, Step};
-use crate::store::error::StoreError;
 
 type Content = BTreeMap<Vec<u8>, Vec<u8>>;
 

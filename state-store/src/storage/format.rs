@@ -5,7 +5,7 @@ use std::path::Path;
 use holdfast_schema::format::Format;
 
 use super::storage_error;
-use crate::store::error::StoreError;
+use crate::error::StoreError;
 
 const FILE: &str = "format";
 

@@ -7,7 +7,7 @@
 use super::{Batch, Database, spare};
 use crate::codec;
 use crate::codec::disk::Identity;
-use crate::store::error::StoreError;
+use crate::error::StoreError;
 
 /// The key of the identity record. A Raft group's keys begin with a two-byte group number, so they never collide with
 /// this key.

@@ -12,7 +12,7 @@ pub mod spare;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::store::error::StoreError;
+use crate::error::StoreError;
 pub use batch::{Batch, Step};
 
 /// The kinds of record that a Raft group stores. Every key begins with the group's number, followed by a tag.

@@ -9,7 +9,7 @@ use rocksdb::{
 
 use super::batch::{Batch, Step};
 use super::{Backend, Rows, damaged, storage_error};
-use crate::store::error::StoreError;
+use crate::error::StoreError;
 
 /// The size of a memtable, which holds recent writes until they are flushed to a file.
 const MEMTABLE_BYTES: usize = 8 << 20;

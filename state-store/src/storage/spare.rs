@@ -6,8 +6,8 @@ use std::path::Path;
 use super::storage_error;
 use crate::codec;
 use crate::codec::disk::Identity;
+use crate::error::StoreError;
 use crate::pki::{files, sha256};
-use crate::store::error::StoreError;
 
 /// The name of the file, which holds a SHA-256 checksum followed by the encoded identity.
 const FILE: &str = "identity";

@@ -6,10 +6,10 @@ use futures_util::future::join_all;
 use holdfast_schema::cluster::{Refusal, RefusalCode};
 
 use super::Store;
-use super::error::StoreError;
 use crate::backup::{Backup, BackupError};
 use crate::codec::disk::ControlRecord;
 use crate::control::{self, recovery};
+use crate::error::StoreError;
 use crate::history::History;
 use crate::peer::PeerInfo;
 use crate::pki::{Authority, DirectorKey, PkiError};

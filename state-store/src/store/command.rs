@@ -11,13 +11,13 @@ use holdfast_schema::cluster::{
 };
 use tokio::sync::oneshot;
 
-use super::error::StoreError;
 use super::member::Member;
 use super::query::confirm_leadership;
 use super::{Store, unexpected};
 use crate::codec;
 use crate::codec::wire::{Address, ControlEntry, Proposal, Request, Response};
 use crate::control;
+use crate::error::StoreError;
 use crate::pki::{JoinToken, PkiError, inspect_pem};
 use crate::raft::Input;
 

@@ -15,13 +15,13 @@ use holdfast_schema::format::Format;
 
 use super::Store;
 use super::command::new_request;
-use super::error::StoreError;
 use super::machines::ControlMachine;
 use super::member::Member;
 use super::published::Published;
-use super::types::Limits;
 use crate::codec::disk::Identity;
 use crate::codec::wire::Address;
+use crate::error::StoreError;
+use crate::limits::Limits;
 use crate::pki::files;
 use crate::raft::{self, DriverConfig, ReplicaKey};
 use crate::storage::{Database, damaged, identity, spare, storage_error};

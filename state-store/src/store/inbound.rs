@@ -152,7 +152,7 @@ impl Store {
         } else if codec::is::<Lookups>(message) {
             self.answer_lookups(member, from, codec::decode(message)?);
         } else if codec::is::<Replies>(message) {
-            member.young.queries.deliver(from, codec::decode(message)?);
+            self.deliver(from, codec::decode(message)?);
         } else {
             let message: NodeMessage = codec::decode(message)?;
             self.shared.config.on_call.message(from, message.body);

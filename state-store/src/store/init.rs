@@ -6,7 +6,6 @@ use holdfast_schema::bucket::{BUCKETS, BucketKey};
 use holdfast_schema::cluster::{DirectorId, ReplicaId};
 
 use super::Store;
-use super::error::StoreError;
 use super::machines::records_with_history;
 use super::member::Member;
 use super::published::View;
@@ -14,6 +13,7 @@ use super::types::Fsync;
 use crate::codec::disk::{ControlRecord, Identity};
 use crate::codec::wire::Address;
 use crate::control::{self, FOUNDER, InitParams};
+use crate::error::StoreError;
 use crate::history::History;
 use crate::pki::{Authority, ClusterId, DirectorKey, PkiError};
 use crate::raft::{self, ReplicaKey};

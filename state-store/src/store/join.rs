@@ -9,12 +9,12 @@ use holdfast_schema::cluster::{ControlCommand, ControlOutcome, DirectorId, Refus
 
 use super::Store;
 use super::command::{Attempt, is_running, new_request};
-use super::error::StoreError;
 use super::query::confirm_leadership;
 use super::types::Fsync;
 use crate::codec::disk::Identity;
 use crate::codec::wire::{Address, JoinAnswer, JoinAsk, Proposal, Request, Response};
 use crate::control::Admission;
+use crate::error::StoreError;
 use crate::pki::{Authority, ClusterId, DirectorKey, JoinToken, PkiError, sha256};
 use crate::raft::{self, ReplicaKey};
 use crate::{codec, control, pki, storage};

@@ -11,13 +11,13 @@ use holdfast_schema::format::Format;
 use holdfast_schema::session::{SessionChange, SessionRecord, SessionSink};
 use parking_lot::{Mutex, RwLock};
 
-use super::error::StoreError;
 use super::published::{Published, View};
 use super::witness::WitnessSink;
 use crate::codec;
 use crate::codec::disk::ControlRecord;
 use crate::codec::subscription::{Content, Position};
 use crate::codec::wire::{Address, ChangeBatch, ControlEntry, ShardEntry};
+use crate::error::StoreError;
 use crate::history::History;
 use crate::membership::MemberView;
 use crate::metrics::Metrics;
@@ -483,9 +483,9 @@ mod tests {
     use super::*;
     use crate::codec::wire::Proposal;
     use crate::control::tests::Cluster;
+    use crate::limits::Limits;
     use crate::shard::tests::{entry, record};
     use crate::store::tests::null_sink;
-    use crate::store::types::Limits;
 
     /// Returns the replica ID that a director has after a restart in which it lost its session data.
     fn replica_after_session_loss(without_replica_ids: bool) -> u64 {

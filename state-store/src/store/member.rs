@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::damage;
-use super::error::{REJOIN_HINT, StoreError};
 use super::machines::{ControlMachine, ShardContext, ShardMachine, SinkSlot};
 use super::published::{Published, View};
 use super::types::{Fsync, StoreConfig};
 use super::witness::YoungSessions;
 use crate::codec::disk::Identity;
 use crate::codec::wire::Address;
-use crate::control::take_over::Superseded;
+use crate::error::{REJOIN_HINT, StoreError};
+use crate::history::superseded::Superseded;
 use crate::metrics::Metrics;
 use crate::peer::PeerInfo;
 use crate::pki::{PkiError, inspect_pem};

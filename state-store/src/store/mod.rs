@@ -3,7 +3,6 @@
 mod backup;
 mod command;
 mod damage;
-pub mod error;
 mod inbound;
 mod init;
 pub(crate) mod inputs;
@@ -17,7 +16,6 @@ mod placing;
 mod proxy_endpoint;
 pub(crate) mod published;
 mod query;
-mod query_batches;
 mod quic;
 mod recovery;
 mod removal;
@@ -47,13 +45,13 @@ use parking_lot::RwLock;
 use crate::codec;
 use crate::codec::wire::{NodeMessage, Request, Response};
 use crate::control::recovery::RecoveryLease;
+use crate::error::{Busy, StoreError};
 use crate::keyring::Keyring;
 use crate::metrics::{Metrics, count};
 use crate::peer::{NetMetrics, TrafficClass};
 use crate::raft::Input;
 use crate::storage::Database;
 use crate::transport::Connector;
-use error::{Busy, StoreError};
 use machines::SinkSlot;
 use member::{Dependencies, Member};
 use published::Published;
@@ -72,6 +70,8 @@ struct Shared {
     connector: Arc<dyn Connector>,
     published: Arc<Published>,
     sink: SinkSlot,
+    /// The receiver of the answers to this director's lookups.
+    answers: RwLock<Option<query::AnswerSink>>,
     metrics: Arc<Metrics>,
     control_db: Database,
     keyring: Keyring,

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 
-use super::error::StoreError;
 use super::published::Published;
 use super::{Store, damage};
+use crate::error::StoreError;
 use crate::storage::{Backend, Batch, Database, Rows, spare, storage_error};
 
 /// The identity of a director whose store is not running, and the cause.

@@ -9,7 +9,6 @@ use holdfast_schema::cluster::{ControlCommand, ControlOutcome, RefusalCode, Repl
 use parking_lot::RwLock;
 
 use super::damage::{self, OpenedDatabase};
-use super::error::{REJOIN_HINT, StoreError};
 use super::inbound::Inbox;
 use super::member::Member;
 use super::offline::Offline;
@@ -18,6 +17,7 @@ use super::quic::Quic;
 use super::types::StoreConfig;
 use super::{Shared, Store, renewal, watch};
 use crate::codec::disk::Identity;
+use crate::error::{REJOIN_HINT, StoreError};
 use crate::keyring::Keyring;
 use crate::metrics::Metrics;
 use crate::storage::identity::{self, LastShutdown};
@@ -69,6 +69,7 @@ impl Store {
             metrics: Arc::new(Metrics::default()),
             control_db,
             member: RwLock::new(None),
+            answers: Default::default(),
             init_lock: tokio::sync::Mutex::new(()),
             validation_lock: tokio::sync::Mutex::new(()),
             recovery_lease: Default::default(),

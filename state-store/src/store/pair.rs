@@ -7,12 +7,13 @@ use holdfast_schema::cluster::{DirectorId, MemberState};
 
 use super::Store;
 use super::command::{is_running, unix_time};
-use super::error::StoreError;
 use super::member::Member;
 use super::published::View;
 use super::recovery::rebuild;
 use crate::codec::wire::Request;
-use crate::control::take_over::{self, Superseded, partner};
+use crate::control::take_over::{self, partner};
+use crate::error::StoreError;
+use crate::history::superseded::{self, Superseded};
 use crate::raft::{Input, Rebuild};
 
 /// The time for which a starting director, or one that is to take over, tries to reach the other director.
@@ -57,7 +58,7 @@ pub fn archiving(me: DirectorId, lost: Vec<Superseded>) -> Rebuild {
         if record.cluster.pending.is_some() {
             return Err("a change awaits confirmation".to_owned());
         }
-        take_over::archive(record, history, &lost);
+        superseded::archive(record, history, &lost);
         record.cluster.control.first = record.cluster.control.replica(me);
         Ok(vec![other])
     })
@@ -150,7 +151,9 @@ impl Member {
 
     /// Handles the first state of a generation that another director began.
     pub(super) fn follow_take_over(&self, old: &View, new: &View) {
-        self.change_superseded(|all| all.extend(take_over::superseded(&old.history, &new.history)));
+        self.change_superseded(|all| {
+            all.extend(superseded::superseded(&old.history, &new.history))
+        });
         let Some(known) = new.cluster.members.get(&self.me) else { return };
         if known.incarnation < self.incarnation
             && self.was_announced_before(new.cluster.control.generation)

@@ -6,7 +6,7 @@ use holdfast_common::tls::any_client;
 use rustls::ServerConfig;
 
 use super::Store;
-use super::error::StoreError;
+use crate::error::StoreError;
 
 impl Store {
     /// TLS settings that present this director's key and accept any client that has the key of its certificate. The

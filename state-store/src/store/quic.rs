@@ -9,10 +9,10 @@ use futures_util::future::BoxFuture;
 use futures_util::stream;
 use holdfast_schema::cluster::DirectorId;
 
-use super::error::StoreError;
 use crate::codec;
 use crate::codec::disk::Identity;
 use crate::codec::wire::SnapshotHeader;
+use crate::error::StoreError;
 use crate::liveness::Decision;
 use crate::peer::{
     self, Inbound, NetMetrics, Network, NetworkConfig, PeerInfo, PeerLiveness, SnapshotReader,

@@ -9,13 +9,13 @@ use tokio::sync::oneshot;
 
 use super::Store;
 use super::command::is_running;
-use super::error::StoreError;
 use super::machines::{control_record, records_with_history};
 use super::member::Member;
 use crate::codec;
 use crate::codec::disk::ControlRecord;
 use crate::codec::wire::Address;
 use crate::control::recovery::{self, RecoveryReport, Survey};
+use crate::error::StoreError;
 use crate::history::History;
 use crate::raft::{Input, Rebuild, Rebuilt};
 use crate::storage;

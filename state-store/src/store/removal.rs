@@ -7,11 +7,11 @@ use holdfast_schema::cluster::{ControlCommand, ControlOutcome, DirectorId, Membe
 
 use super::Store;
 use super::command::is_running;
-use super::error::StoreError;
 use super::member::Member;
 use super::published::View;
 use crate::codec::wire::ReplicaConfig;
 use crate::control::removal::{self, GroupVoters, Objection};
+use crate::error::StoreError;
 use crate::membership;
 
 /// Interval between checks of whether the votes have moved.

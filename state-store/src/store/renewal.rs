@@ -9,12 +9,12 @@ use holdfast_schema::cluster::{
     ClusterState, ControlCommand, ControlOutcome, Refusal, RefusalCode,
 };
 
-use super::error::StoreError;
 use super::machines::stored_record;
 use super::member::Member;
 use super::{Shared, Store};
 use crate::codec::disk::Identity;
 use crate::control;
+use crate::error::StoreError;
 use crate::pki::{self, Authority, ClusterId, DirectorKey, PkiError, inspect_pem};
 use crate::storage::{Database, identity};
 

@@ -75,7 +75,7 @@ impl Store {
         else {
             return Vec::new();
         };
-        let liveness = member.transport.liveness();
+        let (liveness, silent) = (member.transport.liveness(), member.transport.silent());
         let others = view.cluster.members.values().filter(|m| m.id != member.me);
         others
             .map(|m| {
@@ -87,6 +87,7 @@ impl Store {
                     name: m.name.clone(),
                     up: recent && !m.down,
                     heartbeat_age_ms,
+                    is_silent: silent.contains(&m.id) || heartbeat_age_ms.is_none(),
                     rtt_us: peer.and_then(|p| p.rtt_us),
                 }
             })

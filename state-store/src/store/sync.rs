@@ -6,10 +6,10 @@ use futures_util::future::join_all;
 use holdfast_schema::cluster::DirectorId;
 use tokio::sync::oneshot;
 
-use super::error::StoreError;
 use super::member::Member;
 use super::{Store, unexpected};
 use crate::codec::wire::{Request, Response};
+use crate::error::StoreError;
 use crate::raft::Input;
 
 /// Timeout of one attempt to reach a leader.

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::prefix::Prefix;
-use holdfast_schema::session::SessionRecord;
+
+use crate::limits::Limits;
 
 /// How the store is set up.
 #[derive(Clone)]
@@ -84,36 +85,6 @@ pub enum Fsync {
     Never,
 }
 
-/// Limits of memory and queues.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limits {
-    /// The maximum number of session changes per shard that may wait for a leader.
-    pub proposals_per_shard: usize,
-    /// Maximum number of changes in one batch.
-    pub batch_changes: usize,
-    /// The maximum number of young sessions that this director stores as a witness for other directors.
-    pub young_sessions: usize,
-    /// The maximum number of this director's new sessions that may wait to be sent to one witness.
-    pub registrations_per_witness: usize,
-    /// The number of bytes of Raft log that a session group keeps before it writes a checkpoint and compacts the log.
-    pub log_bytes: u64,
-    /// A shard's snapshot with more records is built and loaded on a thread of its own.
-    pub inline_snapshot_records: u64,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Limits {
-            proposals_per_shard: 16_384,
-            batch_changes: 512,
-            young_sessions: 250_000,
-            registrations_per_witness: 16_384,
-            log_bytes: 8 << 20,
-            inline_snapshot_records: 4_096,
-        }
-    }
-}
-
 /// The node layer's handlers for requests and messages from other directors. The handlers are called from network tasks
 /// and must not block.
 pub trait PeerCalls: Send + Sync {
@@ -132,20 +103,6 @@ pub enum Phase {
     Member,
 }
 
-/// The result of querying the cluster for a session.
-#[derive(Clone, PartialEq, Debug)]
-pub enum MissVerdict {
-    /// A director has the session. If several directors returned one, this is the newest session with that key.
-    Found(Box<SessionRecord>),
-    /// The session does not exist. The shard's leader and all witnesses have confirmed that.
-    Denied,
-    /// No live director has the session, but the cluster changed recently, a member is down, or the leader could not
-    /// answer for its shard. This verdict is certain enough to start a new flow, but not to terminate an existing one.
-    NotFound,
-    /// A director did not answer, or could not rule out that the session exists.
-    Unknown,
-}
-
 /// One peer as this director sees it.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PeerStatus {
@@ -157,6 +114,8 @@ pub struct PeerStatus {
     pub up: bool,
     /// Milliseconds since the peer's last heartbeat; `None` if no heartbeat has arrived.
     pub heartbeat_age_ms: Option<u64>,
+    /// Whether the peer's heartbeat is overdue, although this director has been running.
+    pub is_silent: bool,
     /// The round-trip time of the control connection, in microseconds. `None` until it has been measured.
     pub rtt_us: Option<u64>,
 }

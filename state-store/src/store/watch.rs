@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
 use tokio::sync::{oneshot, watch};
 
-use super::error::StoreError;
 use super::inbound::shard_configs;
 use super::member::Member;
 use super::published::View;
 use super::survey::{LostShard, SURVEY_INTERVAL, Survey};
 use super::{Shared, Store, placing, renewal};
 use crate::codec::wire::{Address, ReplicaConfig, Request, Response};
+use crate::error::StoreError;
 use crate::liveness::Verdict;
 use crate::peer::PeerInfo;
 use crate::raft::Input;

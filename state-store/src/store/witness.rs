@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use holdfast_schema::bucket::{Bucket, ShardId};
+use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::format::Format;
@@ -16,20 +16,15 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::Store;
 use super::member::Member;
-use super::query_batches::QueryBatches;
 use crate::codec;
 use crate::codec::wire::{Register, Registration};
 use crate::metrics::count;
 use crate::peer::TrafficClass;
-use crate::witness::{
-    AckTag, Answer, Recipients, Registrar, RegistrarStats, Roles, WitnessLookup, WitnessStats,
-    WitnessStore,
-};
+use crate::witness::{Registrar, RegistrarStats, Roles, WitnessStats, WitnessStore};
 
 /// This director's young-session state, as owner and as witness, and the clock that drives it.
 pub struct YoungSessions {
-    roles: Roles,
-    pub(super) queries: QueryBatches,
+    pub(super) roles: Roles,
     started: Instant,
 }
 
@@ -37,22 +32,18 @@ impl YoungSessions {
     pub(super) fn new(
         me: DirectorId,
         incarnation: u64,
-        limits: &super::types::Limits,
+        limits: &crate::limits::Limits,
     ) -> YoungSessions {
         let registrar = Registrar::new(me, incarnation, limits.registrations_per_witness);
         let witness_store = WitnessStore::new(me, limits.young_sessions);
-        YoungSessions {
-            roles: Roles::new(registrar, witness_store, None),
-            queries: QueryBatches::new(incarnation),
-            started: Instant::now(),
-        }
+        YoungSessions { roles: Roles::new(registrar, witness_store, None), started: Instant::now() }
     }
 
     pub(super) fn now_us(&self) -> u64 {
         self.started.elapsed().as_micros() as u64
     }
 
-    fn now_ms(&self) -> u64 {
+    pub(super) fn now_ms(&self) -> u64 {
         self.now_us() / 1_000
     }
 
@@ -64,37 +55,6 @@ impl YoungSessions {
     /// Updates the membership to the last committed state.
     pub(super) fn set_membership(&self, cluster: &ClusterState) {
         self.roles.set_membership(self.now_ms(), cluster);
-    }
-
-    /// The directors to query for a session.
-    pub(super) fn recipients(
-        &self,
-        cluster: &ClusterState,
-        key: &FlowKey,
-        leader: Option<DirectorId>,
-        unchanged: bool,
-    ) -> Option<Recipients> {
-        self.roles.recipients(self.now_ms(), cluster, key, leader, unchanged)
-    }
-
-    /// Looks up a key in the witness store.
-    pub(super) fn find(
-        &self,
-        flow: (Bucket, &FlowKey),
-        sink: Option<&dyn SessionSink>,
-    ) -> WitnessLookup {
-        self.roles
-            .find(self.now_ms(), flow, |record| sink.is_some_and(|sink| sink.is_removed(record)))
-    }
-
-    /// See [`Roles::find_by_ack`].
-    pub(super) fn find_by_ack(
-        &self,
-        flow: (Bucket, &FlowKey),
-        tag: AckTag,
-        table: impl FnOnce() -> SessionLookup,
-    ) -> Answer {
-        self.roles.find_by_ack(self.now_ms(), flow, tag, table)
     }
 }
 
@@ -316,6 +276,7 @@ mod tests {
     use crate::shard::Shard;
     use crate::shard::tests::{entry, record};
     use crate::store::tests::null_sink;
+    use crate::witness::WitnessLookup;
 
     /// Returns a witness that holds sessions 1 to 3. The sessions have the stamp 5, and their owner has died.
     fn witness() -> WitnessSink {

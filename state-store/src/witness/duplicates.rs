@@ -53,7 +53,7 @@ impl AckTag {
 
 /// The acknowledgement number that completes a session's handshake, if the session is half-open and its backend has
 /// answered. Only full NAT is considered, because in other modes both sessions lead to the same backend connection.
-pub(super) fn awaited_ack(record: &SessionRecord) -> Option<u32> {
+pub fn awaited_ack(record: &SessionRecord) -> Option<u32> {
     let flags = record.flags;
     let waits = flags.has(SessionFlags::BACKEND_ANSWERED)
         && !flags.established()

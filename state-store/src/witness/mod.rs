@@ -6,7 +6,7 @@
 //! - [`WitnessStore`] runs on the witness. [`YoungTable`] holds its records, and [`SyncTracker`] tracks whether the
 //!   witness has received all young sessions of every owner.
 //! - [`Roles`] combines both sides for one director.
-//! - [`Query`] asks other directors for the unknown session of a packet, and [`Recipients`] selects those directors.
+//! - [`Recipients`] selects the directors for the lookup of a session, and [`Answer`] is the reply of one of them.
 //!
 //! [`holdfast_schema::witness`] assigns witnesses to buckets.
 
@@ -22,8 +22,8 @@ pub struct DisabledMechanisms {
     pub authority: bool,
 }
 
+mod answer;
 mod duplicates;
-mod query;
 mod recipients;
 mod registrar;
 mod roles;
@@ -31,8 +31,8 @@ mod store;
 mod sync;
 mod table;
 
-pub use duplicates::AckTag;
-pub use query::{Answer, FETCH_TIMEOUT_US, Query, local_answer, local_answer_by_ack};
+pub use answer::{Answer, prefer_acknowledged};
+pub use duplicates::{AckTag, awaited_ack};
 pub use recipients::{Recipients, bucket_of};
 pub use registrar::{HEARTBEAT_MS, INTERVAL_MS, Registrar, RegistrarStats, WitnessAssignment};
 pub use roles::Roles;

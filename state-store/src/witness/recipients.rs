@@ -22,9 +22,6 @@ pub struct Recipients {
     pub replicas: Vec<DirectorId>,
     /// Whether the cluster has been unchanged for ten seconds. Only then can a denial be authoritative.
     pub settled: bool,
-    /// The directors from which nothing was received recently. They are queried, but a query that only checks whether a
-    /// local session is stale does not wait for them.
-    pub silent: Vec<DirectorId>,
 }
 
 /// Whether a denial can be authoritative, which requires that the cluster has been stable for a while and that every
@@ -72,7 +69,6 @@ impl Recipients {
             others: previous.iter().copied().chain(owner).filter(live).collect(),
             replicas: cluster.replicas(cluster.shards.shard(bucket)).unwrap_or_default().to_vec(),
             settled: may_deny(cluster, unchanged),
-            silent: Vec::new(),
         }
     }
 }
@@ -89,14 +85,11 @@ impl Recipients {
 /// Returns the directors that forward a session according to its record. The session's owner receives the client's
 /// packets, and the owner of its LIP receives the backend's packets.
 ///
-/// In two cases, all live directors are returned. The first is an expiring session: its client and backend have been
-/// probed to see whether the connection is alive, and their replies may have reached any director. The second is a
-/// `dnat` session that is ending: the key of its backend's packets may now belong to a session of another virtual IP
-/// address (VIP), which any director can have opened.
+/// For a `dnat` session that is ending, all live directors are returned: the key of its backend's packets may now belong
+/// to a session of another VIP, which any director can have opened.
 fn forwarders(cluster: &ClusterState, record: &SessionRecord) -> Vec<DirectorId> {
     let live = |id: &DirectorId| cluster.members.get(id).is_some_and(|m| !m.down);
-    let expires = [&record.client, &record.backend_seen].iter().any(|half| half.age_ms == u32::MAX);
-    if expires || record.mode == ForwardingMode::Dnat && record.flags.ending() {
+    if record.mode == ForwardingMode::Dnat && record.flags.ending() {
         return cluster.members.keys().copied().filter(live).collect();
     }
     let lip = cluster.lips.get(&record.reply.dst.to_ip());
@@ -185,13 +178,6 @@ mod tests {
         };
         assert!(others(&cluster, None).is_empty());
         assert_eq!(others(&cluster, Some(&session)), [C, B]);
-        let mut expiring = session.clone();
-        expiring.backend_seen.age_ms = u32::MAX;
-        assert_eq!(
-            others(&cluster, Some(&expiring)).len(),
-            6,
-            "the backend may reply to any director"
-        );
         let mut closed = session.clone();
         closed.flags = holdfast_schema::session::SessionFlags::RESET;
         assert_eq!(others(&cluster, Some(&closed)), [C, B]);

@@ -9,14 +9,15 @@ use std::sync::Arc;
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::flow::FlowKey;
-use holdfast_schema::session::{SessionLookup, SessionRecord, SessionSink};
+use holdfast_schema::session::{SessionRecord, SessionSink};
 use parking_lot::{Mutex, RwLock};
 
+use super::answer::{local_answer, local_answer_by_ack};
 use super::{
     AckTag, Answer, Orphan, Recipients, Registrar, RegistrarStats, WitnessAssignment,
-    WitnessLookup, WitnessStats, WitnessStore, local_answer_by_ack,
+    WitnessLookup, WitnessStats, WitnessStore, bucket_of,
 };
-use crate::codec::wire::{Register, Registration};
+use crate::codec::wire::{Lookup, Register, Registration};
 
 /// Maximum number of orphans (established young sessions whose owners are gone) that one call hands to their shards.
 const HANDOVER_BATCH: usize = 16;
@@ -104,24 +105,26 @@ impl Roles {
         }
     }
 
-    /// Answers another director's query for the duplicate session that a client's ACK belongs to. Duplicates are
-    /// sessions for the same connection on different directors. `table` looks the key up in this director's session
-    /// table.
-    pub fn find_by_ack(
+    /// Answers a lookup from the witness store and the session table. `is_complete` states whether the table has all
+    /// sessions that the requester expects this director to have of the shard.
+    pub fn answer(
         &self,
         now_ms: u64,
-        (bucket, key): (Bucket, &FlowKey),
-        tag: AckTag,
-        table: impl FnOnce() -> SessionLookup,
+        cluster: &ClusterState,
+        Lookup { key, shard, .. }: &Lookup,
+        table: &dyn SessionSink,
+        is_complete: bool,
     ) -> Answer {
-        let (witnessed, duplicate) = {
-            let mut witness_store = self.witness_store.lock();
-            (
-                witness_store.find(now_ms, bucket, key),
-                witness_store.find_duplicate(now_ms, key, tag),
-            )
-        };
-        local_answer_by_ack(witnessed, table(), duplicate, tag)
+        let witnessed =
+            self.find(now_ms, (bucket_of(cluster, key), key), |record| table.is_removed(record));
+        if let Some(tag) = AckTag::from_wire(*shard) {
+            let duplicate = self.witness_store.lock().find_duplicate(now_ms, key, tag);
+            return local_answer_by_ack(witnessed, table.find(key), duplicate, tag);
+        }
+        match local_answer(witnessed, table.find(key)) {
+            Answer::NotFound { .. } if !is_complete => Answer::Unknown,
+            answer => answer,
+        }
     }
 
     /// Registers sessions that were opened on this director. If other directors have registered duplicates (sessions

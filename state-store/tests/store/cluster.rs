@@ -11,11 +11,12 @@ use holdfast_schema::session::{
 };
 use holdfast_state_store::memory::MemoryNetwork;
 use holdfast_state_store::pki::backends;
-use holdfast_state_store::{MissVerdict, Phase, Store, StoreError};
+use holdfast_state_store::{Phase, Store, StoreError};
 use parking_lot::Mutex;
 
 use crate::lab;
 use crate::lab::{Lab, Node, Owner, TIMEOUT, key, record};
+use crate::lookups::{Verdict, look_up};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_of_one_works_and_survives_restarts() {
@@ -241,16 +242,15 @@ async fn director_is_not_caught_up_until_sink_is_loaded() {
 async fn query_finds_session_on_any_director_and_denial_needs_all_answers() {
     let mut lab = Lab::new(3).await;
     let _owners = Owner::all(&lab);
-    let brief = Duration::from_millis(500);
     lab.create(0, 1);
     lab.until("replicated to all", || lab.nodes.iter().all(|n| n.sessions() == 1)).await;
     // One director has lost the session, but the others still have it.
     lab.nodes[2].table.sessions.lock().clear();
-    let verdict = lab.nodes[2].store.query(key(1), None, brief).await;
-    assert!(matches!(verdict, MissVerdict::Found(r) if r.key == key(1)));
-    let verdict = lab.nodes[2].store.query(key(1).reversed(), None, brief).await;
+    let verdict = look_up(&lab.nodes[2].store, key(1), None).await;
+    assert!(matches!(verdict, Verdict::Found(r) if r.key == key(1)));
+    let verdict = look_up(&lab.nodes[2].store, key(1).reversed(), None).await;
     assert!(
-        matches!(verdict, MissVerdict::Found(_)),
+        matches!(verdict, Verdict::Found(_)),
         "the reversed key finds the session too: {verdict:?}"
     );
     // If two sessions have the same key, the newer one wins. Their initial sequence numbers (ISNs) must differ here,
@@ -259,20 +259,20 @@ async fn query_finds_session_on_any_director_and_denial_needs_all_answers() {
     newer.incarnation.stamp = 5;
     newer.incarnation.isn += 1;
     lab.nodes[1].table.sessions.lock().insert(newer.key, newer);
-    let verdict = lab.nodes[2].store.query(key(1), None, brief).await;
-    assert!(matches!(verdict, MissVerdict::Found(r) if r.incarnation.stamp == 5));
+    let verdict = look_up(&lab.nodes[2].store, key(1), None).await;
+    assert!(matches!(verdict, Verdict::Found(r) if r.incarnation.stamp == 5));
     // Right after a membership change, the answer "no such session" is not authoritative (`NotFound`). Later it
     // becomes authoritative (`Denied`). On a slow machine, even the first query may get `Denied`.
-    let first = lab.nodes[0].store.query(key(2), None, brief).await;
-    assert!(matches!(first, MissVerdict::NotFound | MissVerdict::Denied), "{first:?}");
+    let first = look_up(&lab.nodes[0].store, key(2), None).await;
+    assert!(matches!(first, Verdict::NotFound | Verdict::Denied), "{first:?}");
     let started = std::time::Instant::now();
-    while lab.nodes[0].store.query(key(2), None, brief).await != MissVerdict::Denied {
+    while look_up(&lab.nodes[0].store, key(2), None).await != Verdict::Denied {
         assert!(started.elapsed() < TIMEOUT, "the query never returned `Denied`");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // The answer "no such session" is never authoritative while a director is unreachable.
     let dead = lab.kill(2).await;
-    assert_eq!(lab.nodes[0].store.query(key(2), None, brief).await, MissVerdict::Unknown);
+    assert_eq!(look_up(&lab.nodes[0].store, key(2), None).await, Verdict::Unknown);
     drop(dead);
 }
 

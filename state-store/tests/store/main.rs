@@ -8,6 +8,7 @@ mod data;
 mod edits;
 mod history;
 mod lab;
+mod lookups;
 mod membership;
 mod pair;
 mod placement;

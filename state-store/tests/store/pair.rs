@@ -4,7 +4,7 @@ use holdfast_schema::cluster::{
     Author, Cause, ControlCommand, ControlOutcome, NewRevision, RevisionCommand,
 };
 use holdfast_state_store::Store;
-use holdfast_state_store::control::take_over::last_archived;
+use holdfast_state_store::history::superseded::last_archived;
 
 use crate::lab::{Lab, Node, TIMEOUT};
 

@@ -8,11 +8,10 @@ use holdfast_schema::cluster::{ControlCommand, DirectorId, MemberState};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{SessionFlags, SessionRecord};
 use holdfast_schema::witness::WitnessTable;
-use holdfast_state_store::{MissVerdict, Store};
+use holdfast_state_store::Store;
 
 use crate::lab::{Lab, Owner, TIMEOUT, key, record};
-
-const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
+use crate::lookups::{Verdict, look_up};
 
 /// Builds a session that `owner` has just opened.
 fn opened(n: u16, owner: &Owner) -> SessionRecord {
@@ -22,7 +21,7 @@ fn opened(n: u16, owner: &Owner) -> SessionRecord {
 }
 
 async fn found(store: &Store, key: FlowKey) -> bool {
-    matches!(store.query(key, None, SHORT_TIMEOUT).await, MissVerdict::Found(r) if r.key == key || r.reply == key)
+    matches!(look_up(store, key, None).await, Verdict::Found(r) if r.key == key || r.reply == key)
 }
 
 async fn find(store: &Store, key: FlowKey) {
@@ -111,8 +110,8 @@ async fn duplicate_registration_adopts_the_first_session() {
     lab.until("recognised", has_duplicates).await;
     let own = || lab.nodes[1].table.sessions.lock()[&key(1)].incarnation;
     lab.until("adopted", || own() == first.incarnation).await;
-    let verdict = owners[2].store.query(key(1), None, SHORT_TIMEOUT).await;
-    assert!(matches!(verdict, MissVerdict::Found(r) if r.incarnation == first.incarnation));
+    let verdict = look_up(&owners[2].store, key(1), None).await;
+    assert!(matches!(verdict, Verdict::Found(r) if r.incarnation == first.incarnation));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -133,8 +132,8 @@ async fn third_director_finds_the_duplicate_that_the_client_acknowledges() {
     owners[1].open(newer.clone());
     lab.until("recognised", || owners[2].store.young_stats().unwrap().1.duplicates > 0).await;
     for (ack, expected) in [(200, &newer), (100, &older), (300, &older)] {
-        let verdict = owners[2].store.query_by_ack(key(1), ack, SHORT_TIMEOUT).await;
-        let MissVerdict::Found(found) = verdict else { panic!("{ack}: {verdict:?}") };
+        let verdict = look_up(&owners[2].store, key(1), Some(ack)).await;
+        let Verdict::Found(found) = verdict else { panic!("{ack}: {verdict:?}") };
         assert_eq!(found.incarnation, expected.incarnation, "{ack}");
     }
 }
@@ -171,14 +170,14 @@ async fn witness_denies_only_when_fully_synced() {
     let owners = Owner::all(&lab);
     lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     let started = std::time::Instant::now();
-    while owners[0].store.query(key(1), None, SHORT_TIMEOUT).await != MissVerdict::Denied {
+    while look_up(&owners[0].store, key(1), None).await != Verdict::Denied {
         assert!(started.elapsed() < TIMEOUT, "the denial never became authoritative");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // A director that has stopped sending registrations may have sessions that no witness has received.
     owners[2].silence();
     lab.until("authority lost", || !owners[..2].iter().any(has_authority)).await;
-    assert_eq!(owners[0].store.query(key(1), None, SHORT_TIMEOUT).await, MissVerdict::NotFound);
+    assert_eq!(look_up(&owners[0].store, key(1), None).await, Verdict::NotFound);
     let resumed = Owner::of(&lab.nodes[2]);
     lab.until("authority regained", || owners[..2].iter().all(has_authority)).await;
     // After a membership change, every owner must send all of its young sessions again (a full resync).
@@ -187,8 +186,8 @@ async fn witness_denies_only_when_fully_synced() {
     let draining = ControlCommand::SetState { director, state: MemberState::Draining, force: None };
     lab.control(draining).await;
     lab.until("authority lost", || !owners[..2].iter().any(has_authority)).await;
-    let verdict = owners[0].store.query(key(1), None, SHORT_TIMEOUT).await;
-    assert_eq!(verdict, MissVerdict::NotFound, "the denial must not be authoritative");
+    let verdict = look_up(&owners[0].store, key(1), None).await;
+    assert_eq!(verdict, Verdict::NotFound, "the denial must not be authoritative");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -199,15 +198,16 @@ async fn batched_queries_find_and_deny_sessions() {
     let owners = Owner::all(&lab);
     let store = &owners[5].store;
     lab.until("placed", || store.cluster().borrow().as_ref().is_some_and(|c| c.is_placed())).await;
-    futures_util::future::join_all((0..300).map(|n| find(store, key(n)))).await;
+    for n in 0..300 {
+        find(store, key(n)).await;
+    }
     let started = std::time::Instant::now();
     for owner in &owners {
-        while owner.store.query(key(300), None, SHORT_TIMEOUT).await != MissVerdict::Denied {
+        while look_up(&owner.store, key(300), None).await != Verdict::Denied {
             assert!(started.elapsed() < 2 * TIMEOUT, "the denial never became authoritative");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
-    assert_eq!(store.query_before_opening(key(300), TIMEOUT).await, MissVerdict::NotFound);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -252,9 +252,9 @@ async fn full_witness_does_not_deny_sessions() {
     assert!(stats().incomplete_buckets > 0);
     let mut unknown = 0;
     for n in 0..200 {
-        let verdict = owners[1].store.query(key(n), None, SHORT_TIMEOUT).await;
-        unknown += usize::from(verdict == MissVerdict::Unknown);
-        assert!(matches!(verdict, MissVerdict::Found(_) | MissVerdict::Unknown), "{verdict:?}");
+        let verdict = look_up(&owners[1].store, key(n), None).await;
+        unknown += usize::from(verdict == Verdict::Unknown);
+        assert!(matches!(verdict, Verdict::Found(_) | Verdict::Unknown), "{verdict:?}");
     }
     assert_eq!(unknown, 190, "no rejected session is denied");
 }

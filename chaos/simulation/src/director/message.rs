@@ -3,15 +3,16 @@
 use std::sync::Arc;
 
 use holdfast_node::cluster::summary::Summary;
+use holdfast_node::traffic::resolver::Request;
 use holdfast_node::traffic::syn_cookies::claims::Vote;
-use holdfast_schema::flow::FlowKey;
+use holdfast_node::traffic::syn_cookies::ledger::LedgerCopy;
 use holdfast_schema::format::Format;
-use holdfast_state_store::codec::wire::{Register, Registration, Request, Response};
+use holdfast_state_store::codec::wire::{Lookups, Register, Registration, Replies, Response};
 use holdfast_state_store::codec::{self, Framed};
 use holdfast_state_store::liveness::View;
 use holdfast_state_store::peer::TrafficClass;
 use holdfast_state_store::simulation::{newest_in_image, newest_in_message};
-use holdfast_state_store::witness::{AckTag, Answer};
+use holdfast_state_store::witness::Answer;
 
 use super::process::SchedulingMessage;
 use super::store::StoreMessage;
@@ -29,22 +30,14 @@ pub enum Message {
         /// The sender's view of its peers' liveness.
         views: Vec<View>,
     },
-    /// Asks the recipient for the record of a session.
-    Query {
-        /// Identifies the query.
-        id: u64,
-        /// The flow key of either direction of the session.
-        key: FlowKey,
-        /// A tag derived from the client's acknowledgement number. It selects among the duplicate sessions that a
-        /// retransmitted SYN can open on several directors. Older software releases ignore it.
-        tag: Option<AckTag>,
-    },
-    /// The answer to a query.
-    Answer {
-        /// The ID of the query.
-        id: u64,
-        /// The answer.
-        answer: Answer,
+    /// A resolver's request.
+    Request(Request),
+    /// The answers to lookups.
+    Answers {
+        /// Each answer with the ID of its lookup.
+        answers: Vec<(u64, Answer)>,
+        /// Whether the lookups have arrived in a batch.
+        is_batch: bool,
     },
     /// Registers young sessions of the sender with a witness.
     Register(Register),
@@ -65,10 +58,12 @@ pub enum Message {
     Summary(Arc<Summary>),
     /// A message about session counts or persistence entries.
     Scheduling(SchedulingMessage),
-    /// Claims the SYN cookie with this fingerprint.
-    ClaimCookie(u64),
-    /// The reply to `ClaimCookie`.
-    Vote(u64, Vote),
+    /// The ID of a claim, its cookie's fingerprint, and the vote.
+    Vote(u64, u64, Vote),
+    /// Asks for the recipient's claims of cookies.
+    GetLedger,
+    /// The reply to `GetLedger`.
+    Ledger(LedgerCopy),
 }
 
 impl Message {
@@ -93,6 +88,8 @@ impl Message {
         match self {
             Message::Store(StoreMessage::Message(TrafficClass::Log, _)) => Some(Stream::Log),
             Message::Store(StoreMessage::Message(TrafficClass::Control, _))
+            | Message::Request(Request::Lookups(_))
+            | Message::Answers { is_batch: true, .. }
             | Message::Register(_)
             | Message::Registration(_)
             | Message::Scheduling(SchedulingMessage::Load(_) | SchedulingMessage::Update(_))
@@ -113,8 +110,11 @@ impl Message {
             Message::Store(StoreMessage::Command(proposal)) => {
                 proposal.command.min_encoding_format()
             }
-            Message::Scheduling(_) => Format::FOURTH,
-            Message::ClaimCookie(_) | Message::Vote(..) => Format::NINTH,
+            Message::Scheduling(_) | Message::Request(Request::Binding(..)) => Format::FOURTH,
+            Message::Request(Request::Cookie(..) | Request::Lookups(_)) | Message::Vote(..) => {
+                Format::NINTH
+            }
+            Message::GetLedger | Message::Ledger(_) => Format::TENTH,
             // The other messages are JSON, or are requests and answers that have not changed since the first format.
             _ => Format::FIRST,
         }
@@ -127,14 +127,18 @@ impl Message {
             Message::Store(StoreMessage::Snapshot(_, header, image)) => header.len() + image.len(),
             Message::Register(batch) => batch.clone().into_frame(Format::NEWEST).len(),
             Message::Registration(reply) => codec::encode(reply).len(),
-            Message::Query { key, .. } => {
-                codec::encode(&Request::Miss { key: *key, shard: 0 }).len()
+            Message::Request(Request::Lookups(lookups)) => {
+                codec::encode(&Lookups { lookups: lookups.clone() }).len()
             }
-            Message::Answer { answer: Answer::Found(record), .. } => {
-                codec::encode(&Response::Found(record.clone())).len()
+            Message::Request(Request::Lookup(lookup)) => {
+                codec::encode(&Lookups { lookups: vec![*lookup] }).len()
             }
-            Message::Answer { .. } => {
-                codec::encode(&Response::No { as_leader: true, as_witness: true }).len()
+            Message::Answers { answers, .. } => {
+                let reply = |(id, answer): &(u64, Answer)| match answer {
+                    Answer::Found(record) => (*id, Response::Found(record.clone())),
+                    _ => (*id, Response::No { as_leader: true, as_witness: true }),
+                };
+                codec::encode(&Replies { replies: answers.iter().map(reply).collect() }).len()
             }
             _ => 0,
         }
@@ -156,7 +160,6 @@ impl Message {
                 SchedulingMessage::Update(_) => "bindings",
                 SchedulingMessage::GetPage(..) => "page?",
                 SchedulingMessage::Page(..) => "page",
-                SchedulingMessage::Claim(..) => "claim",
                 SchedulingMessage::Granted(_, Some(_)) => "granted",
                 SchedulingMessage::Granted(_, None) => "not-granted",
             },
@@ -168,18 +171,20 @@ impl Message {
             Message::Store(StoreMessage::BarrierAt(..)) => "barrier",
             Message::Store(StoreMessage::GetReplicaConfigs) => "forms?",
             Message::Store(StoreMessage::ReplicaConfigs(_)) => "forms",
-            Message::Query { .. } => "ask",
-            Message::Answer { answer: Answer::Found(_), .. } => "found",
-            Message::Answer { answer: Answer::NotFound { as_leader: true, .. }, .. } => {
-                "no-as-leader"
-            }
-            Message::Answer { answer: Answer::NotFound { as_witness: true, .. }, .. } => {
-                "no-as-home"
-            }
-            Message::Answer { answer: Answer::NotFound { .. }, .. } => "no",
-            Message::Answer { .. } => "dont-know",
-            Message::ClaimCookie(_) => "cookie?",
+            Message::Request(Request::Lookups(_) | Request::Lookup(_)) => "ask",
+            Message::Request(Request::Cookie(..)) => "cookie?",
+            Message::Request(Request::Binding(..)) => "claim",
+            Message::Answers { answers, .. } => match answers[..] {
+                [(_, Answer::Found(_))] => "found",
+                [(_, Answer::NotFound { as_leader: true, .. })] => "no-as-leader",
+                [(_, Answer::NotFound { as_witness: true, .. })] => "no-as-home",
+                [(_, Answer::NotFound { .. })] => "no",
+                [(_, Answer::Unknown)] => "dont-know",
+                _ => "answers",
+            },
             Message::Vote(..) => "vote",
+            Message::GetLedger => "ledger?",
+            Message::Ledger(_) => "ledger",
             Message::Flush(_) => "flush?",
             Message::Flushed(_, true) => "flushed",
             Message::Flushed(_, false) => "not-flushed",

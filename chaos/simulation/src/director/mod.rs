@@ -7,7 +7,6 @@ pub mod frame;
 pub mod message;
 pub mod packets;
 pub mod process;
-pub mod queries;
 pub mod sink;
 pub mod stateless;
 pub mod store;

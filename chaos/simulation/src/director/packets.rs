@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use holdfast_director::core::{
-    Core, CoreConfig, Counters, DropReason, Frame, HEADROOM, MissAnswer, MissQuery, SharedCounters,
+    Core, CoreConfig, Counters, DropReason, Frame, HEADROOM, MissQuery, Resolution, SharedCounters,
     Verdict,
 };
 use holdfast_director::fast_lane::{FastLane, XdpOutcome};
@@ -220,7 +220,7 @@ impl PacketPath {
         worker: usize,
         tables: &ForwardingTables,
         now_ns: u64,
-        answer: &MissAnswer,
+        answer: &Resolution,
         mut on_outcome: impl FnMut(PacketOutcome),
     ) {
         let table = &self.table;

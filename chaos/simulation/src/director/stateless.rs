@@ -33,7 +33,7 @@ impl StatelessSyns {
     ) -> Option<PacketOutcome> {
         let key = frame.get(HEADER_LEN..).filter(|packet| frame::is_syn(packet)).and_then(key)?;
         let listener = tables.listener(&key.dst, key.dst_port, key.protocol)?;
-        let keys = sessions.cookie_keys.get().filter(|_| {
+        let keys = sessions.cookie_keys.issuing().filter(|_| {
             listener.has_syns_in_xdp() || self.assumes_heavy_flood && listener.has_stateless_syns()
         })?;
         let (table, path) = self.core.get_or_insert_with(|| {

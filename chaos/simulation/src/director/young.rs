@@ -9,11 +9,10 @@ use std::sync::Arc;
 use holdfast_director::session::{SessionTable, Slot, YoungScan};
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-use holdfast_schema::flow::FlowKey;
-use holdfast_schema::session::{SessionRecord, SessionSink};
+use holdfast_schema::session::SessionRecord;
 use holdfast_state_store::codec::wire::{Register, Registration};
 use holdfast_state_store::witness::{
-    self, AckTag, Answer, Registrar, Roles, WitnessLookup, WitnessStore, bucket_of,
+    self, Registrar, Roles, WitnessLookup, WitnessStore, bucket_of,
 };
 use parking_lot::Mutex;
 
@@ -163,26 +162,6 @@ impl YoungSessions {
     /// The underlying registrar and witness store.
     pub fn state(&self) -> &Roles {
         &self.state
-    }
-
-    /// Looks a key up in the session table and the witness store.
-    pub fn lookup(&self, now_ms: u64, cluster: &ClusterState, key: &FlowKey) -> Answer {
-        let flow = (bucket_of(cluster, key), key);
-        let stored = self.state.find(now_ms, flow, |record| self.table.is_removed(record));
-        self.table.tick(now_ms);
-        witness::local_answer(stored, self.table.find(key))
-    }
-
-    /// Like `lookup`, for a query that carries the client's acknowledgement number.
-    pub fn lookup_by_ack(
-        &self,
-        now_ms: u64,
-        cluster: &ClusterState,
-        key: &FlowKey,
-        tag: AckTag,
-    ) -> Answer {
-        self.table.tick(now_ms);
-        self.state.find_by_ack(now_ms, (bucket_of(cluster, key), key), tag, || self.table.find(key))
     }
 
     /// Whether the witness store holds this session of a dead director.

@@ -198,6 +198,8 @@ pub struct Plan {
     pub conditions: PacketConditions,
     /// The shortest and longest delay of a message between directors, in microseconds.
     pub peer_us: (u64, u64),
+    /// The packets between directors that are lost at all times, per million.
+    pub peer_lost: u32,
     /// The largest drift of a director's clock, in parts per million.
     pub drift_ppm: u32,
     /// Number of connections that clients open.
@@ -225,6 +227,19 @@ impl Plan {
             Plan::placed(seed)
         } else {
             Plan::routed(seed)
+        }
+    }
+
+    /// Like `from_seed`, with a round trip of 0.1 to 100 ms, jitter, and up to 10 % loss between the directors.
+    pub fn distant(seed: u64) -> Plan {
+        let rng = &mut Rng::new(seed, "distance");
+        let decade_us = 50 * 10u64.pow(rng.below(4).min(2) as u32);
+        let max_us = rng.between(decade_us, 10 * decade_us);
+        let peer_lost = if rng.chance(1, 2) { rng.below(100_000) as u32 } else { 0 };
+        Plan {
+            peer_us: (rng.between(max_us / 2, max_us), max_us),
+            peer_lost,
+            ..Plan::from_seed(seed)
         }
     }
 
@@ -345,6 +360,7 @@ impl Plan {
                 duplicated: if rng.chance(1, 2) { rng.below(5_000) as u32 } else { 0 },
             },
             peer_us: (rng.between(50, 300), rng.between(300, 2_000)),
+            peer_lost: 0,
             drift_ppm: rng.below(300) as u32,
             connections: rng.between(60, 120) as u32,
             reuses_ports: true,

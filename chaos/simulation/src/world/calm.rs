@@ -20,8 +20,6 @@ pub(super) struct Calm {
     /// The periods in which an outage coincides with another director's outage, or with a fault of the network between
     /// directors. A restarting director may then find no director from which to copy the persistence entries.
     double_faults: Vec<Range<u64>>,
-    /// The freezes, and the faults of the network between directors.
-    divided: Vec<Range<u64>>,
 }
 
 impl Calm {
@@ -97,13 +95,8 @@ impl Calm {
                 overlaps.map(|other| other.start.max(outage.start)..other.end.min(outage.end));
             double_faults.extend(overlaps.filter(|overlap| !overlap.is_empty()));
         }
-        unsettled.extend(network.clone());
-        Calm { unsettled, double_faults, divided: network }
-    }
-
-    /// Whether some running directors may be unable to exchange messages promptly.
-    pub(super) fn is_divided(&self, at_us: u64) -> bool {
-        next_start(&self.divided, at_us) == at_us
+        unsettled.extend(network);
+        Calm { unsettled, double_faults }
     }
 
     /// The end of the calm period that contains `at_us`, or `at_us` itself if the cluster is not calm then.

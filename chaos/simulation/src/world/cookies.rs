@@ -7,8 +7,9 @@ use holdfast_schema::config::SynCookies;
 
 use super::World;
 use super::coverage::CoveragePoint;
-use super::losses::{Cause, Loss};
+use super::losses::Cause;
 use super::oracle::{Fingerprint, fingerprint};
+use super::paths::key_of;
 use super::rules::Rule;
 use super::trace::FlowId;
 use super::trace_event::TraceEvent;
@@ -20,28 +21,21 @@ use crate::plan::forwarding;
 /// The time for which the issuer of a cookie probes a silent client, in microseconds.
 const PROBING_US: u64 = 15_000_000;
 
-/// A claim that was granted.
-struct Grant {
-    at_us: u64,
-    /// The directors that voted, each with its boot count.
-    voters: BTreeSet<(u32, u32)>,
-}
+/// The time, in microseconds, that the directors may still use their own keys in a calm cluster. After the loss of two
+/// ledgers, they wait until the earlier claims have ended.
+const RECOVERY_US: u64 = 5_000_000;
 
 /// The history of all cookies that clients have accepted.
 #[derive(Default)]
 pub(super) struct Cookies {
     /// The cookie for each client socket and initial sequence number.
     accepted: BTreeMap<(FlowId, u32), u32>,
-    /// For each client socket and cookie, the origin of the issuer's clock, the time in microseconds, and the issuer.
-    issued: BTreeMap<(FlowId, u32), (u64, u64, u32)>,
+    /// For each client socket and cookie, the time in microseconds and the issuer.
+    issued: BTreeMap<(FlowId, u32), (u64, u32)>,
     /// The directors that have claimed the cookie of each socket's latest connection, and were not refused.
     claimants: BTreeSet<(FlowId, u32)>,
     /// The fingerprint and the director of each undecided claim.
     undecided: BTreeSet<(u64, u32)>,
-    /// The first grant of each cookie, by the cookie's fingerprint.
-    grants: BTreeMap<u64, Grant>,
-    /// The sockets with a cookie that was granted twice, because no ledger with the first claim could vote.
-    split: BTreeSet<FlowId>,
 }
 
 impl Cookies {
@@ -52,11 +46,6 @@ impl Cookies {
     /// The cookie that a client has accepted for its SYN with the sequence number `isn`.
     pub(super) fn of(&self, flow: FlowId, isn: u32) -> Option<u32> {
         self.accepted.get(&(flow, isn)).copied()
-    }
-
-    /// Whether a socket has two sessions for a permitted reason. Its packets may then reach either backend connection.
-    pub(super) fn is_split(&self, flow: FlowId) -> bool {
-        self.split.contains(&flow)
     }
 }
 
@@ -69,32 +58,29 @@ impl World {
         self.coverage.reach(CoveragePoint::CookieInFlood, u64::from(is_auto));
     }
 
-    fn clock_origin(&self, id: u32) -> Option<u64> {
-        Some(self.directors[id as usize - 1].process.as_ref()?.cookie_clock(0)?.origin)
-    }
-
     /// Records the cookie if director `id` has replied to the SYN `before` with `reply`.
     pub(super) fn note_issued(&mut self, id: u32, flow: FlowId, before: &[u8], reply: &[u8]) {
         if frame::is_syn(before)
             && !frame::is_syn(reply)
-            && let (Fingerprint::Segment(cookie, ..), Some(origin)) =
-                (fingerprint(reply), self.clock_origin(id))
+            && let Fingerprint::Segment(cookie, ..) = fingerprint(reply)
         {
-            self.cookies.issued.insert((flow, cookie), (origin, self.queue.now_us(), id));
+            self.cookies.issued.insert((flow, cookie), (self.queue.now_us(), id));
         }
     }
 
-    /// Permits the loss of a connection whose unclaimed cookie director `id` cannot verify, because a double fault has
-    /// kept a starting director from learning the cluster's clock.
+    /// Follows a client's first segment whose cookie director `id` cannot verify. Either the issuer had to use its own keys,
+    /// or the cluster's keys have been lost or replaced together with the ledgers.
     pub(super) fn note_unverified(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
         let Fingerprint::Segment(seq, ack, ..) = fingerprint(packet) else { return };
-        if let Some((origin, at_us, _)) = self.cookies.issued.get(&(flow, ack.wrapping_sub(1)))
-            && self.clock_origin(id) != Some(*origin)
-            && self.calm.entries_kept_until(*at_us) <= self.queue.now_us()
-            && self.oracle.latest(flow) == Some(seq.wrapping_sub(1))
+        let issued = self.cookies.issued.get(&(flow, ack.wrapping_sub(1)));
+        let Some((&(at_us, _), process)) = issued.zip(self.process(id)) else { return };
+        let (ring, Some(key)) = (&process.table.cookie_keys, key_of(packet)) else { return };
+        let mut keys = [ring.get(), ring.own()].into_iter().flatten();
+        if self.oracle.latest(flow) == Some(seq.wrapping_sub(1))
+            && keys.all(|keys| keys.verify(&key, seq, ack).is_none())
             && self.cookies.claimants.iter().all(|(other, _)| *other != flow)
         {
-            self.losses.permit_if_first(flow, Cause::KeyLost);
+            self.permit_unarbitrated(flow, at_us);
         }
     }
 
@@ -102,7 +88,7 @@ impl World {
     pub(super) fn is_cookie_lost(&self, flow: FlowId) -> bool {
         let cookie = self.oracle.latest(flow).and_then(|isn| self.cookies.of(flow, isn));
         let issued = cookie.and_then(|cookie| self.cookies.issued.get(&(flow, cookie)));
-        let Some(&(_, at_us, issuer)) = issued else { return false };
+        let Some(&(at_us, issuer)) = issued else { return false };
         let mut deaths = self.directors[issuer as usize - 1].ended_us.values();
         self.plan.greetings
             && deaths.any(|death_us| (at_us..at_us + PROBING_US).contains(death_us))
@@ -136,37 +122,26 @@ impl World {
                 }
                 self.coverage.reach(CoveragePoint::CookieRefused, u64::from(was_sent));
             }
-            ClaimStep::Granted(voters, has_waited) => {
+            ClaimStep::Granted(voters) => {
                 self.cookies.undecided.remove(&(cookie, id));
-                self.note_grant(flow, cookie, &voters, has_waited);
+                self.coverage
+                    .reach(CoveragePoint::CookieGrantedAlone, u64::from(voters.len() == 1));
+            }
+            ClaimStep::Undecided => {
+                self.cookies.undecided.remove(&(cookie, id));
+                self.cookies.claimants.remove(&(flow, id));
+                self.permit_unarbitrated(flow, self.queue.now_us());
             }
         }
     }
 
-    fn note_grant(&mut self, flow: FlowId, cookie: u64, voters: &BTreeSet<u32>, has_waited: bool) {
-        self.coverage.reach(CoveragePoint::CookieGrantedAlone, u64::from(voters.len() == 1));
-        let process = |id: &u32| (*id, self.directors[*id as usize - 1].boot_count);
-        let new =
-            Grant { at_us: self.queue.now_us(), voters: voters.iter().map(process).collect() };
-        let Some(first) = self.cookies.grants.get(&cookie) else {
-            self.cookies.grants.insert(cookie, new);
-            return;
-        };
-        let has_ended = |(id, boot_count): &(u32, u32)| {
-            let director = &self.directors[*id as usize - 1];
-            director.boot_count != *boot_count || director.process.is_none()
-        };
-        let cause = match has_waited {
-            _ if !first.voters.is_disjoint(&new.voters) => return,
-            _ if self.calm.is_divided(first.at_us) => Cause::Unarbitrated,
-            true if self.calm.is_divided(new.at_us) => Cause::Unarbitrated,
-            true if first.voters.iter().any(has_ended) || first.voters.len() == 1 => {
-                Cause::Forgotten
-            }
-            _ => return,
-        };
-        self.cookies.split.insert(flow);
-        self.losses.counts.count(cause, Loss::Duplicated);
+    /// Permits the loss of a handshake that has begun at `since_us`, unless all directors have been connected meanwhile.
+    fn permit_unarbitrated(&mut self, flow: FlowId, since_us: u64) {
+        if self.calm.calm_until(since_us.saturating_sub(RECOVERY_US)) <= self.queue.now_us()
+            || !self.directors.iter().all(Director::is_running)
+        {
+            self.losses.permit_if_first(flow, Cause::Unarbitrated);
+        }
     }
 
     /// Checks the segment with which a backend's handshake has completed.

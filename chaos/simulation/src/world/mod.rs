@@ -226,7 +226,7 @@ impl World {
             conditions: plan.conditions,
             router: Router::new(plan.resilient, rng.draw()),
             lan: Lan::default(),
-            peers: Peers::new(seed, plan.peer_us),
+            peers: Peers::new(seed, plan.peer_us, plan.peer_lost),
             hosts: Hosts::new(&plan),
             directors,
             working: BTreeSet::new(),
@@ -305,6 +305,7 @@ impl World {
 
     /// Starts a director's process.
     fn start(&mut self, id: u32) {
+        let round_trip_us = self.plan.peer_us.0 + self.plan.peer_us.1;
         let (now_us, workers, without) =
             (self.queue.now_us(), self.plan.workers, self.plan.without);
         let seed = Rng::new(self.plan.seed, &format!("director {id}")).draw();
@@ -327,6 +328,7 @@ impl World {
             unclean,
             workers,
             fast_lane,
+            round_trip_us,
             assumes_heavy_flood: !losses::Cause::SilentInFlood.applies_if(greetings),
             seed: seed.wrapping_add(u64::from(director.boot_count)),
             unix_ms_at_zero: director.clock.unix_ms_at_zero(),

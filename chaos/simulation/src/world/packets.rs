@@ -30,12 +30,8 @@ impl World {
     /// Records the losses that a drop by director `id` may permit.
     fn note_dropped(&mut self, id: u32, flow: u64, reason: DropReason, packet: &[u8]) {
         match reason {
-            DropReason::MissUnknown => {
+            DropReason::MissUnknown | DropReason::MissTimeout => {
                 self.note_unknown(flow, packet);
-                self.note_unreachable(id, flow, packet);
-            }
-            // A query outlasts its packet while no other replica answers.
-            DropReason::MissTimeout if self.plan.placement.is_some() => {
                 self.note_unreachable(id, flow, packet);
             }
             DropReason::ReplyDenied => self.note_rejected_reply(id, flow, packet),

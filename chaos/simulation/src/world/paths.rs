@@ -110,6 +110,12 @@ impl World {
             self.coverage.reach(CoveragePoint::ResumedAfterDenial, 1);
         }
         let Some(before) = sent.original.as_deref() else { return };
+        let record = || self.process(id)?.table.find(&key_of(before)?).session();
+        if data.is_empty()
+            && record().is_some_and(|r| r.client.age_ms.max(r.backend_seen.age_ms) == u32::MAX)
+        {
+            self.paths.idle_at_probe.insert(flow);
+        }
         if Flags(flags).0 & 0x17 != Flags::SYN.0 {
             return;
         }
@@ -154,9 +160,6 @@ impl World {
         sent: &PacketOutcome,
         before: &[u8],
     ) {
-        if sent.dropped == Some(DropReason::EndAtRest) {
-            self.paths.idle_at_probe.insert(flow);
-        }
         if sent.dropped == Some(DropReason::DeniedOnce) {
             self.paths.denied.insert(flow);
         }

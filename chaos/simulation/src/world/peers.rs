@@ -63,6 +63,8 @@ pub struct LinkEvents {
 pub struct Peers {
     rng: Rng,
     delay_us: (u64, u64),
+    /// The packets that are lost at all times, per million.
+    lost: u32,
     /// The cut links, keyed by the number of the fault that cut them. Each link is a pair of sender and recipient.
     cuts: BTreeMap<u64, BTreeSet<(u32, u32)>>,
     links: BTreeMap<(u32, u32, u8), Link>,
@@ -82,10 +84,11 @@ pub struct Peers {
 
 impl Peers {
     /// Creates the links for the run with this seed. `delay_us` holds the shortest and the longest delay.
-    pub fn new(seed: u64, delay_us: (u64, u64)) -> Peers {
+    pub fn new(seed: u64, delay_us: (u64, u64), lost: u32) -> Peers {
         Peers {
             rng: Rng::new(seed, "peers"),
             delay_us,
+            lost,
             cuts: BTreeMap::new(),
             links: BTreeMap::new(),
             degradation_rng: Rng::new(seed, "bad weather between peers"),
@@ -228,8 +231,12 @@ impl Peers {
 
     /// Sends a message. Returns the message with its arrival time, or `None` if the message is queued or lost.
     pub fn send(&mut self, now_us: u64, from: u32, to: u32, message: Message) -> Option<InFlight> {
-        let delay = self.rng.between(self.delay_us.0, self.delay_us.1);
-        let is_degraded = self.between(from, to).next().is_some();
+        let mut delay = self.rng.between(self.delay_us.0, self.delay_us.1);
+        // QUIC retransmits a lost packet after a round trip and the delay of an acknowledgement.
+        while self.lost > 0 && self.rng.chance(self.lost.into(), MILLION) {
+            delay += 2 * self.delay_us.1 + 25_000;
+        }
+        let is_degraded = self.lost > 0 || self.between(from, to).next().is_some();
         if message.is_unordered() {
             let late_us = self.extra_delay_us(from, to, true)?;
             let at_us = now_us + delay + late_us;
@@ -278,7 +285,7 @@ mod tests {
     use super::*;
 
     fn peers() -> Peers {
-        Peers::new(1, (10, 500))
+        Peers::new(1, (10, 500), 0)
     }
 
     fn heartbeat(sequence: u64) -> Message {

@@ -122,14 +122,8 @@ impl fmt::Display for Violation {
 }
 
 impl World {
-    /// Records a violation, unless it results from a second backend connection that was permitted.
+    /// Records a violation.
     pub(super) fn violate(&mut self, rule: Rule, description: String, flow: Option<FlowId>) {
-        use Rule::{NoReset, OneBackend, OneConnection, WithoutLeader};
-        if matches!(rule, OneConnection | OneBackend | NoReset | WithoutLeader)
-            && flow.is_some_and(|flow| self.cookies.is_split(flow))
-        {
-            return;
-        }
         let at_us = self.queue.now_us();
         self.violations.push(Violation { at_us, rule, description, flow });
     }

@@ -9,7 +9,7 @@
 //! Write new cases as explicit fault schedules, which run over consecutive seeds. The last few cases instead replay the
 //! random faults of particular seeds. Replace such a case with a schedule when its seeds no longer reach the code path.
 
-use holdfast_schema::config::ClientAddress;
+use holdfast_schema::config::{ClientAddress, SynCookies};
 use holdfast_simulation::plan::Fault::{self, Crash, Drain, Kill, Loss, Partition};
 use holdfast_simulation::plan::lan::{Interface, LinkFailure, Wiring};
 use holdfast_simulation::plan::{PacketConditions, Plan, Stream};
@@ -129,7 +129,20 @@ fn one_arbiter_with_the_claim_stops_a_replay() {
             .with_cookies()
     });
     passed.reach(&[CoveragePoint::ReplayAfterClose, CoveragePoint::ReplayAfterReuse]);
-    assert!(passed.0.iter().all(|run| run.permitted_losses.total(Cause::Forgotten) == 0));
+}
+
+/// All three arbiters restarted one after another, so none of them had the claim of a replayed cookie.
+#[test]
+fn claims_survive_a_rolling_restart() {
+    let passed = schedule_seeds(2, |seed| {
+        let plan = Plan::scheduled(seed, 3, 150, 2_000..20_000).with_cookies();
+        (1..=3).fold(plan, |plan, id| {
+            let at_ms = 2_000 + 4_000 * u64::from(id);
+            plan.during(at_ms..at_ms + 500, Kill(id))
+        })
+    });
+    passed.reach(&[CoveragePoint::ReplayAfterClose]);
+    assert!(passed.0.iter().all(|run| run.permitted_losses.total(Cause::Unarbitrated) == 0));
 }
 
 /// Hundreds of handshakes a second are in progress when their director dies.
@@ -493,6 +506,12 @@ fn replica_may_evict_a_half_open_session() {
 /// a flooded director's flush, and established just afterwards. The simulation wrongly reported both.
 #[test]
 fn half_open_session_is_not_protected_during_a_flood() {
-    let plans = [671, 838].into_iter().map(Plan::from_seed);
-    Passed::run_all(plans, run::plan).permit_loss(Cause::Flooded);
+    schedule(|seed| {
+        let plan = Plan::scheduled(seed, 3, 150, 13_000..16_000)
+            .during(13_000..17_000, Fault::Flood(500))
+            .during(13_000..17_000, Loss(400_000))
+            .during(14_500..17_000, Drain(1));
+        Plan { syn_cookies: SynCookies::Never, reuses_ports: false, ..plan }
+    })
+    .permit_loss(Cause::Flooded);
 }

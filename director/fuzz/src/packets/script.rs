@@ -25,7 +25,9 @@ use super::reference::{Packet, TCP};
 use super::setup::Setup;
 use super::traffic::{self, Input, Spec};
 use crate::support::packet::{ACK, SYN};
-use crate::support::{BACKEND_PORT, BACKENDS, FOREIGN_LIP, Lab, ME, OTHER, tables_of};
+use crate::support::{
+    BACKEND_PORT, BACKENDS, FOREIGN_LIP, Lab, ME, OTHER, tables_of, unopposed, unsuccessful,
+};
 
 /// A step that sends its bytes unchanged as an Ethernet frame.
 pub const RAW: u8 = 0;
@@ -245,9 +247,12 @@ impl Run {
                 None => (!key.is_fragment()).then(|| invented_record(key)),
             };
             let released = self.lab.answer(match (choice % 3, record) {
-                (0, _) => MissAnswer::Denied { id },
-                (2, Some(record)) => MissAnswer::Found { id, record },
-                _ => MissAnswer::Unknown { id },
+                (0, _) => unopposed(&query),
+                (2, Some(record)) if query.kind.cookie().is_none() => {
+                    MissAnswer::Found { id, record }.into()
+                }
+                _ if choice >= 128 => holdfast_director::core::Resolution::unanswered(&query),
+                _ => unsuccessful(&query),
             });
             self.released(released);
         }
@@ -310,9 +315,9 @@ impl Run {
 
     /// Advances the time until every parked packet has timed out.
     fn drain(&mut self) {
-        // The segments of a cookie's session wait for the backend for up to 15 s.
+        // The segments of a cookie's session wait for the backend for up to 15 s, and others for two seconds.
         let step_ms =
-            if self.setup.options.syn_cookies == SynCookies::Always { 4_000 } else { 100 };
+            if self.setup.options.syn_cookies == SynCookies::Always { 4_000 } else { 2_000 };
         // A packet that is no longer parked may be split into fragments, and the unsent rest is then parked again.
         for _ in 0..8 {
             self.lab.advance_ms(step_ms);

@@ -18,15 +18,11 @@ use crate::core::packet::packet_meta::{Meta, Segment};
 use crate::core::{BatchContext, Core};
 use crate::counter_slots::Sender;
 use crate::drop_reason::DropReason;
-use crate::session::{Side, Slot};
+use crate::session::{MIN_UNANSWERED_SYN_MS, Side, Slot};
 
 /// A dead backend must have been silent for this many milliseconds before its sessions move. Health checks can be
 /// wrong, and some backends fail them on purpose before they shut down.
 const MIN_BACKEND_IDLE_MS: u64 = 1_000;
-
-/// A new connection's SYN must have gone unanswered for this many milliseconds before the client moves. Clients
-/// retransmit a SYN after one second.
-pub(super) const MIN_UNANSWERED_SYN_MS: u64 = 900;
 
 /// The precision, in milliseconds, with which a session records the time of an unanswered SYN.
 const SYN_TIME_PRECISION_MS: u64 = 128;

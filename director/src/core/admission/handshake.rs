@@ -1,4 +1,4 @@
-//! Intervenes in the TCP handshake of a session that this director has opened: retries a failed SYN with another
+//! Intervenes in the TCP handshake of a session: retries a failed SYN with another
 //! backend, and delays the completion of a handshake that would exceed a connection limit.
 //!
 //! The limits do not count incomplete handshakes, because forged SYNs could otherwise use them up. Many simultaneous
@@ -10,7 +10,6 @@ use holdfast_schema::flow::Addr;
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::choice::{Chooser, Method};
-use super::dead_backend::MIN_UNANSWERED_SYN_MS;
 use super::open_session::Request;
 use crate::core::cookies::write_syn;
 use crate::core::counters::Count;
@@ -21,7 +20,7 @@ use crate::core::{BatchContext, Core};
 use crate::counter_slots::Failure;
 use crate::drop_reason::DropReason;
 use crate::load::Counted;
-use crate::session::{Session, Side, Slot};
+use crate::session::{MIN_UNANSWERED_SYN_MS, Session, Side, Slot};
 use crate::tables::{ListenerEntry, Refusals, SynCopy};
 use crate::wire::TcpFlags;
 
@@ -36,12 +35,18 @@ impl Core {
         segment: &Segment,
     ) -> Result<(), Obstacle> {
         let (session, flags) = (self.table.session(slot), segment.flags);
-        if side == Side::Client && flags.opens() && ctx.tables.syn_copies().is_some() {
-            let stamp = self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms);
-            let age_ms = stamp.saturating_sub(session.incarnation().stamp);
-            // The backend of a duplicate session may have answered.
-            let is_silent = age_ms >= MIN_UNANSWERED_SYN_MS && !session.has_duplicate();
-            if is_silent && self.can_retry(ctx, slot, segment.seq) {
+        if side == Side::Client
+            && flags.opens()
+            && !segment.has_data
+            && ctx.tables.syn_copies().is_some()
+        {
+            let (incarnation, stamp) =
+                (session.incarnation(), self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms));
+            let age_ms = match incarnation.creator == self.table.me() {
+                true => stamp.saturating_sub(incarnation.stamp),
+                false => session.age_ms(ctx.now_ms),
+            };
+            if age_ms >= MIN_UNANSWERED_SYN_MS && self.can_retry(ctx, (slot, side), segment.seq) {
                 return Err(Obstacle::Refused);
             }
         }
@@ -58,7 +63,7 @@ impl Core {
             return Ok(());
         };
         if is_reset {
-            let retries = self.can_retry(ctx, slot, segment.ack.wrapping_sub(1));
+            let retries = self.can_retry(ctx, (slot, side), segment.ack.wrapping_sub(1));
             return if retries { Err(Obstacle::Refused) } else { Ok(()) };
         }
         // If the client acknowledges more than the SYN-ACK, another director has seen the handshake complete. If the
@@ -99,29 +104,40 @@ impl Core {
 
     /// Whether `seq` is the sequence number of the session's unanswered SYN, and another backend can be tried.
     #[cold]
-    pub(in crate::core) fn can_retry(&self, ctx: &BatchContext<'_>, slot: Slot, seq: u32) -> bool {
+    pub(in crate::core) fn can_retry(
+        &self,
+        ctx: &BatchContext<'_>,
+        (slot, side): (Slot, Side),
+        seq: u32,
+    ) -> bool {
         let session = self.table.session(slot);
         let (incarnation, flags) = (session.incarnation(), session.flags());
         let listener = ctx.tables.listener_by_id(session.listener());
-        (incarnation.creator, incarnation.isn) == (self.table.me(), seq)
+        incarnation.isn == seq
             && !flags.has(SessionFlags::BACKEND_ANSWERED)
             && !flags.established()
             && !session.is_detached()
-            && listener.is_some_and(|listener| self.next_attempt(ctx, &session, listener).is_some())
+            && listener.is_some_and(|listener| {
+                self.next_attempt(ctx, (&session, side), listener).is_some()
+            })
     }
 
-    /// Returns the session's SYN and the backends that have refused it, if it can be sent to another backend.
+    /// Returns the copy of the session's SYN and the backends that have refused it, if it can be sent to another backend.
+    /// Only the creator has a copy, but any director can use the client's retransmission.
     fn next_attempt(
         &self,
         ctx: &BatchContext<'_>,
-        session: &Session<'_>,
+        (session, side): (&Session<'_>, Side),
         listener: &ListenerEntry,
-    ) -> Option<(SynCopy, Refusals)> {
+    ) -> Option<(Option<SynCopy>, Refusals)> {
         let full_nat =
             session.mode() == ForwardingMode::FullNat && listener.mode == ForwardingMode::FullNat;
-        let copy =
-            ctx.tables.syn_copies().filter(|_| full_nat)?.get(session.incarnation().counter)?;
-        let refusals = copy.refusals.with(session.backend(), listener.options.retries)?;
+        let incarnation = session.incarnation();
+        let copy = ctx.tables.syn_copies().filter(|_| full_nat)?.get(incarnation.counter);
+        let copy = copy.filter(|_| incarnation.creator == self.table.me());
+        let has_syn = side == Side::Client && session.cookie().is_none();
+        let refusals = copy.map(|copy| copy.refusals).or(has_syn.then(Refusals::default))?;
+        let refusals = refusals.with(session.backend(), listener.options.retries)?;
         let (tables, key) = (ctx.tables, &session.key());
         let excluded = |id| refusals.backends().contains(&id);
         let chooser =
@@ -135,20 +151,22 @@ impl Core {
         &mut self,
         ctx: &BatchContext<'_>,
         frame: &mut Frame<'_>,
-        slot: Slot,
+        (slot, side): (Slot, Side),
     ) -> Verdict {
         let session = self.table.session(slot);
         let listener = ctx.tables.listener_by_id(session.listener());
         // Another worker may have overwritten the copy meanwhile. The client then retransmits its SYN.
         let Some((listener, (copy, refusals))) =
-            listener.and_then(|l| Some((l, self.next_attempt(ctx, &session, l)?)))
+            listener.and_then(|l| Some((l, self.next_attempt(ctx, (&session, side), l)?)))
         else {
             return self.drop(DropReason::Contended);
         };
-        if !frame.resize(copy.frame().len()) {
-            return self.drop(DropReason::Internal);
+        if let Some(copy) = copy {
+            if !frame.resize(copy.frame().len()) {
+                return self.drop(DropReason::Internal);
+            }
+            frame.packet_mut().iter_mut().zip(copy.frame()).for_each(|(to, from)| *to = *from);
         }
-        frame.packet_mut().iter_mut().zip(copy.frame()).for_each(|(to, from)| *to = *from);
         let cookie = session.cookie();
         if cookie.is_some() && write_syn(frame, &session).is_none() {
             return self.drop(DropReason::Internal);

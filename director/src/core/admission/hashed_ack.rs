@@ -16,8 +16,8 @@ use super::open_session::{OpenOutcome, Request};
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::{Content, Meta, Segment};
 use crate::core::recovery::revalidation::contradicts_record;
-use crate::core::recovery::waiting_room::WaitFor;
-use crate::core::{BatchContext, Core, PacketHistory, Release};
+use crate::core::recovery::waiting_release::Outcome;
+use crate::core::{BatchContext, Core};
 use crate::session::{Side, Slot};
 use crate::tables::{ListenerEntry, Refusals};
 use crate::wire::TcpFlags;
@@ -63,7 +63,7 @@ impl Core {
         let Some(backend) = self.noted_backend(ctx, candidate) else {
             return self.accept_unnoted(ctx, frame, candidate, denied);
         };
-        (denied || self.is_unfound || self.is_undisputed(ctx, candidate, backend))
+        (denied || ctx.is_unfound() || self.is_undisputed(ctx, candidate, backend))
             .then(|| self.open_hashed(ctx, frame, candidate, backend))
     }
 
@@ -74,7 +74,7 @@ impl Core {
         ctx: &BatchContext<'_>,
         frame: &mut Frame<'_>,
         (key, meta): (&FlowKey, &Meta),
-        (slot, history): (Slot, PacketHistory),
+        slot: Slot,
     ) -> Option<Verdict> {
         let (session, found) = (self.table.session(slot), (slot, Side::Client));
         let (flags, expiring) = session.flags_and_expiring();
@@ -94,7 +94,7 @@ impl Core {
             is_own_syn && !flags.established() && !flags.has(SessionFlags::BACKEND_ANSWERED);
         match noted {
             Some(backend) if has_ended || (is_lost || is_unanswered) && backend != old => {
-                let is_first = history == PacketHistory::Fresh;
+                let is_first = ctx.waited.is_none();
                 return Some(match is_first && !self.is_undisputed(ctx, candidate, backend) {
                     true => self.revalidate(ctx, frame, key, meta, found),
                     false => self.open_hashed(ctx, frame, candidate, backend),
@@ -107,27 +107,12 @@ impl Core {
                     ctx,
                     frame,
                     candidate,
-                    history == PacketHistory::Denied,
+                    ctx.outcome == Some(Outcome::Denied),
                 );
             }
             None => {}
         }
         None
-    }
-
-    /// Releases the segments whose query had no conclusive answer, if they may belong to a hashed handshake. No denial
-    /// is conclusive after a director has failed or drained, which is when handshakes move.
-    pub(in crate::core) fn release_unfound(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        key: &FlowKey,
-        release: &mut Release<'_>,
-    ) {
-        if expecting_listener(ctx, key).is_some() || Core::expected_reply(ctx, key).is_some() {
-            self.is_unfound = true;
-            self.release(ctx, key, false, release);
-            self.is_unfound = false;
-        }
     }
 
     fn noted_backend(
@@ -161,7 +146,8 @@ impl Core {
     ) -> Option<Verdict> {
         let Candidate { key, meta, segment, listener, .. } = *candidate;
         let is_elsewhere = candidate.replaces.is_none() && self.table.was_registered(key);
-        let is_new = denied || self.is_unfound && listener.hashing.is_settled() && !is_elsewhere;
+        // No denial is conclusive after a director has failed or drained, which is when handshakes move.
+        let is_new = denied || ctx.is_unfound() && listener.hashing.is_settled() && !is_elsewhere;
         if !is_new || !listener.hashing.is_agreed(ctx.now_ms) {
             return None;
         }
@@ -209,7 +195,7 @@ impl Core {
                 slot
             }
             OpenOutcome::Exists(slot) => slot,
-            OpenOutcome::Contended => return self.park(ctx, frame, key, meta, WaitFor::Lock),
+            OpenOutcome::Contended => return self.park(ctx, frame, key),
             OpenOutcome::Refused(reason, _) => return self.drop(reason),
         };
         // A late copy of this segment must not open another session.

@@ -77,7 +77,7 @@ impl Core {
         let (listener, backend, other) = Core::expected_reply(ctx, key)?;
         let answers_syn = segment.flags.has(TcpFlags::ACK)
             && (segment.flags.has(TcpFlags::SYN) || meta.is_reset() && segment.seq == 0);
-        if !(answers_syn || meta.is_midstream() && (denied || self.is_unfound)) {
+        if !(answers_syn || meta.is_midstream() && (denied || ctx.is_unfound())) {
             return None;
         }
         let request = listener.direction(&other, ctx.tables.backend(backend)?);
@@ -86,7 +86,7 @@ impl Core {
     }
 
     /// Like `ForwardingTables::dnat_request`, if the reply may belong to a hashed handshake.
-    pub(super) fn expected_reply<'t>(
+    fn expected_reply<'t>(
         ctx: &BatchContext<'t>,
         key: &FlowKey,
     ) -> Option<(&'t ListenerEntry, BackendId, FlowKey)> {

@@ -9,10 +9,9 @@ use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::{FlowKey, Protocol};
 
 use super::choice::Chooser;
-use crate::core::counters::Count;
 use crate::core::packet::frame::Frame;
-use crate::core::recovery::miss::MissKind;
-use crate::core::recovery::waiting_room::{WaitFor, WaitingFlow};
+use crate::core::recovery::miss::{MissKind, MissQuery};
+use crate::core::recovery::waiting_room::{Flow, WaitFor};
 use crate::core::{BatchContext, Core, Release};
 use crate::load::Counted;
 use crate::session::Slot;
@@ -21,9 +20,6 @@ use crate::tables::{Bound, ListenerEntry};
 /// The maximum time for which a packet is held. It exceeds a pass of the sweep, which replicates a close, and ends
 /// before the client retransmits its SYN after one second (RFC 6298 section 2).
 const MAX_HOLD_NS: u64 = 750_000_000;
-
-/// The minimum interval between two checks of a held packet's limits. The interval grows with the waiting time.
-const MIN_RECHECK_NS: u64 = 2_000_000;
 
 impl Core {
     /// Holds a SYN if a limit on open sessions would refuse it. Returns whether the SYN was parked. A segment with a
@@ -40,7 +36,7 @@ impl Core {
             && key.protocol == Protocol::Tcp
             && replaces.is_none_or(|old| self.table.session(old).flags().closing())
             && (self.is_full(ctx, listener, key, Counted::Connected)
-                || self.claim.is_some()
+                || ctx.claim.is_some()
                     && self.limit_reached(ctx, listener, &key.src, None).is_some())
             && self.hold(ctx, frame, key, None)
     }
@@ -54,13 +50,12 @@ impl Core {
         key: &FlowKey,
         backend: Option<BackendId>,
     ) -> bool {
-        let wait_for = WaitFor::Capacity(backend);
+        let mut flow = ctx.flow(MissQuery::new(*key, MissKind::Tcp), WaitFor::Capacity(backend));
+        flow.since_ns = ctx.now_ns;
         // The wait for the claim of a cookie, or for the backend of its session, does not count.
-        let parked = (self.waited_since_ns.is_none() || self.claim.is_some() && self.was_queried)
+        ctx.waited.is_none_or(|waited| ctx.claim.is_some() && waited.wait_for == WaitFor::Answer)
             && self.room.may_hold(&key.src)
-            && self.room.park(key, MissKind::Tcp, wait_for, ctx.now_ns, frame.packet()).is_ok();
-        self.counters.add(Count::Parked, u64::from(parked));
-        parked
+            && self.enter(ctx, frame.packet(), &flow).is_ok()
     }
 
     /// Whether the listener, the client or all backends have reached their limit on open sessions.
@@ -87,7 +82,7 @@ impl Core {
     pub(in crate::core) fn check_held(
         &mut self,
         ctx: &BatchContext<'_>,
-        flow: &WaitingFlow,
+        flow: &Flow,
         backend: Option<BackendId>,
         release: &mut Release<'_>,
     ) {
@@ -95,9 +90,6 @@ impl Core {
         // A packet behind a SYN may belong to a connection that another director has admitted, and must not be delayed.
         let must_leave = waited_ns >= MAX_HOLD_NS
             || backend.is_none() && flow.claim.is_none() && flow.packets > 1;
-        if !must_leave && ctx.now_ns < flow.next_ns {
-            return;
-        }
         let is_full = |listener| match backend {
             Some(backend) => self.handshake_limit(ctx, listener, &key.src, backend).is_some(),
             // Handshakes in progress count here, so that one closed connection releases only one SYN.
@@ -108,12 +100,10 @@ impl Core {
             }
         };
         let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol);
-        if !must_leave && listener.is_some_and(is_full) {
-            self.room.postpone_retry(key, ctx.now_ns + (waited_ns / 2).max(MIN_RECHECK_NS));
+        if must_leave || !listener.is_some_and(is_full) {
+            self.release_afresh(ctx, *flow, release);
         } else {
-            // The packet may still have to wait for a query, and gets the full time for that.
-            self.room.restart_wait(key, ctx.now_ns);
-            self.release(ctx, key, false, release);
+            self.room.checks.advance(flow.query.id, flow.since_ns + MAX_HOLD_NS);
         }
     }
 }

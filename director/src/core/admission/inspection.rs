@@ -88,7 +88,7 @@ impl Core {
     pub(super) fn record_choice(&self, ctx: &BatchContext<'_>, request: &Request<'_>, slot: Slot) {
         let Some(journal) = &self.inspection.journal else { return };
         let backend = self.table.session(slot).backend();
-        let waited = self.placed.is_some();
+        let waited = ctx.placed().is_some();
         let mut choice =
             describe_choice(ctx.tables, request.listener, (request.method, backend), waited);
         if !request.refusals.backends().is_empty() {

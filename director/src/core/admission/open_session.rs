@@ -16,7 +16,6 @@ use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::local_reply::{self, IcmpError};
 use crate::core::packet::packet_meta::{Meta, Segment};
 use crate::core::recovery::unknown_session::may_be_client;
-use crate::core::recovery::waiting_room::WaitFor;
 use crate::core::{BatchContext, Core};
 use crate::counter_slots::{Failure, Sender};
 use crate::drop_reason::DropReason;
@@ -138,7 +137,7 @@ impl Core {
             }
             Err(_) => {
                 self.counters.add(Count::ContendedLookups, 1);
-                self.park(ctx, frame, key, meta, WaitFor::Lock)
+                self.park(ctx, frame, key)
             }
         }
     }
@@ -196,7 +195,7 @@ impl Core {
         if let Some(verdict) = self.forward_hashed_syn(ctx, frame, (key, meta, segment), listener) {
             return verdict;
         }
-        let cookie = self.cookie_to_open((meta, segment), replaces);
+        let cookie = self.cookie_to_open(ctx, (meta, segment), replaces);
         if meta.opens()
             && cookie.is_none()
             && let Some(verdict) =
@@ -218,7 +217,7 @@ impl Core {
             return self.refuse(ctx, frame, key, listener, (DropReason::NoBackend, None));
         }
         match named
-            .map_or_else(|| self.place(ctx, frame, (key, meta, segment), listener, replaces), Ok)
+            .map_or_else(|| self.place(ctx, frame, (key, segment), listener, replaces), Ok)
             .and_then(|method| self.check_reply_key(ctx, frame, key, listener, method))
         {
             Ok(method) => {
@@ -254,7 +253,7 @@ impl Core {
             OpenOutcome::Exists(slot) => slot,
             OpenOutcome::Contended => {
                 self.counters.add(Count::ContendedLookups, 1);
-                return self.park(ctx, frame, key, meta, WaitFor::Lock);
+                return self.park(ctx, frame, key);
             }
             OpenOutcome::Refused(reason, backend) => {
                 return self.refuse(ctx, frame, key, request.listener, (reason, backend));
@@ -332,7 +331,7 @@ impl Core {
         let rejects =
             reason == DropReason::NoBackend && listener.options.no_backend == NoBackend::Reject;
         // A client that has acknowledged a cookie does not repeat its SYN. It is reset unless probes make it try again.
-        if let Some(Claim::Granted(cookie)) = self.claim {
+        if let Some(Claim::Granted(cookie)) = ctx.claim {
             let id = (*key, cookie.delta);
             if !rejects && self.pending.granted(&id).is_some() {
                 return self.drop(reason);

@@ -24,26 +24,15 @@ use super::choice::{Chooser, Method, hash};
 use super::open_session::fixed_reply_key;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
-use crate::core::packet::packet_meta::{Meta, Segment};
-use crate::core::recovery::miss::{MissAnswer, MissKind};
-use crate::core::recovery::waiting_room::WaitFor;
-use crate::core::{BatchContext, Core, Release};
+use crate::core::packet::packet_meta::Segment;
+use crate::core::recovery::limiter::Priority;
+use crate::core::recovery::miss::{ClaimResult, MissAnswer, MissKind, MissQuery, Resolution};
+use crate::core::recovery::waiting_release::Placed;
+use crate::core::{BatchContext, Core};
 use crate::load::Counted;
 use crate::persistence::{Claim, Locked};
 use crate::session::Slot;
 use crate::tables::{Affinity, BackendEntry, Bound, ListenerEntry};
-
-/// The result of waiting for the choice of a backend.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::core) enum Placed {
-    /// The other directors have answered, and any session or binding that they have is now known locally.
-    Answered,
-    /// This backend was chosen before: by another director whose session could not be installed, or by this director
-    /// before it queried for the reply key.
-    On(BackendId),
-    /// The query timed out or was inconclusive.
-    Unanswered,
-}
 
 /// Whether a listener's established sessions are replicated at this age.
 fn is_replicated_at(listener: &ListenerEntry, age_ms: u64) -> bool {
@@ -56,7 +45,7 @@ impl Core {
         &mut self,
         ctx: &BatchContext<'_>,
         frame: &Frame<'_>,
-        (key, meta, segment): (&FlowKey, &Meta, &Segment),
+        (key, segment): (&FlowKey, &Segment),
         listener: &ListenerEntry,
         replaces: Option<Slot>,
     ) -> Result<Method, Verdict> {
@@ -65,12 +54,12 @@ impl Core {
                 Ok(method) => method.ok_or(Verdict::Parked),
                 Err(Locked) => {
                     self.counters.add(Count::ContendedLookups, 1);
-                    Err(self.park(ctx, frame, key, meta, WaitFor::Lock))
+                    Err(self.park(ctx, frame, key))
                 }
             };
         }
         let must_agree = key.protocol == Protocol::Tcp && listener.mode != ForwardingMode::FullNat;
-        if let Some(Placed::On(backend)) = self.placed {
+        if let Some(Placed::On(backend)) = ctx.placed() {
             return Ok(Method::Bound(backend, hash(ctx.tables, listener, key)));
         }
         // A change of the scheduler or of a weight also changes the result of a hash.
@@ -81,18 +70,17 @@ impl Core {
         let kept = replaces
             .and_then(|old| self.backend_to_keep(ctx, listener, old))
             .map(|backend| Method::Bound(backend, hash(ctx.tables, listener, key)));
-        if self.placed == Some(Placed::Answered) {
+        if ctx.placed() == Some(Placed::Answered) {
             return Ok(kept.unwrap_or_else(|| Method::of(ctx.tables, listener, key)));
         }
-        if self.placed.is_some()
+        let known = replaces.map(|old| self.table.session(old).incarnation());
+        let query = MissQuery { known, ..MissQuery::new(*key, MissKind::Syn(segment.seq)) };
+        if ctx.placed().is_some()
             || !self.may_query(ctx, key)
-            || !self.wait_for_placement(ctx, frame, key, MissKind::Syn(segment.seq))
+            || self.query(ctx, frame, (key, query), Priority::Optional).is_err()
         {
             self.counters.add(Count::PlacedUnqueried, 1);
             return Ok(kept.unwrap_or_else(|| Method::hashed(ctx.tables, listener, key)));
-        }
-        if let Some(old) = replaces {
-            self.room.set_replaced(key, self.table.session(old).incarnation());
         }
         Err(Verdict::Parked)
     }
@@ -109,7 +97,7 @@ impl Core {
     ) -> Result<Method, Verdict> {
         if listener.mode != ForwardingMode::Dnat
             || listener.replicate_after == ReplicateAfter::Never
-            || matches!(self.placed, Some(Placed::On(_)))
+            || matches!(ctx.placed(), Some(Placed::On(_)))
             || self.stores_shard_of(ctx, key)
         {
             return Ok(method);
@@ -130,9 +118,9 @@ impl Core {
             Chooser { tables, load: self.table.load(), listener, key, excluded: &|_| false };
         let Ok(backend) = chooser.choose(method) else { return Ok(method) };
         if let Some(reply) = reply_key(backend)
-            && self.wait_for_placement(ctx, frame, key, MissKind::ReplyKey(backend.id))
+            && let query = MissQuery::new(reply, MissKind::ReplyKey(backend.id))
+            && self.query(ctx, frame, (key, query), Priority::Optional).is_ok()
         {
-            self.room.set_query_key(key, reply);
             return Err(Verdict::Parked);
         }
         Ok(Method::Bound(backend.id, hash(tables, listener, key)))
@@ -193,7 +181,7 @@ impl Core {
         let resolve = |backend| tables.resolve_binding(listener, backend);
         match bindings.try_get(&client, ctx.now_ms)?.map(|binding| resolve(binding.backend)) {
             Some(Bound::To(backend)) => {
-                self.counters.add(Count::PersistenceHits, u64::from(self.placed.is_none()));
+                self.counters.add(Count::PersistenceHits, u64::from(ctx.placed().is_none()));
                 return Ok(Some(Method::Bound(backend, hash)));
             }
             Some(Bound::Elsewhere) => return Ok(Some(Method::Hash(hash))),
@@ -204,11 +192,12 @@ impl Core {
                 Chooser { tables, load: core.table.load(), listener, key, excluded: &|_| false };
             chooser.choose(method).ok().map(|backend| backend.id)
         };
-        if self.placed.is_none()
+        if ctx.placed().is_none()
             && listener.has_backend()
             && self.may_query(ctx, key)
             && let Some(proposal) = choose(self, Method::of(tables, listener, key))
-            && self.wait_for_placement(ctx, frame, key, MissKind::Claim(proposal))
+            && let query = MissQuery::new(*key, MissKind::Claim(proposal))
+            && self.query(ctx, frame, (key, query), Priority::Optional).is_ok()
         {
             return Ok(None);
         }
@@ -229,77 +218,45 @@ impl Core {
         }))
     }
 
-    /// Whether a packet may wait for the choice of its backend. Half of the query budget is left to the packets of
-    /// existing sessions, so that a SYN flood does not delay takeovers.
-    fn may_query(&mut self, ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
-        if self.waited_since_ns.is_some_and(|since_ns| self.has_timed_out(ctx.now_ns, since_ns)) {
-            return false;
-        }
-        match self.room.kind_of(key) {
-            Some(kind) => kind.is_placement(),
-            None => {
-                self.budget.is_half_full_for(&key.src, ctx.now_ns)
-                    && self.budget.take(Some(&key.src), ctx.now_ns).is_ok()
-            }
+    /// Whether a packet may wait for the choice of its backend.
+    fn may_query(&self, ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
+        match self.room.get(key) {
+            Some(flow) => flow.query.kind.is_placement(),
+            None => self.limiter.check(ctx, &self.room, key, Priority::Optional).is_ok(),
         }
     }
 
-    /// Puts the packet into the waiting room. Returns false if there is no room.
-    fn wait_for_placement(
+    /// Evaluates the result for packets that have waited for the choice of their backend.
+    pub(in crate::core) fn placement(
         &mut self,
         ctx: &BatchContext<'_>,
-        frame: &Frame<'_>,
-        key: &FlowKey,
         kind: MissKind,
-    ) -> bool {
-        let since_ns = self.waited_since_ns.unwrap_or(ctx.now_ns);
-        let parked = self.room.len()
-            < self.config.waiting_packets.min(self.config.waiting_flows) / 2
-            && self.room.park(key, kind, WaitFor::Answer, since_ns, frame.packet()).is_ok();
-        self.counters.add(Count::Parked, u64::from(parked));
-        parked
-    }
-
-    /// Releases the packets that waited for the choice of their backend. `answer` is `None` after a timeout.
-    pub(in crate::core) fn answer_placement(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        (key, kind): (&FlowKey, MissKind),
-        answer: Option<&MissAnswer>,
-        release: &mut Release<'_>,
-    ) {
-        self.placed = Some(match answer {
+        result: &Resolution,
+    ) -> Placed {
+        let (count, placed) = match result {
             // A session with another initial sequence number belongs to an earlier connection from the same port.
-            Some(MissAnswer::Found { record, .. })
+            Resolution::Lookup(MissAnswer::Found { record, .. })
                 if kind == MissKind::Syn(record.incarnation.isn) =>
             {
-                self.counters.add(Count::AnswersFound, 1);
-                let is_known = self.table.learn(record, ctx.now_ms);
-                if is_known || ctx.tables.is_dead(record.backend) {
-                    Placed::Answered
-                } else {
-                    Placed::On(record.backend)
-                }
+                let is_settled =
+                    self.table.learn(record, ctx.now_ms) || ctx.tables.is_dead(record.backend);
+                (
+                    Count::AnswersFound,
+                    if is_settled { Placed::Answered } else { Placed::On(record.backend) },
+                )
             }
-            Some(MissAnswer::Found { .. } | MissAnswer::Denied { .. }) => {
-                self.counters.add(Count::AnswersDenied, 1);
-                if let Some(MissAnswer::Found { record, .. }) = answer {
-                    self.learn_if_replicated(ctx, record);
-                }
-                Placed::Answered
+            Resolution::Lookup(MissAnswer::Found { record, .. }) => {
+                self.learn_if_replicated(ctx, record);
+                (Count::AnswersDenied, Placed::Answered)
             }
-            Some(MissAnswer::Unknown { .. }) => {
-                self.counters.add(Count::AnswersUnknown, 1);
-                Placed::Unanswered
+            Resolution::Lookup(MissAnswer::Denied { .. })
+            | Resolution::Claim(_, ClaimResult::Granted) => {
+                (Count::AnswersDenied, Placed::Answered)
             }
-            None => Placed::Unanswered,
-        });
-        if let MissKind::ReplyKey(backend) = kind {
-            self.placed = Some(Placed::On(backend));
-        }
-        // Any query for the session of a UDP flow came before the claim, and must not be repeated.
-        self.release(ctx, key, key.protocol == Protocol::Udp, release);
-        self.placed = None;
+            _ => (Count::AnswersUnknown, Placed::Unanswered),
+        };
+        self.counters.add(count, 1);
+        if let MissKind::ReplyKey(backend) = kind { Placed::On(backend) } else { placed }
     }
 
     /// Reports that a session confirms its client's binding, if the listener has persistence.

@@ -11,16 +11,17 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
 
-use super::CONNECT_TIMEOUT_MS;
 use super::segments::exceeded_len;
+use super::{CONNECT_TIMEOUT_MS, Claim};
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
 use crate::core::packet::packet_meta::{Class, Content, Meta, Segment, classify};
 use crate::core::packet::tcp_edit::segment_of;
 use crate::core::recovery::duplicate_session::belongs_to_handshake;
-use crate::core::recovery::revalidation::StaleRecord;
-use crate::core::recovery::waiting_room::{WaitFor, WaitingFlow};
-use crate::core::{BatchContext, Core, MissKind, Release};
+use crate::core::recovery::limiter::Priority;
+use crate::core::recovery::waiting_room::{Flow, WaitFor};
+use crate::core::tuning::{HOLD_NS, MARGIN_NS, REGISTRATION_NS};
+use crate::core::{BatchContext, Core, MissKind, MissQuery, Release};
 use crate::counter_slots::Failure;
 use crate::drop_reason::DropReason;
 use crate::session::{Lookup, Session, Side, Slot};
@@ -31,9 +32,6 @@ use crate::wire::tcp_fields::{MAX_OPTIONS, WINDOW};
 
 /// The shortest and the longest interval between two SYNs. In between, the interval equals the time waited so far.
 const SYN_INTERVAL_NS: (u64, u64) = (250_000_000, 2_000_000_000);
-
-/// The delay before the other directors are queried, one of which may have received the SYN-ACK.
-const FIRST_QUERY_NS: u64 = 10_000_000;
 
 /// No SYN is sent after this time. If the backend's answer was lost with a director, a SYN after the end of that
 /// connection would deliver the client's request again.
@@ -115,7 +113,7 @@ impl Core {
             });
         }
         if side == Side::Client && exceeded_len(cookie, frame, meta).is_some() {
-            return Break(self.park(ctx, frame, key, meta, WaitFor::Lock));
+            return Break(self.park(ctx, frame, key));
         }
         let is_lost = flags.has(SessionFlags::RESET) && !flags.established();
         if is_lost
@@ -173,7 +171,7 @@ impl Core {
             session.touch(Side::Backend, ctx.now_ms, seq.wrapping_add(1), segment.ack);
             session.set_flags(SessionFlags::BACKEND_ANSWERED);
             self.queue_registration(slot);
-            self.next_check_ns = 0;
+            self.room.wake(&key);
         }
         let reply = BareSegment {
             src: (key.dst, key.dst_port),
@@ -200,10 +198,10 @@ impl Core {
     ) -> Verdict {
         let session = self.table.session(slot);
         let (flags, incarnation) = (session.flags(), session.incarnation());
-        if self.waited_since_ns.is_none() {
-            let verdict = self.query(ctx, frame, key, meta);
-            self.room.set_stale(key, StaleRecord { slot, incarnation });
-            return verdict;
+        if ctx.waited.is_none() {
+            let query = MissQuery { known: Some(incarnation), ..self.lookup_of(ctx, key, meta) };
+            let refusal = self.query(ctx, frame, (key, query), Priority::Established).err();
+            return refusal.map_or(Verdict::Parked, |reason| self.drop(reason));
         }
         // A backend that still has an earlier connection on this port answers the SYN with that connection's numbers. A
         // reset ends that connection (RFC 9293 section 3.5.1), and the next SYN succeeds.
@@ -227,7 +225,7 @@ impl Core {
         slot: Slot,
         is_new: bool,
     ) -> Verdict {
-        if self.is_room_reserved() {
+        if self.limiter.check(ctx, &self.room, key, Priority::Verified).is_err() {
             return match self.end_if_overdue(ctx, slot) {
                 true => self.repeat_reset(ctx, frame, key),
                 false if self.table.session(slot).age_ms(ctx.now_ms) >= SYN_TIMEOUT_MS => {
@@ -236,15 +234,30 @@ impl Core {
                 false => self.send_syn(ctx, frame, slot),
             };
         }
-        let verdict = self.park_verified(ctx, frame, key, MissKind::Connect);
-        self.room.set_replaced(key, self.table.session(slot).incarnation());
-        if is_new {
-            self.room.postpone_query(key, ctx.now_ns + FIRST_QUERY_NS);
-            self.next_check_ns = 0;
-        } else {
-            self.room.postpone_syn(key, ctx.now_ns + self.config.wait_ns);
+        let known = Some(self.table.session(slot).incarnation());
+        let query = MissQuery { known, ..MissQuery::new(*key, MissKind::Connect) };
+        let mut flow = Flow::new(query, WaitFor::Answer, ctx.now_ns);
+        (flow.claim, flow.next_syn_ns) = (ctx.claim.map(Claim::used), is_new.then_some(0));
+        match self.enter(ctx, frame.packet(), &flow) {
+            Ok(Some(id)) if is_new => self.room.queries.set(id, ctx.now_ns + REGISTRATION_NS),
+            Ok(_) => {}
+            Err(reason) => return self.drop(reason),
         }
-        verdict
+        Verdict::Parked
+    }
+
+    /// Schedules the next query of a flow that waits for its backend, and lets its SYN leave.
+    pub(in crate::core) fn continue_connecting(&mut self, ctx: &BatchContext<'_>, flow: &Flow) {
+        let pause_ns = MARGIN_NS.max(ctx.now_ns.saturating_sub(flow.since_ns) / 2);
+        self.room.queries.set(flow.query.id, ctx.now_ns + pause_ns);
+        self.schedule_syn(flow, flow.next_syn_ns.unwrap_or(ctx.now_ns));
+    }
+
+    fn schedule_syn(&mut self, flow: &Flow, due_ns: u64) {
+        if let Some(waiting) = self.room.by_id(flow.query.id) {
+            waiting.next_syn_ns = Some(due_ns);
+            self.room.checks.advance(flow.query.id, due_ns);
+        }
     }
 
     fn send_syn(&mut self, ctx: &BatchContext<'_>, frame: &mut Frame<'_>, slot: Slot) -> Verdict {
@@ -280,7 +293,7 @@ impl Core {
     pub(in crate::core) fn check_connecting(
         &mut self,
         ctx: &BatchContext<'_>,
-        flow: &WaitingFlow,
+        flow: &Flow,
         release: &mut Release<'_>,
     ) {
         let (key, waited_ns) = (&flow.key, ctx.now_ns.saturating_sub(flow.since_ns));
@@ -291,32 +304,30 @@ impl Core {
                 self.table.session(slot)
             }
             Lookup::Found(..) | Lookup::Absent => {
-                self.room.restart_wait(key, ctx.now_ns);
-                return self.release(ctx, key, false, release);
+                return self.release_afresh(ctx, *flow, release);
             }
         };
-        let is_due = ctx.now_ns >= flow.next_syn_ns;
+        let due_ns = flow.next_syn_ns.unwrap_or(flow.since_ns + HOLD_NS);
+        let is_due = ctx.now_ns >= due_ns;
         if is_due && self.end_if_overdue(ctx, session.slot()) {
             // The next check releases the segments, which are answered with resets.
-            return;
+            return self.room.wake(key);
         }
         let has_timed_out = is_due && session.age_ms(ctx.now_ms) >= SYN_TIMEOUT_MS;
-        if has_timed_out
-            || !is_due && waited_ns >= CROWDED_WAIT_NS && self.room.is_fuller_than(1, 2)
-        {
-            if let Some(chain) = self.room.detach(key) {
-                self.discard_chain(chain, DropReason::CookieHandshake, release);
-            }
+        if has_timed_out || !is_due && waited_ns >= CROWDED_WAIT_NS && self.room.is_filled(2) {
+            self.discard(key, DropReason::CookieHandshake, release);
         } else if is_due {
             let (slot, mut bytes) = (session.slot(), [0; HEADROOM + BARE_FRAME + MAX_OPTIONS]);
             let mut frame = Frame::new(&mut bytes, HEADROOM, 0);
             let interval_ns = waited_ns.clamp(SYN_INTERVAL_NS.0, SYN_INTERVAL_NS.1);
-            self.room.postpone_syn(key, ctx.now_ns + interval_ns);
+            self.schedule_syn(flow, ctx.now_ns + interval_ns);
             self.counters.add(Count::CookieSyns, 1);
             match self.send_syn(ctx, &mut frame, slot) {
                 Verdict::Parked => {}
                 verdict => release(&mut frame, verdict),
             }
+        } else {
+            self.room.checks.advance(flow.query.id, due_ns);
         }
     }
 }

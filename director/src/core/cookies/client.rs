@@ -11,13 +11,15 @@ use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::{Content, Meta, Segment};
 use crate::core::packet::tcp_edit::segment_of;
+use crate::core::recovery::limiter::Priority;
 use crate::core::recovery::revalidation::is_beyond;
 use crate::core::recovery::tcp_probe::idle_numbers;
-use crate::core::recovery::waiting_room::WaitFor;
-use crate::core::{BatchContext, Core, MissKind, Release};
+use crate::core::recovery::waiting_release::Outcome;
+use crate::core::recovery::waiting_room::Flow;
+use crate::core::{BatchContext, ClaimResult, Core, MissKind, MissQuery, Release};
 use crate::drop_reason::DropReason;
 use crate::session::{Side, Slot};
-use crate::syn_cookie::{Cookie, SynOptions, write_segment};
+use crate::syn_cookie::{Cookie, CookieKeys, SynOptions, write_segment};
 use crate::tables::ListenerEntry;
 use crate::wire::TcpFlags;
 use crate::wire::emit::BareSegment;
@@ -33,6 +35,15 @@ pub(in crate::core) enum Claim {
     Granted(Cookie),
     /// This director or another one has used the cookie.
     Spent(Cookie),
+    /// An unreachable director may have used the cookie.
+    Undecided(Cookie),
+}
+
+impl Claim {
+    /// The state after an attempt to open the session.
+    pub(in crate::core) fn used(self) -> Claim {
+        if let Claim::Granted(cookie) = self { Claim::Spent(cookie) } else { self }
+    }
 }
 
 impl Core {
@@ -45,8 +56,8 @@ impl Core {
         listener: &ListenerEntry,
     ) -> Option<Verdict> {
         let issues = listener.has_stateless_syns() && listener.mode == ForwardingMode::FullNat;
-        let Some(keys) = issues.then(|| self.table.cookie_keys.get()).flatten() else {
-            if self.waited_since_ns.is_none() && listener.mode == ForwardingMode::FullNat {
+        let Some(keys) = issues.then(|| self.table.cookie_keys.issuing()).flatten() else {
+            if ctx.waited.is_none() && listener.mode == ForwardingMode::FullNat {
                 listener.flood.count_syn();
             }
             return None;
@@ -91,14 +102,14 @@ impl Core {
         replaces: Option<Slot>,
     ) -> Option<Verdict> {
         // Any segment is a valid cookie by chance once in 17 million, so none is accepted unless a director has issued some.
-        let accepts = listener.expects_stateless_handshakes(ctx.now_ms) || self.claim.is_some();
+        let accepts = listener.expects_stateless_handshakes(ctx.now_ms) || ctx.claim.is_some();
         if !accepts || listener.mode != ForwardingMode::FullNat || !meta.is_midstream() {
             return None;
         }
         let id = (*key, segment.ack);
         if let Some(first) = self.pending.granted(&id) {
             let cookie = Cookie::new(segment.ack.wrapping_sub(1));
-            if segment.seq != first || self.claim == Some(Claim::Spent(cookie)) {
+            if segment.seq != first || ctx.claim == Some(Claim::Spent(cookie)) {
                 return Some(self.drop(DropReason::CookieHandshake));
             }
             return Some(self.open_granted(
@@ -109,23 +120,46 @@ impl Core {
                 cookie,
             ));
         }
-        let Some(cookie) = self.table.cookie_keys.get()?.verify(key, segment.seq, segment.ack)
+        let verify = |keys: Option<CookieKeys>| keys?.verify(key, segment.seq, segment.ack);
+        let shared = verify(self.table.cookie_keys.get());
+        // The keys may have changed during the claim.
+        let claimed = Some(Cookie::new(segment.ack.wrapping_sub(1)));
+        let granted = claimed.filter(|cookie| ctx.claim == Some(Claim::Granted(*cookie)));
+        let Some(cookie) = shared.or(granted).or_else(|| verify(self.table.cookie_keys.own()))
         else {
-            if replaces.is_none() && self.waited_since_ns.is_none() && listener.has_stateless_syns()
-            {
+            if replaces.is_none() && ctx.waited.is_none() && listener.has_stateless_syns() {
                 listener.flood.count_rejected();
             }
             return None;
         };
-        if self.claim == Some(Claim::Spent(cookie)) {
+        if ctx.claim == Some(Claim::Spent(cookie)) {
             return None;
         }
-        if self.claim != Some(Claim::Granted(cookie)) {
+        // A reset is better than a request that runs twice, but it must not end a connection at another director.
+        if ctx.claim == Some(Claim::Undecided(cookie)) {
+            let known = replaces.map(|slot| self.table.session(slot).incarnation());
+            let query = MissQuery { known, ..MissQuery::new(*key, MissKind::Reset) };
+            let refusal = match ctx.outcome {
+                None => self.query(ctx, frame, (key, query), Priority::Verified).err(),
+                Some(Outcome::Unanswered) => Some(DropReason::MissTimeout),
+                Some(_) => {
+                    self.pending.remove(&id);
+                    return Some(self.repeat_reset(ctx, frame, key));
+                }
+            };
+            return Some(refusal.map_or(Verdict::Parked, |reason| self.drop(reason)));
+        }
+        if ctx.claim != Some(Claim::Granted(cookie)) {
             // A segment that cannot open a session must not spend the cookie of its retransmission.
             let refusal = self.check_first_packet(ctx, frame, key, meta);
             return refusal.or_else(|| {
                 self.remember_cookie(ctx.now_ms, frame, (id, segment.seq), Stage::Verified);
-                Some(self.park_verified(ctx, frame, key, MissKind::Cookie(cookie)))
+                let query = MissQuery::new(
+                    *key,
+                    shared.map_or(MissKind::OwnCookie(cookie), MissKind::Cookie),
+                );
+                let refusal = self.query(ctx, frame, (key, query), Priority::Verified).err();
+                Some(refusal.map_or(Verdict::Parked, |reason| self.drop(reason)))
             });
         }
         self.remember_cookie(ctx.now_ms, frame, (id, segment.seq), Stage::Granted);
@@ -141,18 +175,10 @@ impl Core {
         (listener, replaces): (&ListenerEntry, Option<Slot>),
         cookie: Cookie,
     ) -> Verdict {
-        self.claim = Some(Claim::Granted(cookie));
+        let ctx = &BatchContext { claim: Some(Claim::Granted(cookie)), ..*ctx };
         let seq = segment.seq.wrapping_sub(1);
         let syn = Segment { flags: TcpFlags::SYN, seq, ack: 0, len: 1, has_data: false };
-        let verdict = self.open(ctx, frame, key, meta, &syn, listener, replaces);
-        if verdict != Verdict::Parked || self.room.kind_of(key) == Some(MissKind::Connect) {
-            self.claim = Some(Claim::Spent(cookie));
-        }
-        // Only the packets that are being released share a claim.
-        if let Some(claim) = self.claim.take_if(|_| self.waited_since_ns.is_none()) {
-            self.room.set_claim(key, claim);
-        }
-        verdict
+        self.open(ctx, frame, key, meta, &syn, listener, replaces)
     }
 
     /// Like `accept_cookie`, for a client's segment whose key has a session. The SYN may have been
@@ -179,68 +205,52 @@ impl Core {
             return None;
         }
         // A guessed cookie would end an open connection, so the number of attempts is limited.
-        let is_limited = is_open && self.claim.is_none();
+        let is_limited = is_open && ctx.claim.is_none();
         if is_limited && self.guess_budget.take(Some(&key.src), ctx.now_ns).is_err() {
             return None;
         }
         self.accept_cookie(ctx, frame, (key, meta, segment), listener, Some(slot))
     }
 
-    /// Whether a handshake must not enter the waiting room, a quarter of which is left to takeovers.
-    pub(super) fn is_room_reserved(&self) -> bool {
-        self.waited_since_ns.is_none() && self.room.is_fuller_than(3, 4)
-    }
-
-    /// Parks a segment whose sender has proved its address. Such a segment needs no query budget.
-    pub(super) fn park_verified(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &Frame<'_>,
-        key: &FlowKey,
-        kind: MissKind,
-    ) -> Verdict {
-        if self.is_room_reserved() {
-            return self.drop(DropReason::WaitingRoomFull);
-        }
-        match self.room.park(key, kind, WaitFor::Answer, ctx.now_ns, frame.packet()) {
-            Ok(()) => {
-                self.counters.add(Count::Parked, 1);
-                Verdict::Parked
-            }
-            Err(reason) => self.drop(reason),
-        }
-    }
-
     /// Releases the segments that waited for the claim of their cookie.
     pub(in crate::core) fn finish_claim(
         &mut self,
         ctx: &BatchContext<'_>,
-        key: &FlowKey,
-        claim: Claim,
+        flow: &Flow,
+        result: ClaimResult,
         release: &mut Release<'_>,
     ) {
-        let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol);
-        match (claim, listener) {
-            (Claim::Granted(_), Some(listener)) => {
-                listener.flood.count_accepted();
-                self.count_completed(ctx, listener, &key.src);
+        let (key, mut flow) = (&flow.key, *flow);
+        let claim = match result {
+            ClaimResult::Granted => {
+                if let Some(listener) = ctx.tables.listener(&key.dst, key.dst_port, key.protocol) {
+                    listener.flood.count_accepted();
+                    self.count_completed(ctx, listener, &key.src);
+                }
+                Claim::Granted
             }
-            (Claim::Granted(_), None) => {}
-            (Claim::Spent(_), _) => self.counters.add(Count::CookiesRepeated, 1),
-        }
-        self.room.set_claim(key, claim);
-        self.room.restart_wait(key, ctx.now_ns);
-        self.release(ctx, key, false, release);
+            ClaimResult::Refused => {
+                self.counters.add(Count::CookiesRepeated, 1);
+                Claim::Spent
+            }
+            ClaimResult::Undecided => {
+                self.counters.add(Count::CookiesUndecided, 1);
+                Claim::Undecided
+            }
+        };
+        flow.claim = flow.query.kind.cookie().map(claim);
+        self.release_afresh(ctx, flow, release);
     }
 
     /// The cookie of the session that a packet is about to open: the cookie that the packet acknowledges, or that of the
     /// session whose SYN is sent to another backend.
     pub(in crate::core) fn cookie_to_open(
         &self,
+        ctx: &BatchContext<'_>,
         (meta, segment): (&Meta, &Segment),
         replaces: Option<Slot>,
     ) -> Option<Cookie> {
-        match self.claim {
+        match ctx.claim {
             Some(Claim::Granted(cookie)) if meta.is_midstream() => Some(cookie),
             _ => {
                 let old = self.table.session(replaces?);

@@ -9,7 +9,7 @@ use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
 use crate::core::packet::packet_meta::{Class, Meta, classify, is_fragment};
 use crate::core::packet::tcp_edit::{remove_leading, segment_of, truncate};
-use crate::core::{BatchContext, Core, PacketHistory, Release};
+use crate::core::{BatchContext, Core, Release};
 use crate::session::{Lookup, Side};
 use crate::syn_cookie::Cookie;
 use crate::wire::tcp_fields::header_len;
@@ -49,8 +49,7 @@ impl Core {
         let segment = segment_of(&mut leading, &leading_meta)?;
         remove_leading(frame, &meta, segment.len().checked_sub(header_len(segment)?)?)?;
         self.counters.add(Count::PacketsDivided, 1);
-        let verdict =
-            self.process_flow(ctx, &mut leading, key, &leading_meta, None, PacketHistory::Waited);
+        let verdict = self.process_flow(ctx, &mut leading, key, &leading_meta, None);
         if verdict != Verdict::Parked {
             release(&mut leading, verdict);
         }

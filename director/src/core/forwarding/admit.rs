@@ -33,6 +33,8 @@ pub(super) struct Admitted {
     pub(super) undecided: bool,
     /// Whether a listener's options may require changes to the segment.
     pub(super) needs_edit: bool,
+    /// Whether the segment may be the reply to a probe, and therefore does not count as activity.
+    pub(super) is_at_rest: bool,
 }
 
 /// Whether a backend's SYN-ACK accepts a different connection from the one that opened the session.
@@ -107,10 +109,11 @@ impl Core {
         if ctx.tables.has_fences() {
             self.check_fence(ctx, key.protocol, opens, (slot, side))?;
         }
+        let mut is_at_rest = false;
         if expiring && !opens {
             match self.classify_expiring(ctx, (slot, side), segment) {
                 ExpiryAction::Forward => {}
-                ExpiryAction::Wait => return Err(Obstacle::Drop(DropReason::EndAtRest)),
+                ExpiryAction::Wait => is_at_rest = true,
                 ExpiryAction::Query => return Err(Obstacle::PeerSilent),
                 ExpiryAction::Reset => return Err(Obstacle::PeerGone),
             }
@@ -203,6 +206,6 @@ impl Core {
             proxy_guard::check_segment(ctx, frame, &session, segment)?;
         }
         let needs_edit = tcp && (ctx.tables.edits_segments() || proxied);
-        Ok(Admitted { flags, mode, isn, foreign, undecided, needs_edit })
+        Ok(Admitted { flags, mode, isn, foreign, undecided, needs_edit, is_at_rest })
     }
 }

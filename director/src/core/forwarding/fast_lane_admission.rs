@@ -79,7 +79,7 @@ impl Core {
         // If some of the session's packets are still waiting in this worker, later packets in the fast lane would
         // overtake them.
         let waits = self.room.len() > 0 && (self.room.contains(&key) || self.room.contains(&reply));
-        if waits || self.waited_since_ns.is_some() {
+        if waits || ctx.waited.is_some() {
             return;
         }
         let stored = |side| {

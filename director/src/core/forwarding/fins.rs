@@ -86,6 +86,7 @@ impl Core {
         if after != flags {
             session.set_flags(after);
             let admitted = Admitted {
+                is_at_rest: false,
                 flags,
                 mode,
                 isn: 0,

@@ -147,9 +147,11 @@ impl Core {
             (Obstacle::PortReuse, Some(segment)) => {
                 self.reopen_for_port_reuse(ctx, frame, key, meta, segment, (slot, side))
             }
-            (Obstacle::PeerSilent, Some(_)) => self.query_other_end(ctx, frame, key, meta, slot),
+            (Obstacle::PeerSilent, Some(_)) => {
+                self.query_other_end(ctx, frame, key, meta, (slot, side))
+            }
             (Obstacle::PeerGone, Some(_)) => self.reset_end(ctx, frame, key, (slot, side)),
-            (Obstacle::Refused, _) => self.retry_syn(ctx, frame, slot),
+            (Obstacle::Refused, _) => self.retry_syn(ctx, frame, (slot, side)),
             (Obstacle::Fenced, _) => self.reset_fenced(ctx, frame, key, (slot, side)),
             (Obstacle::Reset, _) => self.repeat_reset(ctx, frame, key),
             (Obstacle::Probe, _) => self.probe_backend(ctx, frame, slot, DropReason::ProxyHeader),
@@ -183,7 +185,7 @@ impl Core {
             self.learn_offer(ctx, frame, (meta, segment), found.0);
         }
         self.rewrite(ctx, frame, key, (meta, segment), found, &admitted)?;
-        self.track(ctx, key, segment, found, &admitted)
+        if admitted.is_at_rest { Ok(()) } else { self.track(ctx, key, segment, found, &admitted) }
     }
 
     /// Forwards an ICMP error. The error neither refreshes nor ends the session (RFC 5508 REQ-7), because ICMP errors
@@ -204,7 +206,7 @@ impl Core {
         if side == Side::Backend && key.protocol == Protocol::Tcp {
             if meta
                 .undelivered_seq(frame.packet())
-                .is_some_and(|seq| self.can_retry(ctx, slot, seq))
+                .is_some_and(|seq| self.can_retry(ctx, (slot, side), seq))
             {
                 return Err(Obstacle::Refused);
             }

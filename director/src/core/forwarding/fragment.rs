@@ -21,9 +21,10 @@ use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::{self, Content, Meta, Segment};
 use crate::core::packet::tcp_edit::MAX_OPTIONS;
-use crate::core::recovery::miss::MissKind;
-use crate::core::recovery::waiting_room::WaitFor;
-use crate::core::{BatchContext, Core, PacketHistory};
+use crate::core::recovery::limiter::Priority;
+use crate::core::recovery::miss::{MissKind, MissQuery};
+use crate::core::recovery::waiting_release::Outcome;
+use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 use crate::rewrite::{Action, Packet};
 use crate::session::{Lookup, Side, Slot};
@@ -124,11 +125,10 @@ impl Core {
         &mut self,
         ctx: &BatchContext<'_>,
         frame: &mut Frame<'_>,
-        history: PacketHistory,
     ) -> Verdict {
         match ParsedFragment::parse(frame.packet()) {
             Ok(parsed) if parsed.fragment.offset == 0 => {
-                self.process_first_fragment(ctx, frame, &parsed, history)
+                self.process_first_fragment(ctx, frame, &parsed)
             }
             Ok(parsed) => self.process_later_fragment(ctx, frame, &parsed),
             Err(reason) => self.drop(reason),
@@ -140,7 +140,6 @@ impl Core {
         ctx: &BatchContext<'_>,
         frame: &mut Frame<'_>,
         parsed: &ParsedFragment,
-        history: PacketHistory,
     ) -> Verdict {
         let (key, meta) = match parsed.parse_flow(frame.packet()) {
             Ok(flow) => flow,
@@ -150,7 +149,7 @@ impl Core {
             return verdict;
         }
         let forwarded = self.counters.forwarded_packets();
-        let verdict = self.process_flow(ctx, frame, &key, &meta, None, history);
+        let verdict = self.process_flow(ctx, frame, &key, &meta, None);
         // If the count of forwarded packets has not grown, the fragment is waiting, was dropped, or was replaced by a
         // reply.
         if self.counters.forwarded_packets() > forwarded {
@@ -159,9 +158,7 @@ impl Core {
                 self.counters.add(Count::FragmentsForgotten, 1);
             }
             let _ = rewrite_first_id(frame, parsed);
-            if self.room.contains(&parsed.key) {
-                self.next_check_ns = 0;
-            }
+            self.room.wake(&parsed.key);
         }
         verdict
     }
@@ -183,7 +180,7 @@ impl Core {
             Lookup::Absent => return self.drop(DropReason::FragmentAlone),
             Lookup::Contended => {
                 self.counters.add(Count::ContendedLookups, 1);
-                return self.park_fragment(ctx, frame, parsed, WaitFor::Lock);
+                return self.park(ctx, frame, &parsed.key);
             }
         };
         let mut result = self.forward_later_fragment(ctx, frame, parsed, &key, (slot, side));
@@ -266,35 +263,18 @@ impl Core {
         if !to_vip && !tables.is_lip(&parsed.dst) && !is_dnat_reply() {
             return self.drop(DropReason::NotOurs);
         }
-        let charge = |core: &mut Core| core.fragment_budget.take(to_vip.then_some(src), ctx.now_ns);
-        if !self.room.contains(&parsed.key)
-            && self.with_allowance(ctx, &parsed.key, charge).is_err()
-        {
-            return self.drop(DropReason::FragmentBudget);
+        if ctx.outcome.is_some_and(|outcome| outcome != Outcome::Found) {
+            return self.drop(DropReason::FragmentAlone);
         }
+        let query = MissQuery::new(parsed.key, MissKind::Fragment);
+        let admitted = self.admit_query(ctx, (&parsed.key, query), Priority::Unproven);
+        let Ok(flow) = admitted else { return self.drop(DropReason::FragmentBudget) };
         // This check visits every listener of the VIP, so the budget must limit it too.
         if tables.access().denies_on_all_ports(&parsed.dst, src) {
             return self.drop(DropReason::ClientDenied);
         }
-        self.park_fragment(ctx, frame, parsed, WaitFor::Answer)
-    }
-
-    fn park_fragment(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &Frame<'_>,
-        parsed: &ParsedFragment,
-        wait_for: WaitFor,
-    ) -> Verdict {
-        let since_ns = self.waited_since_ns.unwrap_or(ctx.now_ns);
-        let kind = MissKind::Fragment;
-        match self.room.park(&parsed.key, kind, wait_for, since_ns, frame.packet()) {
-            Ok(()) => {
-                self.counters.add(Count::Parked, 1);
-                Verdict::Parked
-            }
-            Err(reason) => self.drop(reason),
-        }
+        self.enter(ctx, frame.packet(), &flow)
+            .map_or_else(|reason| self.drop(reason), |_| Verdict::Parked)
     }
 }
 

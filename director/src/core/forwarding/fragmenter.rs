@@ -9,9 +9,7 @@ use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::{Meta, is_fragment};
 use crate::core::packet::tcp_edit::segment_of;
-use crate::core::recovery::miss::MissKind;
-use crate::core::recovery::waiting_room::WaitFor;
-use crate::core::{BatchContext, Core, PacketHistory};
+use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 use crate::rewrite::fill_udp_checksum;
 use crate::session::{Side, Slot};
@@ -80,7 +78,7 @@ impl Core {
         let saved = std::mem::replace(overlap, headers);
         let header = overlap.last_chunk_mut().ok_or(DropReason::Internal)?;
         write_fragment_header(header, payload - first_len, first_len, false);
-        let parked = self.room.park(&key, MissKind::Fragment, WaitFor::Lock, ctx.now_ns, rest);
+        let parked = self.defer(ctx, rest, &key);
         if let Some(overlap) = rest.first_chunk_mut() {
             *overlap = saved;
         }
@@ -93,7 +91,6 @@ impl Core {
             true,
         );
         frame.resize(HEADERS_LEN + first_len).then_some(()).ok_or(DropReason::Internal)?;
-        self.counters.add(Count::Parked, 1);
         self.counters.add(Count::PacketsDivided, 1);
         Ok(())
     }
@@ -130,7 +127,7 @@ impl Core {
                 let total_len = (frame.len() - ethernet::HEADER_LEN) as u16;
                 self.process_known(ctx, frame, key, &Meta { total_len, ..*meta }, found)
             }
-            false => self.process_fragment(ctx, frame, PacketHistory::Fresh),
+            false => self.process_fragment(ctx, frame),
         }
     }
 }

@@ -19,8 +19,10 @@
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::SessionFlags;
 
+use super::limiter::Priority;
+use super::miss::MissQuery;
 use super::tcp_probe::idle_numbers;
-use super::waiting_room::WaitFor;
+use super::waiting_room::Flow;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::{Content, Meta, Segment};
@@ -141,13 +143,13 @@ impl Core {
         // If the segment acknowledges a number slightly beyond the local backend's sequence number, the segment does
         // not belong to the duplicate.
         let near_local = known && may_belong_to_session(&session, ctx.now_ms, segment);
+        let has_result =
+            ctx.outcome.is_some() && ctx.waited.is_some_and(|flow| flow.query.ack.is_some());
         if session.has_duplicate() {
             // If the sequence number of the duplicate's backend is unknown, the segment may instead belong to a third
             // session. So such a duplicate is adopted only when the query has found nothing or cannot be sent.
-            let last_resort = match self.waited_since_ns {
-                Some(since_ns) => self.has_timed_out(ctx.now_ns, since_ns),
-                None => !self.room.contains(key) && !self.budget.is_half_full(ctx.now_ns),
-            };
+            let last_resort =
+                has_result || self.limiter.check(ctx, &self.room, key, Priority::Optional).is_err();
             // A forged segment matches neither backend either, but its sender does not know the SYN's sequence number.
             let follows_syn = segment.seq.wrapping_sub(session.incarnation().isn) <= MAX_ACK_LEAD;
             let excluded = known && !near_local && last_resort && follows_syn;
@@ -157,33 +159,18 @@ impl Core {
                     return self.process_known(ctx, frame, key, meta, (other, Side::Client));
                 }
                 DuplicateVerdict::Contended => {
-                    return self.park(ctx, frame, key, meta, WaitFor::Lock);
+                    return self.park(ctx, frame, key);
                 }
                 DuplicateVerdict::Kept => {}
             }
         }
         let may_belong = may_belong_to_session(&session, ctx.now_ms, segment);
-        let queried = session.was_queried();
-        match self.waited_since_ns {
-            _ if queried && may_belong => {}
-            Some(since_ns) if may_belong || self.has_timed_out(ctx.now_ns, since_ns) => {}
-            // The segment has not timed out yet, so park it again and repeat the query.
-            Some(_) => {
-                let verdict = self.park(ctx, frame, key, meta, WaitFor::Answer);
-                self.room.set_ack(key, segment.ack);
-                return verdict;
-            }
-            // Leave half of the query budget to packets whose session is entirely unknown.
-            None if !self.room.contains(key) && !self.budget.is_half_full(ctx.now_ns) => {
-                if !may_belong {
-                    return self.drop(DropReason::AskBudget);
-                }
-            }
-            None => {
-                if self.try_query(ctx, frame, key, meta).is_ok() {
-                    self.room.set_ack(key, segment.ack);
-                    return Verdict::Parked;
-                }
+        if !(has_result || may_belong && (session.was_queried() || ctx.waited.is_some())) {
+            let query = MissQuery { ack: Some(segment.ack), ..self.lookup_of(ctx, key, meta) };
+            match self.query(ctx, frame, (key, query), Priority::Optional) {
+                Ok(()) => return Verdict::Parked,
+                Err(reason) if !may_belong => return self.drop(reason),
+                Err(_) => {}
             }
         }
         if !may_belong && !known {
@@ -213,13 +200,13 @@ impl Core {
     }
 
     /// Whether the session is half-open, so that its client's packets may be waiting for a duplicate to be found.
-    pub(in crate::core) fn is_half_open(&self, key: &FlowKey, (slot, side): (Slot, Side)) -> bool {
+    pub(in crate::core) fn is_half_open(&self, flow: &Flow, (slot, side): (Slot, Side)) -> bool {
         let session = self.table.session(slot);
         let is_decided = |ack| self.table.duplicate_expects_ack(slot, ack);
-        key.protocol == Protocol::Tcp
+        flow.key.protocol == Protocol::Tcp
             && side == Side::Client
             && !session.flags().established()
-            && !(session.has_duplicate() && self.room.ack_of(key).is_some_and(is_decided))
+            && !(session.has_duplicate() && flow.query.ack.is_some_and(is_decided))
     }
 
     /// Resets the half-open backend connections of sessions that were replaced by a duplicate. Call this method once

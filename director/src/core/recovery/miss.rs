@@ -1,335 +1,158 @@
-//! Defines the queries about unknown sessions and their answers, and caches denials for a short time.
-//!
-//! A refusal is the record of a client's segment that was dropped because of a denial.
+//! Defines the queries that a worker passes to the resolver, and their results.
 
-use std::ops::Range;
-
-use ahash::RandomState;
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{Incarnation, SessionRecord};
 
 use crate::syn_cookie::Cookie;
 
-/// The kind of packet whose session is unknown.
+/// The packet that waits for a query. The last three kinds are *claims*, and the others are *lookups*.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum MissKind {
     /// A client's TCP segment.
     Tcp,
+    /// A client's TCP segment whose session was denied before. Another denial resets the client.
+    Reset,
     /// A client's datagram.
     Udp,
-    /// An ICMP error. The query's `key` is the key of the incoming packets of the flow that the error is about.
+    /// An ICMP error. The key is that of the incoming packets of the flow that the error is about.
     IcmpError,
     /// A backend's segment or datagram to a LIP.
     LipReply,
-    /// A fragment. The query's `key` is the key that all fragments of the packet share ([`FlowKey::of_fragment`]).
+    /// The segment or datagram of a `dnat` backend, whose addresses do not show the session's owner.
+    DnatReply,
+    /// A later fragment. All fragments of a packet share the key ([`FlowKey::of_fragment`]).
     Fragment,
-    /// A client's SYN with this initial sequence number. The query asks whether another director has already chosen a
-    /// backend for an earlier copy of the SYN.
-    Syn(u32),
-    /// The first packet of a client that has no persistence entry. The director that arbitrates for this client is
-    /// asked to bind the client to this backend, unless it has bound the client already. The result must be merged into
-    /// the local bindings before any answer is passed to the worker.
-    Claim(BackendId),
-    /// The first packet of a `dnat` flow for this backend. The query's `key` is the key of the flow's replies, which a
-    /// session of another VIP or port may be using.
-    ReplyKey(BackendId),
-    /// A client's segment that acknowledges this SYN cookie. The query claims the cookie, and is never repeated. A denial
-    /// grants the claim, and any other answer means that the cookie has opened a session before.
-    Cookie(Cookie),
+    /// An endpoint's reply to the probe of an expired session. Any director may have the other endpoint's reply.
+    Expiry,
     /// A client's segment whose cookie session waits for the backend. Another director may have received the SYN-ACK.
     Connect,
+    /// A client's SYN with this initial sequence number. An earlier copy of the SYN may have a session.
+    Syn(u32),
+    /// The first packet of a `dnat` flow for this backend. The key is that of the flow's replies, which a session of
+    /// another VIP or port may be using.
+    ReplyKey(BackendId),
+    /// The first packet of a client without a persistence entry, for which this director proposes this backend. The
+    /// arbiter's binding must be merged into the local bindings before the worker receives the result.
+    Claim(BackendId),
+    /// A client's segment that acknowledges this SYN cookie.
+    Cookie(Cookie),
+    /// The same for a cookie that only this process can verify.
+    OwnCookie(Cookie),
 }
 
 impl MissKind {
-    /// Whether the packet will open a session whatever the answer is, and waits only for the choice of its backend.
+    /// Whether the packet will open a session whatever the result is, and waits only for the choice of its backend.
     pub fn is_placement(self) -> bool {
         matches!(self, MissKind::Syn(_) | MissKind::Claim(_) | MissKind::ReplyKey(_))
     }
+
+    /// Whether the packet opens a session if none is found. It then needs no authoritative denial.
+    pub fn opens_session(self) -> bool {
+        self == MissKind::Udp || self.is_placement()
+    }
+
+    /// The cookie to claim.
+    pub fn cookie(self) -> Option<Cookie> {
+        match self {
+            MissKind::Cookie(cookie) | MissKind::OwnCookie(cookie) => Some(cookie),
+            _ => None,
+        }
+    }
 }
 
-/// A query to the other directors for a session.
+/// A worker's query. The worker passes it on once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MissQuery {
-    /// The ID that matches an answer to its query. A repeated query keeps its ID.
+    /// Matches a result to its query.
     pub id: u64,
-    /// The packet's flow key, which may be that of either direction.
+    /// The flow key, which may be that of either direction.
     pub key: FlowKey,
-    /// The kind of packet that caused the query.
+    /// The packet that waits.
     pub kind: MissKind,
-    /// The incarnation of the session that this director already has, if any. The query then asks for a newer
-    /// incarnation. An incarnation is a value that distinguishes successive connections with the same addresses and
-    /// ports.
+    /// The session that this director already has. The query then looks for a later incarnation.
     pub known: Option<Incarnation>,
-    /// The client's acknowledgement number, if it does not match this director's half-open session. A retransmitted SYN
-    /// may have opened a duplicate session on another director, so the query asks for the session whose backend expects
-    /// this number. This field is never set together with `known`.
+    /// The client's acknowledgement number, if this director's half-open session does not expect it. The query then
+    /// looks for the duplicate session that does.
     pub ack: Option<u32>,
+    /// Whether this director does not store the shard of the unknown session, which may therefore be of any age.
+    pub is_fetch: bool,
+    /// Whether similar queries mostly find nothing, so that this query may wait for a larger batch.
+    pub is_bulk: bool,
 }
 
-/// The result of a query. It is passed by value, because a worker must not free memory that another thread allocated.
-#[allow(clippy::large_enum_variant)]
+impl MissQuery {
+    /// A query for an unknown session.
+    pub fn new(key: FlowKey, kind: MissKind) -> MissQuery {
+        MissQuery { id: 0, key, kind, known: None, ack: None, is_fetch: false, is_bulk: false }
+    }
+
+    /// Whether this director has a record with the query's key.
+    pub fn has_record(&self) -> bool {
+        self.known.is_some() || self.ack.is_some()
+    }
+}
+
+/// The result of a lookup. It is passed by value, because a worker must not free memory that another thread allocated.
+#[allow(clippy::large_enum_variant, missing_docs, reason = "`id` is the query's ID")]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MissAnswer {
-    /// A director has the session.
-    Found {
-        /// The query's ID.
-        id: u64,
-        /// The newest record among the replies.
-        record: SessionRecord,
-    },
-    /// An authoritative denial: every director that could have the session replied that the session does not exist.
-    Denied {
-        /// The query's ID.
-        id: u64,
-    },
-    /// The session was neither found nor authoritatively denied, and no more replies are expected.
-    Unknown {
-        /// The query's ID.
-        id: u64,
-    },
+    /// A director has the session. The record is the newest among the replies.
+    Found { id: u64, record: SessionRecord },
+    /// Every director that could have the session has replied that it does not exist.
+    Denied { id: u64 },
+    /// The replies neither contain the session nor rule it out.
+    Unknown { id: u64 },
+    /// A director that may have the session has not replied in time.
+    Unanswered { id: u64 },
 }
 
-impl MissAnswer {
-    /// The ID of the query that this answers.
+/// The result of a claim.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ClaimResult {
+    /// This director may use the cookie, or the client has a binding now.
+    Granted,
+    /// The cookie was claimed before, or the arbiter cannot bind the client.
+    Refused,
+    /// Too few arbiters have replied, or too many have lost their records.
+    Undecided,
+}
+
+/// The result of a query.
+#[allow(clippy::large_enum_variant)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Resolution {
+    /// The result of a lookup.
+    Lookup(MissAnswer),
+    /// The ID and the result of a claim.
+    Claim(u64, ClaimResult),
+}
+
+impl From<MissAnswer> for Resolution {
+    fn from(answer: MissAnswer) -> Resolution {
+        Resolution::Lookup(answer)
+    }
+}
+
+impl Resolution {
+    /// The result of a query without any reply.
+    pub fn unanswered(query: &MissQuery) -> Resolution {
+        match query.kind {
+            MissKind::Claim(_) | MissKind::Cookie(_) | MissKind::OwnCookie(_) => {
+                Resolution::Claim(query.id, ClaimResult::Undecided)
+            }
+            _ => MissAnswer::Unanswered { id: query.id }.into(),
+        }
+    }
+
+    /// The query's ID.
     pub fn id(&self) -> u64 {
+        use MissAnswer::{Denied, Found, Unanswered, Unknown};
         match self {
-            MissAnswer::Found { id, .. }
-            | MissAnswer::Denied { id }
-            | MissAnswer::Unknown { id } => *id,
+            Resolution::Lookup(
+                Found { id, .. } | Denied { id } | Unknown { id } | Unanswered { id },
+            )
+            | Resolution::Claim(id, _) => *id,
         }
-    }
-}
-
-/// The capacity of the denial cache, with [`SET_SIZE`] entries per hash value. A new denial evicts the oldest denial
-/// with the same hash. The client whose denial was evicted then needs another query, which delays its reset.
-const CAPACITY: usize = 16_384;
-
-/// The number of entries per hash value. With two entries, a pair of clients that retransmit alternately do not evict
-/// each other.
-const SET_SIZE: usize = 2;
-
-/// The time for which a client's first refusal is remembered, in nanoseconds. It exceeds a client's longest
-/// retransmission interval (two minutes in Linux).
-const REFUSAL_TTL_NS: u64 = 150_000_000_000;
-
-/// The maximum differences between the sequence numbers, and between the acknowledgement numbers, of two unanswered
-/// segments of one connection. The client retransmits at most one window, and its acknowledgement barely advances.
-const MAX_RETRY_DISTANCE: (u32, u32) = (1 << 24, 1 << 20);
-
-#[derive(Clone, Copy, Debug)]
-struct Denial {
-    key: FlowKey,
-    /// The time of the latest denial.
-    last_ns: u64,
-    /// The first client segment that was refused because of the denial.
-    first: Option<Refusal>,
-}
-
-/// A client's segment that was refused because of a denial.
-#[derive(Clone, Copy, Debug)]
-struct Refusal {
-    at_ns: u64,
-    seq: u32,
-    ack: u32,
-}
-
-impl Refusal {
-    /// Whether a segment with these numbers may belong to the same connection as the refused segment. A later
-    /// connection from the same port has unrelated sequence numbers.
-    fn may_precede(&self, seq: u32, ack: u32, now_ns: u64) -> bool {
-        let near = |one: u32, other: u32, distance: u32| {
-            one.wrapping_sub(other).wrapping_add(distance) <= 2 * distance
-        };
-        now_ns.saturating_sub(self.at_ns) < REFUSAL_TTL_NS
-            && near(seq, self.seq, MAX_RETRY_DISTANCE.0)
-            && near(ack, self.ack, MAX_RETRY_DISTANCE.1)
-    }
-}
-
-/// Caches recent denials, so that a flow's next packets need no query. The session table is searched before this cache,
-/// so adding a session to the table need not invalidate a denial. A denial does become invalid when its session is
-/// registered with this director as a witness ([`SessionTable::registered_since`]).
-///
-/// A single denial never resets a client, because every director denies a new session until its registration reaches
-/// the witnesses. The first refusal is therefore remembered for longer than the denial is cached, and the client is
-/// reset only when a retransmission is denied as well.
-///
-/// [`SessionTable::registered_since`]: crate::session::SessionTable::registered_since
-pub(in crate::core) struct DenialCache {
-    entries: Vec<Option<Denial>>,
-    hasher: RandomState,
-}
-
-impl DenialCache {
-    pub(in crate::core) fn new(hasher: RandomState) -> DenialCache {
-        DenialCache { entries: vec![None; CAPACITY], hasher }
-    }
-
-    /// The range of entries for a key's hash.
-    fn set_range(&self, key: &FlowKey) -> Range<usize> {
-        let first = self.hasher.hash_one(key) as usize % (CAPACITY / SET_SIZE) * SET_SIZE;
-        first..first + SET_SIZE
-    }
-
-    /// The entry that holds this key's denial, or else the entry that a new denial would replace.
-    fn entry_for(&mut self, key: &FlowKey) -> Option<&mut Option<Denial>> {
-        let range = self.set_range(key);
-        let eviction_order = |entry: &Option<Denial>| match entry {
-            Some(denial) if denial.key == *key => (0, 0),
-            Some(denial) => (1, denial.last_ns + 1),
-            None => (1, 0),
-        };
-        self.entries.get_mut(range)?.iter_mut().min_by_key(|entry| eviction_order(entry))
-    }
-
-    /// Records a denial of this key.
-    pub(in crate::core) fn insert(&mut self, key: &FlowKey, now_ns: u64) {
-        let Some(entry) = self.entry_for(key) else { return };
-        let before = entry.as_ref().filter(|denial| denial.key == *key);
-        let first = before.and_then(|denial| denial.first);
-        *entry = Some(Denial { key: *key, last_ns: now_ns, first });
-    }
-
-    /// Removes the denial of a key whose session was found.
-    pub(in crate::core) fn remove(&mut self, key: &FlowKey) {
-        if let Some(entry) = self.entry_for(key) {
-            entry.take_if(|denial| denial.key == *key);
-        }
-    }
-
-    /// The time of this key's latest denial.
-    pub(in crate::core) fn last_ns(&self, key: &FlowKey) -> Option<u64> {
-        let mut denials = self.entries.get(self.set_range(key))?.iter().flatten();
-        denials.find(|denial| denial.key == *key).map(|denial| denial.last_ns)
-    }
-
-    /// Whether an earlier segment of this client was refused, and the session was denied again at least `after_ns`
-    /// later. If there is no earlier refusal, this segment is recorded as the first refusal.
-    pub(in crate::core) fn confirm(
-        &mut self,
-        key: &FlowKey,
-        (seq, ack): (u32, u32),
-        now_ns: u64,
-        after_ns: u64,
-    ) -> bool {
-        let denial =
-            self.entry_for(key).and_then(Option::as_mut).filter(|denial| denial.key == *key);
-        let Some(denial) = denial else { return false };
-        match denial.first.filter(|first| first.may_precede(seq, ack, now_ns)) {
-            Some(first) => denial.last_ns.saturating_sub(first.at_ns) >= after_ns,
-            None => {
-                denial.first = Some(Refusal { at_ns: now_ns, seq, ack });
-                false
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use holdfast_schema::flow::Protocol;
-
-    const AFTER_NS: u64 = 150;
-
-    fn key(port: u16) -> FlowKey {
-        FlowKey::new(Protocol::Tcp, ([192, 0, 2, 1], port).into(), ([10, 0, 0, 1], 80).into())
-    }
-
-    fn denials() -> DenialCache {
-        DenialCache::new(RandomState::with_seeds(1, 2, 3, 4))
-    }
-
-    #[test]
-    fn denial_is_cached_until_removed() {
-        let mut denials = denials();
-        denials.insert(&key(1), 60);
-        assert_eq!((denials.last_ns(&key(1)), denials.last_ns(&key(2))), (Some(60), None));
-        denials.remove(&key(2));
-        denials.insert(&key(1), 70);
-        assert_eq!(denials.last_ns(&key(1)), Some(70));
-        denials.remove(&key(1));
-        assert_eq!(denials.last_ns(&key(1)), None);
-    }
-
-    #[test]
-    fn second_denial_after_delay_confirms_first_denial() {
-        let mut denials = denials();
-        let (key, numbers) = (key(1), (100, 200));
-        assert!(
-            !denials.confirm(&key, numbers, 0, AFTER_NS),
-            "the session has not been denied yet"
-        );
-        denials.insert(&key, 10);
-        for at_ns in [10, 100, 400] {
-            assert!(
-                !denials.confirm(&key, numbers, at_ns, AFTER_NS),
-                "the session was denied only once"
-            );
-        }
-        denials.insert(&key, 159);
-        assert!(!denials.confirm(&key, numbers, 500, AFTER_NS), "the second denial came too early");
-        denials.insert(&key, 160);
-        assert!(denials.confirm(&key, numbers, 500, AFTER_NS));
-        assert!(
-            denials.confirm(&key, (u32::MAX, 0), 600, AFTER_NS),
-            "nearby sequence numbers also confirm the denial"
-        );
-    }
-
-    /// Two clients whose keys have the same hash both get their denials confirmed. The denial of a third client with
-    /// that hash evicts the oldest denial.
-    #[test]
-    fn two_denials_with_same_hash_are_both_cached() {
-        let mut denials = denials();
-        let first = denials.set_range(&key(1));
-        let mut same = (2..).map(key).filter(|key| denials.set_range(key) == first);
-        let (one, other, third) = (key(1), same.next().unwrap(), same.next().unwrap());
-        let numbers = (100, 200);
-        for (at_ns, confirmed) in [(0, false), (AFTER_NS, true)] {
-            for key in [&one, &other] {
-                denials.insert(key, at_ns);
-                assert_eq!(denials.confirm(key, numbers, at_ns, AFTER_NS), confirmed);
-            }
-        }
-        denials.insert(&one, 300);
-        denials.insert(&third, 400);
-        let last_ns = [&one, &other, &third].map(|key| denials.last_ns(key));
-        assert_eq!(last_ns, [Some(300), None, Some(400)]);
-    }
-
-    #[test]
-    fn expired_or_unrelated_refusal_does_not_confirm_denial() {
-        let (key, numbers) = (key(1), (100, 200));
-        let refused = || {
-            let mut denials = denials();
-            denials.insert(&key, 10);
-            assert!(!denials.confirm(&key, numbers, 10, AFTER_NS));
-            denials
-        };
-        for (next, at_ns, confirmed) in [
-            (numbers, 9 + REFUSAL_TTL_NS, true),
-            (numbers, 10 + REFUSAL_TTL_NS, false),
-            ((100 + MAX_RETRY_DISTANCE.0, 200 + MAX_RETRY_DISTANCE.1), 500, true),
-            ((101 + MAX_RETRY_DISTANCE.0, 200), 500, false),
-            ((100, 201 + MAX_RETRY_DISTANCE.1), 500, false),
-        ] {
-            let mut denials = refused();
-            denials.insert(&key, at_ns);
-            assert_eq!(denials.confirm(&key, next, at_ns, AFTER_NS), confirmed, "{next:?}");
-            if !confirmed {
-                let at_ns = at_ns + AFTER_NS;
-                denials.insert(&key, at_ns);
-                assert!(
-                    denials.confirm(&key, next, at_ns, AFTER_NS),
-                    "a further denial confirms the refusal of {next:?}"
-                );
-            }
-        }
-        let mut denials = refused();
-        denials.remove(&key);
-        denials.insert(&key, 500);
-        assert!(!denials.confirm(&key, numbers, 500, AFTER_NS), "the session was found in between");
     }
 }

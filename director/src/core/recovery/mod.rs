@@ -3,12 +3,14 @@
 //! directors, or asks the connection's client and backend for their sequence numbers.
 
 mod confirmation;
+pub(super) mod denials;
 pub(super) mod duplicate_session;
-pub(super) mod fetch;
-pub(super) mod futile_queries;
+pub(super) mod limiter;
 pub(super) mod miss;
 pub(super) mod revalidation;
 pub(super) mod tcp_probe;
+pub mod tuning;
 pub(super) mod unknown_session;
+mod waiting_entry;
 pub(super) mod waiting_release;
 pub(super) mod waiting_room;

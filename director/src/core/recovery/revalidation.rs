@@ -31,16 +31,17 @@
 //!
 //! Packets that match the record are always forwarded, and so are the last segments of a closing connection.
 
-use holdfast_schema::session::{ForwardingMode, Incarnation};
+use holdfast_schema::session::ForwardingMode;
 
+use super::limiter::Priority;
+use super::miss::MissQuery;
 use super::tcp_probe::idle_numbers;
-use super::waiting_room::WaitFor;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::{Content, Meta, Segment};
-use crate::core::{BatchContext, Core, Release};
+use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 use crate::fast_lane::layout::{DIRECT_TOLERANCE, DIRECT_WINDOW};
-use crate::session::{Lookup, Session, Side, Slot};
+use crate::session::{Session, Side, Slot};
 use crate::wire::TcpFlags;
 use holdfast_schema::flow::FlowKey;
 
@@ -51,13 +52,6 @@ const REMOTELY_LEARNED_AFTER_MS: u64 = 200;
 /// The maximum distance between a matching segment's sequence numbers and the known numbers. It exceeds the data in
 /// flight on nearly all connections. Another connection's number is this close by chance only once in 128 times.
 const MAX_SEQ_DISTANCE: u32 = 1 << 24;
-
-/// The possibly stale record that is used for a flow's packets unless a query finds a newer one.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::core) struct StaleRecord {
-    pub(in crate::core) slot: Slot,
-    pub(in crate::core) incarnation: Incarnation,
-}
 
 /// If one of a segment's sequence and acknowledgement numbers is beyond `MAX_SEQ_DISTANCE`, the other number must be
 /// within this tolerance. The tolerance allows for the little data that a bulk transfer sends in the reverse direction.
@@ -222,8 +216,10 @@ impl Core {
         let session = self.table.session(slot);
         let client_midstream = side == Side::Client && meta.is_midstream();
         match &meta.content {
-            Content::Transport(_) if client_midstream && session.flags().closing() => {
-                self.drop(reason)
+            Content::Transport(_)
+                if session.flags().closing() && (client_midstream || ctx.failure().is_some()) =>
+            {
+                self.drop(ctx.failure().unwrap_or(reason))
             }
             // A backend with direct server return cannot be probed.
             Content::Transport(segment)
@@ -256,48 +252,23 @@ impl Core {
         found: (Slot, Side),
     ) -> Verdict {
         let session = self.table.session(found.0);
-        let stale = StaleRecord { slot: found.0, incarnation: session.incarnation() };
-        if session.flags().closing() {
-            let verdict = self.query(ctx, frame, key, meta);
-            self.room.set_stale(key, stale);
-            return verdict;
-        }
-        // Leave half of the query budget to packets whose session is entirely unknown.
-        let may_query = self.room.contains(key) || self.budget.is_half_full(ctx.now_ns);
-        if !may_query || self.charge_query(ctx, key).is_err() {
-            return self.handle_mismatch(ctx, frame, key, meta, found, DropReason::AskBudget);
-        }
-        match self.try_park(ctx, frame, key, meta, WaitFor::Answer) {
+        let is_closed = session.flags().closing();
+        let query =
+            MissQuery { known: Some(session.incarnation()), ..self.lookup_of(ctx, key, meta) };
+        match self.query(
+            ctx,
+            frame,
+            (key, query),
+            if is_closed { Priority::Established } else { Priority::Optional },
+        ) {
             Ok(()) => {
-                self.room.set_stale(key, stale);
                 // Stop the kernel's XDP program from forwarding this session, or later packets would overtake the
                 // waiting one.
                 self.table.pause_fast_lane(found.0);
                 Verdict::Parked
             }
-            // Forwarding this packet would overtake those of its flow that are waiting.
-            Err(reason) if self.room.contains(key) => self.drop(reason),
+            Err(reason) if is_closed => self.drop(reason),
             Err(reason) => self.handle_mismatch(ctx, frame, key, meta, found, reason),
-        }
-    }
-
-    /// Ends the wait of a flow whose query found nothing. The flow's packets are forwarded using the local record if
-    /// that record's session is open, and dropped otherwise.
-    pub(in crate::core) fn abandon_query(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        key: &FlowKey,
-        reason: DropReason,
-        release: &mut Release<'_>,
-    ) {
-        let revalidating = self.room.stale_of(key).is_some();
-        if revalidating
-            && let Lookup::Found(slot, _) = self.table.lookup(key)
-            && !self.table.session(slot).flags().closing()
-        {
-            self.release(ctx, key, false, release);
-        } else if let Some(chain) = self.room.detach(key) {
-            self.discard_chain(chain, reason, release);
         }
     }
 }

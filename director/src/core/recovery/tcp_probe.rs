@@ -18,8 +18,9 @@
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
 
-use super::revalidation::StaleRecord;
-use super::waiting_room::WaitFor;
+use super::limiter::Priority;
+use super::miss::{MissKind, MissQuery};
+use super::waiting_release::Outcome;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::local_reply;
@@ -28,9 +29,14 @@ use crate::core::{BatchContext, Core, Release};
 use crate::counter_slots::Sender;
 use crate::drop_reason::DropReason;
 use crate::session::{IdleVerdict, Probe, Session, Side, Slot};
+use crate::syn_cookie::write_segment;
 use crate::tables::ForwardingTables;
 use crate::wire::TcpFlags;
-use crate::wire::emit::{BareSegment, bare_frame};
+use crate::wire::emit::{BARE_FRAME, BareSegment, bare_frame};
+
+/// The option in the second copy of a probe. A strict endpoint drops a segment without timestamps (RFC 7323 section 3.2),
+/// whereas others may drop one with an old timestamp. An endpoint does not record the timestamp of an old segment.
+const ZERO_TIMESTAMPS: [[u8; 4]; 3] = [[1, 1, 8, 10], [0; 4], [0; 4]];
 
 /// The end sequence number and the acknowledgement number of one direction's last packet.
 type SeqAck = Option<(u32, u32)>;
@@ -71,8 +77,8 @@ impl IdleNumbers {
 pub(in crate::core) enum ExpiryAction {
     /// The segment is forwarded.
     Forward,
-    /// The segment's sender is idle. The segment is dropped, because it carries nothing new. The other endpoint's reply
-    /// decides whether the session is kept.
+    /// The segment's sender is idle. The segment does not count as activity. It is forwarded nevertheless, because a
+    /// window update and the reply to a keep-alive look like the reply to a probe.
     Wait,
     /// The segment's sender is idle, and this director has seen no reply from the other endpoint. The other directors
     /// are queried in case they have seen that reply.
@@ -175,6 +181,14 @@ impl Core {
                 let (mut bytes, len) = bare_frame(&segment, hop.dst_mac, hop.src_mac);
                 self.counters.add(count, 1);
                 release(&mut Frame::new(&mut bytes, 0, len), Verdict::Transmit);
+                let (mut bytes, macs) =
+                    ([0; BARE_FRAME + size_of_val(&ZERO_TIMESTAMPS)], [hop.dst_mac, hop.src_mac]);
+                let mut stamped = Frame::new(&mut bytes, 0, 0);
+                if probe.is_for_expiry()
+                    && write_segment(&mut stamped, macs, &segment, 0, &ZERO_TIMESTAMPS).is_some()
+                {
+                    release(&mut stamped, Verdict::Transmit);
+                }
             }
         }
         self.end_batch();
@@ -256,16 +270,18 @@ impl Core {
         let is_idle =
             idle_numbers(&session, side).matches_reply(segment) || !self.table.can_cancel_expiry();
         if answered && is_idle {
-            return match session.note_idle_reply(side, ctx.now_ms) {
-                IdleVerdict::AwaitingPeer => ExpiryAction::Wait,
-                IdleVerdict::PeerSilent if !self.was_queried => ExpiryAction::Query,
-                IdleVerdict::PeerSilent | IdleVerdict::PeerReset => ExpiryAction::Reset,
-                IdleVerdict::BothIdle => {
-                    self.counters.add(Count::IdleKept, 1);
-                    session.note_both_idle(ctx.now_ms);
-                    session.revive();
+            let outcome =
+                ctx.waited.filter(|flow| flow.query.kind == MissKind::Expiry).and(ctx.outcome);
+            return match (session.note_idle_reply(side, ctx.now_ms), outcome) {
+                (IdleVerdict::AwaitingPeer, _) => ExpiryAction::Wait,
+                (IdleVerdict::PeerSilent, None) => ExpiryAction::Query,
+                // The director that has not answered may have the other endpoint's reply.
+                (IdleVerdict::BothIdle, _)
+                | (IdleVerdict::PeerSilent, Some(Outcome::Unanswered)) => {
+                    self.keep_idle(ctx, slot);
                     ExpiryAction::Wait
                 }
+                (IdleVerdict::PeerSilent | IdleVerdict::PeerReset, _) => ExpiryAction::Reset,
             };
         }
         self.counters.add(Count::ExpiriesRefuted, 1);
@@ -273,9 +289,16 @@ impl Core {
         ExpiryAction::Forward
     }
 
-    /// Holds one endpoint's probe reply in the waiting room while the other directors are queried about the other
-    /// endpoint. If the waiting room is full or the query budget is used up, the reply is dropped. The query is then
-    /// attempted again when the endpoint replies to the next probe.
+    /// Keeps an expiring session for another idle timeout.
+    fn keep_idle(&mut self, ctx: &BatchContext<'_>, slot: Slot) {
+        self.counters.add(Count::IdleKept, 1);
+        let session = self.table.session(slot);
+        session.note_both_idle(ctx.now_ms);
+        session.revive();
+    }
+
+    /// Holds one endpoint's probe reply while the other directors are queried about the other endpoint. If no query is
+    /// possible, the session is kept.
     #[cold]
     pub(in crate::core) fn query_other_end(
         &mut self,
@@ -283,19 +306,15 @@ impl Core {
         frame: &mut Frame<'_>,
         key: &FlowKey,
         meta: &Meta,
-        slot: Slot,
+        (slot, side): (Slot, Side),
     ) -> Verdict {
-        let stale = StaleRecord { slot, incarnation: self.table.session(slot).incarnation() };
-        // Leave half of the query budget to packets whose session is entirely unknown.
-        let may_query = self.room.contains(key) || self.budget.is_half_full(ctx.now_ns);
-        let parked = may_query
-            && self.charge_query(ctx, key).is_ok()
-            && self.try_park(ctx, frame, key, meta, WaitFor::Answer).is_ok();
-        if !parked {
-            return self.drop(DropReason::EndAtRest);
+        let known = Some(self.table.session(slot).incarnation());
+        let query = MissQuery { known, ..MissQuery::new(*key, MissKind::Expiry) };
+        if self.query(ctx, frame, (key, query), Priority::Optional).is_ok() {
+            return Verdict::Parked;
         }
-        self.room.set_stale(key, stale);
-        Verdict::Parked
+        self.keep_idle(ctx, slot);
+        self.process_known(ctx, frame, key, meta, (slot, side))
     }
 
     /// Turns an endpoint's probe reply into a reset for that endpoint.

@@ -1,24 +1,31 @@
 //! Handles packets whose session is unknown: opens a session, queries the other directors, or rejects the packet.
 
+use holdfast_schema::bucket::{Bucket, ShardId, ShardSet};
 use holdfast_schema::config::{NewUdp, ReplicateAfter, UnknownSession};
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
-use super::miss::MissKind;
-use super::waiting_room::WaitFor;
+use super::limiter::Priority;
+use super::miss::MissQuery;
+use super::tuning::{FIRST_SEGMENT_NS, RETRANSMISSION_NS};
+use super::waiting_release::Outcome;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::local_reply;
 use crate::core::packet::packet_meta::{Content, Meta, Segment};
-use crate::core::{BatchContext, Core, PacketHistory};
+use crate::core::{BatchContext, Core};
 use crate::counter_slots::Sender;
 use crate::drop_reason::DropReason;
-use crate::rate_limit::BudgetError;
 use crate::tables::{ForwardingTables, ListenerEntry};
 use crate::wire::TcpFlags;
 
-/// Only a client's first segment carries its SYN cookie. If that segment was lost, the client gets this much time to
-/// retransmit it before its later segments are answered with a reset.
-const FIRST_SEGMENT_WAIT_NS: u64 = 4_000_000_000;
+/// The shard of a key of either direction.
+fn shard_of(tables: &ForwardingTables, key: &FlowKey) -> ShardId {
+    tables.shard(match () {
+        () if tables.is_vip(&key.dst) => tables.bucket(key.protocol, &key.src, key.src_port),
+        () if tables.is_lip(&key.dst) => Bucket::of_local_port(key.dst_port),
+        () => tables.bucket(key.protocol, &key.dst, key.dst_port),
+    })
+}
 
 /// Whether this address is a valid client address: unicast, and neither a VIP nor a LIP.
 pub(in crate::core) fn may_be_client(tables: &ForwardingTables, src: &Addr) -> bool {
@@ -45,7 +52,7 @@ impl Core {
     /// Whether the session was denied recently and has not been registered with this director since then.
     fn has_recent_denial(&self, ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
         self.denials.last_ns(key).is_some_and(|denied_ns| {
-            ctx.now_ns.saturating_sub(denied_ns) < self.config.denial_ttl_ns
+            ctx.now_ns.saturating_sub(denied_ns) < RETRANSMISSION_NS
                 && !self.table.registered_since(key, denied_ns / 1_000_000)
         })
     }
@@ -58,9 +65,8 @@ impl Core {
         frame: &mut Frame<'_>,
         key: &FlowKey,
         meta: &Meta,
-        history: PacketHistory,
     ) -> Verdict {
-        let denied = history == PacketHistory::Denied || self.has_recent_denial(ctx, key);
+        let denied = ctx.outcome == Some(Outcome::Denied) || self.has_recent_denial(ctx, key);
         if ctx.tables.is_vip(&key.dst) {
             let Some(listener) = ctx.tables.listener(&key.dst, key.dst_port, key.protocol) else {
                 return self.drop(DropReason::NoListener);
@@ -71,26 +77,11 @@ impl Core {
                 (Content::Transport(segment), Protocol::Tcp) => {
                     self.process_unknown_tcp(ctx, frame, key, meta, segment, denied, listener)
                 }
-                (Content::Transport(_), Protocol::Udp)
-                    if !denied
-                        && listener.replicate_after != ReplicateAfter::Never
-                        && !self.stores_shard_of(ctx, key) =>
-                {
-                    self.fetch_udp_flow(ctx, frame, (key, meta), listener)
+                // A claim follows the lookup of its flow, which must not be repeated.
+                _ if denied || ctx.placed().is_some() => {
+                    self.open_udp(ctx, frame, key, meta, listener)
                 }
-                (Content::Transport(_), Protocol::Udp) => {
-                    // If the listener's sessions are never replicated, other directors never learn of them, so a query
-                    // would be useless.
-                    let may_exist = self.query_udp || self.needs_udp_session(ctx, key, listener);
-                    let should_query = may_exist
-                        && listener.replicate_after != ReplicateAfter::Never
-                        || listener.new_udp == NewUdp::Ask;
-                    if denied || !should_query {
-                        self.open_udp(ctx, frame, key, meta, listener)
-                    } else {
-                        self.query_udp_flow(ctx, frame, key, meta, listener)
-                    }
-                }
+                _ => self.process_unknown_udp(ctx, frame, key, meta, listener),
             }
         } else if let Some(verdict) = self.translate_hashed_reply(ctx, frame, (key, meta), denied) {
             verdict
@@ -164,8 +155,8 @@ impl Core {
         // witnesses yet. The client will retransmit the dropped segment.
         let numbers = (segment.seq, segment.ack);
         let delay_ns = match listener.expects_stateless_handshakes(ctx.now_ms) {
-            true => FIRST_SEGMENT_WAIT_NS,
-            false => self.config.confirm_denial_ns,
+            true => FIRST_SEGMENT_NS,
+            false => RETRANSMISSION_NS * 3 / 2,
         };
         if !self.denials.confirm(key, numbers, ctx.now_ns, delay_ns) {
             return self.drop(DropReason::DeniedOnce);
@@ -185,66 +176,32 @@ impl Core {
         }
     }
 
-    /// Parks the packet and queries the other directors. Drops the packet if the rate limit for queries is reached.
-    pub(in crate::core) fn query(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &mut Frame<'_>,
-        key: &FlowKey,
-        meta: &Meta,
-    ) -> Verdict {
-        let charged = self.charge_query(ctx, key);
-        self.park_if_charged(ctx, frame, key, meta, charged)
+    /// Whether the local table has all replicated sessions of this key's shard.
+    pub(in crate::core) fn stores_shard_of(&self, ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
+        let stored = self.table.stored_shards();
+        stored == ShardSet::ALL || stored.contains(shard_of(ctx.tables, key))
     }
 
-    /// Like `query`, for a packet that matches no session and may therefore be forged.
-    pub(in crate::core) fn query_unknown(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &mut Frame<'_>,
-        key: &FlowKey,
-        meta: &Meta,
-    ) -> Verdict {
-        if !self.stores_shard_of(ctx, key) {
-            return match self.fetch(ctx, frame, (key, meta), true) {
-                Ok(()) => Verdict::Parked,
-                Err(reason) => self.drop(reason),
-            };
-        }
-        let charged = self.charge_unknown(ctx, key);
-        self.park_if_charged(ctx, frame, key, meta, charged)
-    }
-
-    fn park_if_charged(
+    /// Holds a packet for a lookup. Drops the packet if its lookup was inconclusive or is not admitted.
+    fn query_unknown(
         &mut self,
         ctx: &BatchContext<'_>,
         frame: &Frame<'_>,
         key: &FlowKey,
         meta: &Meta,
-        charged: Result<(), BudgetError>,
     ) -> Verdict {
-        match charged {
-            Ok(()) => self.park(ctx, frame, key, meta, WaitFor::Answer),
-            Err(BudgetError::Overall) => self.drop(DropReason::AskBudget),
-            Err(BudgetError::Prefix) => self.drop(DropReason::AskBudgetPrefix),
-        }
+        let query = MissQuery {
+            is_fetch: !self.stores_shard_of(ctx, key),
+            ..self.lookup_of(ctx, key, meta)
+        };
+        let failure = ctx
+            .failure()
+            .or_else(|| self.query(ctx, frame, (key, query), Priority::Unproven).err());
+        failure.map_or(Verdict::Parked, |reason| self.drop(reason))
     }
 
-    /// Like `query`, but returns an error instead of dropping the packet.
-    pub(in crate::core) fn try_query(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &Frame<'_>,
-        key: &FlowKey,
-        meta: &Meta,
-    ) -> Result<(), ()> {
-        self.charge_query(ctx, key).map_err(|_| ())?;
-        self.try_park(ctx, frame, key, meta, WaitFor::Answer).map_err(|_| ())
-    }
-
-    /// Queries the other directors about a UDP flow. If a rate limit for queries is reached or the datagram cannot be
-    /// parked, the flow is assigned to a backend at once instead.
-    fn query_udp_flow(
+    /// Looks up the session of a client's datagram if the flow may have one, and opens a session otherwise.
+    fn process_unknown_udp(
         &mut self,
         ctx: &BatchContext<'_>,
         frame: &mut Frame<'_>,
@@ -252,75 +209,51 @@ impl Core {
         meta: &Meta,
         listener: &ListenerEntry,
     ) -> Verdict {
-        let query_allowed = listener.new_udp == NewUdp::Ask
-            || self.room.contains(key)
-            || self.table.was_registered(key)
-            || self.needs_udp_session(ctx, key, listener)
-                && self.budget.is_half_full_for(&key.src, ctx.now_ns)
-            || self.udp_budget.allows(listener.id, ctx.now_ns);
-        // Every new flow's query is futile, so the allowances apply only during a flood.
-        let is_flooded =
-            self.table.has_flood_of_flows(listener.id) || !self.budget.is_half_full(ctx.now_ns);
-        let charge = if is_flooded { Core::charge_unknown } else { Core::charge_query };
-        if query_allowed && charge(self, ctx, key).is_ok() {
-            match self.try_park(ctx, frame, key, meta, WaitFor::Answer) {
-                Ok(()) => return Verdict::Parked,
-                // A query for this flow is pending, so opening a session now might create a second one.
-                Err(reason) if self.room.contains(key) => return self.drop(reason),
-                Err(_) => {}
+        let replicates = listener.replicate_after != ReplicateAfter::Never;
+        let is_fetch = replicates && !self.stores_shard_of(ctx, key);
+        // A registered flow can arrive here without a change in the cluster, because routers hash fragments without ports.
+        let must_query = is_fetch
+            || listener.new_udp == NewUdp::Ask
+            || replicates
+                && (self.table.was_registered(key) || self.needs_udp_session(ctx, key, listener));
+        if !(must_query || replicates && self.query_udp) {
+            return self.open_udp(ctx, frame, key, meta, listener);
+        }
+        // The datagrams of a flood count as forged. Replicated flows depend on fetches, so those yield only to overload.
+        let is_flood = match (is_fetch, self.table.has_flood_of_flows(listener.id)) {
+            (true, flood) => {
+                self.limiter.is_overloaded(ctx.now_ns) && (flood || self.table.is_flooded())
             }
+            (false, flood) => flood,
+        };
+        let query = MissQuery { is_fetch, ..self.lookup_of(ctx, key, meta) };
+        let refusal = ctx
+            .failure()
+            .or_else(|| self.query(ctx, frame, (key, query), Priority::Unproven).err());
+        let Some(reason) = refusal else { return Verdict::Parked };
+        let optional = MissQuery { is_bulk: is_fetch, ..query };
+        let lacks_token = reason == DropReason::AskBudget && must_query && !is_flood;
+        if lacks_token && self.query(ctx, frame, (key, optional), Priority::Optional).is_ok() {
+            return Verdict::Parked;
+        }
+        // While the replicas are only slow, losing a datagram harms an existing flow less than another backend would.
+        let is_slow = match reason {
+            DropReason::MissUnknown | DropReason::ParkTooLarge => false,
+            DropReason::MissTimeout => true,
+            _ => {
+                is_flood
+                    || self.limiter.finds_sessions(ctx, &query)
+                    || self.table.was_registered(key)
+            }
+        };
+        if self.room.contains(key)
+            || is_fetch
+                && is_slow
+                && self.table.shards_with_quorum().contains(shard_of(ctx.tables, key))
+        {
+            return self.drop(reason);
         }
         self.counters.add(Count::UdpScheduledUnasked, 1);
         self.open_udp(ctx, frame, key, meta, listener)
-    }
-
-    pub(in crate::core) fn charge_query(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        key: &FlowKey,
-    ) -> Result<(), BudgetError> {
-        if self.room.contains(key) {
-            return Ok(()); // a query is already pending
-        }
-        let client = ctx.tables.is_vip(&key.dst).then_some(&key.src);
-        self.budget.take(client, ctx.now_ns)
-    }
-
-    /// Puts a packet into the waiting room.
-    pub(in crate::core) fn park(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &Frame<'_>,
-        key: &FlowKey,
-        meta: &Meta,
-        wait_for: WaitFor,
-    ) -> Verdict {
-        match self.try_park(ctx, frame, key, meta, wait_for) {
-            Ok(()) => Verdict::Parked,
-            Err(reason) => self.drop(reason),
-        }
-    }
-
-    /// Puts a packet into the waiting room if there is room for it.
-    pub(in crate::core) fn try_park(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &Frame<'_>,
-        key: &FlowKey,
-        meta: &Meta,
-        wait_for: WaitFor,
-    ) -> Result<(), DropReason> {
-        let kind = match meta.content {
-            Content::Error => MissKind::IcmpError,
-            Content::Transport(_) if !ctx.tables.is_vip(&key.dst) => MissKind::LipReply,
-            Content::Transport(_) => match key.protocol {
-                Protocol::Tcp => MissKind::Tcp,
-                Protocol::Udp => MissKind::Udp,
-            },
-        };
-        let since_ns = self.waited_since_ns.unwrap_or(ctx.now_ns);
-        self.room.park(key, kind, wait_for, since_ns, frame.packet())?;
-        self.counters.add(Count::Parked, 1);
-        Ok(())
     }
 }

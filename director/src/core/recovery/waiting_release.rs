@@ -1,213 +1,138 @@
-//! Issues the queries that ask other directors for the sessions of waiting packets. Releases or drops the packets when
-//! an answer arrives, when their session appears in the local table, or when they time out.
+//! Releases waiting packets when their query has a result, or when the event that they wait for has occurred.
 //!
-//! Releasing a packet takes it out of the waiting room and processes it again.
+//! A released packet is processed again, with the [`Outcome`] of its wait in the context.
 
-use holdfast_schema::cluster::ListenerId;
-use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::cluster::BackendId;
+use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{SessionFlags, SessionRecord};
 
-use super::futile_queries::is_dnat_reply;
-use super::miss::{MissAnswer, MissQuery};
-use super::waiting_room::{Chain, WaitFor};
+use super::limiter::sender_key;
+use super::miss::{MissAnswer, MissKind, Resolution};
+use super::tuning::{BATCH_NS, CLAIM_NS, HOLD_NS};
+use super::waiting_room::{Flow, WaitFor};
 use crate::core::cookies::Claim;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
 use crate::core::packet::packet_meta::{self, Class, Content};
-use crate::core::{BatchContext, Core, MissKind, PacketHistory, Release};
+use crate::core::{BatchContext, Core, Release};
 use crate::drop_reason::DropReason;
 use crate::session::Lookup;
 use crate::tables::ForwardingTables;
 
-/// The delay before retrying a lock after the second failure. The first retry is in the worker's next iteration.
-const LOCK_RETRY_NS: u64 = 250_000;
+/// The result of the query that a released packet has waited for. The first four are those of [`MissAnswer`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::core) enum Outcome {
+    Found,
+    Denied,
+    Unknown,
+    Unanswered,
+    /// The packet has waited for the choice of its backend.
+    Placed(Placed),
+}
 
-/// The interval for checking whether a waiting flow's session has appeared in the local table before any answer came.
-const CHECK_INTERVAL_NS: u64 = 1_000_000;
+/// The result of waiting for the choice of a backend.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::core) enum Placed {
+    /// The other directors have answered, and any session or binding that they have is now known locally.
+    Answered,
+    /// This backend was chosen before: by another director whose session could not be installed, or by this director
+    /// before it queried for the reply key.
+    On(BackendId),
+    /// The query was inconclusive.
+    Unanswered,
+}
 
-/// A check looks up every waiting flow. The next one waits for this long for each full group of `CHECK_GROUP` flows, so
-/// that a crowded room leaves the worker most of its time.
-const CHECK_PAUSE_NS: u64 = 128_000;
-const CHECK_GROUP: u32 = 64;
+impl BatchContext<'_> {
+    /// The reason to drop the packet if its lookup was inconclusive.
+    pub(in crate::core) fn failure(&self) -> Option<DropReason> {
+        match self.outcome? {
+            Outcome::Unknown => Some(DropReason::MissUnknown),
+            Outcome::Unanswered => Some(DropReason::MissTimeout),
+            _ => None,
+        }
+    }
 
-/// The time within which a new session reaches its witnesses.
-const REGISTRATION_NS: u64 = 10_000_000;
+    /// Whether the lookup was inconclusive, but shows that the session is not replicated.
+    pub(in crate::core) fn is_unfound(&self) -> bool {
+        let is_fetch = self.waited.is_some_and(|flow| flow.query.is_fetch);
+        self.failure().is_some() && !(is_fetch && self.outcome == Some(Outcome::Unanswered))
+    }
 
-/// In a cluster of up to this many directors, a query reaches every director, and therefore the session's owner.
-const QUERIED_DIRECTORS: usize = 3;
-
-/// The time for which a segment waits for the claim of its SYN cookie, or for a lock after that claim. It is long, because
-/// an overloaded daemon may take seconds, and the claim of the segment's retransmission would be refused.
-const COOKIE_WAIT_NS: u64 = 20_000_000_000;
-
-/// The drop reason for packets with this key whose query timed out.
-fn timeout_reason(key: &FlowKey) -> DropReason {
-    match key.is_fragment() {
-        true => DropReason::FragmentAlone,
-        false => DropReason::MissTimeout,
+    pub(in crate::core) fn placed(&self) -> Option<Placed> {
+        if let Some(Outcome::Placed(placed)) = self.outcome { Some(placed) } else { None }
     }
 }
 
-/// The listener of a client's UDP flow, if the key belongs to such a flow.
-fn udp_listener(ctx: &BatchContext<'_>, key: &FlowKey) -> Option<ListenerId> {
-    let datagram = key.protocol == Protocol::Udp && !key.is_fragment();
-    let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol);
-    listener.filter(|_| datagram).map(|listener| listener.id)
+/// Whether a flow has waited for so long that its result was lost, or that the worker has stalled.
+fn is_overdue(flow: &Flow, now_ns: u64) -> bool {
+    let claim_ns = flow.query.kind.cookie().map_or(0, |_| CLAIM_NS);
+    now_ns >= flow.since_ns.max(flow.queried_ns) + HOLD_NS + claim_ns
 }
 
 impl Core {
-    /// Appends the new and repeated queries that are due to `out`. The number of queries is at most
-    /// [`CoreConfig::waiting_flows`](crate::core::CoreConfig::waiting_flows), so a vector of that capacity never grows.
-    pub fn take_queries(&mut self, now_ns: u64, out: &mut Vec<MissQuery>) {
-        let counters = &mut self.counters;
-        self.room.for_each_due_query(now_ns, self.config.repeat_ns, |query, repeated| {
-            let count = if repeated { Count::QuestionsRepeated } else { Count::Questions };
-            counters.add(count, 1);
-            out.push(query);
-        });
-    }
-
-    /// Handles the answer to a query: installs the session, if any, and releases the waiting packets in order.
+    /// Handles the result of a query: installs the session, if any, and releases the waiting packets in order.
     pub fn answer(
         &mut self,
         tables: &ForwardingTables,
         now_ns: u64,
-        answer: &MissAnswer,
+        result: &Resolution,
         release: &mut Release<'_>,
     ) {
-        let ctx = self.begin_batch(tables, now_ns);
-        let queried = self.room.key_of_query(answer.id());
-        match queried.and_then(|key| Some((key, self.room.kind_of(&key)?))) {
-            Some((key, kind)) if kind.is_placement() => {
-                self.answer_placement(&ctx, (&key, kind), Some(answer), release);
-                return self.end_batch();
-            }
-            Some((key, MissKind::Cookie(cookie))) => {
-                let is_first = matches!(answer, MissAnswer::Denied { .. });
-                let claim = if is_first { Claim::Granted(cookie) } else { Claim::Spent(cookie) };
-                self.finish_claim(&ctx, &key, claim, release);
-                return self.end_batch();
-            }
-            Some((_, MissKind::Connect)) => {
-                if let MissAnswer::Found { record, .. } = answer {
-                    self.table.learn(record, ctx.now_ms);
-                    self.next_check_ns = 0;
-                }
-                return self.end_batch();
-            }
-            _ => {}
-        }
-        if let Some(key) = queried
-            && let Some(listener) = udp_listener(&ctx, &key)
-        {
-            self.answer_udp(&ctx, (&key, listener), answer, release);
-            return self.end_batch();
-        }
-        // If the worker was paused for a long time, the answer may be as old as the packets and therefore out of date.
-        let in_time = |key: &FlowKey| {
-            let since_ns = self.room.since_ns(key).unwrap_or(0);
-            !self.is_late(now_ns, since_ns, self.room.is_fetch(key))
-        };
-        let key = queried.filter(in_time);
-        if key.is_none() {
-            self.counters.add(Count::AnswersLate, 1);
-            if let Some(answered) = &queried
-                && let Some(chain) = self.room.detach(answered)
-            {
-                self.discard_chain(chain, timeout_reason(answered), release);
-            }
-        }
-        match answer {
-            MissAnswer::Found { record, .. } => {
-                self.counters.add(Count::AnswersFound, 1);
-                if let Some(key) = &queried {
-                    self.denials.remove(key);
-                }
-                // Install the session even if no packet waits any more, because the sender will retransmit. Installing
-                // fails if a local session takes precedence or the table is full. If a packet still finds no session,
-                // its query is repeated until the packet times out.
-                let installed = self.table.learn(record, ctx.now_ms)
-                    || self.is_acknowledged(record)
-                        && self.table.learn_acknowledged(record, ctx.now_ms);
-                if let Some(key) = queried.filter(|_| installed) {
-                    self.credit_found(&ctx, &key);
-                }
-                if let Some(fragment) = queried.filter(FlowKey::is_fragment) {
-                    self.table.learn_fragment(&fragment, record);
-                }
-                // Packets of the other direction may be waiting for this session, too.
-                self.next_check_ns = 0;
-                let stale = key.and_then(|key| self.room.stale_of(&key));
-                if let Some(key) = key
-                    && !installed
-                    && stale
-                        .is_some_and(|record_in_use| record.incarnation > record_in_use.incarnation)
-                {
-                    // The newer session could not be installed, and the stale local record would send the packets to
-                    // the wrong backend.
-                    if let Some(chain) = self.room.detach(&key) {
-                        self.discard_chain(chain, DropReason::MissUnknown, release);
-                    }
-                } else if let Some(key) = key {
-                    self.release_answered(&ctx, &key, release);
-                }
-            }
-            // The first fragment or the registration may still be in flight, so the query is repeated.
-            MissAnswer::Denied { .. } | MissAnswer::Unknown { .. }
-                if queried.is_some_and(|key| key.is_fragment())
-                    || key.is_some_and(|key| self.may_precede_registration(&ctx, &key)) =>
-            {
-                self.counters.add(Count::AnswersUnknown, 1);
-            }
-            MissAnswer::Denied { .. } | MissAnswer::Unknown { .. }
-                if key.is_some_and(|key| self.has_half_open(&key)) =>
-            {
-                self.counters.add(
-                    match answer {
-                        MissAnswer::Denied { .. } => Count::AnswersDenied,
-                        _ => Count::AnswersUnknown,
-                    },
-                    1,
-                );
-                if let Some(key) = key {
-                    self.release_answered(&ctx, &key, release);
-                }
-            }
-            MissAnswer::Denied { .. } => {
-                self.counters.add(Count::AnswersDenied, 1);
-                let queried_ms = |key| self.room.since_ns(key).unwrap_or(0) / 1_000_000;
-                match key {
-                    // Another director sent this director a copy of the session after the query, so the denial is out
-                    // of date.
-                    Some(key) if self.table.registered_since(&key, queried_ms(&key)) => {
-                        if let Some(chain) = self.room.detach(&key) {
-                            self.discard_chain(chain, DropReason::MissUnknown, release);
-                        }
-                    }
-                    Some(key) => {
-                        self.denials.insert(&key, now_ns);
-                        self.release(&ctx, &key, true, release);
-                    }
-                    None => {}
-                }
-            }
-            MissAnswer::Unknown { .. } => {
-                self.counters.add(Count::AnswersUnknown, 1);
-                if let Some(key) = key {
-                    self.release_unfound(&ctx, &key, release);
-                    self.abandon_query(&ctx, &key, DropReason::MissUnknown, release);
+        let ctx = &self.begin_batch(tables, now_ns);
+        match self.room.by_id(result.id()).copied().filter(|flow| !is_overdue(flow, now_ns)) {
+            Some(flow) => self.resolve(ctx, &flow, result, release),
+            None => {
+                self.counters.add(Count::AnswersLate, 1);
+                // The session serves the sender's next packet.
+                if let Resolution::Lookup(MissAnswer::Found { record, .. }) = result {
+                    self.install(ctx, record);
                 }
             }
         }
         self.end_batch();
     }
 
-    /// Whether a waiting flow is the reply of a `dnat` backend, which can arrive before the witnesses have its session.
-    fn may_precede_registration(&self, ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
-        ctx.tables.directors() > QUERIED_DIRECTORS
-            && is_dnat_reply(ctx, key)
-            && self.room.stale_of(key).is_none()
-            && self.room.since_ns(key).is_some_and(|since| ctx.now_ns < since + REGISTRATION_NS)
+    fn resolve(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        flow: &Flow,
+        result: &Resolution,
+        release: &mut Release<'_>,
+    ) {
+        let key = &flow.key;
+        let outcome = match result {
+            _ if flow.query.kind.is_placement() => {
+                Some(Outcome::Placed(self.placement(ctx, flow.query.kind, result)))
+            }
+            Resolution::Claim(_, result) => return self.finish_claim(ctx, flow, *result, release),
+            Resolution::Lookup(MissAnswer::Found { record, .. }) => {
+                self.denials.remove(key);
+                if key.is_fragment() {
+                    self.table.learn_fragment(key, record);
+                }
+                if self.install(ctx, record) {
+                    self.credit(ctx, flow);
+                } else if flow.query.known.is_some_and(|known| record.incarnation > known) {
+                    // The stale record would send the packets to the wrong backend.
+                    return self.discard(key, DropReason::MissUnknown, release);
+                }
+                Some(Outcome::Found)
+            }
+            Resolution::Lookup(answer) => self.note_futile(ctx, flow, answer),
+        };
+        match flow.query.kind {
+            MissKind::Connect => self.continue_connecting(ctx, flow),
+            _ => self.release(ctx, flow, outcome, release),
+        }
+    }
+
+    /// Installs a session that a lookup has found, unless a local session takes precedence or the table is full.
+    fn install(&mut self, ctx: &BatchContext<'_>, record: &SessionRecord) -> bool {
+        self.counters.add(Count::AnswersFound, 1);
+        self.room.wake(&record.key);
+        self.room.wake(&record.reply);
+        self.table.learn(record, ctx.now_ms)
+            || self.is_acknowledged(record) && self.table.learn_acknowledged(record, ctx.now_ms)
     }
 
     /// Whether the client's waiting segment completes the handshake of a half-open session.
@@ -221,199 +146,115 @@ impl Core {
             && segment.ack == record.backend_seen.seq
     }
 
-    /// Handles the answer to a query about a client's UDP flow. If no session is found, the flow is treated as new and
-    /// assigned to a backend. Its datagrams are not dropped, because the client may not repeat them.
-    fn answer_udp(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        (key, listener): (&FlowKey, ListenerId),
-        answer: &MissAnswer,
-        release: &mut Release<'_>,
-    ) {
-        let since_ns = self.room.since_ns(key).unwrap_or(0);
-        let in_time = !self.is_late(ctx.now_ns, since_ns, self.room.is_fetch(key));
-        match answer {
-            MissAnswer::Found { record, .. } => {
-                self.counters.add(Count::AnswersFound, 1);
-                self.udp_budget.record(listener, true, ctx.now_ns);
-                self.credit_found(ctx, key);
-                self.denials.remove(key);
-                self.table.learn(record, ctx.now_ms);
-                // The backend's replies may be waiting for this session, too.
-                self.next_check_ns = 0;
-                self.release_answered(ctx, key, release);
-            }
-            MissAnswer::Denied { .. } => {
-                self.counters.add(Count::AnswersDenied, 1);
-                // Ignore the denial if another director has sent this director a copy of the session in the meantime.
-                // The repeated query will find that copy.
-                if !(in_time && self.table.registered_since(key, since_ns / 1_000_000)) {
-                    self.udp_budget.record(listener, false, ctx.now_ns);
-                    self.denials.insert(key, ctx.now_ns);
-                    self.release(ctx, key, true, release);
-                }
-            }
-            // The query is repeated until the waiting datagrams time out. Only a young session can still be found.
-            MissAnswer::Unknown { .. } => {
-                self.counters.add(Count::AnswersUnknown, 1);
-                if in_time && self.room.is_fetch(key) {
-                    self.room.set_fetch(key, false);
-                    self.room.repeat_query(answer.id(), ctx.now_ns + self.config.repeat_ns);
-                }
-            }
+    /// Credits the allowance of a flow whose session exists.
+    fn credit(&mut self, ctx: &BatchContext<'_>, flow: &Flow) {
+        let sender = sender_key(&flow.key);
+        if !flow.query.has_record() && !self.table.was_registered(&sender) {
+            self.limiter.on_found(ctx, &flow.query);
+        }
+        // Each further packet of this sender needs a query of its own.
+        if flow.key.is_fragment() {
+            self.table.note_registration(&sender);
         }
     }
 
-    /// Releases packets whose session has become known or whose lock is free again, and drops packets that have waited
-    /// too long. While [`Core::parked`] is not 0, call this method after [`Core::process`] and every millisecond.
-    /// Calling it more often costs almost nothing.
+    /// Records a lookup that has found nothing. Returns `None` if the result is out of date.
+    fn note_futile(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        flow: &Flow,
+        answer: &MissAnswer,
+    ) -> Option<Outcome> {
+        let is_unanswered = matches!(answer, MissAnswer::Unanswered { .. });
+        self.limiter.on_futile(ctx, flow, is_unanswered);
+        let is_outdated = self.table.registered_since(&flow.key, flow.queried_ns / 1_000_000);
+        if !is_unanswered && !is_outdated {
+            self.table.forget_registration(&sender_key(&flow.key));
+        }
+        if !matches!(answer, MissAnswer::Denied { .. }) {
+            self.counters.add(Count::AnswersUnknown, 1);
+            return Some(if is_unanswered { Outcome::Unanswered } else { Outcome::Unknown });
+        }
+        self.counters.add(Count::AnswersDenied, 1);
+        if is_outdated {
+            return None;
+        }
+        self.denials.insert(&flow.key, ctx.now_ns);
+        Some(Outcome::Denied)
+    }
+
+    /// Checks the waiting flows that are due. While [`Core::parked`] is not 0, call this method after [`Core::process`]
+    /// and every millisecond.
     pub fn poll(&mut self, tables: &ForwardingTables, now_ns: u64, release: &mut Release<'_>) {
-        let check_due = now_ns >= self.next_check_ns.max(self.earliest_check_ns);
-        if self.room.len() > 0 && (check_due || self.room.waits_for_lock()) {
-            if check_due {
-                self.next_check_ns = now_ns + CHECK_INTERVAL_NS;
-                self.earliest_check_ns =
-                    now_ns + u64::from(self.room.flows() / CHECK_GROUP) * CHECK_PAUSE_NS;
-            }
+        for _ in 0..self.room.len() {
+            let Some(flow) =
+                self.room.checks.pop(now_ns).and_then(|id| self.room.by_id(id).copied())
+            else {
+                break;
+            };
+            // Other threads do not report their changes to the table, so a flow is checked at growing intervals.
+            let interval_ns = BATCH_NS.max(now_ns.saturating_sub(flow.since_ns) / 4);
+            self.room.checks.set(flow.query.id, now_ns + interval_ns);
             let ctx = self.begin_batch(tables, now_ns);
-            let mut waiting = std::mem::take(&mut self.waiting_keys);
-            waiting.clear();
-            self.room.list(&mut waiting);
-            for flow in &waiting {
-                if flow.wait_for != WaitFor::Lock && !check_due {
-                    continue;
-                }
-                let is_overdue = now_ns.saturating_sub(flow.since_ns) >= COOKIE_WAIT_NS;
-                let timed_out = match (flow.kind, flow.claim) {
-                    (MissKind::Connect, _) => {
-                        self.check_connecting(&ctx, flow, release);
-                        continue;
-                    }
-                    (MissKind::Cookie(_), _) if !is_overdue => continue,
-                    (MissKind::Cookie(_), _) => true,
-                    (_, Some(Claim::Granted(_))) if flow.wait_for == WaitFor::Lock => is_overdue,
-                    _ => self.is_late(now_ns, flow.since_ns, flow.is_fetch),
-                };
-                if flow.kind.is_placement() {
-                    let is_claim = matches!(flow.kind, MissKind::Claim(_));
-                    let waited_ns = now_ns.saturating_sub(flow.since_ns);
-                    if timed_out && (!is_claim || waited_ns >= self.config.claim_wait_ns) {
-                        self.answer_placement(&ctx, (&flow.key, flow.kind), None, release);
-                    }
-                    continue;
-                }
-                let retry = match flow.wait_for {
-                    WaitFor::Capacity(backend) => {
-                        self.check_held(&ctx, flow, backend, release);
-                        continue;
-                    }
-                    WaitFor::Lock => flow.next_ns <= now_ns,
-                    WaitFor::Answer if flow.key.is_fragment() => {
-                        self.table.flow_of_fragment(&flow.key).is_some()
-                    }
-                    WaitFor::Answer => match self.table.lookup(&flow.key) {
-                        Lookup::Found(slot, side) => {
-                            flow.stale_slot != Some(slot)
-                                && (timed_out || !self.is_half_open(&flow.key, (slot, side)))
-                        }
-                        Lookup::Absent | Lookup::Contended => false,
-                    },
-                };
-                if retry {
-                    if flow.wait_for == WaitFor::Answer && !timed_out {
-                        self.credit_found(&ctx, &flow.key);
-                    }
-                    self.release(&ctx, &flow.key, false, release);
-                    // Delay any further retry. The lock's holder may have been preempted, and spinning would take time
-                    // from other flows.
-                    self.room.postpone_retry(&flow.key, now_ns + LOCK_RETRY_NS);
-                }
-                if timed_out && !retry && flow.wait_for == WaitFor::Answer {
-                    self.debit_timeout(&ctx, &flow.key);
-                }
-                // Packets that were parked again keep their original start time.
-                if timed_out
-                    && flow.wait_for == WaitFor::Answer
-                    && let Some(listener) = udp_listener(&ctx, &flow.key)
-                {
-                    if self.room.contains(&flow.key) {
-                        self.udp_budget.record(listener, false, now_ns);
-                        if flow.is_fetch && self.reaches_replicas(&ctx, &flow.key) {
-                            self.note_fetch_timeout(now_ns);
-                            self.abandon_query(&ctx, &flow.key, DropReason::MissTimeout, release);
-                            continue;
-                        }
-                        self.counters.add(Count::UdpScheduledUnasked, 1);
-                        self.release(&ctx, &flow.key, true, release);
-                    }
-                } else if timed_out {
-                    // A replica's query can outlast its packet, so a timeout counts as an inconclusive answer.
-                    let is_flow = !flow.is_fetch && !flow.key.is_fragment();
-                    if is_flow && !retry && flow.wait_for == WaitFor::Answer {
-                        self.release_unfound(&ctx, &flow.key, release);
-                    }
-                    let reason = match flow.wait_for {
-                        WaitFor::Answer => timeout_reason(&flow.key),
-                        WaitFor::Lock | WaitFor::Capacity(_) => DropReason::Contended,
-                    };
-                    self.abandon_query(&ctx, &flow.key, reason, release);
-                }
-            }
-            self.waiting_keys = waiting;
+            self.check(&ctx, &flow, release);
         }
         self.end_batch();
     }
 
-    /// Whether a packet that has waited since `since_ns` has timed out.
-    pub(in crate::core) fn has_timed_out(&self, now_ns: u64, since_ns: u64) -> bool {
-        now_ns.saturating_sub(since_ns) >= self.config.wait_ns
-    }
-
-    /// Whether the session that packets with this key wait for is now in the table.
-    pub(in crate::core) fn has_session_arrived(&self, key: &FlowKey) -> bool {
-        match self.table.lookup(key) {
-            Lookup::Found(slot, side) => {
-                let is_stale =
-                    self.room.stale_of(key).is_some_and(|record_in_use| record_in_use.slot == slot);
-                !is_stale && !self.is_half_open(key, (slot, side))
+    fn check(&mut self, ctx: &BatchContext<'_>, flow: &Flow, release: &mut Release<'_>) {
+        let (kind, is_overdue) = (flow.query.kind, is_overdue(flow, ctx.now_ns));
+        match flow.wait_for {
+            WaitFor::Capacity(backend) => self.check_held(ctx, flow, backend, release),
+            WaitFor::Lock if is_overdue => self.discard(&flow.key, DropReason::Contended, release),
+            WaitFor::Lock => self.release(ctx, flow, None, release),
+            WaitFor::Answer if kind == MissKind::Connect => {
+                self.check_connecting(ctx, flow, release)
             }
-            Lookup::Absent | Lookup::Contended => false,
+            WaitFor::Answer if is_overdue => {
+                self.resolve(ctx, flow, &Resolution::unanswered(&flow.query), release)
+            }
+            WaitFor::Answer
+                if !kind.is_placement()
+                    && kind.cookie().is_none()
+                    && self.has_session_arrived(flow) =>
+            {
+                self.credit(ctx, flow);
+                self.release(ctx, flow, None, release);
+            }
+            WaitFor::Answer => {}
         }
     }
 
-    /// Whether this key has a local half-open session. Its packets then wait only to find out whether a retransmitted
-    /// SYN has opened a second session on another director.
-    pub(in crate::core) fn has_half_open(&self, key: &FlowKey) -> bool {
-        match self.table.lookup(key) {
-            Lookup::Found(slot, side) => self.is_half_open(key, (slot, side)),
-            Lookup::Absent | Lookup::Contended => false,
+    /// Whether the session that a flow waits for is now in the table.
+    pub(in crate::core) fn has_session_arrived(&self, flow: &Flow) -> bool {
+        if flow.key.is_fragment() {
+            return self.table.flow_of_fragment(&flow.key).is_some();
         }
+        let Lookup::Found(slot, side) = self.table.lookup(&flow.key) else { return false };
+        flow.query.known != Some(self.table.session(slot).incarnation())
+            && !self.is_half_open(flow, (slot, side))
     }
 
-    /// Releases the packets of a flow whose query was answered.
-    pub(in crate::core) fn release_answered(
+    /// Like `release`, for packets that get the full time and number of queries again.
+    pub(in crate::core) fn release_afresh(
         &mut self,
         ctx: &BatchContext<'_>,
-        key: &FlowKey,
+        mut flow: Flow,
         release: &mut Release<'_>,
     ) {
-        self.release(ctx, key, false, release);
-        // If the packets were parked again, delay the next query. Without the delay, useless answers would cause a
-        // tight loop.
-        self.room.postpone_query(key, ctx.now_ns + self.config.repeat_ns);
+        (flow.since_ns, flow.queries) = (ctx.now_ns, 0);
+        self.release(ctx, &flow, None, release);
     }
 
-    pub(in crate::core) fn release(
+    fn release(
         &mut self,
         ctx: &BatchContext<'_>,
-        key: &FlowKey,
-        denied: bool,
+        flow: &Flow,
+        outcome: Option<Outcome>,
         release: &mut Release<'_>,
     ) {
-        let Some(mut chain) = self.room.detach(key) else { return };
-        let history = if denied { PacketHistory::Denied } else { PacketHistory::Waited };
-        (self.waited_since_ns, self.was_queried) = (Some(chain.since_ns), chain.queried);
-        self.claim = chain.claim;
+        let (key, Some(mut chain)) = (&flow.key, self.room.detach(&flow.key)) else { return };
+        let ctx = &mut BatchContext { waited: Some(flow), outcome, claim: flow.claim, ..*ctx };
         let mut parked_again = false;
         while let Some(mut packet) = self.room.take(&mut chain) {
             self.counters.add(Count::Released, 1);
@@ -425,14 +266,10 @@ impl Core {
             }
             let verdict = match packet_meta::classify(frame.packet()) {
                 // The previous packet was parked again, and this one must not overtake it.
-                Ok(Class::Flow(key, meta)) if parked_again => {
-                    self.park(ctx, &frame, &key, &meta, WaitFor::Lock)
-                }
-                Ok(Class::Flow(key, meta)) => {
-                    self.process_flow(ctx, &mut frame, &key, &meta, None, history)
-                }
-                Ok(Class::Fragment) => self.process_fragment(ctx, &mut frame, history),
-                // This cannot happen, because only fragments and packets of flows are ever parked.
+                Ok(Class::Flow(key, _)) if parked_again => self.park(ctx, &frame, &key),
+                Ok(Class::Flow(key, meta)) => self.process_flow(ctx, &mut frame, &key, &meta, None),
+                Ok(Class::Fragment) => self.process_fragment(ctx, &mut frame),
+                // Only fragments and packets of flows are ever parked.
                 Ok(Class::Echo(..) | Class::TunnelError) | Err(_) => {
                     self.drop(DropReason::Internal)
                 }
@@ -442,19 +279,19 @@ impl Core {
                 verdict => release(&mut frame, verdict),
             }
             self.room.recycle(packet);
+            // Only the first packet may use a granted cookie.
+            ctx.claim = ctx.claim.map(Claim::used);
         }
-        if let Some(claim) = self.claim.take() {
-            self.room.set_claim(key, claim);
-        }
-        (self.waited_since_ns, self.was_queried) = (None, false);
     }
 
-    pub(in crate::core) fn discard_chain(
+    /// Drops the waiting packets of a flow.
+    pub(in crate::core) fn discard(
         &mut self,
-        mut chain: Chain,
+        key: &FlowKey,
         reason: DropReason,
         release: &mut Release<'_>,
     ) {
+        let Some(mut chain) = self.room.detach(key) else { return };
         while let Some(mut packet) = self.room.take(&mut chain) {
             let verdict = self.drop(reason);
             release(&mut Frame::new(&mut packet.data, HEADROOM, packet.len), verdict);
@@ -464,15 +301,11 @@ impl Core {
 
     /// Drops all packets that wait.
     pub fn discard_waiting(&mut self, reason: DropReason) {
-        let mut waiting = std::mem::take(&mut self.waiting_keys);
-        waiting.clear();
-        self.room.list(&mut waiting);
-        for flow in &waiting {
-            if let Some(chain) = self.room.detach(&flow.key) {
-                self.discard_chain(chain, reason, &mut |_, _| {});
-            }
+        while let Some(flow) =
+            self.room.checks.pop(u64::MAX - 1).and_then(|id| self.room.by_id(id).copied())
+        {
+            self.discard(&flow.key, reason, &mut |_, _| {});
         }
-        self.waiting_keys = waiting;
         self.end_batch();
     }
 }

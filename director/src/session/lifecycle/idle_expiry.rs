@@ -15,8 +15,8 @@
 //!    idle. Any other reply cancels the expiry. If both ends are idle, the connection is alive and the session is kept.
 //!    A reply from only one end proves little: the other end's packets may be lost or in flight, or the router may send
 //!    them to a different director. When the same end replies again, this director therefore queries the other
-//!    directors. If none of them has a reply from the other end, the idle end is sent a reset with a sequence number
-//!    that it accepts.
+//!    directors. If all of them answer and none has a reply from the other end, the idle end is sent a reset with a
+//!    sequence number that it accepts.
 //! 4. The session is freed once each end has either been reset or left all probes unanswered.
 //!
 //! A director that lacks the session queries the other directors, learns that the session is expiring
@@ -95,6 +95,11 @@ impl Probe {
     /// The session's slot.
     pub fn slot(&self) -> Slot {
         self.slot
+    }
+
+    /// Whether the session has expired, so that it ends unless its endpoints reply.
+    pub fn is_for_expiry(&self) -> bool {
+        !self.is_unexpired
     }
 }
 
@@ -338,6 +343,15 @@ impl Session<'_> {
 }
 
 impl Step<'_> {
+    /// Whether this director sends a session's probes. The shard's leader inherits that duty from an owner that has
+    /// departed, because no director adopts a session without traffic.
+    fn is_responsible(&self, slot: Slot, bits: u64) -> bool {
+        let record = self.table.record(slot);
+        bits & state::OWNED != 0
+            || self.has_departed(record.owner())
+                && self.policy.led_shards.contains(&self.forwarding.shard(record.bucket()))
+    }
+
     /// Probes a client whose backend has been dead for the listener's `reset-dead-after`. The director answers the
     /// client's reply with a reset. Without the probe, a client that only receives would never notice the failure.
     #[cold]
@@ -348,9 +362,11 @@ impl Step<'_> {
         bits: u64,
     ) {
         let flags = SessionFlags((bits & state::FLAGS) as u16);
-        let mask = state::EXPIRING | state::DETACHED | state::OWNED;
         let open = flags.established() && !flags.closing();
-        if !open || bits & mask != state::OWNED {
+        if !open
+            || bits & (state::EXPIRING | state::DETACHED) != 0
+            || !self.is_responsible(slot, bits)
+        {
             return;
         }
         let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
@@ -394,7 +410,7 @@ impl Step<'_> {
         DEAD_BACKEND_PROBE_MS + u64::from(self.table.sessions()) * 2_000 / PROBES_PER_SECOND
     }
 
-    /// Ends a session whose backend is fenced. The owner probes both ends of a connection, and their replies are
+    /// Ends a session whose backend is fenced. One director probes both ends of a connection, and their replies are
     /// answered with resets. A session whose client does not reply ends after some probes.
     pub(super) fn end_if_fenced(&mut self, slot: Slot, version: u64, bits: u64) {
         let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
@@ -403,7 +419,8 @@ impl Step<'_> {
         if bits & state::IN_FAST_LANE != 0 {
             self.table.pause_fast_lane(slot);
         }
-        if !self.is_probing_pass || bits & (state::DETACHED | state::OWNED) != state::OWNED {
+        if !self.is_probing_pass || bits & state::DETACHED != 0 || !self.is_responsible(slot, bits)
+        {
             return;
         }
         let flags = session.flags();

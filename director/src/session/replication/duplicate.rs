@@ -27,7 +27,7 @@ use std::sync::atomic::Ordering;
 
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{
-    DirectionState, Incarnation, SessionFlags, SessionRecord, supersedes,
+    DirectionState, ForwardingMode, Incarnation, SessionFlags, SessionRecord, supersedes,
 };
 
 use super::remote_records::Source;
@@ -47,6 +47,10 @@ use crate::session::{Side, Slot};
 /// the duplicate expired right after the replacement, a late SYN-ACK could cause the replaced session to be fetched
 /// from a witness again, although its backend connection has been reset.
 const MIN_REMAINING_MS: u32 = 1_000;
+
+/// A backend counts as silent if it leaves a SYN unanswered for this many milliseconds. Clients retransmit a SYN after one
+/// second.
+pub(crate) const MIN_UNANSWERED_SYN_MS: u64 = 900;
 
 /// The result of matching a client's segment against a session's duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -152,8 +156,16 @@ impl SessionTable {
             || supersedes((&other.incarnation, other.flags), (&local.incarnation, flags));
         let lives_long_enough = !is_duplicate
             || other.idle_ms().saturating_add(MIN_REMAINING_MS) < other.idle_limit_ms();
+        // The duplicate's SYN was lost or is ignored. Yielding would also forget which backends have been tried.
+        let is_silent = is_duplicate
+            && other.mode == ForwardingMode::FullNat
+            && !other.flags.has(SessionFlags::BACKEND_ANSWERED)
+            && u64::from(other.created_age_ms) >= MIN_UNANSWERED_SYN_MS;
         if other_established
-            || loses && lives_long_enough && !flags.has(SessionFlags::BACKEND_ANSWERED)
+            || loses
+                && lives_long_enough
+                && !is_silent
+                && !flags.has(SessionFlags::BACKEND_ANSWERED)
         {
             self.yield_to_duplicate(local.slot, local.version, other, wait);
             let _ = self.accept(other, now, Source::Peer);

@@ -29,6 +29,11 @@ impl Fingerprints {
         entry.store(fingerprint, Ordering::Relaxed);
     }
 
+    pub(in crate::session) fn remove(&self, value: &impl Hash) {
+        let (entry, fingerprint) = self.locate(value);
+        let _ = entry.compare_exchange(fingerprint, 0, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
     pub(in crate::session) fn contains(&self, value: &impl Hash) -> bool {
         let (entry, fingerprint) = self.locate(value);
         entry.load(Ordering::Relaxed) == fingerprint

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 
-use holdfast_director::core::{Core, Frame, Release};
+use holdfast_director::core::{Core, Frame, Release, Resolution};
 pub use holdfast_director::core::{
     CoreConfig, Count, DropReason, MissAnswer, MissKind, MissQuery, Verdict,
 };
@@ -248,7 +248,8 @@ impl Director {
     }
 
     /// Passes an answer to the core, and returns the packets that it releases.
-    pub fn answer(&mut self, answer: MissAnswer) -> Vec<Output> {
+    pub fn answer(&mut self, answer: impl Into<Resolution>) -> Vec<Output> {
+        let answer = answer.into();
         self.released_by(|core, tables, now_ns, release| {
             core.answer(tables, now_ns, &answer, release)
         })
@@ -298,7 +299,7 @@ impl Director {
                 [] => self.wait_ms(50),
                 [query] => {
                     self.grant(&query);
-                    self.answer(MissAnswer::Denied { id: query.id })
+                    self.answer(unopposed(&query))
                 }
                 ref queries => panic!("{queries:?}"),
             };

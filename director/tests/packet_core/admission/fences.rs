@@ -5,6 +5,7 @@ use std::net::SocketAddrV4;
 use holdfast_director::core::{Forecast, Inquiry};
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_director::tables::Lease;
+use holdfast_schema::bucket::ShardId;
 
 use super::director::*;
 use crate::dual_stack::read;
@@ -36,15 +37,12 @@ fn activate(director: &mut Director, number: u8) {
 
 /// Runs one pass of the sweep, and returns the destinations of its probes.
 fn sweep(director: &mut Director) -> Vec<SocketAddrV4> {
+    sweep_with(director, &SweepPolicy::STEADY)
+}
+
+fn sweep_with(director: &mut Director, policy: &SweepPolicy<'_>) -> Vec<SocketAddrV4> {
     let (lab, mut sweeper) = (&director.lab, Sweeper::new(&director.lab.table));
-    sweeper.step(
-        &lab.table,
-        &lab.tables,
-        director.now_ms(),
-        &SweepPolicy::STEADY,
-        64,
-        &mut Vec::new(),
-    );
+    sweeper.step(&lab.table, &lab.tables, director.now_ms(), policy, 64, &mut Vec::new());
     let sent = director.released_by(|core, tables, now_ns, release| {
         sweeper.take_probes().for_each(|probe| core.probe(tables, now_ns, &probe, release));
     });
@@ -143,5 +141,19 @@ fn silent_ends_do_not_prolong_drain() {
         director.lab.advance_ms(6_000);
         sweep(&mut director);
         assert!(director.lab.table.find(&key).session().is_none_or(|s| s.flags.closing()));
+    }
+}
+
+#[test]
+fn leader_probes_the_idle_connections_of_a_departed_owner() {
+    let (owner, shards) = (with_session((FullNat, Tcp)), Vec::from_iter((0..64).map(ShardId)));
+    for (departed, led_shards, probes) in
+        [(&[ME][..], &shards[..], 2), (&[], &shards, 0), (&[ME], &[], 0)]
+    {
+        let mut other = owner.peer();
+        other.lab.table.created(&owner.session(FROM));
+        activate(&mut other, 2);
+        let policy = SweepPolicy { departed, led_shards, ..SweepPolicy::STEADY };
+        assert_eq!(sweep_with(&mut other, &policy).len(), probes);
     }
 }

@@ -68,7 +68,7 @@ fn directors_agree_without_arbiter() {
             let backends = [(&mut one, 2_000), (&mut other, 2_001)].map(|(director, port)| {
                 assert_eq!(director.receive(&director.syn(client(host, port))).0, Verdict::Parked);
                 director.lab.advance_ms(100);
-                destination(&director.lab.poll()[0]).unwrap()
+                destination(&director.lab.time_out()[0]).unwrap()
             });
             assert_eq!(backends[0], backends[1]);
         }

@@ -152,3 +152,40 @@ fn lost_syn_ack_causes_no_retry() {
     director.lab.advance_ms(1_000);
     assert_eq!(director.open(from), first);
 }
+
+#[test]
+fn any_director_retries_a_retransmitted_syn() {
+    let (mut creator, from) = (retrying(2, 1), client(1, 2_000));
+    let (silent, mut other) = (creator.open(from).unwrap(), creator.peer());
+    other.lab.advance_ms(1_000);
+    let record = SessionRecord { created_age_ms: 1_000, ..creator.session(from) };
+    assert!(other.lab.table.learn(&record, other.now_ms()));
+    assert_eq!(other.open(from), Ok(3 - silent));
+    other.lab.table.duplicate_found(&record);
+    assert_eq!(other.complete(from), Ok(3 - silent));
+}
+
+#[test]
+fn duplicate_does_not_prevent_a_retry() {
+    let (mut creator, from) = (retrying(2, 1), client(1, 2_000));
+    let (silent, mut other) = (creator.open(from).unwrap(), creator.peer());
+    other.lab.advance_ms(1);
+    other.open(from).unwrap();
+    creator.lab.table.duplicate_found(&other.session(from));
+    creator.lab.advance_ms(1_000);
+    assert_eq!(creator.open(from), Ok(3 - silent));
+}
+
+#[test]
+fn silent_duplicate_does_not_restart_the_retries() {
+    let (mut first, from) = (retrying(3, 2), client(1, 2_000));
+    let (silent, mut other) = (first.open(from).unwrap(), first.peer());
+    other.lab.advance_ms(1_000);
+    assert_eq!(other.open(from), Ok(silent));
+    let own = other.session(from).incarnation;
+    other
+        .lab
+        .table
+        .duplicate_found(&SessionRecord { created_age_ms: 1_000, ..first.session(from) });
+    assert_eq!(other.session(from).incarnation, own);
+}

@@ -148,7 +148,7 @@ fn nearly_full_table_accepts_half_open_session_only_with_its_exact_ack() {
         let released = crowded.answer(MissAnswer::Found { id, record: record.clone() });
         assert_eq!(released.iter().map(destination).collect::<Vec<_>>(), expected);
         crowded.lab.advance_ms(100);
-        crowded.lab.poll();
+        crowded.lab.time_out();
     }
     assert!(is_established(&crowded, from));
     let mut confirmed = Vec::new();

@@ -108,7 +108,7 @@ fn unanswered_query_places_syn_by_hash() {
             director.answer(MissAnswer::Unknown { id })
         } else {
             director.lab.advance_ms(20);
-            director.lab.poll()
+            director.lab.time_out()
         };
         assert_eq!(destination(&released[0]), hashed(&director, port));
     }

@@ -28,7 +28,7 @@ fn ack_for_unknown_backend_isn_triggers_a_probe() {
                 _ => vec![],
             };
             second.lab.advance_ms(20);
-            released.extend(second.lab.poll());
+            released.extend(second.lab.time_out());
             // The probe carries the client's acknowledgement number. While a handshake is incomplete, Linux checks that
             // number before it checks whether the sequence number is in the window.
             let probe = Packet::tcp(second.local, second.backend, ACK, 100, FIRST_ISN + 1);
@@ -128,7 +128,7 @@ fn data_is_not_forwarded_before_backend_can_answer_probe() {
         second.lab.take_queries().last().expect("the segment caused a query to other directors").id;
     let mut released = second.lab.answer(MissAnswer::Unknown { id });
     second.lab.advance_ms(20);
-    released.extend(second.lab.poll());
+    released.extend(second.lab.time_out());
     let probe = Packet::tcp(second.local, second.backend, ACK, 100, FIRST_ISN + 1);
     let probe = (Verdict::Transmit, probe.generated_by_director(false).bytes());
     assert_eq!(released, [probe.clone(), probe]);
@@ -214,7 +214,7 @@ fn backend_denial_is_shared_between_directors() {
                 let query = second.assert_queried(&segment);
                 let mut released = second.found(&query, known);
                 second.lab.advance_ms(20);
-                released.extend(second.lab.poll());
+                released.extend(second.lab.time_out());
                 released
             };
             let probe = Packet::tcp(second.local, second.backend, ACK, 100, FIRST_ISN + 1);

@@ -57,7 +57,7 @@ impl SecondDirector {
         let id = self.lab.take_queries().last().expect("the segment caused a query").id;
         let mut released = self.lab.answer(MissAnswer::Unknown { id });
         self.lab.advance_ms(20);
-        released.extend(self.lab.poll());
+        released.extend(self.lab.time_out());
         released
     }
 
@@ -355,27 +355,14 @@ fn ack_for_another_backend_is_not_sent_to_local_backend() {
         let mut second = SecondDirector::answered(46_007);
         let ack = second.ack(FIRST_ISN);
         let (local_incarnation, id) = (second.record(), second.assert_queried(&ack).id);
-        let mut released = Vec::new();
-        let mut queries_sent = 0;
-        for _ in 0..20 {
-            released.extend(match (answer, queries_sent) {
-                (_, 1..) | ("nothing", _) => vec![],
-                ("own", _) => {
-                    second.lab.answer(MissAnswer::Found { id, record: local_incarnation.clone() })
-                }
-                ("no", _) => second.lab.answer(MissAnswer::Denied { id }),
-                _ => second.lab.answer(MissAnswer::Unknown { id }),
-            });
-            second.lab.advance_ms(1);
-            released.extend(second.lab.poll());
-            queries_sent += second.lab.take_queries().len();
-        }
+        let released = second.lab.answer(match answer {
+            "own" => MissAnswer::Found { id, record: local_incarnation.clone() },
+            "no" => MissAnswer::Denied { id },
+            "unknown" => MissAnswer::Unknown { id },
+            _ => MissAnswer::Unanswered { id },
+        });
         let dropped = (Verdict::Drop(DropReason::OtherBackend), ack.bytes());
         assert_eq!(released, [dropped], "{answer}");
-        assert!(
-            (1..=3).contains(&queries_sent),
-            "{answer}: the query is repeated at most every 5 ms, but was sent {queries_sent} times"
-        );
         assert_eq!(second.lab.core.parked(), 0);
         assert_eq!(second.record().incarnation, local_incarnation.incarnation);
         // A segment that matches the local session is forwarded.
@@ -404,7 +391,7 @@ fn ack_slightly_past_local_isn_is_accepted_if_no_duplicate_exists() {
         let record = second.record();
         let mut released = second.lab.answer(MissAnswer::Found { id, record });
         second.lab.advance_ms(20);
-        released.extend(second.lab.poll());
+        released.extend(second.lab.time_out());
         if local_incarnation {
             assert_eq!(released, second.to_own(&ack));
             assert!(
@@ -431,7 +418,7 @@ fn segment_matching_neither_duplicate_selects_neither() {
     assert_eq!(second.record().incarnation, local_incarnation);
     assert!(second.resets().is_empty());
     second.lab.advance_ms(20);
-    assert_eq!(second.lab.poll(), [(Verdict::Drop(DropReason::OtherBackend), stray.bytes())]);
+    assert_eq!(second.lab.time_out(), [(Verdict::Drop(DropReason::OtherBackend), stray.bytes())]);
     let ack = second.ack(FIRST_ISN);
     assert_eq!(second.lab.sent(&ack.bytes()), second.to_first(&ack)[0].1);
 }

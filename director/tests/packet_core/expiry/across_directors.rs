@@ -29,8 +29,8 @@ fn shard_leader_probes_both_endpoints_after_owner_departs() {
     case.lab.advance_ms(1_000);
     assert_eq!(case.sweep().len(), 2);
     let [from_client, from_backend] = case.answers();
-    case.assert_consumed(&from_client);
-    case.assert_consumed(&from_backend);
+    case.assert_forwarded(&from_client);
+    case.assert_forwarded(&from_backend);
     assert!(!case.expiring());
 }
 
@@ -47,7 +47,7 @@ fn probe_answer_is_accepted_at_another_director() {
     other.table.created(&remote);
     other.table.expired(&remote.key, &remote.incarnation);
     let [from_client, _] = case.answers();
-    assert_eq!(other.process_one(&from_client.bytes()).0, Verdict::Drop(DropReason::EndAtRest));
+    assert_no_reset(&other.process_one(&from_client.bytes()));
     // The backend's answer may have arrived at another director, so the client is reset only at its second answer.
     other.advance_ms(1_000);
     let reset =
@@ -68,8 +68,8 @@ fn connection_survives_answers_at_different_directors() {
     other.table.created(&remote);
     other.table.expired(&remote.key, &remote.incarnation);
     let [from_client, from_backend] = case.answers();
-    case.assert_consumed(&from_client);
-    assert_eq!(other.process_one(&from_backend.bytes()).0, Verdict::Drop(DropReason::EndAtRest));
+    case.assert_forwarded(&from_client);
+    assert_no_reset(&other.process_one(&from_backend.bytes()));
     case.lab.advance_ms(1_000);
     other.advance_ms(1_000);
     // Each director queries the other.
@@ -89,7 +89,7 @@ fn connection_survives_answers_at_different_directors() {
         [(&mut case.lab, client_query, backend_idle), (&mut other, backend_query, client_idle)]
     {
         let released = lab.answer(MissAnswer::Found { id, record });
-        assert_eq!(released[0].0, Verdict::Drop(DropReason::EndAtRest));
+        assert_no_reset(&released[0]);
         assert_eq!(lab.counters().count(Count::IdleKept), 1);
         assert_eq!(lab.counters().count(Count::ExpiredClientsReset), 0);
         assert_eq!(lab.counters().count(Count::ExpiredBackendsReset), 0);
@@ -106,7 +106,7 @@ fn remote_and_local_probe_answers_are_combined() {
         let mut case = Case::new((100, 5_000));
         case.expire_and_probe();
         let [from_client, from_backend] = case.answers();
-        case.assert_consumed(&from_client);
+        case.assert_forwarded(&from_client);
         case.lab.advance_ms(500);
         case.sweep();
         let record = case
@@ -121,7 +121,7 @@ fn remote_and_local_probe_answers_are_combined() {
         assert_eq!(other.process_one(&packet.bytes()).0, Verdict::Parked);
         let id = other.take_queries()[0].id;
         let released = other.answer(MissAnswer::Found { id, record });
-        assert_eq!(released[0].0, Verdict::Drop(DropReason::EndAtRest));
+        assert_no_reset(&released[0]);
         assert_eq!(other.counters().count(Count::IdleKept), u64::from(from_other_end));
         assert_eq!(other.table.unreplicated(), u64::from(from_other_end));
     }
@@ -161,11 +161,28 @@ fn expiring_session_found_by_query_is_handled_like_a_local_one() {
             );
             continue;
         }
-        assert_eq!(released[0].0, Verdict::Drop(DropReason::EndAtRest));
+        assert_no_reset(&released[0]);
         // The same packet now arrives as the answer to a later probe, and the client is reset.
         other.advance_ms(1_000);
         let reset = Packet::tcp(case.vip, case.client, RST, case.backend_next, 0)
             .generated_by_director(true);
         assert_eq!(sent_after_unknown_answer(&mut other, &packet), reset.bytes());
     }
+}
+
+#[track_caller]
+fn assert_no_reset((verdict, frame): &(Verdict, Vec<u8>)) {
+    assert_eq!((*verdict, crate::dual_stack::read(frame).tcp.0), (Verdict::Transmit, ACK));
+}
+
+#[test]
+fn unanswered_query_keeps_the_idle_connection() {
+    let mut case = Case::new((100, 5_000));
+    case.expire_and_probe();
+    let [from_client, _] = case.answers();
+    case.assert_forwarded(&from_client);
+    case.lab.advance_ms(1_000);
+    assert_eq!(case.lab.process_one(&from_client.bytes()).0, Verdict::Parked);
+    assert_no_reset(&case.lab.time_out()[0]);
+    assert!(!case.expiring() && case.exists());
 }

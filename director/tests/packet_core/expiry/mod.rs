@@ -7,7 +7,7 @@
 //! The sweep is the periodic scan of the session table. It frees ended sessions, requests probes, and proposes changes
 //! to the store.
 
-use holdfast_director::core::{Count, DropReason, MissAnswer, Verdict};
+use holdfast_director::core::{Count, MissAnswer, Verdict};
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::DirectorId;
@@ -121,10 +121,17 @@ impl Case {
         }
         let mut frames = Vec::new();
         for probe in self.sweeper.take_probes() {
+            let before = frames.len();
             lab.core.probe(&lab.tables, lab.now_ns, &probe, &mut |frame, verdict| {
                 assert_eq!(verdict, Verdict::Transmit);
                 frames.push(frame.packet().to_vec());
             });
+            // Each probe of an expired session has a copy with timestamps.
+            let copies = frames
+                .extract_if(.., |frame| frame.ends_with(&[1, 1, 8, 10, 0, 0, 0, 0, 0, 0, 0, 0]));
+            let copies: Vec<_> = copies.map(|frame| verified_endpoints(&frame)).collect();
+            let plain = frames[before..].iter().filter(|_| probe.is_for_expiry());
+            assert_eq!(copies, plain.map(|frame| verified_endpoints(frame)).collect::<Vec<_>>());
         }
         lab.check_counters();
         frames
@@ -162,11 +169,15 @@ impl Case {
         ]
     }
 
-    /// Asserts that the director consumes an idle endpoint's answer instead of forwarding it.
+    /// Asserts that an idle endpoint's answer reaches the other endpoint, for which it may be a window update.
     #[track_caller]
-    fn assert_consumed(&mut self, answer: &Packet) {
-        let verdict = self.lab.process_one(&answer.bytes()).0;
-        assert_eq!(verdict, Verdict::Drop(DropReason::EndAtRest));
+    fn assert_forwarded(&mut self, answer: &Packet) {
+        let (src, dst) = if answer.src == self.client {
+            (self.local, self.backend)
+        } else {
+            (self.vip, self.client)
+        };
+        assert_eq!(self.lab.sent(&answer.bytes()), answer.forwarded(src, dst).bytes());
     }
 
     /// The numbers of resets sent to clients and to backends.
@@ -218,8 +229,8 @@ fn connection_is_kept_when_both_endpoints_answer() {
         ];
         assert_eq!(probes, expected, "{isns:?}");
         let [from_client, from_backend] = case.answers();
-        case.assert_consumed(&from_client);
-        case.assert_consumed(&from_backend);
+        case.assert_forwarded(&from_client);
+        case.assert_forwarded(&from_backend);
         assert!(!case.expiring(), "{isns:?}");
         assert_eq!(case.lab.counters().count(Count::IdleKept), 1);
         case.lab.advance_ms(1_000);
@@ -241,10 +252,10 @@ fn idle_endpoint_is_not_reset_when_its_peer_answers_later() {
         if backend_first {
             std::mem::swap(&mut idle, &mut active);
         }
-        case.assert_consumed(&idle);
+        case.assert_forwarded(&idle);
         // A copy of the answer that the network duplicated does not count as a second answer.
         case.lab.advance_ms(300);
-        case.assert_consumed(&idle);
+        case.assert_forwarded(&idle);
         let active = with_numbers(active, 582, 0);
         let (src, dst) = match backend_first {
             true => (case.local, case.backend),
@@ -273,7 +284,7 @@ fn endpoint_with_silent_peer_is_reset_after_answering_two_probes() {
                 case.lab.advance_ms(1_000);
                 assert_eq!(case.sweep().len(), 2);
             }
-            case.assert_consumed(&answer);
+            case.assert_forwarded(&answer);
             case.lab.advance_ms(1_000);
             assert_eq!(case.sweep().len(), 2);
             let number = if client_answers { case.backend_next } else { case.client_next };
@@ -301,7 +312,7 @@ fn cancelled_expiry_discards_earlier_probe_answers() {
     let mut case = Case::new((100, 5_000));
     case.expire_and_probe();
     let [from_client, from_backend] = case.answers();
-    case.assert_consumed(&from_client);
+    case.assert_forwarded(&from_client);
     case.lab.sent(&with_flags(from_backend.clone().payload(b"still here"), ACK | PSH).bytes());
     let acked = with_numbers(from_client, 0, 10);
     case.lab.sent(&acked.bytes());
@@ -309,7 +320,7 @@ fn cancelled_expiry_discards_earlier_probe_answers() {
     case.sweep();
     assert_eq!(case.expire_and_probe().len(), 2);
     let [_, from_backend] = case.answers();
-    case.assert_consumed(&from_backend);
+    case.assert_forwarded(&from_backend);
     assert_eq!(case.resets(), (0, 0));
 }
 

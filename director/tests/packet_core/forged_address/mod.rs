@@ -8,7 +8,7 @@ mod backend;
 
 use std::net::IpAddr;
 
-use holdfast_director::core::{DropReason, MissAnswer, MissKind, Verdict};
+use holdfast_director::core::{DropReason, MissKind, Verdict};
 use holdfast_schema::config::{ClientAddress, ListenerOptions, SynCookies};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
@@ -22,6 +22,7 @@ use super::fragments::split;
 use super::support::MAC_ROUTER;
 use super::support::packet::{ACK, FIN, RST, SYN};
 use super::syn_cookies::KEYS;
+use crate::support::{unopposed, unsuccessful};
 use backend::{Backend, URG};
 
 const SEEDS: u64 = 100;
@@ -191,12 +192,12 @@ impl Attack {
                 matches!(query.kind, MissKind::Cookie(_)) && !self.claimed.contains(&query.kind);
             self.claimed.push(query.kind);
             out.extend(lab.answer(match is_first {
-                true => MissAnswer::Denied { id: query.id },
-                false => MissAnswer::Unknown { id: query.id },
+                true => unopposed(&query),
+                false => unsuccessful(&query),
             }));
         }
         lab.advance_ms(25);
-        out.extend(lab.poll());
+        out.extend(lab.time_out());
         for (verdict, frame) in out {
             if verdict == Verdict::Transmit && frame[..6] == MAC_ROUTER {
                 let (flags, seq, ack) = read(&frame).tcp;

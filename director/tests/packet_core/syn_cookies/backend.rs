@@ -164,7 +164,7 @@ fn opening_a_session_allocates_nothing() {
     let (before, mut syns) = (counting::count(), 0);
     core.process(tables, *now_ns, &mut frames, &mut [Verdict::Parked; 2]);
     core.take_queries(*now_ns, &mut queries);
-    core.answer(tables, *now_ns, &MissAnswer::Denied { id: queries[0].id }, &mut |_, _| ());
+    core.answer(tables, *now_ns, &unopposed(&queries[0]), &mut |_, _| ());
     core.poll(tables, *now_ns, &mut |_, _| syns += 1);
     assert_eq!((counting::count(), syns), (before, 1));
 }

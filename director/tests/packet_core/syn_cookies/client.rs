@@ -179,9 +179,9 @@ fn claim_that_takes_seconds_still_opens_the_session() {
     let mut rig = Rig::new();
     let ack = (ACK, CLIENT_FIRST, rig.cookie(&LINUX));
     rig.case.lab.process_one(&write_with(&rig.case.to_vip(Tcp, ack, b""), &[]));
-    let id = rig.case.lab.take_queries()[0].id;
+    let query = rig.case.lab.take_queries()[0];
     rig.after_ms(5_000);
-    rig.case.lab.answer(MissAnswer::Denied { id });
+    rig.case.lab.answer(unopposed(&query));
     assert_eq!(numbers(&rig.after_ms(0)), [(SYN, 100, 0)]);
 }
 
@@ -195,12 +195,60 @@ fn forged_acks_cause_fewer_queries_while_these_time_out() {
             let from = |n| PacketSpec { src: ([198, 18, round, n], 9).into(), ..ack };
             case.lab.batch(&(0..100).map(|n| write_with(&from(n), &[])).collect::<Frames>());
             for query in case.lab.take_queries().iter().filter(|_| is_answered) {
-                case.lab.answer(MissAnswer::Unknown { id: query.id });
+                case.lab.answer(unsuccessful(query));
             }
             case.lab.advance_ms(25);
-            case.lab.poll();
+            case.lab.time_out();
         }
         case.lab.counters().count(Count::Questions)
     });
     assert!(4 * unanswered < answered, "{unanswered} {answered}");
+}
+
+#[test]
+fn undecided_claim_resets_the_client_only_after_all_answers() {
+    for is_answered in [false, true] {
+        let mut rig = Rig::new();
+        let (ack, lab) = (first_ack(&mut rig), &mut rig.case.lab);
+        lab.process_one(&ack);
+        assert!(lab.time_out().is_empty(), "the session is looked up first");
+        let query = lab.take_queries()[0];
+        assert_eq!(query.kind, MissKind::Reset);
+        let id = query.id;
+        let answer =
+            if is_answered { MissAnswer::Unknown { id } } else { MissAnswer::Unanswered { id } };
+        let (verdict, frame) = lab.answer(answer).remove(0);
+        assert_eq!((verdict == Verdict::Transmit, lab.table.sessions()), (is_answered, 0));
+        assert!(!is_answered || numbers(&vec![frame])[0].0 == RST);
+    }
+}
+
+#[test]
+fn granted_cookie_outlasts_its_key() {
+    let mut rig = Rig::new();
+    let (ack, lab) = (first_ack(&mut rig), &mut rig.case.lab);
+    lab.process_one(&ack);
+    let query = lab.take_queries()[0];
+    lab.table.cookie_keys.set(&CookieKeys { keys: [[5, 6], [7, 8]], issues_second: false });
+    lab.answer(crate::support::unopposed(&query));
+    assert_eq!(lab.table.sessions(), 1);
+}
+
+#[test]
+fn own_cookie_stays_valid_only_at_its_issuer() {
+    let (mut issuer, own) =
+        (Rig::new(), CookieKeys { keys: [[5, 6], [7, 8]], issues_second: false });
+    issuer.case.lab.table.cookie_keys.set_own(Some(&own), true);
+    let ack = first_ack(&mut issuer);
+    issuer.case.lab.table.cookie_keys.set_own(Some(&own), false);
+    let kinds = [issuer, Rig::new()].map(|mut rig| {
+        rig.case.lab.process_one(&ack);
+        rig.case.lab.take_queries()[0].kind
+    });
+    assert!(matches!(kinds, [MissKind::OwnCookie(_), MissKind::Tcp]), "{kinds:?}");
+}
+
+fn first_ack(rig: &mut Rig) -> Vec<u8> {
+    let ack = (ACK, CLIENT_FIRST, rig.cookie(&LINUX));
+    write_with(&rig.case.to_vip(Tcp, ack, b""), &[])
 }

@@ -14,6 +14,7 @@ use holdfast_schema::session::ForwardingMode;
 
 use super::dual_stack::{Case, PacketSpec, read, write_with};
 use super::support::packet::{ACK, SYN};
+use crate::support::{unopposed, unsuccessful};
 
 pub(super) const KEYS: CookieKeys = CookieKeys { keys: [[1, 2], [3, 4]], issues_second: false };
 
@@ -68,8 +69,8 @@ impl Rig {
                     && !self.claimed.contains(&query.kind);
                 self.claimed.push(query.kind);
                 out.extend(lab.answer(match is_first {
-                    true => MissAnswer::Denied { id: query.id },
-                    false => MissAnswer::Unknown { id: query.id },
+                    true => unopposed(&query),
+                    false => unsuccessful(&query),
                 }));
             }
         }

@@ -21,7 +21,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// `GET /v1/machines`
 pub async fn list(State(api): State<Api>) -> Json<MachineList> {
     let node = &*api.node;
-    let own = MachineEntry { machine: describe(node), clock_offset_ms: 0, round_trip_ms: 0 };
+    let own = MachineEntry {
+        machine: describe(node),
+        clock_offset_ms: 0,
+        round_trip_ms: 0,
+        link_round_trip_ms: 0,
+    };
     let mut list = MachineList { machines: vec![own], missing: Vec::new() };
     let Some(cluster) = node.cluster() else { return Json(list) };
     let supported = cluster.format >= Format::SIXTH;
@@ -54,7 +59,14 @@ async fn query(
     let round_trip_ms = mono_ms() - sent_ms;
     let midpoint_ms = sent_unix_ms + round_trip_ms / 2;
     let clock_offset_ms = machine.unix_ms.wrapping_sub(midpoint_ms).cast_signed();
-    Ok(MachineEntry { machine, clock_offset_ms, round_trip_ms })
+    let link_us =
+        node.store.peers().iter().find(|peer| peer.id == director).and_then(|peer| peer.rtt_us);
+    Ok(MachineEntry {
+        machine,
+        clock_offset_ms,
+        round_trip_ms,
+        link_round_trip_ms: link_us.unwrap_or(0) / 1_000,
+    })
 }
 
 /// Describes this director's machine.

@@ -20,7 +20,6 @@ use crate::cluster::Node;
 use crate::cluster::certificates;
 use crate::http::proxies::{Shortfalls, Unusable};
 use crate::traffic::forward::{Forwarder, dropped_outside_the_core};
-use crate::traffic::sessions::misses;
 
 /// Collects the current values of all metrics of this director.
 pub fn scrape(api: &Api) -> Scrape {
@@ -110,6 +109,7 @@ fn own_counters(api: &Api, out: &mut Scrape) {
         forwarder.map_or(0, |f| get(&f.tables_installed)),
     );
     out.count("holdfast_misses_pending", &[], get(&counters.misses_pending));
+    out.count("holdfast_misses_total", &["repeated"], get(&counters.misses_repeated));
     out.count("holdfast_misses_total", &["overflow"], get(&counters.misses_overflow));
     out.count("holdfast_proposals_refused_total", &[], get(&counters.proposals_refused));
     if let Some(disk) = crate::os::disk::Disk::of(&api.node.spec.data_dir) {
@@ -139,7 +139,7 @@ fn limits(node: &Node, out: &mut Scrape) {
         ("parked_packets", u64::from(core.waiting_packets) * workers),
         ("misses_asked_per_second", u64::from(node.spec.asks_per_second)),
         ("misses_asked_per_second_and_prefix", u64::from(node.spec.asks_per_second_and_prefix)),
-        ("misses_pending", misses::MAX_CONCURRENT_QUERIES as u64),
+        ("misses_pending", u64::from(core.waiting_flows) * workers),
         ("probes_per_second", PROBES_PER_SECOND),
         ("admin_under_way", MAX_CONCURRENT_REQUESTS as u64),
         ("changes_queued_per_shard", queued.proposals_per_shard as u64),
@@ -190,7 +190,8 @@ fn packets(forwarder: &Forwarder, out: &mut Scrape) {
             return;
         }
     };
-    for count in Count::ALL {
+    // The resolver repeats queries, and counts that itself.
+    for count in Count::ALL.iter().filter(|count| **count != Count::QuestionsRepeated) {
         let value = counted.packets.count(*count);
         match dedicated_metric(*count) {
             Some((name, label)) => out.count(name, &[label], value),

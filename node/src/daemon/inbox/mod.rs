@@ -19,6 +19,7 @@ use crate::routing::outages::watch as outages;
 use crate::traffic::inspect;
 use crate::traffic::load::Load;
 use crate::traffic::persistence::messages as persistence;
+use crate::traffic::syn_cookies::LedgerRequest;
 
 /// The features that receive messages and requests.
 pub(super) struct Receivers {
@@ -97,6 +98,9 @@ impl Receivers {
         }
         if let Ok(request) = from_slice(request) {
             return encode(api.persistence.respond(request));
+        }
+        if let Ok(LedgerRequest::CookieLedger) = from_slice(request) {
+            return encode(api.syn_cookies.copy_ledger());
         }
         if let Ok(inspect::Request::Inspect(request)) = from_slice(request) {
             return encode(inspect::respond(&api.inspector, request)?);

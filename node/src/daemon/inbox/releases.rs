@@ -75,6 +75,7 @@ fn messages() -> (Vec<Message>, summary::Message) {
         lan: false,
         connected: Vec::new(),
         cookie_clock: None,
+        lacks_claims: false,
         defending_listeners: Default::default(),
         stalled_ms: None,
     };
@@ -282,10 +283,11 @@ fn each_name_of_a_released_message_belongs_to_one_feature() {
         names::<peers::Request>(),
         names::<single_active::Request>(),
         names::<syn_cookies::Request>(),
+        names::<syn_cookies::LedgerRequest>(),
     ];
     assert_eq!(
         sorted(&requests),
-        "active-backends archive bindings claim claim-cookie clear-bindings count drain flush idle-backends inspect live \
-         machine sessions standing status storage-keys store-storage-key traffic"
+        "active-backends archive bindings claim claim-cookie clear-bindings cookie-ledger count drain flush idle-backends \
+         inspect live machine sessions standing status storage-keys store-storage-key traffic"
     );
 }

@@ -85,8 +85,9 @@ const HARMFUL: [(&[&str], &str); 6] = [
 ];
 
 /// The drop reasons of *backscatter*: the resets and ICMP errors with which forged addresses answer SYN-ACKs.
-const BACKSCATTER: [&str; 6] = [
+const BACKSCATTER: [&str; 7] = [
     "miss_unknown",
+    "miss_timeout",
     "denied_once",
     "ask_budget",
     "ask_budget_prefix",

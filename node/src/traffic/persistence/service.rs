@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use holdfast_director::core::MissQuery;
 use holdfast_director::persistence::Bindings;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::persistence::Binding;
@@ -160,25 +159,21 @@ impl Persistence {
         request.grant(&tables, mono_ms(), unix_ms())
     }
 
-    /// Sends a worker's claim to the client's arbiter, and stores the resulting binding. Returns whether that succeeded.
-    pub async fn claim(&self, query: &MissQuery, deadline: Duration) -> bool {
-        let exchange = async {
-            let (request, arbiter) =
-                ClaimRequest::of(query, &self.forwarder.get()?.tables(), &*self.node.cluster()?)?;
-            if self.node.me() == Some(arbiter) {
-                return self.grant(&request).map(drop);
-            }
-            let Ok(Response::Claim(Some(binding))) =
-                self.node.request(arbiter, &Request::Claim(request), deadline).await
-            else {
-                return None;
-            };
-            let table = self.bindings()?;
-            self.update(self.exchange.get()?, |e| e.merge(&table, &[binding], mono_ms()));
-            Some(())
+    /// Sends a claim to the client's arbiter, and stores the resulting binding. Returns `None` if that has failed.
+    pub async fn claim(
+        &self,
+        arbiter: DirectorId,
+        request: ClaimRequest,
+        deadline: Duration,
+    ) -> Option<()> {
+        if self.node.me() == Some(arbiter) {
+            return self.grant(&request).map(drop);
+        }
+        let response = self.node.request(arbiter, &Request::Claim(request), deadline).await;
+        let (Ok(Response::Claim(Some(binding))), Some(table)) = (response, self.bindings()) else {
+            return None;
         };
-        let granted = exchange.await.is_some();
-        self.claims_failed.fetch_add(u64::from(!granted), Ordering::Relaxed);
-        granted
+        self.update(self.exchange.get()?, |e| e.merge(&table, &[binding], mono_ms()));
+        Some(())
     }
 }

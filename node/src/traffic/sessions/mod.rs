@@ -39,6 +39,8 @@ pub struct Sessions {
 pub struct Counters {
     /// The number of queries about unknown sessions that were dropped because too many were in progress.
     pub misses_overflow: AtomicU64,
+    /// The number of lookups that the resolver has sent to a director again.
+    pub misses_repeated: AtomicU64,
     /// The number of queries to other directors about unknown sessions that are in progress.
     pub misses_pending: AtomicU64,
     /// Session changes that the store refused for lack of capacity.

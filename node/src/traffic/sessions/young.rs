@@ -16,7 +16,7 @@ use holdfast_state_store::RegistrarHandle;
 use holdfast_state_store::witness::HEARTBEAT_MS;
 
 use super::Sessions;
-use super::misses::MissHandler;
+use super::misses::{Event, Misses};
 use crate::cluster::Shutdown;
 use crate::os::clock::mono_ms;
 use crate::traffic::forward::Forwarder;
@@ -45,7 +45,7 @@ const BUSY_SESSIONS: usize = MAX_NEW_SESSIONS / 16;
 const RESYNC_SLOTS: usize = 2_048;
 
 /// Runs until the daemon stops.
-pub fn run(sessions: &Sessions, misses: &MissHandler) {
+pub fn run(sessions: &Sessions, misses: &Misses) {
     let (node, Some(forwarder)) = (&sessions.node, sessions.forwarder.get()) else { return };
     let table = forwarder.sessions().clone();
     forwarder.on_queries().set_unpark();
@@ -57,8 +57,11 @@ pub fn run(sessions: &Sessions, misses: &MissHandler) {
         if !more {
             std::thread::park_timeout(pause);
         }
-        let handle_query = |worker, query| misses.handle(worker, query);
-        more = forwarder.take_queries(MAX_QUERIES, handle_query);
+        let mut queries = Vec::new();
+        more = forwarder.take_queries(MAX_QUERIES, |worker, query| queries.push((worker, query)));
+        if !queries.is_empty() {
+            misses.send(Event::Queries(queries));
+        }
         let registrar = node.store.registrar();
         let is_busy = registrar.as_ref().is_some_and(|r| registration.poll(forwarder, &table, r));
         let now_ms = mono_ms();
@@ -81,6 +84,7 @@ pub fn run(sessions: &Sessions, misses: &MissHandler) {
             IDLE_INTERVAL.min(pause * 2)
         };
     }
+    misses.send(Event::Stop);
 }
 
 /// The progress of registering new sessions with their witnesses.

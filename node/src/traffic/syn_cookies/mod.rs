@@ -1,16 +1,18 @@
-//! Supplies the forwarder with the keys of SYN cookies, reviews floods, and exchanges the claims of cookies.
+//! Supplies the forwarder with the keys of SYN cookies, reviews floods, and votes on the claims of cookies.
 
 pub mod claims;
+pub mod ledger;
 pub mod rotation;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::stream::{FuturesUnordered, StreamExt};
-use holdfast_director::core::MissQuery;
+use holdfast_director::core::tuning::CLAIM_NS;
 use holdfast_director::tables::ForwardingTables;
 use holdfast_schema::format::Format;
+use holdfast_state_store::PeerStatus;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -18,11 +20,9 @@ use super::forward::ForwarderCell;
 use crate::cluster::summary::CookieClock;
 use crate::cluster::{Call, Node};
 use crate::os::clock::{TICK, mono_ms, unix_ms, until_next_tick};
-use claims::{Ledger, Tally, Vote};
-use rotation::Rotation;
-
-/// The time for which a claim waits for its votes. A worker holds the client's segments for longer.
-pub const VOTE_DEADLINE: Duration = Duration::from_millis(100);
+use claims::Vote;
+use ledger::{Ledger, LedgerCopy};
+use rotation::{OwnKeys, Rotation};
 
 /// A request to one director.
 #[derive(Debug, Serialize, Deserialize)]
@@ -36,18 +36,32 @@ impl Call for Request {
     type Response = Vote;
 }
 
+/// The request of a director whose ledger is incomplete.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LedgerRequest {
+    /// Copies the director's ledger.
+    CookieLedger,
+}
+
+impl Call for LedgerRequest {
+    type Response = LedgerCopy;
+}
+
 /// This director's state of SYN cookies.
 pub struct SynCookies {
     node: Arc<Node>,
     rotation: Mutex<Rotation>,
     ledger: Mutex<Ledger>,
+    lacks_arbiters: AtomicBool,
 }
 
 impl SynCookies {
     /// Creates the state of a starting director.
     pub fn new(node: Arc<Node>) -> SynCookies {
         let rotation = Mutex::new(Rotation::new(unix_ms(), mono_ms()));
-        SynCookies { node, rotation, ledger: Mutex::default() }
+        let ledger = Mutex::new(Ledger::new(mono_ms(), node.store.incarnation()));
+        SynCookies { node, rotation, ledger, lacks_arbiters: false.into() }
     }
 
     /// The clock for this director's summary.
@@ -70,18 +84,61 @@ impl SynCookies {
             .flood
             .set(move || _ = notified.upgrade().inspect(|n| n.notify()));
         let secret = || Some(node.store.authority().ok()?.key_pem().into_bytes());
+        let mut own_keys = OwnKeys::default();
         loop {
+            let keys = self.rotation.lock().keys(mono_ms(), secret);
             // An older release would forward a cookie session without translating its sequence numbers.
             if node.cluster().is_some_and(|cluster| cluster.format >= Format::NINTH)
-                && let Some(keys) = self.rotation.lock().keys(mono_ms(), secret)
+                && let Some(keys) = keys
+                && let Some(me) = node.me()
             {
-                forwarder.sessions().cookie_keys.set(&keys);
+                let (ring, lacks_arbiters) =
+                    (&forwarder.sessions().cookie_keys, self.observe_peers(&node.store.peers()));
+                ring.set(&keys);
+                own_keys.review(
+                    (mono_ms(), lacks_arbiters),
+                    (me, node.store.incarnation()),
+                    secret,
+                    ring,
+                );
             }
             forwarder.review_floods(mono_ms());
             self.review_defences(&forwarder.tables());
-            self.ledger.lock().expire(mono_ms());
             changes.wait(Some(until_next_tick(TICK))).await;
         }
+    }
+
+    /// Whether this director's ledger is complete.
+    pub fn has_all_claims(&self) -> bool {
+        !self.ledger.lock().lacks_claims()
+    }
+
+    /// Frees expired claims, and copies the other directors' ledgers while this director's ledger is incomplete.
+    pub async fn maintain_ledger(self: Arc<Self>) {
+        let (node, mut changes) = (&self.node, self.node.changes());
+        loop {
+            let had_all_claims = self.has_all_claims();
+            let source = node.cluster().zip(node.me()).and_then(|(cluster, me)| {
+                let (mut ledger, mut rotation) = (self.ledger.lock(), self.rotation.lock());
+                ledger.review(mono_ms(), (&cluster, me), &mut rotation, |id| node.summaries.get(id))
+            });
+            if self.has_all_claims() != had_all_claims {
+                node.notify();
+            }
+            let deadline = Duration::from_nanos(CLAIM_NS);
+            if let Some(source) = source
+                && let Ok(copy) = node.request(source, &LedgerRequest::CookieLedger, deadline).await
+                && self.ledger.lock().merge(mono_ms(), source, copy)
+            {
+                continue;
+            }
+            changes.wait(Some(until_next_tick(TICK))).await;
+        }
+    }
+
+    /// Copies the ledger for another director. This can take milliseconds.
+    pub fn copy_ledger(&self) -> LedgerCopy {
+        self.ledger.lock().copy(mono_ms())
     }
 
     /// Passes on the listeners that other directors defend against a flood.
@@ -99,32 +156,23 @@ impl SynCookies {
         tables.review_defences(now_ms, &elsewhere, is_current);
     }
 
-    /// Votes on another director's claim.
+    /// Votes on a claim.
     pub fn respond(&self, &Request::ClaimCookie(cookie): &Request) -> Vote {
         self.ledger.lock().claim(cookie, mono_ms())
     }
 
-    /// Claims the cookie of a worker's query, and passes the decision to `decided`. Slower arbiters still receive the
-    /// claim afterwards.
-    pub async fn claim(&self, query: &MissQuery, decided: impl FnOnce(bool)) {
-        let claim = self.node.cluster().and_then(|cluster| claims::claim_of(query, &cluster));
-        let Some(((cookie, arbiters), me)) = claim.zip(self.node.me()) else {
-            return decided(true);
-        };
-        let request = &Request::ClaimCookie(cookie);
-        if !self.respond(request).is_first() {
-            return decided(false);
+    /// Returns whether this director lacks arbiters. If that has changed, the keys are updated at once.
+    pub fn observe_peers(&self, peers: &[PeerStatus]) -> bool {
+        let member = self.node.cluster().zip(self.node.me());
+        let lacks_arbiters = member.is_none_or(|(cluster, me)| {
+            claims::lacks_arbiters(&cluster, (me, peers), |id| match id == me {
+                true => self.has_all_claims(),
+                false => self.node.summaries.get(id).is_some_and(|summary| !summary.lacks_claims),
+            })
+        });
+        if self.lacks_arbiters.swap(lacks_arbiters, Ordering::Relaxed) != lacks_arbiters {
+            self.node.notify();
         }
-        let mut tally = Tally::new(&arbiters, me);
-        let send = |id| async move { (id, self.node.request(id, request, VOTE_DEADLINE).await) };
-        let mut votes: FuturesUnordered<_> =
-            arbiters.into_iter().filter(|id| *id != me).map(send).collect();
-        while tally.decision().is_none()
-            && let Some((from, vote)) = votes.next().await
-        {
-            vote.into_iter().for_each(|vote| tally.record(from, vote));
-        }
-        decided(tally.decision().unwrap_or_else(|| tally.at_deadline()));
-        votes.count().await;
+        lacks_arbiters
     }
 }

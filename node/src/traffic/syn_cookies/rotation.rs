@@ -4,7 +4,8 @@
 //! summaries, and the oldest clock prevails. Rotation therefore needs neither a leader nor a wall clock, and a director
 //! that starts does not disturb the others.
 
-use holdfast_director::syn_cookie::CookieKeys;
+use holdfast_director::syn_cookie::{CookieKeys, KeyRing};
+use holdfast_schema::cluster::DirectorId;
 use ring::hmac;
 
 use crate::cluster::summary::CookieClock;
@@ -61,6 +62,12 @@ impl Rotation {
         self.set_at_ms = now_ms;
     }
 
+    /// Advances the clock, and returns its new age. The other directors follow.
+    pub fn skip(&mut self, now_ms: u64, by_ms: u64) -> u64 {
+        self.clock.elapsed_ms += by_ms;
+        self.clock(now_ms).elapsed_ms
+    }
+
     /// The current keys. `secret` is called only for a new epoch, so a new secret invalidates no cookie.
     pub fn keys(
         &mut self,
@@ -77,6 +84,33 @@ impl Rotation {
         }
         let keys = [self.slots[0]?.1, self.slots[1]?.1];
         Some(CookieKeys { keys, issues_second: elapsed_ms / EPOCH_MS % 2 == 1 })
+    }
+}
+
+/// The keys that only this process has. No other director can claim their cookies, so those need no arbiters.
+#[derive(Default)]
+pub struct OwnKeys {
+    rotation: Option<Rotation>,
+    /// The time until which their cookies are accepted.
+    needed_until_ms: u64,
+}
+
+impl OwnKeys {
+    /// Updates the keys in `ring`, which issue the cookies while the director `lacks_arbiters`.
+    pub fn review(
+        &mut self,
+        (now_ms, lacks_arbiters): (u64, bool),
+        (me, boot_count): (DirectorId, u64),
+        secret: impl Fn() -> Option<Vec<u8>>,
+        ring: &KeyRing,
+    ) {
+        if lacks_arbiters {
+            self.needed_until_ms = now_ms + EPOCH_MS;
+        }
+        let secret = || Some([secret()?, format!(" {me} {boot_count}").into()].concat());
+        let rotation = self.rotation.get_or_insert_with(|| Rotation::new(now_ms, now_ms));
+        let keys = (now_ms < self.needed_until_ms).then(|| rotation.keys(now_ms, secret));
+        ring.set_own(keys.flatten().as_ref(), lacks_arbiters);
     }
 }
 
@@ -126,5 +160,20 @@ mod tests {
         let (new, old) =
             (keys(&mut changed, EPOCH_MS, 1).keys, keys(&mut unchanged, EPOCH_MS, 0).keys);
         assert!(new[0] == old[0] && new[1] != old[1]);
+    }
+
+    #[test]
+    fn own_keys_differ_between_processes_and_outlast_the_partition() {
+        let keys = [(1, 1), (1, 2), (2, 1)].map(|(id, boot_count)| {
+            let (mut own, ring) = (OwnKeys::default(), KeyRing::default());
+            let states = [(0, false), (1, true), (2, false), (1 + EPOCH_MS, false)].map(|state| {
+                own.review(state, (DirectorId(id), boot_count), || Some(vec![1]), &ring);
+                (ring.issuing(), ring.own())
+            });
+            let keys = states[1].0;
+            assert!(states == [(None, None), (keys, keys), (None, keys), (None, None)]);
+            keys.unwrap()
+        });
+        assert!(keys[0] != keys[1] && keys[0] != keys[2]);
     }
 }

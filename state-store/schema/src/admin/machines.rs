@@ -26,6 +26,9 @@ pub struct MachineEntry {
     pub clock_offset_ms: i64,
     /// The duration of the query. The offset is accurate to half of this time.
     pub round_trip_ms: u64,
+    /// The smoothed round trip of the connection to the machine, or 0 if it is unknown.
+    #[serde(default)]
+    pub link_round_trip_ms: u64,
 }
 
 /// A director's description of its machine.

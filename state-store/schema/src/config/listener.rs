@@ -88,7 +88,7 @@ settings! {
         "unknown-session" unknown_session: UnknownSession = UnknownSession::Reset
             => Kind::OneOf(UnknownSession::WORDS), absent("`\"reset\"` for TCP; UDP supports only `\"drop\"`");
         /// The action for the first datagram of an unknown UDP flow. `schedule`: select a backend immediately. `ask`:
-        /// query the other directors first, and select a backend if no answer arrives within 20 ms.
+        /// query the other directors first, and select a backend if none reports a session in time.
         "new-udp" new_udp: NewUdp = NewUdp::Schedule
             => Kind::OneOf(NewUdp::WORDS), only(&[Only::Is("protocol", &["udp"])]);
     }

@@ -20,10 +20,10 @@ use super::machine::{Machine, Records};
 use super::{DriverConfig, ELECTION_TICKS, Group, Input, ReplicaKey};
 use super::{bootstrap, create_empty, stored_replica};
 use crate::codec::disk::GroupMeta;
+use crate::limits::Limits;
 use crate::simulation::SimulatedDisk;
 use crate::storage::gate::Gate;
 use crate::storage::{self, Batch, Database, Tag};
-use crate::store::types::Limits;
 use machine::MemoryMachine;
 use world::{GROUP, World};
 

@@ -18,12 +18,12 @@ use super::machine::{Applied, MemoryMachine, SLOW_MS, member};
 use super::network::{Observer, Outgoing, TestPeers};
 use super::{config, open, stored_hard};
 use crate::codec::wire::Address;
+use crate::limits::Limits;
 use crate::membership::MemberView;
 use crate::raft::{
     Driver, DriverConfig, Feed, Input, Progress, ReplicaKey, Routes, stored_replica,
 };
 use crate::simulation::{SimulatedDisk, message, snapshot};
-use crate::store::types::Limits;
 
 /// The group that receives the proposals.
 pub const GROUP: u16 = 3;

@@ -7,13 +7,13 @@ use super::*;
 use crate::codec;
 use crate::codec::wire::{Address, ControlEntry, Proposal};
 use crate::control::tests::Cluster;
+use crate::limits::Limits;
 use crate::metrics::Metrics;
 use crate::raft::tests::network::TestPeers;
 use crate::raft::{Driver, DriverConfig, Group, ReplicaKey, bootstrap};
 use crate::simulation::{
     ControlMachine, Published, SimulatedDisk, control_records, control_routes,
 };
-use crate::store::types::Limits;
 
 const REPLICA: ReplicaKey = ReplicaKey { group: Address::CONTROL, generation: 1, replica: 1 };
 

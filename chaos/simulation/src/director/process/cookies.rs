@@ -1,16 +1,19 @@
 //! Rotates the keys of SYN cookies, reviews floods and exchanges claims, in place of the daemon's `syn_cookies` module.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use holdfast_director::core::{MissAnswer, MissQuery};
+use holdfast_director::core::{ClaimResult, MissQuery};
 use holdfast_node::cluster::summary::{CookieClock, SUMMARY_LIFETIME_MS, Summary};
-use holdfast_node::traffic::syn_cookies::VOTE_DEADLINE;
-use holdfast_node::traffic::syn_cookies::claims::{Ledger, Tally, Vote, claim_of};
-use holdfast_node::traffic::syn_cookies::rotation::Rotation;
+use holdfast_node::traffic::resolver::{Reply, View};
+use holdfast_node::traffic::syn_cookies::claims::{Vote, lacks_arbiters};
+use holdfast_node::traffic::syn_cookies::ledger::{Ledger, LedgerCopy};
+use holdfast_node::traffic::syn_cookies::rotation::{OwnKeys, Rotation};
 use holdfast_schema::cluster::{DirectorId, ListenerId};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::format::Format;
 
+use super::queries::At;
 use super::{Effects, Process};
 use crate::director::message::Message;
 use crate::plan::Without;
@@ -22,9 +25,10 @@ const REVIEW_INTERVAL_MS: u64 = 1_000;
 pub enum ClaimStep {
     /// The director has sent the claim to the arbiters.
     Sent,
-    /// The claim was granted with the votes of these directors, which include the claiming director. The flag states
-    /// whether the director waited for all arbiters, or until the deadline.
-    Granted(BTreeSet<u32>, bool),
+    /// The claim was granted with the votes of these directors, which include the claiming director.
+    Granted(BTreeSet<u32>),
+    /// Too few arbiters have voted.
+    Undecided,
     /// The claim was refused.
     Refused,
 }
@@ -32,36 +36,39 @@ pub enum ClaimStep {
 /// A step, with the flow and the fingerprint of the cookie.
 pub type ClaimEvent = (FlowKey, u64, ClaimStep);
 
-struct PendingClaim {
-    worker: usize,
-    query: MissQuery,
-    tally: Tally,
-    arbiters: Vec<DirectorId>,
-    voters: BTreeSet<u32>,
-    deadline_us: u64,
-}
-
 /// A process's state of SYN cookies.
 pub(super) struct Cookies {
     rotation: Rotation,
-    ledger: Ledger,
-    /// The undecided claims, by the fingerprints of their cookies.
-    pending: BTreeMap<u64, PendingClaim>,
+    pub(super) ledger: Ledger,
+    own_keys: OwnKeys,
+    /// The flow and the voters of each claim in progress, by the fingerprint of its cookie.
+    pending: BTreeMap<u64, (FlowKey, BTreeSet<u32>)>,
     review_due_ms: u64,
     /// The listeners that this director defended against a flood at the last review.
     defending: BTreeSet<ListenerId>,
 }
 
 impl Cookies {
-    pub(super) fn new(unix_ms: u64, now_ms: u64) -> Cookies {
+    pub(super) fn new(unix_ms: u64, now_ms: u64, boot_count: u64) -> Cookies {
         Cookies {
             rotation: Rotation::new(unix_ms, now_ms),
-            ledger: Ledger::default(),
+            ledger: Ledger::new(now_ms, boot_count),
             pending: BTreeMap::new(),
+            own_keys: OwnKeys::default(),
             review_due_ms: 0,
             defending: BTreeSet::new(),
         }
     }
+}
+
+/// A director's summary, unless it is stale.
+fn recent(
+    summaries: &BTreeMap<DirectorId, (u64, Arc<Summary>)>,
+    id: DirectorId,
+    now_ms: u64,
+) -> Option<Arc<Summary>> {
+    let (at_ms, summary) = summaries.get(&id)?;
+    (now_ms < at_ms + SUMMARY_LIFETIME_MS).then(|| summary.clone())
 }
 
 impl Process {
@@ -78,101 +85,130 @@ impl Process {
         }
     }
 
+    /// Advances the recovery of the ledger.
+    fn review_ledger(&mut self, now_ms: u64, out: &mut Effects) {
+        let Cookies { ledger, rotation, .. } = &mut self.cookies;
+        let (lacked_claims, summary) =
+            (ledger.lacks_claims(), |id| recent(&self.summaries, id, now_ms));
+        let source = ledger.review(now_ms, (&self.cluster, self.me), rotation, summary);
+        out.messages.extend(source.map(|source| (source, Message::GetLedger)));
+        if ledger.lacks_claims() != lacked_claims {
+            (self.cookies.review_due_ms, self.due.summary_us) = (0, 0);
+        }
+    }
+
+    pub(super) fn merge_ledger(
+        &mut self,
+        now_ms: u64,
+        from: DirectorId,
+        copy: LedgerCopy,
+        out: &mut Effects,
+    ) {
+        if self.cookies.ledger.merge(now_ms, from, copy) {
+            self.review_ledger(now_ms, out);
+        }
+    }
+
     /// Updates the keys and the state of floods, if that is due.
-    pub(super) fn review_cookies(&mut self, now_ms: u64, has_cluster_changed: bool) {
+    pub(super) fn review_cookies(&mut self, now_ms: u64, out: &mut Effects) {
         let defending = self.tables.defending_listeners();
         if defending != self.cookies.defending {
             // The start of a flood wakes the daemon's tasks, which send a summary at once.
             (self.cookies.defending, self.cookies.review_due_ms, self.due.summary_us) =
                 (defending, 0, 0);
         }
-        if now_ms < self.cookies.review_due_ms && !has_cluster_changed {
+        let is_due = now_ms >= self.cookies.review_due_ms || out.tables.is_some();
+        if is_due {
+            self.review_ledger(now_ms, out);
+        }
+        let secret = || Some(self.cluster.bucket_key.0.to_vec());
+        // While the resolver is at work, it reports at once that the director lacks arbiters.
+        if (is_due || self.resolver.unresolved() > 0) && self.cluster.format >= Format::NINTH {
+            let has_all_claims = |id| match id == self.me {
+                true => !self.cookies.ledger.lacks_claims(),
+                false => recent(&self.summaries, id, now_ms).is_some_and(|s| !s.lacks_claims),
+            };
+            let peers = At(self, now_ms).peers();
+            let state = (now_ms, lacks_arbiters(&self.cluster, (self.me, &peers), has_all_claims));
+            self.cookies.own_keys.review(
+                state,
+                (self.me, self.incarnation),
+                secret,
+                &self.table.cookie_keys,
+            );
+        }
+        if !is_due {
             return;
         }
         self.cookies.review_due_ms = (now_ms + 1).next_multiple_of(REVIEW_INTERVAL_MS);
-        let secret = || Some(self.cluster.bucket_key.0.to_vec());
         if self.cluster.format >= Format::NINTH
             && let Some(keys) = self.cookies.rotation.keys(now_ms, secret)
         {
             self.table.cookie_keys.set(&keys);
         }
         self.tables.listeners().iter().for_each(|listener| listener.flood.review(now_ms));
-        let recent =
-            self.summaries.values().filter(|(at_ms, _)| now_ms < at_ms + SUMMARY_LIFETIME_MS);
-        let elsewhere =
-            recent.flat_map(|(_, summary)| summary.defending_listeners.clone()).collect();
+        let summaries = self.summaries.keys().filter_map(|id| recent(&self.summaries, *id, now_ms));
+        let elsewhere = summaries.flat_map(|summary| summary.defending_listeners.clone()).collect();
         let is_current = self.store.has_quorum() && self.store.caught_up().is_ok();
         self.tables.review_defences(now_ms, &elsewhere, is_current);
-        self.cookies.ledger.expire(now_ms);
     }
 
-    /// Enters a claim in this director's ledger.
-    pub(super) fn vote(&mut self, now_us: u64, cookie: u64) -> Vote {
-        self.cookies.ledger.claim(cookie, now_us / 1_000)
+    fn fingerprint(&self, query: &MissQuery) -> Option<u64> {
+        Some(query.kind.cookie()?.fingerprint(&query.key, &self.cluster.bucket_key))
     }
 
-    /// Claims the cookie of a worker's query.
-    pub(super) fn claim_cookie(
+    /// Follows a worker's query if it claims a cookie.
+    pub(super) fn begin_cookie_claim(&mut self, query: &MissQuery) {
+        self.cookies
+            .pending
+            .extend(self.fingerprint(query).map(|cookie| (cookie, (query.key, BTreeSet::new()))));
+    }
+
+    /// Enters a claim in this director's ledger, and replies with the vote.
+    pub(super) fn vote(
         &mut self,
         now_us: u64,
-        worker: usize,
-        query: MissQuery,
+        from: DirectorId,
+        (id, cookie): (u64, u64),
         out: &mut Effects,
     ) {
-        let (cookie, arbiters) = claim_of(&query, &self.cluster).expect("the query has a cookie");
-        let claim = PendingClaim {
-            worker,
-            query,
-            tally: Tally::new(&arbiters, self.me),
-            arbiters: arbiters.clone(),
-            voters: [self.me.0].into(),
-            deadline_us: now_us + VOTE_DEADLINE.as_micros() as u64,
+        let vote = match self.without {
+            Some(Without::CookieClaims) => Vote::First,
+            _ => self.cookies.ledger.claim(cookie, now_us / 1_000),
         };
-        let skips_claims = self.without == Some(Without::CookieClaims);
-        if skips_claims || !self.vote(now_us, cookie).is_first() {
-            return self.end_cookie_claim(now_us, (cookie, claim), skips_claims, out);
+        if from != self.me {
+            return out.messages.push((from, Message::Vote(id, cookie, vote)));
         }
-        out.claims.push((query.key, cookie, ClaimStep::Sent));
-        let others = arbiters.into_iter().filter(|id| *id != self.me);
-        out.messages.extend(others.map(|to| (to, Message::ClaimCookie(cookie))));
-        self.cookies.pending.insert(cookie, claim);
+        let sent = self.cookies.pending.get(&cookie).filter(|_| vote.is_first());
+        out.claims.extend(sent.map(|(key, _)| (*key, cookie, ClaimStep::Sent)));
+        self.record_vote(now_us, from, (id, cookie), vote);
     }
 
-    pub(super) fn record_vote(&mut self, from: DirectorId, cookie: u64, vote: Vote) {
-        if let Some(claim) = self.cookies.pending.get_mut(&cookie) {
-            claim.tally.record(from, vote);
-            claim.voters.insert(from.0);
-        }
-    }
-
-    /// Ends the claims that have enough votes or have reached their deadline.
-    pub(super) fn decide_cookie_claims(&mut self, now_us: u64, out: &mut Effects) {
-        for (cookie, claim) in std::mem::take(&mut self.cookies.pending) {
-            let at_deadline = || (now_us >= claim.deadline_us).then(|| claim.tally.at_deadline());
-            match claim.tally.decision().or_else(at_deadline) {
-                Some(granted) => self.end_cookie_claim(now_us, (cookie, claim), granted, out),
-                None => drop(self.cookies.pending.insert(cookie, claim)),
-            }
-        }
-    }
-
-    fn end_cookie_claim(
+    pub(super) fn record_vote(
         &mut self,
         now_us: u64,
-        (cookie, claim): (u64, PendingClaim),
-        granted: bool,
+        from: DirectorId,
+        (id, cookie): (u64, u64),
+        vote: Vote,
+    ) {
+        self.cookies.pending.entry(cookie).and_modify(|(_, voters)| _ = voters.insert(from.0));
+        self.resolver.receive(now_us * 1_000, from, id, Reply::Cookie(vote));
+    }
+
+    pub(super) fn end_cookie_claim(
+        &mut self,
+        query: &MissQuery,
+        result: ClaimResult,
         out: &mut Effects,
     ) {
-        let MissQuery { id, key, .. } = claim.query;
-        let has_waited = now_us >= claim.deadline_us
-            || claim.arbiters.iter().all(|id| claim.voters.contains(&id.0));
-        let (answer, step) = match granted {
-            true => (MissAnswer::Denied { id }, ClaimStep::Granted(claim.voters, has_waited)),
-            false => (MissAnswer::Unknown { id }, ClaimStep::Refused),
+        let cookie = self.fingerprint(query).expect("the query has a cookie");
+        let voters =
+            self.cookies.pending.remove(&cookie).map_or([self.me.0].into(), |claim| claim.1);
+        let step = match result {
+            ClaimResult::Granted => ClaimStep::Granted(voters),
+            ClaimResult::Refused => ClaimStep::Refused,
+            ClaimResult::Undecided => ClaimStep::Undecided,
         };
-        out.claims.push((key, cookie, step));
-        let sent = |sent| out.sent.push(sent);
-        self.packets.answer(claim.worker, &self.tables, now_us * 1_000, &answer, sent);
-        self.take_opened(now_us);
+        out.claims.push((query.key, cookie, step));
     }
 }

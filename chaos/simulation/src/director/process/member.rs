@@ -62,6 +62,7 @@ impl Process {
             let summary = Arc::new(Summary {
                 reads: self.max_format,
                 cookie_clock,
+                lacks_claims: self.cookies.ledger.lacks_claims(),
                 defending_listeners,
                 ..summary
             });

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use cookies::Cookies;
 pub use cookies::{ClaimEvent, ClaimStep};
-use holdfast_director::core::{Counters, MissKind};
+use holdfast_director::core::Counters;
 use holdfast_director::session::{PreviousSlab, SessionTable};
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
 use holdfast_node::cluster::planned::Watch;
@@ -20,6 +20,7 @@ use holdfast_node::cluster::summary::Summary;
 use holdfast_node::routing::announce::desired::DesiredLevels;
 use holdfast_node::routing::announce::flush::Flush;
 use holdfast_node::traffic::precautions::RevisionAge;
+use holdfast_node::traffic::resolver::Resolver;
 use holdfast_node::traffic::sessions::flushes::Flushes;
 use holdfast_node::traffic::sessions::pass::{self, Pass};
 use holdfast_schema::bucket::{ShardId, ShardSet};
@@ -38,7 +39,6 @@ use crate::director::announcer::Announcer;
 use crate::director::frame::{ROUTER_MAC, backend_mac, mac};
 use crate::director::message::Message;
 use crate::director::packets::{MAX_SESSIONS, PacketOutcome, PacketPath};
-use crate::director::queries::PendingQueries;
 use crate::director::sink::{CountingSink, StoreEvents};
 use crate::director::stateless::StatelessSyns;
 use crate::director::store::{Disks, DriverKind, SimStore};
@@ -118,6 +118,8 @@ pub struct StartParams {
     pub incarnation: u64,
     /// Whether the previous process ended without a clean shutdown.
     pub unclean: bool,
+    /// The round trip to the other directors that the transport measures, in microseconds.
+    pub round_trip_us: u64,
     /// Number of workers.
     pub workers: u16,
     /// Whether the fast lane is enabled.
@@ -171,7 +173,8 @@ pub struct Process {
     flushes: Mutex<Flushes>,
     /// The local replicas of the store.
     pub store: SimStore,
-    queries: PendingQueries,
+    resolver: Resolver,
+    round_trip_us: u64,
     /// The exchanges of session counts and persistence entries.
     pub exchanges: Exchanges,
     unix_ms_at_zero: u64,
@@ -284,9 +287,10 @@ impl Process {
             packets,
             stateless_syns: (params.fast_lane && !seed.is_multiple_of(4))
                 .then(|| StatelessSyns::new(params.assumes_heavy_flood)),
-            cookies: Cookies::new(params.unix_ms_at_zero.wrapping_add(now_ms), now_ms),
+            cookies: Cookies::new(params.unix_ms_at_zero.wrapping_add(now_ms), now_ms, incarnation),
             store,
-            queries: PendingQueries::default(),
+            resolver: Resolver::new(me, incarnation),
+            round_trip_us: params.round_trip_us,
             exchanges: Exchanges::new(incarnation),
             unix_ms_at_zero: params.unix_ms_at_zero,
             young,
@@ -355,19 +359,9 @@ impl Process {
             |worker, query| due_queries.push((worker, query)),
         );
         for (worker, query) in due_queries {
-            if matches!(query.kind, MissKind::Claim(_)) {
-                self.claim(now_us, worker, query, out);
-                continue;
-            }
-            if matches!(query.kind, MissKind::Cookie(_)) {
-                self.claim_cookie(now_us, worker, query, out);
-                continue;
-            }
-            let query = self.outgoing_query(query);
-            let recipients = self.recipients(now_us / 1_000, &query);
-            self.queries.start(now_us, self.me, worker, query, recipients);
+            self.begin_cookie_claim(&query);
+            self.submit(now_us, worker, query);
         }
-        self.decide_cookie_claims(now_us, out);
         self.expire_requests(now_us, out);
         self.poll_queries(now_us, out);
     }
@@ -375,7 +369,8 @@ impl Process {
     /// The delay until the next turn in microseconds, at most `max_us`.
     pub fn next_in_us(&self, now_us: u64, max_us: u64) -> u64 {
         let store = self.store.next_us().saturating_sub(now_us).max(BUSY_TURN_US / 4);
-        let query_us = self.queries.wake_us().map(|at| at.saturating_sub(now_us).max(100));
+        let query_us =
+            self.resolver.wake_ns().map(|at| at.div_ceil(1_000).saturating_sub(now_us).max(100));
         let parked = (self.packets.parked() > 0).then_some(BUSY_TURN_US);
         let young = self.young.has_pending().then_some(2 * BUSY_TURN_US);
         [query_us, parked, young].into_iter().flatten().fold(max_us.min(store), u64::min)
@@ -394,9 +389,9 @@ impl Process {
             Message::Heartbeat { incarnation, sequence, views } => {
                 self.liveness.on_heartbeat(now_ms, from, incarnation, sequence, &views);
             }
-            Message::Query { id, key, tag } => self.handle_query(now_us, from, id, (key, tag), out),
-            Message::Answer { id, answer } => {
-                self.queries.answer(now_us, from, id, answer);
+            Message::Request(request) => self.handle_request(now_us, from, request, out),
+            Message::Answers { answers, .. } => {
+                self.receive_answers(now_us, from, answers);
                 self.poll_queries(now_us, out);
             }
             Message::Register(batch) => {
@@ -417,13 +412,14 @@ impl Process {
                 self.observe_cookie_clock(now_ms, from, &summary);
                 self.summaries.insert(from, (now_ms, summary));
             }
-            Message::ClaimCookie(cookie) => {
-                out.messages.push((from, Message::Vote(cookie, self.vote(now_us, cookie))));
-            }
-            Message::Vote(cookie, vote) => {
-                self.record_vote(from, cookie, vote);
+            Message::Vote(id, cookie, vote) => {
+                self.record_vote(now_us, from, (id, cookie), vote);
                 self.poll(now_us, out);
             }
+            Message::GetLedger => {
+                out.messages.push((from, Message::Ledger(self.cookies.ledger.copy(now_ms))));
+            }
+            Message::Ledger(copy) => self.merge_ledger(now_ms, from, copy, out),
             Message::Scheduling(message) => self.handle_scheduling(now_us, from, message, out),
         }
         self.collect_outputs(now_us, out);
@@ -476,7 +472,7 @@ impl Process {
         if now_us >= self.due.sweep_us {
             self.due.sweep_us = now_us + TURN_US;
             self.apply_cluster_state(now_us, out);
-            self.review_cookies(now_ms, out.tables.is_some());
+            self.review_cookies(now_ms, out);
             self.send_heartbeats(now_us, out);
             self.sweep(now_us, out);
             self.exchange(now_us, out);
@@ -578,7 +574,7 @@ impl Process {
             (u64::from(stats.half_open), "half-open sessions"),
             (stats.unreplicated, "unreplicated sessions"),
             (u64::from(self.parked()), "waiting packets"),
-            (self.queries.pending() as u64, "pending queries"),
+            (self.resolver.unresolved() as u64, "pending queries"),
             (confirming, "queries that wait for a quorum"),
             (self.store.sessions(), "sessions in the store"),
             (changes, "changes that wait for the store"),

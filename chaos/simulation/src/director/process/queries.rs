@@ -1,18 +1,80 @@
-//! Asks other directors for sessions that this director does not know, and answers such queries from other directors.
+//! Drives the daemon's resolver, and answers the lookups of other directors.
 
-use holdfast_director::core::{MissAnswer, MissKind, MissQuery};
+use holdfast_director::core::{ClaimResult, MissAnswer, MissKind, MissQuery, Resolution};
+use holdfast_director::director::WorkerId;
 use holdfast_node::cluster::node::NO_DENIAL_MS;
-use holdfast_node::traffic::sessions::misses;
-use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::flow::FlowKey;
+use holdfast_node::traffic::persistence::claims::ClaimRequest;
+use holdfast_node::traffic::resolver::{Reply, Request, View};
+use holdfast_schema::bucket::ShardId;
+use holdfast_schema::cluster::{ClusterState, DirectorId, Member};
 use holdfast_schema::format::Format;
 use holdfast_schema::session::SessionSink;
-use holdfast_state_store::MissVerdict;
+use holdfast_state_store::PeerStatus;
+use holdfast_state_store::codec::wire::Lookup;
 use holdfast_state_store::witness::{AckTag, Answer, Recipients, bucket_of};
 
 use super::{Effects, Miss, Process};
 use crate::director::message::Message;
 use crate::plan::Without;
+
+/// A process at a time in milliseconds.
+pub(super) struct At<'p>(pub &'p Process, pub u64);
+
+impl View for At<'_> {
+    fn cluster(&self) -> &ClusterState {
+        &self.0.cluster
+    }
+
+    fn peers(&self) -> Vec<PeerStatus> {
+        let (At(process, now_ms), silent) = (self, self.0.liveness.silent(self.1));
+        let status = |member: &Member| {
+            let heartbeat_age_ms =
+                process.liveness.last_heartbeat(*now_ms, member.id).map(|last| last.0);
+            PeerStatus {
+                id: member.id,
+                name: String::new(),
+                up: !member.down,
+                heartbeat_age_ms,
+                is_silent: silent.contains(&member.id) || heartbeat_age_ms.is_none(),
+                rtt_us: Some(process.round_trip_us),
+            }
+        };
+        process
+            .cluster
+            .members
+            .values()
+            .filter(|member| member.id != process.me)
+            .map(status)
+            .collect()
+    }
+
+    fn holders(&self, query: &MissQuery) -> Recipients {
+        let (At(process, now_ms), cluster, key) = (self, self.cluster(), &query.key);
+        let shard = cluster.shards.shard(bucket_of(cluster, key));
+        let (leader, state) = (
+            process.store.leader_of(shard),
+            process.store.shard_states().get(usize::from(shard.0)),
+        );
+        let local = query.has_record().then(|| process.table.find(key).session()).flatten();
+        let recipients =
+            process.young.state().recipients(*now_ms, cluster, key, leader, self.is_stable());
+        let mut recipients = recipients
+            .unwrap_or_default()
+            .with_voters(cluster, || state.map(|s| s.replica_config()).unwrap_or_default())
+            .with_forwarders(cluster, local.as_ref());
+        recipients.settled |= process.without == Some(Without::Authority);
+        recipients
+    }
+
+    fn arbiter(&self, query: &MissQuery) -> Option<(ClaimRequest, DirectorId)> {
+        let (request, arbiter) = ClaimRequest::of(query, &self.0.tables, self.cluster())?;
+        Some((request, if self.0.without == Some(Without::Arbiter) { self.0.me } else { arbiter }))
+    }
+
+    fn is_stable(&self) -> bool {
+        self.0.without == Some(Without::Authority) || self.0.stable_for_ms(self.1) >= NO_DENIAL_MS
+    }
+}
 
 impl Process {
     /// Whether this process runs a software release from before format 3, which does not support [`AckTag`].
@@ -20,133 +82,148 @@ impl Process {
         self.max_format < Format::THIRD
     }
 
-    /// Returns a worker's query as this process sends it, which may be without the acknowledgement number.
-    pub(super) fn outgoing_query(&self, query: MissQuery) -> MissQuery {
+    /// Passes a worker's query to the resolver.
+    pub(super) fn submit(&mut self, now_us: u64, worker: usize, query: MissQuery) {
         let omits = self.is_older_release() || self.without == Some(Without::AckInQuery);
-        MissQuery { ack: query.ack.filter(|_| !omits), ..query }
+        let query = MissQuery { ack: query.ack.filter(|_| !omits), ..query };
+        assert!(self.resolver.submit(now_us * 1_000, WorkerId(worker as u16), query));
     }
 
-    /// The directors that must answer a query.
-    pub(super) fn recipients(&self, now_ms: u64, query: &MissQuery) -> Recipients {
-        let cluster = &self.cluster;
-        let key = &query.key;
-        let shard = cluster.shards.shard(bucket_of(cluster, key));
-        let leader = self.store.leader_of(shard);
-        let state = self.store.shard_states().get(usize::from(shard.0));
-        let unchanged = self.stable_for_ms(now_ms) >= NO_DENIAL_MS;
-        let has_record = query.known.is_some() || query.ack.is_some();
-        let stale_record = has_record.then(|| self.table.find(key).session()).flatten();
-        let recipients = self.young.state().recipients(now_ms, cluster, key, leader, unchanged);
-        let mut recipients = recipients
-            .unwrap_or_default()
-            .with_voters(cluster, || state.map(|s| s.replica_config()).unwrap_or_default())
-            .with_forwarders(cluster, stale_record.as_ref());
-        recipients.settled |= self.without == Some(Without::Authority);
-        recipients.silent = query.known.map_or_else(Vec::new, |_| self.liveness.silent(now_ms));
-        recipients
-    }
-
-    /// Sends the queries that are due, and delivers the result of each finished query to the worker that asked.
+    /// Performs the resolver's actions until none is due.
     pub(super) fn poll_queries(&mut self, now_us: u64, out: &mut Effects) {
-        let now_ms = now_us / 1_000;
-        for (to, id, query) in self.queries.take_due(now_us) {
-            let (key, tag) = (query.key, query.ack.map(AckTag::of));
-            match to == self.me {
-                true => self.handle_query(now_us, self.me, id, (key, tag), out),
-                false => out.messages.push((to, Message::Query { id, key, tag })),
+        while self.resolver.wake_ns().is_some_and(|at_ns| at_ns <= now_us * 1_000) {
+            let mut resolver = std::mem::take(&mut self.resolver);
+            let actions = resolver.poll(now_us * 1_000, &At(self, now_us / 1_000));
+            self.resolver = resolver;
+            for (to, request) in actions.requests {
+                match to == self.me {
+                    true => self.handle_request(now_us, to, request, out),
+                    false => out.messages.push((to, Message::Request(request))),
+                }
             }
-        }
-        let may_deny =
-            self.without == Some(Without::Authority) || self.stable_for_ms(now_ms) >= NO_DENIAL_MS;
-        let down = self.cluster.members.values().any(|m| m.down);
-        for (worker, query, verdict) in self.queries.take_decided(now_us) {
-            let opens = matches!(query.kind, MissKind::Syn(_) | MissKind::Udp);
-            let is_ignored = opens && self.without == Some(Without::PlacementQuery);
-            let verdict = if is_ignored { MissVerdict::NotFound } else { verdict };
-            let verdict = misses::verdict_for_syn(&query, verdict, &self.cluster);
-            let answer = misses::answer(&query, verdict, may_deny);
-            let shard = self.cluster.shards.shard(bucket_of(&self.cluster, &query.key));
-            let is_outside = !self.cluster.is_placed_on(shard, self.me);
-            out.misses.push(match answer {
-                MissAnswer::Found { .. } if query.kind.is_placement() => Miss::SynFound,
-                MissAnswer::Found { .. } if is_outside => Miss::FoundOutsideShard,
-                MissAnswer::Found { .. } => Miss::Found,
-                MissAnswer::Denied { .. } => Miss::Denied,
-                MissAnswer::Unknown { .. } if may_deny && down => Miss::MemberDown,
-                MissAnswer::Unknown { .. } => Miss::Unknown,
-            });
-            let sent = |sent| out.sent.push(sent);
-            self.packets.answer(worker, &self.tables, now_us * 1_000, &answer, sent);
+            for (worker, query, result) in actions.results {
+                let result = self.note_result(now_us, &query, result, out);
+                self.packets.answer(
+                    worker.0.into(),
+                    &self.tables,
+                    now_us * 1_000,
+                    &result,
+                    |sent| out.sent.push(sent),
+                );
+            }
         }
         self.take_opened(now_us);
     }
 
-    /// Handles a query for a session.
-    pub(super) fn handle_query(
+    /// Records a result for the checks, and replaces it if its mechanism is disabled.
+    fn note_result(
+        &mut self,
+        now_us: u64,
+        query: &MissQuery,
+        result: Resolution,
+        out: &mut Effects,
+    ) -> Resolution {
+        let cluster = &self.cluster;
+        let is_outside =
+            !cluster.is_placed_on(cluster.shards.shard(bucket_of(cluster, &query.key)), self.me);
+        let is_member_down =
+            At(self, now_us / 1_000).is_stable() && cluster.members.values().any(|m| m.down);
+        match (&result, query.kind) {
+            (_, MissKind::Syn(_) | MissKind::Udp)
+                if self.without == Some(Without::PlacementQuery) =>
+            {
+                return MissAnswer::Denied { id: query.id }.into();
+            }
+            (Resolution::Claim(_, result), MissKind::Claim(_)) => {
+                self.exchanges.claims_failed += u64::from(*result != ClaimResult::Granted);
+            }
+            (Resolution::Claim(_, result), _) => self.end_cookie_claim(query, *result, out),
+            (Resolution::Lookup(answer), kind) => out.misses.push(match answer {
+                MissAnswer::Found { .. } if kind.is_placement() => Miss::SynFound,
+                MissAnswer::Found { .. } if is_outside => Miss::FoundOutsideShard,
+                MissAnswer::Found { .. } => Miss::Found,
+                MissAnswer::Denied { .. } => Miss::Denied,
+                _ if is_member_down => Miss::MemberDown,
+                _ => Miss::Unknown,
+            }),
+        }
+        result
+    }
+
+    /// Handles the request of a resolver, which may be this director's.
+    pub(super) fn handle_request(
         &mut self,
         now_us: u64,
         from: DirectorId,
-        id: u64,
-        (key, tag): (FlowKey, Option<AckTag>),
+        request: Request,
         out: &mut Effects,
     ) {
-        if let Some(tag) = tag {
-            let known = match self.is_older_release() {
-                // An older release interprets the tag as the number of a shard (a Raft group that stores sessions). It
-                // has no shard with that number, and therefore never answers "no such session".
-                true => match self.young.lookup(now_us / 1_000, &self.cluster, &key) {
-                    Answer::NotFound { .. } => Answer::Unknown,
-                    known => known,
-                },
-                false => self.young.lookup_by_ack(now_us / 1_000, &self.cluster, &key, tag),
-            };
-            return self.send_answer(now_us, from, id, known, out);
-        }
-        let known = self.young.lookup(now_us / 1_000, &self.cluster, &key);
-        let shard = self.cluster.shards.shard(bucket_of(&self.cluster, &key));
-        let is_negative = matches!(known, Answer::NotFound { .. });
-        if is_negative && self.store.confirm_leadership(now_us, from, id, key, shard) {
-            return; // `answer_confirmed` sends the answer once a quorum has responded.
-        }
-        let state = self.store.shard_states().get(usize::from(shard.0));
-        let awaits_replica =
-            state.is_some_and(|s| s.is_subscriber()) && self.cluster.is_placed_on(shard, self.me);
-        let known = if is_negative && (awaits_replica || !self.store.is_shard_caught_up(shard)) {
-            Answer::Unknown
-        } else {
-            known
+        let (lookups, is_batch) = match request {
+            Request::Cookie(id, cookie) => return self.vote(now_us, from, (id, cookie), out),
+            Request::Binding(id, claim) => return self.arbitrate(now_us, from, (id, claim), out),
+            Request::Lookups(lookups) => (lookups, true),
+            Request::Lookup(lookup) => (vec![Lookup { confirm: true, ..lookup }], false),
         };
-        self.send_answer(now_us, from, id, known, out);
+        let mut answers = Vec::new();
+        for lookup in lookups {
+            let answer = self.current_answer(now_us, lookup);
+            let needs_quorum = lookup.confirm && matches!(answer, Answer::NotFound { .. });
+            if !(needs_quorum && self.store.confirm_leadership(now_us, (from, lookup, is_batch))) {
+                answers.push((lookup.id, answer));
+            }
+        }
+        self.send_answers(now_us, (from, is_batch), answers, out);
     }
 
-    fn send_answer(
+    fn current_answer(&self, now_us: u64, mut lookup: Lookup) -> Answer {
+        let (shard, has_tag) = (ShardId(lookup.shard), AckTag::from_wire(lookup.shard).is_some());
+        let is_complete =
+            self.store.shard_states().get(usize::from(shard.0)).is_some_and(|state| {
+                self.store.is_shard_caught_up(shard)
+                    && !(state.is_subscriber() && self.cluster.is_placed_on(shard, self.me))
+            });
+        // An older release takes the tag for the number of a shard that it lacks.
+        if has_tag && self.is_older_release() {
+            lookup.shard = 0;
+        }
+        self.table.tick(now_us / 1_000);
+        self.young.state().answer(now_us / 1_000, &self.cluster, &lookup, &*self.table, is_complete)
+    }
+
+    fn send_answers(
         &mut self,
         now_us: u64,
-        to: DirectorId,
-        id: u64,
-        answer: Answer,
+        (to, is_batch): (DirectorId, bool),
+        answers: Vec<(u64, Answer)>,
         out: &mut Effects,
     ) {
-        match to == self.me {
-            true => self.queries.answer(now_us, self.me, id, answer),
-            false => out.messages.push((to, Message::Answer { id, answer })),
+        if to == self.me {
+            self.receive_answers(now_us, to, answers);
+        } else if !answers.is_empty() {
+            out.messages.push((to, Message::Answers { answers, is_batch }));
         }
     }
 
-    /// Answers the queries that were waiting for a quorum to confirm leadership.
+    pub(super) fn receive_answers(
+        &mut self,
+        now_us: u64,
+        from: DirectorId,
+        answers: Vec<(u64, Answer)>,
+    ) {
+        for (id, answer) in answers {
+            self.resolver.receive(now_us * 1_000, from, id, Reply::Lookup(answer));
+        }
+    }
+
+    /// Answers the lookups that were waiting for a quorum to confirm leadership.
     pub(super) fn answer_confirmed(&mut self, now_us: u64, out: &mut Effects) {
-        let mut confirmed = Vec::new();
-        self.store
-            .drain_confirmed(|from, id, key, is_leader| confirmed.push((from, id, key, is_leader)));
-        for (from, id, key, is_leader) in confirmed {
+        for ((from, lookup, is_batch), as_leader) in self.store.take_confirmed() {
             // All entries that were committed before the confirmation have now been applied.
-            let answer = match self.young.lookup(now_us / 1_000, &self.cluster, &key) {
-                Answer::NotFound { as_witness, .. } => {
-                    Answer::NotFound { as_leader: is_leader, as_witness }
-                }
+            let answer = match self.current_answer(now_us, lookup) {
+                Answer::NotFound { as_witness, .. } => Answer::NotFound { as_leader, as_witness },
                 known => known,
             };
-            self.send_answer(now_us, from, id, answer, out);
+            self.send_answers(now_us, (from, is_batch), vec![(lookup.id, answer)], out);
         }
     }
 }

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_director::core::MissQuery;
 use holdfast_director::load::LoadExchange;
 use holdfast_node::traffic::load::shares::ShareExchange;
 use holdfast_node::traffic::load::{Message as LoadMessage, REPORT_INTERVAL};
@@ -15,10 +14,9 @@ use holdfast_node::traffic::persistence::exchange::{
     Exchange, Page, Update, prolong_interval_ms, prolong_open,
 };
 use holdfast_node::traffic::persistence::service::PAGE_TIMEOUT;
-use holdfast_node::traffic::sessions::misses;
+use holdfast_node::traffic::resolver::Reply;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::persistence::Binding;
-use holdfast_state_store::MissVerdict;
 
 use super::member::others;
 use super::{Effects, Process};
@@ -36,18 +34,8 @@ pub enum SchedulingMessage {
     GetPage(u64, usize),
     /// The response to `GetPage`.
     Page(u64, Page),
-    /// A claim.
-    Claim(u64, ClaimRequest),
-    /// The response to `Claim`.
+    /// The response to a claim.
     Granted(u64, Option<Binding>),
-}
-
-/// The reason for a request.
-#[derive(Clone, Copy)]
-enum Purpose {
-    Copy(DirectorId),
-    /// The worker and its query.
-    Claim(usize, MissQuery),
 }
 
 /// A process's state of both exchanges.
@@ -55,8 +43,8 @@ pub struct Exchanges {
     load: LoadExchange,
     shares: ShareExchange,
     bindings: Exchange,
-    /// The requests that await a response, each with its deadline in microseconds.
-    requests: BTreeMap<u64, (u64, Purpose)>,
+    /// The requests for pages, each with its deadline in microseconds and its recipient.
+    requests: BTreeMap<u64, (u64, DirectorId)>,
     last_request: u64,
     report_due_us: u64,
     prolong_due_ms: u64,
@@ -86,9 +74,9 @@ impl Exchanges {
     }
 
     /// Records a request, and returns its number.
-    fn begin(&mut self, deadline_us: u64, purpose: Purpose) -> u64 {
+    fn begin(&mut self, deadline_us: u64, to: DirectorId) -> u64 {
         self.last_request += 1;
-        self.requests.insert(self.last_request, (deadline_us, purpose));
+        self.requests.insert(self.last_request, (deadline_us, to));
         self.last_request
     }
 }
@@ -143,17 +131,11 @@ impl Process {
         let overdue: Vec<_> =
             requests.values().filter(|(at_us, _)| *at_us <= now_us).copied().collect();
         requests.retain(|_, (at_us, _)| *at_us > now_us);
-        for (_, purpose) in overdue {
-            match purpose {
-                Purpose::Copy(from) => self.apply_page(now_us, from, None, out),
-                Purpose::Claim(worker, query) => self.end_claim(now_us, worker, &query, false, out),
-            }
-        }
+        overdue.into_iter().for_each(|(_, from)| self.apply_page(now_us, from, None, out));
     }
 
     fn request_page(&mut self, now_us: u64, from: DirectorId, cursor: usize, out: &mut Effects) {
-        let id =
-            self.exchanges.begin(now_us + PAGE_TIMEOUT.as_micros() as u64, Purpose::Copy(from));
+        let id = self.exchanges.begin(now_us + PAGE_TIMEOUT.as_micros() as u64, from);
         out.messages.push((from, Message::Scheduling(SchedulingMessage::GetPage(id, cursor))));
     }
 
@@ -172,56 +154,25 @@ impl Process {
         }
     }
 
-    /// Sends a worker's claim to the client's arbiter, unless the same claim is already pending.
-    pub(super) fn claim(
+    /// Decides a claim as the client's arbiter.
+    pub(super) fn arbitrate(
         &mut self,
         now_us: u64,
-        worker: usize,
-        query: MissQuery,
+        from: DirectorId,
+        (id, claim): (u64, ClaimRequest),
         out: &mut Effects,
     ) {
-        let is_same = |(_, purpose): &(u64, Purpose)| matches!(purpose, Purpose::Claim(w, q) if (*w, q.id) == (worker, query.id));
-        if self.exchanges.requests.values().any(is_same) {
-            return;
-        }
-        match ClaimRequest::of(&query, &self.tables, &self.cluster) {
-            Some((request, arbiter))
-                if arbiter != self.me && self.without != Some(Without::Arbiter) =>
-            {
-                let id = self.exchanges.begin(
-                    now_us + misses::CLAIM_DEADLINE.as_micros() as u64,
-                    Purpose::Claim(worker, query),
-                );
-                out.messages
-                    .push((arbiter, Message::Scheduling(SchedulingMessage::Claim(id, request))));
+        let (now_ms, unix_ms) = (now_us / 1_000, self.unix_ms_at_zero.wrapping_add(now_us / 1_000));
+        let binding =
+            (!self.is_copying()).then(|| claim.grant(&self.tables, now_ms, unix_ms)).flatten();
+        match from == self.me {
+            true => {
+                self.resolver.receive(now_us * 1_000, from, id, Reply::Binding(binding.is_some()))
             }
-            local => {
-                let granted = local.and_then(|(request, _)| self.grant(now_us, &request));
-                self.end_claim(now_us, worker, &query, granted.is_some(), out);
-            }
+            false => out
+                .messages
+                .push((from, Message::Scheduling(SchedulingMessage::Granted(id, binding)))),
         }
-    }
-
-    fn grant(&self, now_us: u64, request: &ClaimRequest) -> Option<Binding> {
-        let now_ms = now_us / 1_000;
-        let unix_ms = self.unix_ms_at_zero.wrapping_add(now_ms);
-        (!self.is_copying()).then(|| request.grant(&self.tables, now_ms, unix_ms))?
-    }
-
-    fn end_claim(
-        &mut self,
-        now_us: u64,
-        worker: usize,
-        query: &MissQuery,
-        granted: bool,
-        out: &mut Effects,
-    ) {
-        self.exchanges.claims_failed += u64::from(!granted);
-        let verdict = if granted { MissVerdict::Denied } else { MissVerdict::Unknown };
-        let answer = misses::answer(query, verdict, false);
-        self.packets
-            .answer(worker, &self.tables, now_us * 1_000, &answer, |sent| out.sent.push(sent));
-        self.take_opened(now_us);
     }
 
     /// Handles another director's message about session counts or bindings.
@@ -255,22 +206,16 @@ impl Process {
                 page.bindings.retain(|_| self.without != Some(Without::BindingCopy));
                 respond(SchedulingMessage::Page(id, page));
             }
-            (SchedulingMessage::Claim(id, request), Some(_)) => {
-                respond(SchedulingMessage::Granted(id, self.grant(now_us, &request)));
-            }
             (SchedulingMessage::Page(id, page), Some(_)) => {
                 if self.exchanges.requests.remove(&id).is_some() {
                     self.apply_page(now_us, from, Some(&page), out);
                 }
             }
             (SchedulingMessage::Granted(id, binding), Some(table)) => {
-                if let Some((_, Purpose::Claim(worker, query))) =
-                    self.exchanges.requests.remove(&id)
-                {
-                    self.exchanges.bindings.merge(table, binding.as_slice(), now_ms);
-                    self.exchanges.claims_granted += u64::from(binding.is_some());
-                    self.end_claim(now_us, worker, &query, binding.is_some(), out);
-                }
+                self.exchanges.bindings.merge(table, binding.as_slice(), now_ms);
+                self.exchanges.claims_granted += u64::from(binding.is_some());
+                self.resolver.receive(now_us * 1_000, from, id, Reply::Binding(binding.is_some()));
+                self.poll_queries(now_us, out);
             }
         }
     }

@@ -21,7 +21,7 @@ use holdfast_schema::cluster::{
 use holdfast_schema::session::{SessionChange, SessionSink};
 use holdfast_state_store::codec::disk::ShardGeneration;
 use holdfast_state_store::codec::wire::Address;
-use holdfast_state_store::control::take_over::Superseded;
+use holdfast_state_store::history::superseded::Superseded;
 use holdfast_state_store::metrics::Metrics;
 use holdfast_state_store::placement::{Planner, STEP_INTERVAL, progress};
 use holdfast_state_store::simulation::{

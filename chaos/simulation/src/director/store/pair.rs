@@ -1,7 +1,7 @@
 //! Carries out take-overs in a pair, and follows those of the other director.
 
 use holdfast_state_store::codec::wire::Address;
-use holdfast_state_store::control::take_over::{self, Superseded};
+use holdfast_state_store::history::superseded::{self, Superseded};
 use holdfast_state_store::simulation::{Input, Rebuild, View, archiving, taking_over};
 use tokio::sync::oneshot;
 
@@ -28,7 +28,7 @@ impl SimStore {
 
     /// Handles the first state of a later generation.
     pub(super) fn follow_take_over(&mut self, old: &View, new: &View) {
-        self.superseded.extend(take_over::superseded(&old.history, &new.history));
+        self.superseded.extend(superseded::superseded(&old.history, &new.history));
         let (identity, known) = (self.disks.identity.borrow(), &new.cluster.members[&self.me]);
         if self.start_recorded && known.incarnation < identity.incarnation {
             let keeps_sessions = known.replica.0 == identity.replica;

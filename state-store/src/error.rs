@@ -5,8 +5,10 @@ use std::path::PathBuf;
 
 use holdfast_schema::cluster::Refusal;
 
+use crate::limits::{BACKUP_VERSION, MIN_PASSPHRASE_LEN};
+
 /// The instructions for bringing a removed director's machine back into the cluster.
-pub(super) const REJOIN_HINT: &str = "to bring this machine back, empty its data directory and start it \
+pub(crate) const REJOIN_HINT: &str = "to bring this machine back, empty its data directory and start it \
                                     with a join token from `holdfast node add`";
 
 /// Why a store operation failed.
@@ -85,7 +87,7 @@ pub enum StoreError {
     },
     /// A backup could not be created or read.
     #[error("{0}")]
-    Backup(#[from] crate::backup::BackupError),
+    Backup(#[from] BackupError),
     /// The store is shutting down.
     #[error("the store is shutting down")]
     Closed,
@@ -95,3 +97,36 @@ pub enum StoreError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the proposal queue is full")]
 pub struct Busy;
+
+/// The reason why a backup cannot be written or read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BackupError {
+    /// The passphrase for a new backup is too short.
+    #[error("the passphrase is too short: use at least {MIN_PASSPHRASE_LEN} characters")]
+    PassphraseTooShort,
+    /// The file is not a Holdfast backup.
+    #[error("this file is not a Holdfast backup")]
+    NotABackup,
+    /// The backup was written by a newer release.
+    #[error(
+        "the backup has version {0}, but this release reads up to {BACKUP_VERSION}; install a newer release"
+    )]
+    Newer(u16),
+    /// The end of the file is missing.
+    #[error("the backup is truncated: {have} of {want} bytes")]
+    Truncated {
+        /// The actual length in bytes.
+        have: u64,
+        /// The expected length in bytes.
+        want: u64,
+    },
+    /// The file is complete but corrupted.
+    #[error("the backup is damaged: its checksum does not match")]
+    Damaged,
+    /// Decryption failed with this passphrase.
+    #[error("the passphrase is wrong")]
+    Passphrase,
+    /// The file decrypts, but its content does not decode.
+    #[error("the backup's content cannot be decoded: {0}")]
+    Content(String),
+}

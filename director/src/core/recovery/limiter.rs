@@ -1,0 +1,199 @@
+//! Decides which queries a worker may start, so that neither a flood nor new connections delay a takeover.
+//!
+//! All queries share one budget and one waiting room, and a lower [`Priority`] leaves a part of both unused. A packet
+//! that may be forged also needs a token from an *allowance*, which earns tokens when its queries find sessions.
+
+use ahash::RandomState;
+use holdfast_schema::flow::{Addr, FlowKey};
+
+use super::miss::{MissKind, MissQuery};
+use super::tuning::{ALLOWANCE_DIVISOR, BACKOFF_NS, FOUND_CREDIT, LIFETIME_NS, RETRANSMISSION_NS};
+use super::waiting_room::{Flow, WaitingRoom};
+use crate::core::{BatchContext, CoreConfig};
+use crate::drop_reason::DropReason;
+use crate::rate_limit::{BudgetError, PrefixBudget, Rate, TokenBucket};
+
+/// The importance of a query, highest first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::core) enum Priority {
+    /// The session probably exists, and the packet is lost without it. It may use the whole budget and room.
+    Established,
+    /// A SYN cookie has proved the client's address. It needs no budget, and may use three quarters of the room.
+    Verified,
+    /// The packet begins a connection, or has a record to fall back on. It may use half of the budget and of the room.
+    Optional,
+    /// Nothing shows that the session exists. With a token from an allowance, the query counts as `Established`.
+    Unproven,
+}
+
+/// A key that was recently refused a prompt query.
+#[derive(Clone, Copy, Default)]
+struct Sighting {
+    tag: u16,
+    /// The time in halves of `RETRANSMISSION_NS`. It wraps around.
+    time: u8,
+    queries: u8,
+}
+
+/// One worker's limiter.
+pub(in crate::core) struct Limiter {
+    budget: PrefixBudget,
+    /// The rates of the allowances for first packets and for retransmissions.
+    rates: [Rate; 2],
+    /// Both allowances for each [`class`].
+    allowances: Box<[[TokenBucket; 2]; 256]>,
+    sightings: Vec<Sighting>,
+    hasher: RandomState,
+    overloaded_until_ns: u64,
+}
+
+/// Separates the kinds of packets and the UDP listeners, so that a flood spends only the allowance of its own kind.
+fn class(ctx: &BatchContext<'_>, MissQuery { key, kind, .. }: &MissQuery) -> usize {
+    match (kind, ctx.tables.listener(&key.dst, key.dst_port, key.protocol)) {
+        (MissKind::Udp, Some(listener)) => 4 + listener.id.0 as usize % 252,
+        (MissKind::Fragment, _) => 3,
+        (MissKind::DnatReply, _) => 2,
+        (MissKind::LipReply, _) => 1,
+        _ => 0,
+    }
+}
+
+/// The source address, if the key belongs to a client's packets.
+fn client<'k>(ctx: &BatchContext<'_>, key: &'k FlowKey) -> Option<&'k Addr> {
+    // A fragment's key does not show its destination, and a backend's fragments count against its prefix too.
+    (key.is_fragment() || ctx.tables.is_vip(&key.dst)).then_some(&key.src)
+}
+
+/// The key without a fragment's identification, which differs in every packet.
+pub(super) fn sender_key(key: &FlowKey) -> FlowKey {
+    if key.is_fragment() { FlowKey { src_port: 0, dst_port: 0, ..*key } } else { *key }
+}
+
+impl Limiter {
+    pub(in crate::core) fn new(config: &CoreConfig, hasher: RandomState) -> Limiter {
+        let rate = |per_second| Rate::new(per_second, config.query_burst);
+        let prefix_rate = Rate::new(config.prefix_queries_per_second, config.prefix_query_burst);
+        let sightings = config.flow_cache_sessions.clamp(1 << 14, 1 << 20) as usize;
+        Limiter {
+            budget: PrefixBudget::new(rate(config.queries_per_second), prefix_rate, hasher.clone()),
+            rates: [1, FOUND_CREDIT]
+                .map(|n| rate(config.queries_per_second / ALLOWANCE_DIVISOR * n)),
+            allowances: Box::new([Default::default(); 256]),
+            sightings: vec![Sighting::default(); sightings],
+            hasher,
+            overloaded_until_ns: 0,
+        }
+    }
+
+    /// Checks the shares of the budget and of the room for a priority, without taking anything.
+    pub(in crate::core) fn check(
+        &self,
+        ctx: &BatchContext<'_>,
+        room: &WaitingRoom,
+        key: &FlowKey,
+        priority: Priority,
+    ) -> Result<(), DropReason> {
+        // Every fragmented packet needs a query of its own, so fragments too leave half of the budget.
+        let leaves_half = priority == Priority::Optional || key.is_fragment();
+        let (quarters, budget) = match priority {
+            Priority::Verified if ctx.waited.is_some() => (4, Ok(())),
+            Priority::Verified => (3, Ok(())),
+            _ => (
+                if priority == Priority::Optional { 2 } else { 4 },
+                self.budget.check(client(ctx, key), leaves_half, ctx.now_ns),
+            ),
+        };
+        match budget {
+            _ if room.is_filled(quarters) => Err(DropReason::WaitingRoomFull),
+            Err(BudgetError::Overall) => Err(DropReason::AskBudget),
+            Err(BudgetError::Prefix) => Err(DropReason::AskBudgetPrefix),
+            Ok(()) => Ok(()),
+        }
+    }
+
+    /// Admits the query of a flow that is about to wait.
+    pub(super) fn admit(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        room: &WaitingRoom,
+        flow: &mut Flow,
+        priority: Priority,
+    ) -> Result<(), DropReason> {
+        self.check(ctx, room, &flow.key, priority)?;
+        // Every flow that moves may need a fetch, so a fetch is charged only once it has found nothing.
+        flow.is_on_credit = flow.query.is_fetch && priority != Priority::Optional;
+        let needs_token = priority == Priority::Unproven
+            && !(flow.is_on_credit && self.finds_sessions(ctx, &flow.query));
+        if needs_token && !self.take_allowance(ctx, &mut flow.query) {
+            return Err(DropReason::AskBudget);
+        }
+        if !flow.is_on_credit && priority != Priority::Verified {
+            self.budget.charge(client(ctx, &flow.key), ctx.now_ns);
+        }
+        Ok(())
+    }
+
+    /// Whether queries like this one have left half of their allowance.
+    pub(super) fn finds_sessions(&self, ctx: &BatchContext<'_>, query: &MissQuery) -> bool {
+        self.allowances[class(ctx, query)][0].is_half_full(&self.rates[0], ctx.now_ns)
+    }
+
+    /// Takes a token. Once half of the allowance is spent, only retransmissions get a prompt query.
+    fn take_allowance(&mut self, ctx: &BatchContext<'_>, query: &mut MissQuery) -> bool {
+        let (hash, sightings) =
+            (self.hasher.hash_one(sender_key(&query.key)), self.sightings.len());
+        let [first, repeated] = &mut self.allowances[class(ctx, query)];
+        if !first.is_half_full(&self.rates[0], ctx.now_ns) {
+            let ticks = |ns| (ns / (RETRANSMISSION_NS / 2)) as u8;
+            let (tag, now) = (((hash >> 48) as u16).max(1), ticks(ctx.now_ns));
+            let seen = &mut self.sightings[hash as u32 as usize % sightings];
+            if seen.tag != tag {
+                *seen = Sighting { tag, time: now, queries: 0 };
+            }
+            let age = now.wrapping_sub(seen.time);
+            if age >= ticks(BACKOFF_NS) {
+                seen.queries = 0;
+            }
+            // A reset needs two denials, and a flood that repeats its keys gets no more.
+            if seen.queries >= 2 {
+                seen.time = now;
+            } else if age >= ticks(RETRANSMISSION_NS) && repeated.take(&self.rates[1], ctx.now_ns) {
+                (seen.time, seen.queries) = (now, seen.queries + 1);
+                return true;
+            }
+            query.is_bulk = query.is_fetch || query.kind != MissKind::Udp;
+        }
+        first.take(&self.rates[0], ctx.now_ns)
+    }
+
+    /// Records that the session of an unproven packet exists.
+    pub(super) fn on_found(&mut self, ctx: &BatchContext<'_>, query: &MissQuery) {
+        for (allowance, rate) in self.allowances[class(ctx, query)].iter_mut().zip(&self.rates) {
+            allowance.refund(rate, FOUND_CREDIT.into());
+        }
+    }
+
+    /// Records that a query has found nothing. If it `is_unanswered`, the peers may be overloaded, so first packets get
+    /// fewer queries. It then does not count against the retransmissions of its key.
+    pub(super) fn on_futile(&mut self, ctx: &BatchContext<'_>, flow: &Flow, is_unanswered: bool) {
+        let allowance = &mut self.allowances[class(ctx, &flow.query)][0];
+        if flow.is_on_credit {
+            allowance.overdraw(&self.rates[0], (!flow.query.is_bulk).into(), ctx.now_ns);
+            self.budget.charge(client(ctx, &flow.key), ctx.now_ns);
+        }
+        if is_unanswered && !flow.query.has_record() {
+            allowance.overdraw(&self.rates[0], FOUND_CREDIT.into(), ctx.now_ns);
+            let index =
+                self.hasher.hash_one(sender_key(&flow.key)) as u32 as usize % self.sightings.len();
+            self.sightings[index].queries = self.sightings[index].queries.saturating_sub(1);
+            if flow.query.is_fetch {
+                self.overloaded_until_ns = ctx.now_ns + LIFETIME_NS;
+            }
+        }
+    }
+
+    /// Whether no replica has answered a recent fetch.
+    pub(super) fn is_overloaded(&self, now_ns: u64) -> bool {
+        now_ns < self.overloaded_until_ns
+    }
+}

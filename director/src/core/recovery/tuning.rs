@@ -1,0 +1,55 @@
+//! The tunable values of the path from a miss to its result, for the workers and for the resolver in `holdfast-node`.
+//! Times are in nanoseconds. [`CoreConfig`](crate::core::CoreConfig) has the sizes and the operator's rates.
+
+const MS: u64 = 1_000_000;
+
+/// The least margin over a peer's round trip, which is `G` in RFC 6298, and the least pause between two queries for
+/// one packet. A thread often waits this long for a processor.
+pub const MARGIN_NS: u64 = 5 * MS;
+
+/// The least time for which a peer is awaited if the packet has no record to fall back on. A dropped segment would not
+/// be retransmitted much earlier, and a failed peer's heartbeat is overdue by then.
+pub const PATIENCE_NS: u64 = 250 * MS;
+
+/// The time after which replies and measurements are out of date. A client repeats its SYN after this time.
+pub const LIFETIME_NS: u64 = 1_000 * MS;
+
+/// The time after which a worker assumes that a result was lost, or that a lock will not be released.
+pub const HOLD_NS: u64 = 2 * LIFETIME_NS;
+
+/// The time for which the claim of a cookie waits for votes. It covers an election and the confirmation of a failure.
+pub const CLAIM_NS: u64 = 5_000 * MS;
+
+/// The longest time for which a director collects new sessions before it sends them to their witnesses.
+pub const REGISTRATION_NS: u64 = 10 * MS;
+
+/// The least interval between two batches of lookups, and between two checks of a waiting flow. A message costs much
+/// more CPU time than a lookup in it.
+pub const BATCH_NS: u64 = MS;
+
+/// The same interval for lookups that will probably find nothing.
+pub const BULK_NS: u64 = 25 * MS;
+
+/// A packet that repeats a key after this time counts as a retransmission, and a denial is cached until then. TCP waits
+/// for at least 200 ms.
+pub const RETRANSMISSION_NS: u64 = 100 * MS;
+
+/// After a pause of this length, a key's retransmissions justify queries again. A real sender backs off that far.
+pub const BACKOFF_NS: u64 = 3_000 * MS;
+
+/// Only a client's first segment carries its SYN cookie. The client has this long to retransmit that segment before its
+/// later segments are answered with a reset.
+pub const FIRST_SEGMENT_NS: u64 = 4_000 * MS;
+
+/// The most queries for one packet: a lookup, the claim of a backend, the check of its reply key, and one repetition.
+pub const QUERIES_PER_PACKET: u8 = 4;
+
+/// An allowance refills at `asks-per-second` divided by this number, so that a flood costs the peers little.
+pub const ALLOWANCE_DIVISOR: u32 = 40;
+
+/// The tokens that a query earns by finding its session, so that a takeover outgrows a flood. An unanswered query
+/// costs as many. The allowance for retransmissions refills this many times as fast as that for first packets.
+pub const FOUND_CREDIT: u32 = 4;
+
+/// The most queries in the resolver. Half of it exceeds the waiting rooms of 64 workers.
+pub const MAX_QUERIES: usize = 65_536;

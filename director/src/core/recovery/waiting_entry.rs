@@ -1,0 +1,139 @@
+//! Puts packets into the waiting room, and passes their queries on.
+
+use holdfast_schema::flow::{FlowKey, Protocol};
+
+use super::limiter::{Priority, sender_key};
+use super::miss::{MissKind, MissQuery};
+use super::tuning::{BATCH_NS, MARGIN_NS, QUERIES_PER_PACKET};
+use super::waiting_room::{Flow, WaitFor};
+use crate::core::counters::Count;
+use crate::core::packet::frame::{Frame, Verdict};
+use crate::core::packet::packet_meta::{Content, Meta};
+use crate::core::{BatchContext, Core};
+use crate::drop_reason::DropReason;
+
+impl BatchContext<'_> {
+    /// A new waiting flow. If its packet was just released, the flow continues that packet's wait.
+    pub(in crate::core) fn flow(&self, query: MissQuery, wait_for: WaitFor) -> Flow {
+        let mut flow = Flow::new(query, wait_for, self.waited.map_or(self.now_ns, |w| w.since_ns));
+        (flow.queries, flow.claim) = (self.waited.map_or(0, |w| w.queries), self.claim);
+        flow
+    }
+}
+
+impl Core {
+    /// The query for a packet's session.
+    pub(in crate::core) fn lookup_of(
+        &self,
+        ctx: &BatchContext<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+    ) -> MissQuery {
+        let kind = match (&meta.content, key.protocol) {
+            _ if self.denials.has_refusal(key) => MissKind::Reset,
+            (Content::Error, _) => MissKind::IcmpError,
+            _ if ctx.tables.is_lip(&key.dst) => MissKind::LipReply,
+            _ if !ctx.tables.is_vip(&key.dst) => MissKind::DnatReply,
+            (_, Protocol::Tcp) => MissKind::Tcp,
+            (_, Protocol::Udp) => MissKind::Udp,
+        };
+        MissQuery::new(*key, kind)
+    }
+
+    /// Holds a packet for a query, if the limiter admits it. A packet whose flow already waits needs no query.
+    pub(in crate::core) fn query(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        query: (&FlowKey, MissQuery),
+        priority: Priority,
+    ) -> Result<(), DropReason> {
+        let flow = self.admit_query(ctx, query, priority)?;
+        self.enter(ctx, frame.packet(), &flow).map(drop)
+    }
+
+    /// Returns the flow in which the packets with `key` may wait for `query`.
+    pub(in crate::core) fn admit_query(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        (key, query): (&FlowKey, MissQuery),
+        mut priority: Priority,
+    ) -> Result<Flow, DropReason> {
+        let mut flow = ctx.flow(query, WaitFor::Answer);
+        flow.key = *key;
+        if !self.room.contains(key) {
+            if flow.queries >= QUERIES_PER_PACKET {
+                return Err(DropReason::MissUnknown);
+            }
+            if priority == Priority::Unproven
+                && (flow.queries > 0 || self.table.was_registered(&sender_key(key)))
+            {
+                priority = Priority::Established;
+            }
+            self.limiter.admit(ctx, &self.room, &mut flow, priority)?;
+        }
+        Ok(flow)
+    }
+
+    /// Holds a packet until a lock is free, or behind the waiting packets of its flow.
+    pub(in crate::core) fn defer(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        packet: &[u8],
+        key: &FlowKey,
+    ) -> Result<(), DropReason> {
+        self.enter(ctx, packet, &ctx.flow(MissQuery::new(*key, MissKind::Tcp), WaitFor::Lock))
+            .map(drop)
+    }
+
+    /// Like `defer`, but drops a packet that finds no room.
+    pub(in crate::core) fn park(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        key: &FlowKey,
+    ) -> Verdict {
+        self.defer(ctx, frame.packet(), key)
+            .map_or_else(|reason| self.drop(reason), |()| Verdict::Parked)
+    }
+
+    /// Puts a packet into the room. If it is the first of its flow, starts the timers and returns the flow's ID.
+    pub(in crate::core) fn enter(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        packet: &[u8],
+        flow: &Flow,
+    ) -> Result<Option<u64>, DropReason> {
+        let id = self.room.park(flow, packet)?;
+        self.counters.add(Count::Parked, 1);
+        if let Some(id) = id {
+            // A packet that waits for the same event again pauses first, because a loop would delay the other flows.
+            let event = |f: &Flow| (f.wait_for, f.query.kind, f.query.ack);
+            let repeats = u64::from(ctx.waited.is_some_and(|waited| event(waited) == event(flow)));
+            self.room.checks.set(id, ctx.now_ns + repeats * BATCH_NS / 4);
+            if flow.wait_for == WaitFor::Answer {
+                self.room.queries.set(id, ctx.now_ns + repeats * MARGIN_NS);
+            }
+        }
+        Ok(id)
+    }
+
+    /// Appends the queries that are due to `out`. Their number is at most
+    /// [`CoreConfig::waiting_flows`](crate::core::CoreConfig::waiting_flows), so a vector of that capacity never grows.
+    pub fn take_queries(&mut self, now_ns: u64, out: &mut Vec<MissQuery>) {
+        while let Some(flow) = self.room.queries.pop(now_ns).and_then(|id| self.room.by_id(id)) {
+            self.counters.add(Count::Questions, 1);
+            (flow.queries, flow.queried_ns) = (flow.queries.saturating_add(1), now_ns);
+            out.push(flow.query);
+        }
+    }
+
+    /// Counts a query that was just taken and did not fit into its queue, and offers it again later.
+    pub fn query_refused(&mut self, now_ns: u64, query: &MissQuery) {
+        self.counters.add(Count::QuestionsRefused, 1);
+        if let Some(flow) = self.room.by_id(query.id) {
+            (flow.queries, flow.queried_ns) = (flow.queries.saturating_sub(1), 0);
+            self.room.queries.set(query.id, now_ns + MARGIN_NS);
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Combines the votes on the claim of a SYN cookie. Silence never grants a claim.
+
+use std::collections::BTreeMap;
+
+use holdfast_director::core::tuning::LIFETIME_NS;
+use holdfast_director::core::{ClaimResult, MissKind, MissQuery};
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::format::Format;
+use holdfast_schema::witness::WitnessTable;
+
+use super::live;
+use super::peers::Peers;
+use crate::traffic::syn_cookies::claims::{Vote, has_majority};
+
+/// The time of the last request to each director, and its vote.
+#[derive(Default)]
+pub(super) struct Tally(BTreeMap<DirectorId, (u64, Option<Vote>)>);
+
+impl Tally {
+    /// Records a vote. A repeated request finds its own claim in the ledger, so it can neither replace a first vote nor
+    /// show a rival claim.
+    pub(super) fn record(&mut self, from: DirectorId, vote: Vote) {
+        let repeated_ns = self.0.values().map(|(sent_ns, _)| sent_ns + LIFETIME_NS).min();
+        if let Some((sent_ns, recorded)) = self.0.get_mut(&from)
+            && (vote != Vote::Contested || Some(*sent_ns) < repeated_ns)
+        {
+            *recorded = recorded.filter(|earlier| earlier.is_first()).or(Some(vote));
+        }
+    }
+
+    fn vote(&self, of: &DirectorId) -> Option<Vote> {
+        self.0.get(of)?.1
+    }
+
+    /// Calls `send` for the directors whose request is due, and returns the result if the votes suffice.
+    pub(super) fn advance(
+        &mut self,
+        (now_ns, me): (u64, DirectorId),
+        MissQuery { key, kind, .. }: &MissQuery,
+        (cluster, peers): (&ClusterState, &Peers),
+        mut send: impl FnMut(DirectorId),
+    ) -> Option<ClaimResult> {
+        let bucket = cluster.bucket_key.bucket(key.protocol, &key.src, key.src_port);
+        let arbiters = match self.vote(&me) {
+            None => vec![me],
+            Some(vote) if !vote.is_first() => return Some(ClaimResult::Refused),
+            Some(_) if matches!(kind, MissKind::OwnCookie(_)) => return Some(ClaimResult::Granted),
+            Some(_) => WitnessTable::ranking(bucket, live(cluster)),
+        };
+        for id in &arbiters {
+            if self
+                .0
+                .get(id)
+                .is_none_or(|(sent_ns, vote)| vote.is_none() && now_ns >= sent_ns + LIFETIME_NS)
+            {
+                self.0.insert(*id, (now_ns, None));
+                send(*id);
+            }
+        }
+        let votes: Vec<Vote> = arbiters.iter().filter_map(|id| self.vote(id)).collect();
+        let first = votes.iter().filter(|vote| vote.is_first()).count();
+        // An arbiter that has just started, or that stands in for another, may lack an earlier claim.
+        let regular = WitnessTable::ranking(bucket, cluster.members.keys().copied());
+        let reliable = regular.iter().filter(|id| self.vote(id) == Some(Vote::First)).count();
+        // Any earlier grant is in the ledgers of two regular arbiters, or in every complete ledger of a pair.
+        let informed = regular.iter().filter_map(|id| self.vote(id));
+        let informed = informed.filter(|vote| *vote != Vote::FirstSinceStart).count();
+        let is_granted = match () {
+            () if self.0.values().any(|(_, vote)| *vote == Some(Vote::Spent)) => false,
+            () if 2 * reliable > regular.len() => true,
+            // The rival claim may have won with the vote of an arbiter that has failed since.
+            () if first < votes.len() && now_ns >= self.0.get(&me)?.0 + LIFETIME_NS / 2 => false,
+            () if votes.len() < arbiters.len() => return None,
+            () if 2 * informed < regular.len() && cluster.format >= Format::TENTH => {
+                return Some(ClaimResult::Undecided);
+            }
+            // An arbiter that is declared down may be running, and may have completed the rival's majority.
+            () if first < votes.len() && arbiters != regular => {
+                return Some(ClaimResult::Undecided);
+            }
+            // Of two simultaneous claims with equal support, the highest-ranking arbiter's choice wins.
+            () => 2 * first + usize::from(votes.first()?.is_first()) > votes.len(),
+        };
+        match is_granted {
+            // The majority may have declared this director down, and have replaced its arbiters.
+            true => {
+                has_majority(cluster, me, |id| peers.is_silent(id)).then_some(ClaimResult::Granted)
+            }
+            false => Some(ClaimResult::Refused),
+        }
+    }
+}

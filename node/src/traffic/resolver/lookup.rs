@@ -1,0 +1,176 @@
+//! Combines the answers to one lookup, and decides how long each recipient is awaited.
+
+use holdfast_director::core::tuning::PATIENCE_NS;
+use holdfast_director::core::{MissAnswer, MissKind, MissQuery};
+use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState};
+use holdfast_schema::session::{Incarnation, SessionRecord};
+use holdfast_state_store::codec::wire;
+use holdfast_state_store::witness::{
+    AckTag, Answer, Recipients, awaited_ack, bucket_of, prefer_acknowledged,
+};
+
+use super::live;
+
+/// One recipient's answer, without its record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Pending,
+    Found(Incarnation),
+    /// The flag states whether the recipient has the authority of all its roles: witness, and confirmed leader.
+    Absent(bool),
+    Unknown,
+}
+
+/// One round of a lookup.
+pub(super) struct Lookup {
+    query: MissQuery,
+    recipients: Recipients,
+    states: Vec<(DirectorId, State)>,
+    best: Option<Box<SessionRecord>>,
+}
+
+impl Lookup {
+    pub(super) fn new(query: MissQuery, recipients: Recipients, cluster: &ClusterState) -> Lookup {
+        let Recipients { witnesses, leader, others, .. } = &recipients;
+        // These lookups can end a connection, so they do not rely on registrations having arrived.
+        let all =
+            live(cluster).filter(|_| matches!(query.kind, MissKind::Reset | MissKind::Expiry));
+        let ids = witnesses.iter().chain(leader).chain(others).copied().chain(all);
+        let mut states: Vec<_> = ids.map(|id| (id, State::Pending)).collect();
+        states.sort_unstable_by_key(|(id, _)| *id);
+        states.dedup();
+        Lookup { query, recipients, states, best: None }
+    }
+
+    /// The message for the recipients.
+    pub(super) fn message(&self, id: u64, cluster: &ClusterState) -> wire::Lookup {
+        let MissQuery { key, ack, kind, is_bulk, .. } = self.query;
+        let shard = cluster.shards.shard(bucket_of(cluster, &key)).0;
+        let needs_no_denial =
+            matches!(kind, MissKind::Fragment | MissKind::Expiry | MissKind::Connect);
+        let confirm = !(kind.opens_session() || is_bulk || needs_no_denial);
+        wire::Lookup { id, key, shard: ack.map_or(shard, |ack| AckTag::of(ack).to_wire()), confirm }
+    }
+
+    /// The recipients that have not answered.
+    pub(super) fn pending(&self) -> impl Iterator<Item = DirectorId> {
+        self.states.iter().filter(|(_, state)| *state == State::Pending).map(|(id, _)| *id)
+    }
+
+    /// Records an answer. Returns false if the director was not awaited.
+    pub(super) fn record(&mut self, from: DirectorId, answer: Answer, me: DirectorId) -> bool {
+        let Some((_, state)) =
+            self.states.iter_mut().find(|entry| **entry == (from, State::Pending))
+        else {
+            return false;
+        };
+        let MissQuery { known, ack, .. } = self.query;
+        *state = match answer {
+            // The record that is being revalidated is no evidence.
+            Answer::Found(record) if from == me && known == Some(record.incarnation) => {
+                State::Unknown
+            }
+            Answer::Found(record) => {
+                let found = State::Found(record.incarnation);
+                self.best = Some(match self.best.take() {
+                    Some(best) => prefer_acknowledged(best, record, |r| {
+                        ack.is_some() && awaited_ack(r) == ack
+                    }),
+                    None => record,
+                });
+                found
+            }
+            Answer::NotFound { as_leader, as_witness } => State::Absent(
+                (as_leader || self.recipients.leader != Some(from))
+                    && (as_witness || !self.recipients.witnesses.contains(&from)),
+            ),
+            Answer::Unknown => State::Unknown,
+        };
+        true
+    }
+
+    /// The best record so far, if the packet was waiting for such a record.
+    pub(super) fn wanted(&self) -> Option<&SessionRecord> {
+        self.best.as_deref().filter(|record| match self.query {
+            MissQuery { kind: MissKind::Expiry, .. } => false,
+            MissQuery { kind: MissKind::Connect, .. } if !record.flags.awaits_backend() => true,
+            MissQuery { known: Some(known), .. } => record.incarnation > known,
+            MissQuery { ack, .. } => {
+                ack.is_none() || record.flags.established() || awaited_ack(record) == ack
+            }
+        })
+    }
+
+    /// Whether the shard's replicas have yet to answer. A witness outside the shard is not notified when its copy is
+    /// replaced, and a replica that answers `Unknown` may still be receiving the shard.
+    fn lacks_replica(&self) -> bool {
+        let mut replicas =
+            self.states.iter().filter(|(id, _)| self.recipients.replicas.contains(id));
+        replicas.clone().any(|(_, state)| *state == State::Pending)
+            && replicas.all(|(_, state)| matches!(state, State::Pending | State::Unknown))
+    }
+
+    /// The time for which a recipient with this timeout is awaited.
+    pub(super) fn patience_ns(&self, timeout_ns: u64, is_silent: bool) -> u64 {
+        let found = self
+            .wanted()
+            .filter(|_| !self.lacks_replica())
+            .map(|best| State::Found(best.incarnation));
+        let has_fallback = self.query.has_record() && self.query.kind != MissKind::Expiry;
+        match self.states.iter().filter(|(_, state)| Some(*state) == found).count() {
+            2.. => 0,
+            1 => timeout_ns,
+            0 if is_silent => timeout_ns,
+            // The repetition gets twice the time of the first attempt.
+            0 if has_fallback => 3 * timeout_ns,
+            0 => PATIENCE_NS.max(3 * timeout_ns),
+        }
+    }
+
+    /// Whether the wanted record may still be on its way to the recipients.
+    pub(super) fn may_be_early(&self, cluster: &ClusterState) -> bool {
+        let misses_owner = || !self.query.has_record() && self.states.len() < live(cluster).count();
+        self.wanted().is_none()
+            && !self.query.is_bulk
+            && match self.query.kind {
+                MissKind::Fragment => true,
+                MissKind::DnatReply => misses_owner(),
+                _ => self.query.ack.is_some(),
+            }
+    }
+
+    /// The result without further answers. `is_stable` states whether no flows can have moved recently.
+    pub(super) fn result(&self, cluster: &ClusterState, is_stable: bool) -> MissAnswer {
+        let MissQuery { id, kind, is_fetch, .. } = self.query;
+        let is_complete = self.pending().next().is_none();
+        let all = |holds: fn(&State) -> bool| {
+            !self.states.is_empty() && self.states.iter().all(|(_, s)| holds(s))
+        };
+        let is_denied = if kind.opens_session() {
+            // A serving director that is down may only be cut off. It places a SYN by a hash, so the others must too.
+            let mut down = cluster
+                .members
+                .values()
+                .filter(|member| member.down && matches!(kind, MissKind::Syn(_)));
+            all(|state| matches!(state, State::Absent(_)))
+                && !down.any(|member| {
+                    matches!(member.state, MemberState::Active | MemberState::Draining)
+                })
+        } else {
+            let Recipients { witnesses, leader, settled, .. } = &self.recipients;
+            is_stable
+                && *settled
+                && leader.is_some()
+                && !witnesses.is_empty()
+                && all(|s| *s == State::Absent(true))
+        };
+        match &self.best {
+            Some(best) if is_complete || kind != MissKind::Expiry => {
+                MissAnswer::Found { id, record: (**best).clone() }
+            }
+            None if is_denied => MissAnswer::Denied { id },
+            None if is_complete || is_fetch && !self.lacks_replica() => MissAnswer::Unknown { id },
+            _ => MissAnswer::Unanswered { id },
+        }
+    }
+}

@@ -1,0 +1,347 @@
+//! Resolves the workers' queries: chooses their recipients, batches and repeats the requests, and decides when a query
+//! has its result. `docs/internals/queries.md` explains the rules.
+//!
+//! This module does no I/O, and both the daemon and the simulation drive it. The caller passes in queries and replies.
+//! After those, and at [`Resolver::wake_ns`], it calls [`Resolver::poll`] and performs the actions.
+
+mod cookie;
+mod lookup;
+mod peers;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_director::core::tuning::{
+    BATCH_NS, BULK_NS, CLAIM_NS, LIFETIME_NS, MARGIN_NS, MAX_QUERIES, PATIENCE_NS, REGISTRATION_NS,
+};
+use holdfast_director::core::{ClaimResult, MissAnswer, MissKind, MissQuery, Resolution};
+use holdfast_director::director::WorkerId;
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::format::Format;
+use holdfast_state_store::PeerStatus;
+use holdfast_state_store::codec::wire;
+use holdfast_state_store::witness::{Answer, Recipients};
+
+use super::persistence::claims::ClaimRequest;
+use super::syn_cookies::claims::Vote;
+use cookie::Tally;
+use lookup::Lookup;
+use peers::Peers;
+
+/// The most lookups in a message. Their records then fit into one reply.
+const MAX_BATCH: usize = 256;
+
+/// The director's state that the resolver reads.
+pub trait View {
+    /// The committed state of the cluster.
+    fn cluster(&self) -> &ClusterState;
+    /// The other members, as the transport sees them.
+    fn peers(&self) -> Vec<PeerStatus>;
+    /// The directors that store or forward the session of a lookup.
+    fn holders(&self, query: &MissQuery) -> Recipients;
+    /// The request and the arbiter for the claim of a backend.
+    fn arbiter(&self, query: &MissQuery) -> Option<(ClaimRequest, DirectorId)>;
+    /// Whether neither the members nor their announcements have changed recently.
+    fn is_stable(&self) -> bool;
+}
+
+/// A request to a director, which may be this one. Its reply carries the ID in the request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Request {
+    /// Lookups in one message.
+    Lookups(Vec<wire::Lookup>),
+    /// A lookup on a stream of its own. It never goes to this director.
+    Lookup(wire::Lookup),
+    /// The ID of a claim, and the fingerprint of its cookie.
+    Cookie(u64, u64),
+    /// The ID of a claim, and the proposed binding.
+    Binding(u64, ClaimRequest),
+}
+
+/// A director's reply.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Reply {
+    /// To a lookup.
+    Lookup(Answer),
+    /// To the claim of a cookie.
+    Cookie(Vote),
+    /// To the claim of a backend: whether the client has a binding now.
+    Binding(bool),
+}
+
+/// The work for the caller.
+#[derive(Default, Debug)]
+pub struct Actions {
+    /// The requests to send.
+    pub requests: Vec<(DirectorId, Request)>,
+    /// The number of lookups among them that are repeated.
+    pub repeated: u64,
+    /// The results for the workers. A lookup gets a second result if a late answer has a better record.
+    pub results: Vec<(WorkerId, MissQuery, Resolution)>,
+}
+
+enum Task {
+    /// The query has not started, or waits for its next round.
+    Idle,
+    Lookup(Lookup),
+    Cookie(Tally),
+    Binding(DirectorId, Option<ClaimResult>),
+}
+
+struct Query {
+    worker: WorkerId,
+    miss: MissQuery,
+    task: Task,
+    submitted_ns: u64,
+    sent_ns: u64,
+    due_ns: u64,
+    /// Whether the worker has the result, so that the query remains only for late answers.
+    is_resolved: bool,
+}
+
+/// The next step of a query.
+#[allow(clippy::large_enum_variant)]
+enum Step {
+    WaitUntil(u64),
+    NextRound,
+    Resolve(Resolution),
+}
+
+/// One director's queries in progress. Times are nanoseconds of a monotonic clock.
+#[derive(Default)]
+pub struct Resolver {
+    me: DirectorId,
+    last_id: u64,
+    queries: BTreeMap<u64, Box<Query>>,
+    unresolved: usize,
+    timers: BTreeSet<(u64, u64)>,
+    /// The lookups of the next batch, the time at which it leaves, and the time of the previous one.
+    #[allow(clippy::vec_box, reason = "the queries move between this list and the map")]
+    batch: Vec<Box<Query>>,
+    batch_due_ns: Option<u64>,
+    batch_sent_ns: u64,
+    peers: Peers,
+    peers_due_ns: u64,
+    actions: Actions,
+}
+
+/// The members that have not been declared down.
+fn live(cluster: &ClusterState) -> impl Iterator<Item = DirectorId> {
+    cluster.members.values().filter(|member| !member.down).map(|member| member.id)
+}
+
+impl Resolver {
+    /// IDs depend on the boot count, because a peer may still have queued replies for the previous process.
+    pub fn new(me: DirectorId, boot_count: u64) -> Resolver {
+        Resolver { me, last_id: boot_count << 48, ..Resolver::default() }
+    }
+
+    /// The number of queries without a result.
+    pub fn unresolved(&self) -> usize {
+        self.unresolved
+    }
+
+    /// The time of the next call of [`Self::poll`].
+    pub fn wake_ns(&self) -> Option<u64> {
+        self.timers.first().map(|timer| timer.0).into_iter().chain(self.batch_due_ns).min()
+    }
+
+    /// Accepts a worker's query. Returns false if there are too many.
+    #[must_use]
+    pub fn submit(&mut self, now_ns: u64, worker: WorkerId, miss: MissQuery) -> bool {
+        if self.queries.len() + self.batch.len() >= MAX_QUERIES {
+            return false;
+        }
+        self.unresolved += 1;
+        let query = Query {
+            worker,
+            miss,
+            task: Task::Idle,
+            submitted_ns: now_ns,
+            sent_ns: now_ns,
+            due_ns: 0,
+            is_resolved: false,
+        };
+        self.last_id += 1;
+        self.schedule(self.last_id, query.into(), now_ns);
+        true
+    }
+
+    fn schedule(&mut self, id: u64, mut query: Box<Query>, due_ns: u64) {
+        query.due_ns = due_ns;
+        self.timers.insert((due_ns, id));
+        self.queries.insert(id, query);
+    }
+
+    fn take(&mut self, id: u64) -> Option<Box<Query>> {
+        self.queries.remove(&id).inspect(|query| _ = self.timers.remove(&(query.due_ns, id)))
+    }
+
+    /// Records a director's reply to the request with this ID.
+    pub fn receive(&mut self, now_ns: u64, from: DirectorId, id: u64, reply: Reply) {
+        let Some(mut query) = self.take(id) else { return };
+        let age_ns = now_ns.saturating_sub(query.sent_ns);
+        match (&mut query.task, reply) {
+            (Task::Lookup(lookup), Reply::Lookup(answer)) if age_ns < LIFETIME_NS => {
+                let before = lookup.wanted().map(|record| record.incarnation);
+                if lookup.record(from, answer, self.me) {
+                    self.peers.measure(now_ns, from, age_ns);
+                }
+                // A late record is still used, unless the packet has opened its own session by now.
+                if query.is_resolved
+                    && !query.miss.kind.is_placement()
+                    && let Some(record) =
+                        lookup.wanted().filter(|record| Some(record.incarnation) != before)
+                {
+                    let found = MissAnswer::Found { id: query.miss.id, record: record.clone() };
+                    self.actions.results.push((query.worker, query.miss, found.into()));
+                }
+            }
+            (Task::Cookie(tally), Reply::Cookie(vote)) => tally.record(from, vote),
+            (Task::Binding(_, result), Reply::Binding(is_bound)) => {
+                self.peers.measure(now_ns, from, age_ns);
+                *result = Some(if is_bound { ClaimResult::Granted } else { ClaimResult::Refused });
+            }
+            _ => {}
+        }
+        self.schedule(id, query, now_ns);
+    }
+
+    /// Advances the queries that are due.
+    pub fn poll(&mut self, now_ns: u64, view: &impl View) -> Actions {
+        if now_ns >= self.peers_due_ns {
+            self.peers.update(&view.peers());
+            self.peers_due_ns = now_ns + MARGIN_NS;
+        }
+        while let Some(&(_, id)) = self.timers.first().filter(|timer| timer.0 <= now_ns)
+            && let Some(query) = self.take(id)
+        {
+            match query.task {
+                Task::Idle => self.start(now_ns, id, query, view),
+                _ => self.advance(now_ns, id, query, view),
+            }
+        }
+        if self.batch_due_ns.take_if(|due_ns| *due_ns <= now_ns).is_some() {
+            self.send_batch(now_ns, view);
+        }
+        std::mem::take(&mut self.actions)
+    }
+
+    /// Starts a claim, or adds a lookup to the next batch. After a pause, that batch leaves at once.
+    fn start(&mut self, now_ns: u64, id: u64, mut query: Box<Query>, view: &impl View) {
+        query.task = match (query.miss.kind, view.arbiter(&query.miss)) {
+            (MissKind::Cookie(_) | MissKind::OwnCookie(_), _) => Task::Cookie(Tally::default()),
+            (MissKind::Claim(_), Some((request, arbiter))) => {
+                self.actions.requests.push((arbiter, Request::Binding(id, request)));
+                Task::Binding(arbiter, None)
+            }
+            (MissKind::Claim(_), None) => Task::Binding(self.me, Some(ClaimResult::Refused)),
+            _ => {
+                let due_ns =
+                    self.batch_sent_ns + if query.miss.is_bulk { BULK_NS } else { BATCH_NS };
+                self.batch_due_ns = Some(due_ns.min(self.batch_due_ns.unwrap_or(u64::MAX)));
+                return self.batch.push(query);
+            }
+        };
+        self.advance(now_ns, id, query, view);
+    }
+
+    fn send_batch(&mut self, now_ns: u64, view: &impl View) {
+        self.batch_sent_ns = now_ns;
+        let (cluster, mut batches) = (view.cluster(), BTreeMap::<_, Vec<_>>::new());
+        for mut query in std::mem::take(&mut self.batch) {
+            // Each round has a new ID, so that an answer to the previous round does not count for it.
+            self.last_id += 1;
+            let lookup = Lookup::new(query.miss, view.holders(&query.miss), cluster);
+            let message = lookup.message(self.last_id, cluster);
+            lookup.pending().for_each(|to| batches.entry(to).or_default().push(message));
+            (query.task, query.sent_ns) = (Task::Lookup(lookup), now_ns);
+            self.advance(now_ns, self.last_id, query, view);
+        }
+        for (to, lookups) in batches {
+            let requests = &mut self.actions.requests;
+            match to == self.me || cluster.format >= Format::NINTH {
+                true => requests.extend(
+                    lookups.chunks(MAX_BATCH).map(|part| (to, Request::Lookups(part.into()))),
+                ),
+                false => {
+                    requests.extend(lookups.into_iter().map(|lookup| (to, Request::Lookup(lookup))))
+                }
+            }
+        }
+    }
+
+    fn advance(&mut self, now_ns: u64, id: u64, mut query: Box<Query>, view: &impl View) {
+        if !query.is_resolved {
+            match self.next_step(now_ns, id, &mut query, view) {
+                Step::WaitUntil(deadline_ns) => {
+                    // Meanwhile a repetition may become due, and a peer may fall silent or be declared down.
+                    let review_ns =
+                        now_ns + MARGIN_NS.max(now_ns.saturating_sub(query.sent_ns) / 8);
+                    return self.schedule(id, query, deadline_ns.min(review_ns));
+                }
+                Step::NextRound => {
+                    let due_ns = query.sent_ns + MARGIN_NS;
+                    query.task = Task::Idle;
+                    return self.schedule(id, query, due_ns);
+                }
+                Step::Resolve(result) => {
+                    self.actions.results.push((query.worker, query.miss, result))
+                }
+            }
+            query.is_resolved = true;
+            self.unresolved -= 1;
+        }
+        let expires_ns = query.sent_ns + LIFETIME_NS;
+        let expects_answers =
+            matches!(&query.task, Task::Lookup(lookup) if lookup.pending().next().is_some());
+        if expects_answers && now_ns < expires_ns && self.queries.len() < MAX_QUERIES / 2 {
+            self.schedule(id, query, expires_ns);
+        }
+    }
+
+    fn next_step(&mut self, now_ns: u64, id: u64, query: &mut Query, view: &impl View) -> Step {
+        let (Resolver { me, peers, actions, .. }, cluster) = (self, view.cluster());
+        let (miss, age_ns) = (&query.miss, now_ns.saturating_sub(query.sent_ns));
+        let (result, patience_ns) = match &mut query.task {
+            Task::Lookup(lookup) => {
+                let patience_ns =
+                    |to| lookup.patience_ns(peers.timeout_ns(now_ns, to), peers.is_silent(to));
+                let patience_ns =
+                    lookup.pending().map(patience_ns).max().unwrap_or(0).min(LIFETIME_NS);
+                if age_ns >= patience_ns {
+                    let registered_ns = query.submitted_ns + REGISTRATION_NS + peers.farthest_ns();
+                    return match query.sent_ns < registered_ns && lookup.may_be_early(cluster) {
+                        true => Step::NextRound,
+                        false => Step::Resolve(lookup.result(cluster, view.is_stable()).into()),
+                    };
+                }
+                for to in lookup.pending() {
+                    if age_ns >= peers.timeout_ns(now_ns, to) && peers.take_repetition(now_ns, to) {
+                        actions.requests.push((to, Request::Lookup(lookup.message(id, cluster))));
+                        actions.repeated += 1;
+                    }
+                }
+                (None, patience_ns)
+            }
+            Task::Cookie(tally) => {
+                let cookie =
+                    miss.kind.cookie().map_or(0, |c| c.fingerprint(&miss.key, &cluster.bucket_key));
+                let send = |to| actions.requests.push((to, Request::Cookie(id, cookie)));
+                (tally.advance((now_ns, *me), miss, (cluster, peers), send), CLAIM_NS)
+            }
+            Task::Binding(arbiter, result) => match peers.timeout_ns(now_ns, *arbiter) {
+                timeout_ns if peers.is_silent(*arbiter) => (*result, timeout_ns.min(LIFETIME_NS)),
+                timeout_ns => (*result, (3 * timeout_ns).clamp(PATIENCE_NS, LIFETIME_NS)),
+            },
+            Task::Idle => return Step::NextRound,
+        };
+        match result {
+            None if age_ns < patience_ns => Step::WaitUntil(query.sent_ns + patience_ns),
+            _ => {
+                Step::Resolve(Resolution::Claim(miss.id, result.unwrap_or(ClaimResult::Undecided)))
+            }
+        }
+    }
+}

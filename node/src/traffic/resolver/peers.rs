@@ -1,0 +1,76 @@
+//! Estimates the time within which each peer replies, as RFC 6298 does for TCP.
+
+use std::collections::BTreeMap;
+
+use holdfast_director::core::tuning::{LIFETIME_NS, MARGIN_NS};
+use holdfast_schema::cluster::DirectorId;
+use holdfast_state_store::PeerStatus;
+
+#[derive(Clone, Copy, Default)]
+struct Peer {
+    /// The round trip that the transport has measured.
+    path_ns: u64,
+    is_silent: bool,
+    /// `SRTT` and `RTTVAR` of the peer's replies, which include its queues.
+    estimate: (u64, u64),
+    /// The time at which the estimate is out of date.
+    expires_ns: u64,
+    next_repetition_ns: u64,
+}
+
+impl Peer {
+    fn estimate(&self, now_ns: u64) -> (u64, u64) {
+        if now_ns < self.expires_ns { self.estimate } else { (self.path_ns, self.path_ns / 2) }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Peers(BTreeMap<DirectorId, Peer>);
+
+impl Peers {
+    /// Takes the transport's view of the other members.
+    pub(super) fn update(&mut self, all: &[PeerStatus]) {
+        self.0.retain(|id, _| all.iter().any(|status| status.id == *id));
+        for status in all {
+            let peer = self.0.entry(status.id).or_default();
+            (peer.path_ns, peer.is_silent) = (status.rtt_us.unwrap_or(0) * 1_000, status.is_silent);
+        }
+    }
+
+    /// Records the time that a reply has taken.
+    pub(super) fn measure(&mut self, now_ns: u64, from: DirectorId, sample_ns: u64) {
+        if let Some(peer) = self.0.get_mut(&from) {
+            let (smoothed, variation) = peer.estimate(now_ns);
+            peer.estimate = (
+                (7 * smoothed + sample_ns) / 8,
+                (3 * variation + smoothed.abs_diff(sample_ns)) / 4,
+            );
+            peer.expires_ns = now_ns + LIFETIME_NS;
+        }
+    }
+
+    /// The peer's timeout, `RTO`.
+    pub(super) fn timeout_ns(&self, now_ns: u64, id: DirectorId) -> u64 {
+        let (smoothed, variation) = self.0.get(&id).map_or((0, 0), |peer| peer.estimate(now_ns));
+        smoothed + MARGIN_NS.max(4 * variation)
+    }
+
+    /// Whether the peer's heartbeat is overdue.
+    pub(super) fn is_silent(&self, id: DirectorId) -> bool {
+        self.0.get(&id).is_some_and(|peer| peer.is_silent)
+    }
+
+    /// The longest round trip to a peer.
+    pub(super) fn farthest_ns(&self) -> u64 {
+        self.0.values().map(|peer| peer.path_ns).max().unwrap_or(0)
+    }
+
+    /// Permits one repetition for each timeout. That suffices for QUIC to detect the loss of any earlier packet, and does
+    /// not multiply the load of a slow peer.
+    pub(super) fn take_repetition(&mut self, now_ns: u64, id: DirectorId) -> bool {
+        let next_ns = now_ns + self.timeout_ns(now_ns, id);
+        let peer =
+            self.0.get_mut(&id).filter(|peer| !peer.is_silent && now_ns >= peer.next_repetition_ns);
+        peer.map(|peer| peer.next_repetition_ns = next_ns).is_some()
+    }
+}

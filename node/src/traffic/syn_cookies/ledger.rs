@@ -1,0 +1,291 @@
+//! Records the claims of SYN cookies, so that a cookie opens only one session in the cluster. This module does no I/O.
+//!
+//! A ledger is *complete* if it lacks no claim of a valid cookie on which its director may have voted. A new process copies
+//! the ledgers of all other members. If one of those has lost claims too, the process makes all cookies expire instead.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use holdfast_director::core::tuning::{CLAIM_NS, PATIENCE_NS};
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::format::Format;
+use serde::{Deserialize, Serialize};
+
+use super::claims::Vote;
+use super::rotation::{EPOCH_MS, Rotation};
+use crate::cluster::summary::Summary;
+
+/// The time for which a ledger keeps a claim at least. The cookie has expired by then.
+const RETENTION_MS: u64 = 2 * EPOCH_MS;
+
+/// The number of claims in one of a ledger's two generations. It suffices for 30,000 claims a second. At a higher rate,
+/// the oldest claims are forgotten early.
+const GENERATION_CAPACITY: usize = 1_800_000;
+
+/// The most claims in a copy, which must fit into one message.
+const COPY_CAPACITY: usize = 500_000;
+
+/// A claim that is older than this has been decided, at any supported round trip.
+const DECIDED_MS: u64 = PATIENCE_NS / 1_000_000;
+
+/// The longest time for which a claim is in progress.
+const CLAIM_MS: u64 = CLAIM_NS / 1_000_000;
+
+/// The reply to a request for a ledger.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LedgerCopy {
+    /// The fingerprints of the claimed cookies.
+    Claims(Vec<u64>),
+    /// The ledger has lost claims itself.
+    Incomplete,
+    /// The claims do not fit into a message.
+    TooLarge,
+}
+
+/// The progress of an incomplete ledger.
+#[derive(Default)]
+struct Recovery {
+    /// The time at which the missing claims have expired.
+    until_ms: Option<u64>,
+    /// Whether claims have been lost. At a director's first start, they have only been missed.
+    has_lost_claims: bool,
+    copied: BTreeSet<DirectorId>,
+    was_refused: bool,
+    is_too_large: bool,
+    /// Whether the cluster has had a format before the tenth, whose directors cannot copy their ledgers.
+    is_before_copies: bool,
+    /// The time to which this director has advanced the cookies' clock.
+    skipped_to_ms: Option<u64>,
+}
+
+/// The claims that a director has made, received or copied, with their times.
+pub struct Ledger {
+    current: HashMap<u64, u64>,
+    previous: HashMap<u64, u64>,
+    current_since_ms: u64,
+    recovery: Option<Recovery>,
+    /// The control group's generation and the membership epoch at the last review.
+    reviewed: Option<(u32, u64)>,
+}
+
+impl Recovery {
+    fn new(has_lost_claims: bool) -> Option<Recovery> {
+        Some(Recovery { has_lost_claims, ..Recovery::default() })
+    }
+}
+
+impl Ledger {
+    /// The ledger of a starting process.
+    pub fn new(now_ms: u64, boot_count: u64) -> Ledger {
+        Ledger {
+            current: HashMap::new(),
+            previous: HashMap::new(),
+            current_since_ms: now_ms,
+            recovery: Recovery::new(boot_count > 1),
+            reviewed: None,
+        }
+    }
+
+    /// Whether the other directors should expect that this director's votes do not count.
+    pub fn lacks_claims(&self) -> bool {
+        self.recovery.as_ref().is_some_and(|recovery| !recovery.is_before_copies)
+    }
+
+    /// Enters a claim.
+    pub fn claim(&mut self, cookie: u64, now_ms: u64) -> Vote {
+        let vote = match self.current.get(&cookie).or_else(|| self.previous.get(&cookie)) {
+            // The copy of a ledger may have overtaken this very claim.
+            Some(at_ms) if now_ms < *at_ms => Vote::FirstSinceStart,
+            Some(at_ms) if now_ms < at_ms + DECIDED_MS => return Vote::Contested,
+            Some(_) => return Vote::Spent,
+            None if self.recovery.is_none() => Vote::First,
+            None => Vote::FirstSinceStart,
+        };
+        self.expire(now_ms);
+        self.current.insert(cookie, now_ms);
+        vote
+    }
+
+    fn expire(&mut self, now_ms: u64) {
+        if now_ms >= self.current_since_ms + RETENTION_MS
+            || self.current.len() >= GENERATION_CAPACITY
+        {
+            (self.previous, self.current_since_ms) = (std::mem::take(&mut self.current), now_ms);
+        }
+    }
+
+    /// Copies the claims of valid cookies for another director.
+    pub fn copy(&self, now_ms: u64) -> LedgerCopy {
+        if self.recovery.as_ref().is_some_and(|recovery| recovery.has_lost_claims) {
+            return LedgerCopy::Incomplete;
+        }
+        let recent = self.current.iter().chain(&self.previous);
+        let recent = recent.filter(|(_, at_ms)| now_ms < *at_ms + RETENTION_MS);
+        let claims: Vec<_> = recent.map(|(cookie, _)| *cookie).take(COPY_CAPACITY + 1).collect();
+        if claims.len() > COPY_CAPACITY { LedgerCopy::TooLarge } else { LedgerCopy::Claims(claims) }
+    }
+
+    /// Merges another director's ledger. Returns whether that has made progress.
+    pub fn merge(&mut self, now_ms: u64, from: DirectorId, copy: LedgerCopy) -> bool {
+        let Some(recovery) = &mut self.recovery else { return false };
+        match copy {
+            LedgerCopy::Claims(claims)
+                if self.current.len() + claims.len() < GENERATION_CAPACITY =>
+            {
+                for cookie in claims {
+                    self.current.entry(cookie).or_insert(now_ms + CLAIM_MS);
+                }
+                recovery.copied.insert(from)
+            }
+            LedgerCopy::Incomplete => !std::mem::replace(&mut recovery.was_refused, true),
+            _ => !std::mem::replace(&mut recovery.is_too_large, true),
+        }
+    }
+
+    /// Frees expired claims, and advances the recovery. Returns the director whose ledger is needed next.
+    pub fn review(
+        &mut self,
+        now_ms: u64,
+        (cluster, me): (&ClusterState, DirectorId),
+        rotation: &mut Rotation,
+        summary: impl Fn(DirectorId) -> Option<Arc<Summary>>,
+    ) -> Option<DirectorId> {
+        self.expire(now_ms);
+        // One director of a pair grants claims alone while the other is down. A skipped epoch may hide such a time.
+        let (generation, epoch) = (cluster.control.generation, cluster.membership_epoch);
+        let is_down = cluster.members.get(&me).is_none_or(|member| member.down);
+        let has_gap = (self.reviewed.replace((generation, epoch)))
+            .is_some_and(|before| generation != before.0 || epoch > before.1 + 1);
+        if cluster.members.len() == 2 && (is_down || has_gap) {
+            self.recovery = Recovery::new(true);
+        }
+        let recovery = self.recovery.as_mut()?;
+        let until_ms = *recovery.until_ms.get_or_insert(now_ms + RETENTION_MS);
+        let others = cluster.members.keys().copied().filter(|id| *id != me);
+        let source = others.clone().find(|id| !recovery.copied.contains(id));
+        let clocks: Option<Vec<_>> = others.map(|id| summary(id)?.cookie_clock).collect();
+        let slowest_ms = clocks.and_then(|all| all.iter().map(|clock| clock.elapsed_ms).min());
+        let have_expired = now_ms >= until_ms
+            || recovery.skipped_to_ms.is_some_and(|ms| slowest_ms >= Some(ms + CLAIM_MS));
+        // After an upgrade all ledgers are incomplete, and replacing the keys would reset the handshakes in progress.
+        let has_upgraded = recovery.is_before_copies && cluster.format >= Format::TENTH;
+        if source.is_none() || have_expired || has_upgraded {
+            self.recovery = None;
+            return None;
+        }
+        recovery.is_before_copies = cluster.format < Format::TENTH;
+        slowest_ms.filter(|_| !(is_down || recovery.is_too_large || recovery.is_before_copies))?;
+        if recovery.was_refused && recovery.has_lost_claims {
+            recovery.skipped_to_ms.get_or_insert_with(|| rotation.skip(now_ms, RETENTION_MS));
+        }
+        source
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::fixture;
+    use crate::cluster::summary::CookieClock;
+    use Vote::{Contested, First, FirstSinceStart, Spent};
+
+    /// Director 1, whose peers report `peer_clock_ms`.
+    struct Rig {
+        ledger: Ledger,
+        cluster: ClusterState,
+        rotation: Rotation,
+        peer_clock_ms: u64,
+    }
+
+    fn restarted(size: u32) -> Rig {
+        let members = (1..=size).map(|id| (DirectorId(id), fixture::member(id, false))).collect();
+        let cluster = ClusterState { members, format: Format::NEWEST, ..fixture::cluster() };
+        Rig { ledger: Ledger::new(0, 2), cluster, rotation: Rotation::new(1, 0), peer_clock_ms: 0 }
+    }
+
+    impl Rig {
+        fn review(&mut self, now_ms: u64) -> Option<DirectorId> {
+            let cookie_clock = Some(CookieClock { origin: 1, elapsed_ms: self.peer_clock_ms });
+            let summary = |_| Some(Arc::new(Summary { cookie_clock, ..Summary::default() }));
+            self.ledger.review(now_ms, (&self.cluster, DirectorId(1)), &mut self.rotation, summary)
+        }
+
+        /// Gives the same reply to all requests, and returns their recipients.
+        fn recover(&mut self, copy: &LedgerCopy) -> Vec<u32> {
+            let mut sources = Vec::new();
+            while let Some(source) = self.review(0) {
+                sources.push(source.0);
+                if !self.ledger.merge(0, source, copy.clone()) {
+                    break;
+                }
+            }
+            sources
+        }
+    }
+
+    #[test]
+    fn claim_is_kept_until_its_cookie_has_expired() {
+        let (mut rig, at_ms) = (restarted(3), RETENTION_MS - 1);
+        rig.review(0);
+        assert_eq!([0, 1].map(|ms| rig.ledger.claim(7, at_ms + ms)), [FirstSinceStart, Contested]);
+        (at_ms..at_ms + RETENTION_MS).for_each(|now_ms| _ = rig.review(now_ms));
+        assert_eq!(rig.ledger.claim(7, at_ms + RETENTION_MS), Spent);
+        rig.review(2 * RETENTION_MS);
+        assert_eq!(rig.ledger.claim(7, 2 * RETENTION_MS), First);
+    }
+
+    #[test]
+    fn restarted_director_copies_every_ledger() {
+        let (mut rig, mut peer) = (restarted(3), Ledger::new(0, 1));
+        assert_eq!([7, 8].map(|cookie| peer.claim(cookie, 0)), [FirstSinceStart; 2]);
+        assert_eq!(rig.recover(&peer.copy(0)), [2, 3]);
+        assert_eq!([6, 7, 7].map(|c| rig.ledger.claim(c, 1)), [First, FirstSinceStart, Contested]);
+        assert_eq!(rig.ledger.claim(8, CLAIM_MS + DECIDED_MS), Spent);
+    }
+
+    #[test]
+    fn second_lost_ledger_makes_all_cookies_expire() {
+        let mut rig = restarted(3);
+        rig.recover(&Ledger::new(0, 2).copy(0));
+        assert_eq!(rig.rotation.clock(0).elapsed_ms, RETENTION_MS);
+        let states = [RETENTION_MS, RETENTION_MS + CLAIM_MS].map(|clock_ms| {
+            rig.peer_clock_ms = clock_ms;
+            rig.review(1);
+            !rig.ledger.lacks_claims()
+        });
+        assert_eq!(states, [false, true]);
+    }
+
+    #[test]
+    fn oversized_ledger_leaves_the_cookies_valid() {
+        let (mut rig, mut peer) = (restarted(3), Ledger::new(0, 1));
+        (0..=COPY_CAPACITY as u64).for_each(|cookie| _ = peer.claim(cookie, 0));
+        assert_eq!(rig.recover(&peer.copy(0)), [2]);
+        assert!(rig.ledger.lacks_claims() && rig.rotation.clock(0).elapsed_ms == 0);
+    }
+
+    #[test]
+    fn older_release_is_not_asked_for_its_ledger() {
+        let mut rig = restarted(3);
+        rig.cluster.format = Format::NINTH;
+        assert_eq!((rig.review(0), rig.ledger.lacks_claims()), (None, false));
+        assert_eq!(rig.ledger.claim(1, 0), FirstSinceStart);
+        rig.cluster.format = Format::TENTH;
+        assert_eq!((rig.review(0), rig.ledger.claim(2, 0)), (None, First));
+    }
+
+    #[test]
+    fn director_of_a_pair_copies_again_after_an_absence() {
+        let absences: [fn(&mut ClusterState); 2] =
+            [|cluster| cluster.membership_epoch += 2, |cluster| cluster.control.generation += 1];
+        for absence in absences {
+            let (mut rig, empty) = (restarted(2), LedgerCopy::Claims(Vec::new()));
+            rig.recover(&empty);
+            rig.cluster.membership_epoch += 1;
+            assert!(rig.recover(&empty).is_empty());
+            absence(&mut rig.cluster);
+            assert_eq!(rig.recover(&empty), [2]);
+        }
+    }
+}
