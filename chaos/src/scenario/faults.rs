@@ -69,6 +69,7 @@ pub fn description(step: StepName) -> &'static str {
         StepName::Upgrade => {
             "a rolling restart from the older release to this one, with the cluster's format held"
         }
+        StepName::UpgradeOne => "one director is restarted with this release",
         StepName::Downgrade => "a rolling restart back to the older release",
         StepName::EndDaemon => "SIGTERM of a daemon whose director has not been drained",
         StepName::KillWithLeader => {

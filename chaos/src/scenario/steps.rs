@@ -30,6 +30,8 @@ pub enum StepName {
     RollingRestart,
     /// A rolling restart that upgrades from the older release to this one.
     Upgrade,
+    /// The first director is upgraded, so that the following steps hit a cluster of two releases.
+    UpgradeOne,
     /// A rolling restart that downgrades to the older release.
     Downgrade,
     /// SIGTERM of a daemon whose director has not been drained.
@@ -149,6 +151,7 @@ impl StepName {
             StepName::DrainTwo => "drain-two",
             StepName::RollingRestart => "rolling-restart",
             StepName::Upgrade => "upgrade",
+            StepName::UpgradeOne => "upgrade-one",
             StepName::Downgrade => "downgrade",
             StepName::EndDaemon => "end-daemon",
             StepName::KillWithLeader => "kill-with-leader",
@@ -208,6 +211,7 @@ impl StepName {
                 | StepName::DrainTwo
                 | StepName::RollingRestart
                 | StepName::Upgrade
+                | StepName::UpgradeOne
                 | StepName::Downgrade
                 | StepName::DrainInFloods
                 | StepName::EndDaemon
@@ -227,6 +231,7 @@ impl StepName {
                 | StepName::DrainTwo
                 | StepName::RollingRestart
                 | StepName::Upgrade
+                | StepName::UpgradeOne
                 | StepName::Downgrade
                 | StepName::DrainInFloods
                 | StepName::ClockJump
@@ -264,6 +269,7 @@ impl StepName {
                 | StepName::DamageLog
                 | StepName::RollingRestart
                 | StepName::Upgrade
+                | StepName::UpgradeOne
                 | StepName::Downgrade
                 | StepName::EndDaemon
         ) || self.is_kill_daemon()
@@ -271,7 +277,7 @@ impl StepName {
 
     /// Whether the step needs the binaries of an older release.
     pub fn changes_release(self) -> bool {
-        matches!(self, StepName::Upgrade | StepName::Downgrade)
+        matches!(self, StepName::Upgrade | StepName::UpgradeOne | StepName::Downgrade)
     }
 
     /// Whether the step's result is inconclusive unless some connections move to another director. On a LAN,
@@ -339,6 +345,7 @@ impl StepName {
             | StepName::Reshuffle
             | StepName::RollingRestart
             | StepName::Upgrade
+            | StepName::UpgradeOne
             | StepName::Downgrade
             | StepName::EndDaemon => 2,
             StepName::FreezeFollower | StepName::DrainInFloods | StepName::RestartProxy => 2,

@@ -25,6 +25,18 @@ fn previous_release_on_a_lan_loses_no_connection() -> Result<()> {
     check_steps(&previous_release()?, "upgrade,downgrade", &["--lan"])
 }
 
+#[test]
+#[ignore = "make test-all: needs an idle machine"]
+fn mixed_cluster_survives_a_crash_of_either_release() -> Result<()> {
+    let command = "demo --steps upgrade-one,kill-daemon,kill-daemon --modes --seed 2";
+    let report = expect(Verdict::Pass, command, &["--older-bin-dir", &previous_release()?])?;
+    let hits_upgraded = report.steps.iter().map(|step| step.director == report.steps[0].director);
+    assert!(hits_upgraded.eq([true, true, false]));
+    let ages = report.steps.iter().flat_map(|step| &step.ages);
+    assert_eq!(ages.map(|age| age.lost + age.wrong_backend).sum::<u64>(), 0);
+    Ok(())
+}
+
 fn check_steps(older: &str, steps: &str, options: &[&str]) -> Result<()> {
     let arguments = [&["--steps", steps, "--older-bin-dir", older], options].concat();
     let report = expect(Verdict::Pass, "demo --young 280 --seed 31", &arguments)?;

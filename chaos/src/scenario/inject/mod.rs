@@ -116,6 +116,7 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Machine>> {
         StepName::RollingRestart | StepName::Upgrade | StepName::Downgrade | StepName::KillAll => {
             return Ok(serving);
         }
+        StepName::UpgradeOne => return Ok(vec![first(&serving)?]),
         StepName::UpgradeProxies => return Ok(serving),
         // The first of two directors is the only voter, and keeps its quorum.
         StepName::CutOffHolder if serving.len() == 2 => return Ok(serving[1..].to_vec()),
@@ -157,7 +158,7 @@ pub async fn inject(run: &mut Run, step: StepName, targets: &[Machine]) -> Resul
         }
         StepName::UndrainNode => planned::undrain(run, targets).await,
         StepName::RollingRestart => planned::rolling_restart(run, targets).await,
-        StepName::Upgrade => release::upgrade(run, targets).await,
+        StepName::Upgrade | StepName::UpgradeOne => release::upgrade(run, targets).await,
         StepName::Downgrade => release::downgrade(run, targets).await,
         StepName::EndDaemon => planned::terminate(run, first(targets)?).await,
         StepName::KillDaemon | StepName::KillWithLeader | StepName::KillAll => {
