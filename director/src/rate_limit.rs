@@ -32,6 +32,16 @@ impl TokenBucket {
         self.full_at_ns = full_at_ns.min(now_ns + 2 * rate.burst_ns);
     }
 
+    /// Empties the bucket, so that its next token is available at `until_ns` at the earliest.
+    pub fn suspend(&mut self, rate: &Rate, until_ns: u64) {
+        self.full_at_ns = self.full_at_ns.max(until_ns + rate.burst_ns - rate.interval_ns);
+    }
+
+    /// Cancels an overdraft or a suspension.
+    pub fn resume(&mut self, rate: &Rate, now_ns: u64) {
+        self.full_at_ns = self.full_at_ns.min(now_ns + rate.burst_ns);
+    }
+
     /// Returns tokens to the bucket.
     pub fn refund(&mut self, rate: &Rate, tokens: u64) {
         self.full_at_ns = self.full_at_ns.saturating_sub(tokens * rate.interval_ns);

@@ -103,15 +103,17 @@ fn every_kind_of_flood_causes_few_queries() {
         [ack, lip_ack, reset, icmp_error, datagram, fragment].into_iter().enumerate()
     {
         let queries = Flood::start(packet).run(1_000);
-        assert!((9..=11).contains(&queries), "flood {kind} caused {queries} queries");
+        // A futile query for a datagram or a fragment costs five tokens.
+        let expected = if kind >= 4 { 0..=2 } else { 9..=11 };
+        assert!(expected.contains(&queries), "flood {kind} caused {queries} queries");
     }
 }
 
 #[test]
-fn found_sessions_refill_a_spent_allowance() {
+fn spent_allowance_is_sampled_until_a_session_is_found() {
     let mut flood = Flood::with_budget(ack, 8_000);
-    assert_eq!(flood.run(1_000), 8_000 / 40);
-    flood.lab.advance_ms(5);
+    assert_eq!(flood.run(1_000), 10, "the allowance would permit 200 queries");
+    flood.lab.advance_ms(100);
     for port in 40_000..40_100 {
         let mut real = remote_session(port, false);
         real.record.reply.dst_port = port;

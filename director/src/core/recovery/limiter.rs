@@ -58,6 +58,12 @@ fn class(ctx: &BatchContext<'_>, MissQuery { key, kind, .. }: &MissQuery) -> usi
     }
 }
 
+/// Whether a query weighs five times as much in its allowance. A fragment's lookup goes to every director, and ordinary new
+/// UDP flows cause futile lookups too.
+fn is_costly(query: &MissQuery) -> bool {
+    matches!(query.kind, MissKind::Fragment | MissKind::Udp) && !query.is_fetch
+}
+
 /// The source address, if the key belongs to a client's packets.
 fn client<'k>(ctx: &BatchContext<'_>, key: &'k FlowKey) -> Option<&'k Addr> {
     // A fragment's key does not show its destination, and a backend's fragments count against its prefix too.
@@ -163,13 +169,20 @@ impl Limiter {
             }
             query.is_bulk = query.is_fetch || query.kind != MissKind::Udp;
         }
-        first.take(&self.rates[0], ctx.now_ns)
+        let is_admitted = first.take(&self.rates[0], ctx.now_ns);
+        // More than a sample would cost much CPU time, and would still reach few of the real packets in a flood.
+        if is_admitted && !first.has_token(&self.rates[0], ctx.now_ns) {
+            first.suspend(&self.rates[0], ctx.now_ns + RETRANSMISSION_NS);
+        }
+        is_admitted
     }
 
     /// Records that the session of an unproven packet exists.
     pub(super) fn on_found(&mut self, ctx: &BatchContext<'_>, query: &MissQuery) {
+        let weight = if is_costly(query) { 1 + FOUND_CREDIT } else { 1 };
         for (allowance, rate) in self.allowances[class(ctx, query)].iter_mut().zip(&self.rates) {
-            allowance.refund(rate, FOUND_CREDIT.into());
+            allowance.resume(rate, ctx.now_ns);
+            allowance.refund(rate, (weight * FOUND_CREDIT).into());
         }
     }
 
@@ -181,8 +194,10 @@ impl Limiter {
             allowance.overdraw(&self.rates[0], (!flow.query.is_bulk).into(), ctx.now_ns);
             self.budget.charge(client(ctx, &flow.key), ctx.now_ns);
         }
-        if is_unanswered && !flow.query.has_record() {
+        if (is_unanswered || is_costly(&flow.query)) && !flow.query.has_record() {
             allowance.overdraw(&self.rates[0], FOUND_CREDIT.into(), ctx.now_ns);
+        }
+        if is_unanswered && !flow.query.has_record() {
             let index =
                 self.hasher.hash_one(sender_key(&flow.key)) as u32 as usize % self.sightings.len();
             self.sightings[index].queries = self.sightings[index].queries.saturating_sub(1);
