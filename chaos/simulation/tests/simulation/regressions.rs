@@ -199,7 +199,8 @@ fn stale_record_does_not_capture_new_connection_on_same_port() {
 /// failure, the ACK was always dropped, because it acknowledged more data than the half-open record had seen.
 #[test]
 fn ack_reaches_only_the_backend_that_the_client_chose() {
-    schedule(Plan::split_syns)
+    // Only a few runs reach `HalfOpenRecordBehind`.
+    schedule_seeds(24, Plan::split_syns)
         .reach(&[CoveragePoint::WrongDuplicate, CoveragePoint::HalfOpenRecordBehind]);
 }
 
