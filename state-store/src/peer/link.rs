@@ -191,11 +191,13 @@ impl Failure {
     }
 }
 
-/// Dials a peer for `purpose`: completes TLS, checks the pinned key, sends our hello and reads the reply.
+/// Dials a peer for `purpose`: completes TLS, checks the pinned key, sends our hello and reads the reply. Sets
+/// `has_responded` before the hello.
 pub(super) async fn dial(
     shared: &Shared,
     info: &PeerInfo,
     purpose: Purpose,
+    has_responded: &AtomicBool,
 ) -> Result<Connection, Failure> {
     let peer = shared.peer(info.id).ok();
     let address = peer.as_ref().and_then(|peer| *peer.suggested.lock()).unwrap_or(info.address);
@@ -215,6 +217,7 @@ pub(super) async fn dial(
             ),
             false => Failure::from_connection_error(&e),
         })?;
+        has_responded.store(true, Ordering::Relaxed);
         // A stream can fail before the connection's close reason is known, so wait for that reason.
         let ended = async || Failure::from_connection_error(&connection.closed().await);
         let exchange = async {
@@ -302,18 +305,23 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
 /// Makes one connection attempt. Returns `None` if the peer connected to us in the meantime, so that the caller retries
 /// at once. A new attempt is faster than waiting for the current one: our first packets may have been lost while the
 /// peer was down, and QUIC retransmits them only at growing intervals.
+///
+/// An attempt to which the peer has responded always continues. Its hello makes the peer dial again, so two distant
+/// directors would otherwise interrupt each other for ever.
 async fn attempt(
     shared: &Shared,
     link: &Link,
     info: &PeerInfo,
 ) -> Option<Result<Connection, Failure>> {
+    let has_responded = AtomicBool::new(false);
     let interrupted = async {
         tokio::time::sleep(ATTEMPT_MIN).await;
         link.redial.notified().await;
+        !has_responded.load(Ordering::Relaxed)
     };
     tokio::select! {
-        result = dial(shared, info, link.class.into()) => Some(result),
-        () = interrupted => None,
+        result = dial(shared, info, link.class.into(), &has_responded) => Some(result),
+        true = interrupted => None,
     }
 }
 
@@ -373,10 +381,11 @@ pub(super) async fn dial_once(
     info: &PeerInfo,
     purpose: Purpose,
 ) -> Result<Connection, NetError> {
-    let connection = dial(shared, info, purpose).await.map_err(|failure| {
-        shared.metrics.failed(failure.reason);
-        NetError::NotConnected { peer: info.id, cause: failure.text }
-    })?;
+    let connection =
+        dial(shared, info, purpose, &AtomicBool::default()).await.map_err(|failure| {
+            shared.metrics.failed(failure.reason);
+            NetError::NotConnected { peer: info.id, cause: failure.text }
+        })?;
     let entry = Entry {
         peer: info.id,
         key: info.key_fingerprint,

@@ -286,3 +286,34 @@ async fn renewed_certificate_is_used_for_new_connections() {
     node.network.set_identity(&new).unwrap();
     assert_eq!(join(&token, "r".into(), TIMEOUT).await.unwrap(), "welcome r");
 }
+
+/// Relays one sender's datagrams to `target`, and the replies back, each after `delay`. Returns the relay's address.
+async fn delaying_relay(target: SocketAddr, delay: Duration) -> SocketAddr {
+    let socket = Arc::new(tokio::net::UdpSocket::bind(LOOPBACK).await.unwrap());
+    let address = socket.local_addr().unwrap();
+    tokio::spawn(async move {
+        let (mut buffer, mut sender) = ([0; 2_048], target);
+        while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
+            if from != target {
+                sender = from;
+            }
+            let (socket, to) = (socket.clone(), if from == target { sender } else { target });
+            tokio::spawn(async move {
+                tokio::time::sleep(delay).await;
+                socket.send_to(&buffer[..len], to).await
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn distant_directors_connect_while_both_dial() {
+    let ca = TestCa::new();
+    let mut nodes = [1, 2].map(|n| Node::start(ca.identity(n)));
+    for node in &mut nodes {
+        node.info.address = delaying_relay(node.info.address, Duration::from_millis(75)).await;
+    }
+    introduce(&nodes.each_ref());
+    all_connected(&nodes.each_ref()).await;
+}
