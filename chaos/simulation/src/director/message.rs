@@ -111,7 +111,7 @@ impl Message {
                 proposal.command.min_encoding_format()
             }
             Message::Scheduling(_) | Message::Request(Request::Binding(..)) => Format::FOURTH,
-            Message::Request(Request::Cookie(..) | Request::Lookups(_)) | Message::Vote(..) => {
+            Message::Request(Request::Cookies(_) | Request::Lookups(_)) | Message::Vote(..) => {
                 Format::NINTH
             }
             Message::GetLedger | Message::Ledger(_) => Format::TENTH,
@@ -172,7 +172,7 @@ impl Message {
             Message::Store(StoreMessage::GetReplicaConfigs) => "forms?",
             Message::Store(StoreMessage::ReplicaConfigs(_)) => "forms",
             Message::Request(Request::Lookups(_) | Request::Lookup(_)) => "ask",
-            Message::Request(Request::Cookie(..)) => "cookie?",
+            Message::Request(Request::Cookies(_)) => "cookie?",
             Message::Request(Request::Binding(..)) => "claim",
             Message::Answers { answers, .. } => match answers[..] {
                 [(_, Answer::Found(_))] => "found",

@@ -19,7 +19,7 @@ use crate::routing::outages::watch as outages;
 use crate::traffic::inspect;
 use crate::traffic::load::Load;
 use crate::traffic::persistence::messages as persistence;
-use crate::traffic::syn_cookies::LedgerRequest;
+use crate::traffic::syn_cookies::{BatchRequest, LedgerRequest};
 
 /// The features that receive messages and requests.
 pub(super) struct Receivers {
@@ -42,6 +42,9 @@ impl PeerCalls for Inbox {
                 // A packet waits for the answer to a claim, which takes less time than starting a blocking task.
                 if let Ok(claim) = from_slice(&request) {
                     return encode(to.api.syn_cookies.respond(&claim));
+                }
+                if let Ok(BatchRequest::ClaimCookies(cookies)) = from_slice(&request) {
+                    return encode(to.api.syn_cookies.vote(&cookies));
                 }
                 if let Ok(claim @ persistence::Request::Claim(_)) = from_slice(&request) {
                     return encode(to.api.persistence.respond(claim));

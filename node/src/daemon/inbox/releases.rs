@@ -283,11 +283,12 @@ fn each_name_of_a_released_message_belongs_to_one_feature() {
         names::<peers::Request>(),
         names::<single_active::Request>(),
         names::<syn_cookies::Request>(),
+        names::<syn_cookies::BatchRequest>(),
         names::<syn_cookies::LedgerRequest>(),
     ];
     assert_eq!(
         sorted(&requests),
-        "active-backends archive bindings claim claim-cookie clear-bindings cookie-ledger count drain flush idle-backends \
+        "active-backends archive bindings claim claim-cookie claim-cookies clear-bindings cookie-ledger count drain flush idle-backends \
          inspect live machine sessions standing status storage-keys store-storage-key traffic"
     );
 }

@@ -32,13 +32,15 @@ impl Tally {
         self.0.get(of)?.1
     }
 
-    /// Calls `send` for the directors whose request is due, and returns the result if the votes suffice.
+    /// Calls `send` for the directors whose request is due, and returns the result if the votes suffice. Calls
+    /// `withdraw` if the claim must leave this director's ledger.
     pub(super) fn advance(
         &mut self,
         (now_ns, me): (u64, DirectorId),
         MissQuery { key, kind, .. }: &MissQuery,
         (cluster, peers): (&ClusterState, &Peers),
         mut send: impl FnMut(DirectorId),
+        withdraw: impl FnOnce(),
     ) -> Option<ClaimResult> {
         let bucket = cluster.bucket_key.bucket(key.protocol, &key.src, key.src_port);
         let arbiters = match self.vote(&me) {
@@ -69,7 +71,17 @@ impl Tally {
             () if self.0.values().any(|(_, vote)| *vote == Some(Vote::Spent)) => false,
             () if 2 * reliable > regular.len() => true,
             // The rival claim may have won with the vote of an arbiter that has failed since.
-            () if first < votes.len() && now_ns >= self.0.get(&me)?.0 + LIFETIME_NS / 2 => false,
+            () if first < votes.len() && now_ns >= self.0.get(&me)?.0 + LIFETIME_NS / 2 => {
+                // If the rival has not won, it withdraws too, and the client's next segment can claim the cookie again.
+                // Pairs and older releases grant a tie, which relies on the loser's entry.
+                if self.vote(&me) == Some(Vote::First)
+                    && regular.len() > 2
+                    && cluster.format >= Format::TENTH
+                {
+                    withdraw();
+                }
+                false
+            }
             () if votes.len() < arbiters.len() => return None,
             () if 2 * informed < regular.len() && cluster.format >= Format::TENTH => {
                 return Some(ClaimResult::Undecided);

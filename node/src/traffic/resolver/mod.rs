@@ -4,6 +4,7 @@
 //! This module does no I/O, and both the daemon and the simulation drive it. The caller passes in queries and replies.
 //! After those, and at [`Resolver::wake_ns`], it calls [`Resolver::poll`] and performs the actions.
 
+mod claim_queue;
 mod cookie;
 mod lookup;
 mod peers;
@@ -25,11 +26,12 @@ use holdfast_state_store::witness::{Answer, Recipients};
 
 use super::persistence::claims::ClaimRequest;
 use super::syn_cookies::claims::Vote;
+use claim_queue::ClaimQueue;
 use cookie::Tally;
 use lookup::Lookup;
 use peers::Peers;
 
-/// The most lookups in a message. Their records then fit into one reply.
+/// The most queries in a message. Their results then fit into one reply.
 const MAX_BATCH: usize = 256;
 
 /// The director's state that the resolver reads.
@@ -53,8 +55,8 @@ pub enum Request {
     Lookups(Vec<wire::Lookup>),
     /// A lookup on a stream of its own. It never goes to this director.
     Lookup(wire::Lookup),
-    /// The ID of a claim, and the fingerprint of its cookie.
-    Cookie(u64, u64),
+    /// The IDs of claims, each with the fingerprint of its cookie. Before format 10, a request has only one.
+    Cookies(Vec<(u64, u64)>),
     /// The ID of a claim, and the proposed binding.
     Binding(u64, ClaimRequest),
 }
@@ -77,6 +79,8 @@ pub struct Actions {
     pub requests: Vec<(DirectorId, Request)>,
     /// The number of lookups among them that are repeated.
     pub repeated: u64,
+    /// The fingerprints to remove from this director's ledger.
+    pub withdrawn: Vec<u64>,
     /// The results for the workers. A lookup gets a second result if a late answer has a better record.
     pub results: Vec<(WorkerId, MissQuery, Resolution)>,
 }
@@ -121,6 +125,7 @@ pub struct Resolver {
     batch: Vec<Box<Query>>,
     batch_due_ns: Option<u64>,
     batch_sent_ns: u64,
+    claims: BTreeMap<DirectorId, ClaimQueue>,
     peers: Peers,
     peers_due_ns: u64,
     actions: Actions,
@@ -144,7 +149,8 @@ impl Resolver {
 
     /// The time of the next call of [`Self::poll`].
     pub fn wake_ns(&self) -> Option<u64> {
-        self.timers.first().map(|timer| timer.0).into_iter().chain(self.batch_due_ns).min()
+        let claims = self.claims.values().filter_map(ClaimQueue::due_ns);
+        claims.chain(self.timers.first().map(|timer| timer.0)).chain(self.batch_due_ns).min()
     }
 
     /// Accepts a worker's query. Returns false if there are too many.
@@ -180,6 +186,7 @@ impl Resolver {
 
     /// Records a director's reply to the request with this ID.
     pub fn receive(&mut self, now_ns: u64, from: DirectorId, id: u64, reply: Reply) {
+        self.claims.entry(from).and_modify(|queue| queue.on_vote(id));
         let Some(mut query) = self.take(id) else { return };
         let age_ns = now_ns.saturating_sub(query.sent_ns);
         match (&mut query.task, reply) {
@@ -224,6 +231,13 @@ impl Resolver {
         }
         if self.batch_due_ns.take_if(|due_ns| *due_ns <= now_ns).is_some() {
             self.send_batch(now_ns, view);
+        }
+        let size = if view.cluster().format >= Format::TENTH { MAX_BATCH } else { 1 };
+        for (to, queue) in &mut self.claims {
+            let claims = queue.take(now_ns).unwrap_or_default();
+            self.actions
+                .requests
+                .extend(claims.chunks(size).map(|part| (*to, Request::Cookies(part.into()))));
         }
         std::mem::take(&mut self.actions)
     }
@@ -302,7 +316,7 @@ impl Resolver {
     }
 
     fn next_step(&mut self, now_ns: u64, id: u64, query: &mut Query, view: &impl View) -> Step {
-        let (Resolver { me, peers, actions, .. }, cluster) = (self, view.cluster());
+        let (Resolver { me, peers, claims, actions, .. }, cluster) = (self, view.cluster());
         let (miss, age_ns) = (&query.miss, now_ns.saturating_sub(query.sent_ns));
         let (result, patience_ns) = match &mut query.task {
             Task::Lookup(lookup) => {
@@ -328,8 +342,9 @@ impl Resolver {
             Task::Cookie(tally) => {
                 let cookie =
                     miss.kind.cookie().map_or(0, |c| c.fingerprint(&miss.key, &cluster.bucket_key));
-                let send = |to| actions.requests.push((to, Request::Cookie(id, cookie)));
-                (tally.advance((now_ns, *me), miss, (cluster, peers), send), CLAIM_NS)
+                let send = |to| claims.entry(to).or_default().push(id, cookie);
+                let withdraw = || actions.withdrawn.push(cookie);
+                (tally.advance((now_ns, *me), miss, (cluster, peers), send, withdraw), CLAIM_NS)
             }
             Task::Binding(arbiter, result) => match peers.timeout_ns(now_ns, *arbiter) {
                 timeout_ns if peers.is_silent(*arbiter) => (*result, timeout_ns.min(LIFETIME_NS)),

@@ -116,9 +116,10 @@ impl Site {
                         Request::Lookups(lookups) => {
                             lookups.iter().map(|lookup| lookup.id).collect()
                         }
-                        Request::Lookup(wire::Lookup { id, .. })
-                        | Request::Cookie(id, _)
-                        | Request::Binding(id, _) => vec![*id],
+                        Request::Cookies(claims) => claims.iter().map(|claim| claim.0).collect(),
+                        Request::Lookup(wire::Lookup { id, .. }) | Request::Binding(id, _) => {
+                            vec![*id]
+                        }
                     };
                     in_flight
                         .extend(ids.into_iter().map(|id| (ms + delay_ms, to, id, reply.clone())));
@@ -138,6 +139,7 @@ impl Site {
     fn batches(&self) -> Vec<(u64, usize)> {
         let batch = |sent: &(u64, u32, Request)| match sent {
             (ms, 2, Request::Lookups(lookups)) => Some((*ms, lookups.len())),
+            (ms, 2, Request::Cookies(claims)) => Some((*ms, claims.len())),
             _ => None,
         };
         self.sent.iter().filter_map(batch).collect()
@@ -416,8 +418,13 @@ fn exactly_one_of_two_simultaneous_claims_is_granted() {
                 let mut tally = Tally::default();
                 (0..3).find_map(|_| {
                     let (mut asked, view) = (Vec::new(), (&site.cluster, &Peers::default()));
-                    let result = tally
-                        .advance((0, DirectorId(claim + 1)), &query, view, |id| asked.push(id));
+                    let result = tally.advance(
+                        (0, DirectorId(claim + 1)),
+                        &query,
+                        view,
+                        |id| asked.push(id),
+                        || (),
+                    );
                     let vote = |id: DirectorId| {
                         if order >> (id.0 - 1) & 1 == claim { First } else { Contested }
                     };
@@ -430,5 +437,22 @@ fn exactly_one_of_two_simultaneous_claims_is_granted() {
                 "{order:b} {results:?}"
             );
         }
+    }
+}
+
+#[test]
+fn claims_wait_briefly_for_the_previous_vote() {
+    for (format, vote_ms, batches) in [
+        (Format::TENTH, 1, vec![(0, 1), (2, 1), (4, 1)]),
+        (Format::TENTH, 10, vec![(0, 1), (10, 2)]),
+        (Format::TENTH, 100, vec![(0, 1), (25, 2)]),
+        (Format::NINTH, 10, vec![(0, 1), (10, 1), (10, 1)]),
+    ] {
+        let mut site = site([0, vote_ms, NEVER].map(|ms| (ms, Reply::Cookie(Vote::First))));
+        site.cluster.format = format;
+        let claims = [0, 2, 4].map(|ms| (ms, query(MissKind::Cookie(Cookie::new(ms as u32)))));
+        let results = site.run_all(&claims).into_iter().map(|(_, result)| result);
+        assert!(results.eq(vec![Resolution::Claim(0, ClaimResult::Granted); 3]));
+        assert_eq!(site.batches(), batches);
     }
 }

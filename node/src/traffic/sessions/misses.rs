@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use holdfast_director::core::tuning::{CLAIM_NS, LIFETIME_NS, MAX_QUERIES};
+use holdfast_director::core::tuning::{LIFETIME_NS, MAX_QUERIES};
 use holdfast_director::core::{ClaimResult, MissAnswer, MissKind, MissQuery, Resolution};
 use holdfast_director::director::WorkerId;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
@@ -18,7 +18,7 @@ use super::Sessions;
 use crate::traffic::persistence::claims::ClaimRequest;
 use crate::traffic::persistence::service::Persistence;
 use crate::traffic::resolver::{Reply, Request, Resolver, View};
-use crate::traffic::syn_cookies::{self, SynCookies};
+use crate::traffic::syn_cookies::SynCookies;
 
 /// An input of the resolver's thread.
 pub enum Event {
@@ -130,6 +130,7 @@ impl Misses {
                 }
             }
             let actions = resolver.poll(now_ns, &(&*self, &*node.cluster()?));
+            actions.withdrawn.into_iter().for_each(|cookie| self.syn_cookies.withdraw(cookie));
             actions.requests.into_iter().for_each(|(to, request)| self.request(to, request));
             actions
                 .results
@@ -152,14 +153,14 @@ impl Misses {
                     lookup.id,
                     Reply::Lookup(node.store.request_lookup(to, lookup, lifetime).await?),
                 ),
-                Request::Cookie(id, cookie) => {
-                    let claim = syn_cookies::Request::ClaimCookie(cookie);
-                    (
-                        id,
-                        Reply::Cookie(
-                            node.request(to, &claim, Duration::from_nanos(CLAIM_NS)).await.ok()?,
-                        ),
-                    )
+                Request::Cookies(claims) => {
+                    let (ids, cookies): (Vec<_>, _) = claims.into_iter().unzip();
+                    for (id, vote) in
+                        ids.into_iter().zip(misses.syn_cookies.claim(to, cookies).await?)
+                    {
+                        misses.events.send(Event::Reply(to, id, Reply::Cookie(vote))).await.ok()?;
+                    }
+                    return Some(());
                 }
                 Request::Binding(id, claim) => (
                     id,

@@ -107,6 +107,11 @@ impl Ledger {
         vote
     }
 
+    /// Removes a claim that this director has made and given up.
+    pub fn withdraw(&mut self, cookie: u64) {
+        self.current.remove(&cookie).or_else(|| self.previous.remove(&cookie));
+    }
+
     fn expire(&mut self, now_ms: u64) {
         if now_ms >= self.current_since_ms + RETENTION_MS
             || self.current.len() >= GENERATION_CAPACITY

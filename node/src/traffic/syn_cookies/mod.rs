@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use holdfast_director::core::tuning::CLAIM_NS;
 use holdfast_director::tables::ForwardingTables;
+use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::format::Format;
 use holdfast_state_store::PeerStatus;
 use parking_lot::Mutex;
@@ -34,6 +35,18 @@ pub enum Request {
 
 impl Call for Request {
     type Response = Vote;
+}
+
+/// Several claims in one request, since format 10.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BatchRequest {
+    /// Enters these fingerprints in the director's ledger. The votes have the same order.
+    ClaimCookies(Vec<u64>),
+}
+
+impl Call for BatchRequest {
+    type Response = Vec<Vote>;
 }
 
 /// The request of a director whose ledger is incomplete.
@@ -159,6 +172,29 @@ impl SynCookies {
     /// Votes on a claim.
     pub fn respond(&self, &Request::ClaimCookie(cookie): &Request) -> Vote {
         self.ledger.lock().claim(cookie, mono_ms())
+    }
+
+    /// Votes on several claims.
+    pub fn vote(&self, cookies: &[u64]) -> Vec<Vote> {
+        let (mut ledger, now_ms) = (self.ledger.lock(), mono_ms());
+        cookies.iter().map(|cookie| ledger.claim(*cookie, now_ms)).collect()
+    }
+
+    /// Removes a claim that this director has made and given up.
+    pub fn withdraw(&self, cookie: u64) {
+        self.ledger.lock().withdraw(cookie);
+    }
+
+    /// Requests the votes of a director, which may be this one.
+    pub async fn claim(&self, at: DirectorId, cookies: Vec<u64>) -> Option<Vec<Vote>> {
+        let (node, deadline) = (&self.node, Duration::from_nanos(CLAIM_NS));
+        match cookies[..] {
+            _ if Some(at) == node.me() => Some(self.vote(&cookies)),
+            [cookie] => {
+                Some(vec![node.request(at, &Request::ClaimCookie(cookie), deadline).await.ok()?])
+            }
+            _ => node.request(at, &BatchRequest::ClaimCookies(cookies), deadline).await.ok(),
+        }
     }
 
     /// Returns whether this director lacks arbiters. If that has changed, the keys are updated at once.

@@ -95,6 +95,7 @@ impl Process {
             let mut resolver = std::mem::take(&mut self.resolver);
             let actions = resolver.poll(now_us * 1_000, &At(self, now_us / 1_000));
             self.resolver = resolver;
+            actions.withdrawn.into_iter().for_each(|cookie| self.cookies.ledger.withdraw(cookie));
             for (to, request) in actions.requests {
                 match to == self.me {
                     true => self.handle_request(now_us, to, request, out),
@@ -159,7 +160,9 @@ impl Process {
         out: &mut Effects,
     ) {
         let (lookups, is_batch) = match request {
-            Request::Cookie(id, cookie) => return self.vote(now_us, from, (id, cookie), out),
+            Request::Cookies(claims) => {
+                return claims.into_iter().for_each(|claim| self.vote(now_us, from, claim, out));
+            }
             Request::Binding(id, claim) => return self.arbitrate(now_us, from, (id, claim), out),
             Request::Lookups(lookups) => (lookups, true),
             Request::Lookup(lookup) => (vec![Lookup { confirm: true, ..lookup }], false),

@@ -1,0 +1,36 @@
+//! Collects the claims of cookies for one arbiter while its previous request is unanswered.
+//!
+//! A request costs much more CPU time than a claim in it. A backlog of requests would also consist of cookies that are
+//! spent but have no session yet, and a crash loses those connections.
+
+use holdfast_director::core::tuning::BULK_NS;
+
+#[derive(Default)]
+pub(super) struct ClaimQueue {
+    /// The ID of each claim, and the fingerprint of its cookie.
+    claims: Vec<(u64, u64)>,
+    /// The last claim that was sent, and the time until which later claims wait for its vote.
+    awaited: Option<(u64, u64)>,
+}
+
+impl ClaimQueue {
+    pub(super) fn push(&mut self, id: u64, cookie: u64) {
+        self.claims.push((id, cookie));
+    }
+
+    pub(super) fn on_vote(&mut self, id: u64) {
+        self.awaited.take_if(|(awaited, _)| *awaited == id);
+    }
+
+    /// The time at which the waiting claims leave.
+    pub(super) fn due_ns(&self) -> Option<u64> {
+        self.claims.first().map(|_| self.awaited.map_or(0, |(_, until_ns)| until_ns))
+    }
+
+    /// Takes the claims if they are due.
+    pub(super) fn take(&mut self, now_ns: u64) -> Option<Vec<(u64, u64)>> {
+        self.due_ns().filter(|due_ns| *due_ns <= now_ns)?;
+        self.awaited = Some((self.claims.last()?.0, now_ns + BULK_NS));
+        Some(std::mem::take(&mut self.claims))
+    }
+}
