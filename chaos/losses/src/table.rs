@@ -67,13 +67,12 @@ table! {
     LinksBlocked: KnownFault, "Unreplicated connections, while all links between directors are down",
         "isolated directors lower their route preference one after another, which moves connections to directors that \
          cannot query the sessions' owners", one_in: 10;
-    Unreachable: KnownFault, "Connections whose packets reach only the other side of a partition",
-        "the directors that have the session receive no packets, and let it expire", rates: &[(Reset, 5, 6)];
     ShardUnreachable: Inherent("With fewer copies than directors, a partition can separate a director from all of them."),
         "Connections that time out at a director outside their shard", "the director can reach no copy of the session";
 
     // UDP and persistence
-    UdpWithoutCopy: KnownFault, "Replicated UDP flows, which change their local port or backend",
+    UdpWithoutCopy: Inherent("A flow's first datagram looks like its later ones, so the only alternative is to refuse all new flows."),
+        "Replicated UDP flows, which change their local port or backend",
         "a director that can reach no copy of the session opens another";
     UdpRescheduled: KnownFault, "UDP flows that change their backend during faults, or in their first 100 ms",
         "a director that does not find the session in time schedules the flow again";

@@ -331,6 +331,12 @@ impl Core {
             {
                 return verdict;
             }
+            if !flags.established()
+                && let Some(verdict) =
+                    self.restore_hidden_connection(ctx, frame, (key, meta), found.0)
+            {
+                return verdict;
+            }
         }
         let (spliced, translated);
         let meta = if flags.has(SessionFlags::SYN_COOKIE) {

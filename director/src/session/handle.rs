@@ -209,6 +209,14 @@ impl Session<'_> {
         self.record.get(word::STATE) & state::HAS_DUPLICATE != 0
     }
 
+    /// Whether only a SYN has opened this session, on a director that may lack an open connection with the same key.
+    pub(crate) fn may_hide_connection(&self) -> bool {
+        self.record.get(word::STATE) & state::PROVISIONAL != 0
+            && !self.flags().is_verified()
+            && self.seq_numbers(Side::Client).is_some_and(|(_, ack)| ack == 0)
+            && self.key().protocol == Protocol::Tcp
+    }
+
     /// Whether the other directors have had a chance to report a duplicate session.
     pub fn was_queried(&self) -> bool {
         self.record.get(word::STATE) & state::QUERIED != 0

@@ -166,6 +166,7 @@ impl ForwardingTables {
             dead: dead_backends(&backends),
             dead_since: HashMap::default(),
             vanished_since: HashMap::default(),
+            draining_since: HashMap::default(),
             edits_segments: listeners.iter().any(|l| {
                 l.options.mss.is_some() || l.options.client_address != ClientAddress::None
             }),

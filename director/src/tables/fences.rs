@@ -145,13 +145,9 @@ impl ForwardingTables {
         }
     }
 
-    /// The backends that are dead, have vanished or have a drain deadline.
+    /// The backends that are dead or draining.
     pub(crate) fn ending_backends(&self) -> impl Iterator<Item = BackendId> + Clone {
-        self.dead
-            .iter()
-            .chain(self.vanished_since.keys())
-            .chain(self.fences.deadlines.keys())
-            .copied()
+        self.dead.iter().chain(self.draining_since.keys()).copied()
     }
 
     /// The backends for which this director has a lease, which may have ended.
@@ -162,12 +158,11 @@ impl ForwardingTables {
     /// Whether these tables may end or move a backend's sessions at any time. For a configured backend, the result
     /// becomes true only if `ending_backends` or `leased_backends` gains an entry.
     pub(crate) fn may_end_sessions(&self, backend: BackendId) -> bool {
-        let Fences { leases, deadlines } = &self.fences;
+        let leases = &self.fences.leases;
         let is_standby =
             |group| matches!(leases.get(&group), Some(Some(lease)) if lease.backend != backend);
         self.is_dead(backend)
-            || self.vanished_since.contains_key(&backend)
-            || deadlines.contains_key(&backend)
+            || self.draining_since.contains_key(&backend)
             || !leases.is_empty() && self.backend(backend).is_none_or(|b| is_standby(b.group))
     }
 

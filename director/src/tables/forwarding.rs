@@ -192,6 +192,8 @@ pub struct ForwardingTables {
     pub(super) dead_since: HashMap<BackendId, u64, RandomState>,
     /// The time at which each vanished backend vanished, on the same clock.
     pub(super) vanished_since: HashMap<BackendId, u64, RandomState>,
+    /// The time at which each draining backend began to drain. Vanished backends are among them.
+    pub(super) draining_since: HashMap<BackendId, u64, RandomState>,
     pub(super) schedules: HashMap<GroupId, Arc<Schedule>, RandomState>,
     /// The listeners and backends whose sessions a limit or a scheduler counts.
     pub(super) counted_listeners: Vec<ListenerId>,
@@ -216,7 +218,7 @@ impl ForwardingTables {
         self
     }
 
-    /// Records when each backend became dead or vanished: at `now_ms` (CLOCK_MONOTONIC), unless `previous` has an
+    /// Records when each backend became dead, vanished or began to drain: at `now_ms` (CLOCK_MONOTONIC), unless `previous` has an
     /// earlier time. A backend without a health check result does not count as dead. Also starts new drain deadlines.
     #[must_use]
     pub fn with_dead_since(
@@ -232,7 +234,16 @@ impl ForwardingTables {
         let before = |id| previous.and_then(|p| p.vanished_since.get(&id).copied());
         let vanished = self.backends.values().filter(|backend| backend.vanished);
         self.vanished_since = vanished.map(|b| (b.id, before(b.id).unwrap_or(now_ms))).collect();
+        let before = |id| previous.and_then(|p| p.draining_since.get(&id).copied());
+        let draining =
+            self.backends.values().filter(|backend| backend.draining || backend.vanished);
+        self.draining_since = draining.map(|b| (b.id, before(b.id).unwrap_or(now_ms))).collect();
         self
+    }
+
+    /// The milliseconds since a backend began to drain, or `None` if it is not draining.
+    pub(crate) fn draining_for_ms(&self, backend: BackendId, now_ms: u64) -> Option<u64> {
+        self.draining_since.get(&backend).map(|since| now_ms.saturating_sub(*since))
     }
 
     /// Whether any backend has vanished from its discovery source.
@@ -450,6 +461,11 @@ impl ForwardingTables {
     /// The number of times that a director has started, as recorded in the cluster state.
     pub fn boot_count(&self, director: DirectorId) -> Option<u64> {
         self.boot_counts.get(&director).copied()
+    }
+
+    /// The cluster's members.
+    pub(crate) fn members(&self) -> impl Iterator<Item = DirectorId> {
+        self.boot_counts.keys().copied()
     }
 
     /// The number of directors in the cluster.

@@ -5,7 +5,7 @@ use std::net::SocketAddrV4;
 use holdfast_director::core::{CoreConfig, Count, DropReason, MissAnswer, Verdict};
 use holdfast_schema::bucket::ShardSet;
 use holdfast_schema::config::NewUdp;
-use holdfast_schema::session::{SessionFlags, SessionRecord, SessionSink};
+use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord, SessionSink};
 
 use super::forged_misses::forged;
 use super::misses::{RemoteSession, found, remote_session};
@@ -231,4 +231,54 @@ fn spent_budget_drops_a_moved_flow_but_not_a_new_one() {
         lab.take_queries().iter().for_each(|query| drop(lab.answer(unopposed(query))));
         assert_eq!(lab.process_one(&request(at(CLIENT, 3_000), true)).0, verdict);
     }
+}
+
+/// An outsider that has forwarded a SYN with the key of a replicated connection. Returns that SYN's new endpoints too.
+fn with_syn_over(real: &RemoteSession) -> (Lab, (SocketAddrV4, SocketAddrV4)) {
+    let mut lab = outsider();
+    let syn = lab.sent(&Packet::tcp(real.client, real.vip, SYN, 1 << 30, 0).bytes());
+    let (local, backend) = verified_endpoints(&syn);
+    lab.sent(&Packet::tcp(backend, local, SYN | ACK, 1 << 29, (1 << 30) + 1).bytes());
+    lab.table.duplicate_found(&real.record);
+    (lab, (local, backend))
+}
+
+#[test]
+fn moved_connection_survives_a_forged_syn() {
+    let real = replicated(false);
+    let (mut lab, _) = with_syn_over(&real);
+    let forged = lab.table.session_of(real.client, real.vip);
+    lab.advance_ms(200);
+    let sent = lab.sent(&request(real.client, false));
+    assert_eq!(verified_endpoints(&sent), (real.local, real.backend));
+    assert!(lab.table.next_reset().is_some(), "the forged handshake ends");
+    lab.table.learn(&forged, lab.now_ns / MS);
+    assert_eq!(lab.table.session_of(real.client, real.vip).incarnation, real.record.incarnation);
+}
+
+#[test]
+fn dnat_upload_continues_without_the_syn_ack() {
+    let (mut lab, mut cluster) = (outsider(), cluster());
+    cluster.listeners.get_mut("web").unwrap().spec.mode = ForwardingMode::Dnat;
+    lab.install(&cluster);
+    let segment =
+        |flags, seq, ack| Packet::tcp(at(CLIENT, 1), at(VIP, WEB), flags, seq, ack).bytes();
+    lab.process_one(&segment(SYN, 100, 0));
+    lab.time_out();
+    for sent in (0..1 << 22).step_by(1 << 19) {
+        assert_eq!(lab.process_one(&segment(ACK, 101 + sent, 501)).0, Verdict::Transmit);
+    }
+}
+
+#[test]
+fn reused_port_survives_late_and_forged_segments() {
+    let real = replicated(false);
+    let (mut lab, endpoints) = with_syn_over(&real);
+    let late = lab.process_one(&request(real.client, false));
+    assert_eq!(late.0, Verdict::Drop(DropReason::OtherBackend));
+    lab.advance_ms(200);
+    lab.process_one(&Packet::tcp(real.client, real.vip, ACK, 3 << 30, 3 << 30).bytes());
+    while !lab.time_out().is_empty() {}
+    let ack = Packet::tcp(real.client, real.vip, ACK, (1 << 30) + 1, (1 << 29) + 1);
+    assert_eq!(verified_endpoints(&lab.sent(&ack.bytes())), endpoints);
 }

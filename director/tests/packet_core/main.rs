@@ -11,6 +11,7 @@ mod client_address;
 mod dead_backends;
 mod delivery_probes;
 mod direct_server_return;
+mod drain_probes;
 mod drops;
 mod dual_stack;
 mod duplicates;

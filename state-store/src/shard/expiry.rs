@@ -20,7 +20,8 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::cluster::MemberState::{Active, Draining};
+use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::session::{SessionChange, SessionRecord};
 
 use super::{Shard, last_seen};
@@ -73,6 +74,8 @@ pub struct Expiry {
     walked_owners: Option<Vec<(OwnerStatus, u64)>>,
     /// Whether this walk ignores the table's deadlines, because they may be out of date.
     reads_all: bool,
+    /// The last time on the shard's clock at which only unreachable directors could have been serving.
+    unobserved_ms: u64,
     /// The next chunk of the table.
     cursor: usize,
     /// The time up to which the shard's clock has been advanced, in milliseconds on the leader's monotonic clock.
@@ -111,6 +114,17 @@ impl Expiry {
     ) {
         for (director, status) in members {
             self.observe(director, status, shard.clock_ms);
+        }
+    }
+
+    /// Restarts the idle time of all connections if every serving director is down. Such a director may only be cut off.
+    /// It then receives all packets, including the replies to probes, so their absence proves nothing.
+    pub fn observe_service(&mut self, shard: &Shard, cluster: &ClusterState) {
+        let members = || cluster.members.values();
+        if members().any(|m| m.down && matches!(m.state, Active | Draining))
+            && !members().any(|m| !m.down && m.state == Active)
+        {
+            self.unobserved_ms = shard.clock_ms;
         }
     }
 
@@ -178,6 +192,9 @@ impl Expiry {
         let since = self.observe(record.owner, status, clock_ms);
         if status.down || !status.created_in_this_boot(record) {
             idle_since = idle_since.max(since);
+        }
+        if record.flags.established() {
+            idle_since = idle_since.max(self.unobserved_ms);
         }
         if record.mode.is_direct() && record.flags.established() {
             idle_since = idle_since.max(changed_ms);

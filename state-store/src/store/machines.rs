@@ -359,6 +359,9 @@ impl Machine for ShardMachine {
             member.map_or(OwnerStatus { incarnation: 0, down: view.is_some() }, status_of)
         };
         self.expiry.observe_members(&self.shard, members().map(|m| (m.id, status_of(m))));
+        if let Some(view) = &view {
+            self.expiry.observe_service(&self.shard, &view.cluster);
+        }
         let due = self.expiry.step(&self.shard, now_ms, &owner_status);
         if due.is_empty() {
             if self.expiry.clock_due(now_ms, &self.shard) {

@@ -146,6 +146,7 @@ impl WitnessStore {
                     continue;
                 }
             }
+            duplicates.extend(local_session.filter(|local| is_hidden_by(local, &record)).cloned());
             let bucket = record.bucket(&self.bucket_key);
             if local_session.is_some_and(|local| makes_redundant(local, &record))
                 && self.young.find(now_ms, bucket, &record.key).session().is_none()
@@ -299,6 +300,15 @@ fn makes_redundant(local_session: &SessionRecord, record: &SessionRecord) -> boo
         && u64::from(idle_ms) + RETENTION_MS <= local_session.idle_limit_ms().into()
 }
 
+/// Whether a handshake has the key of another, open connection. Its SYN may be forged, and its director may be outside the
+/// shard, so that director needs the connection's record.
+fn is_hidden_by(local_session: &SessionRecord, record: &SessionRecord) -> bool {
+    local_session.flags.established()
+        && !local_session.flags.closing()
+        && !record.flags.is_verified()
+        && local_session.incarnation.isn != record.incarnation.isn
+}
+
 /// Whether this director's own session wins against a registered duplicate.
 fn own_session_wins(local_session: &SessionRecord, record: &SessionRecord) -> bool {
     match record.incarnation.is_duplicate_of(&local_session.incarnation) {
@@ -328,6 +338,20 @@ mod tests {
         records: Vec<SessionRecord>,
     ) -> Register {
         Register { epoch, incarnation: 1, sequence, synced_from: synced_since, records }
+    }
+
+    #[test]
+    fn witness_reports_the_open_connection_that_a_syn_hides() {
+        let (syn, open) = (record(1, 2, 9, 7), SessionFlags::ESTABLISHED);
+        for (flags, is_reported) in [(open, true), (open.with(SessionFlags::RESET), false)] {
+            let mut witness = WitnessStore::new(DirectorId(1), 100);
+            let known = Some(SessionRecord { flags, ..record(1, 3, 1, 8) });
+            let batch = batch(0, 0, Some(0), vec![syn.clone()]);
+            let actions = witness.register(0, DirectorId(2), batch, std::slice::from_ref(&known));
+            let reported = actions.replies.into_iter().flat_map(|(_, reply)| reply.duplicates);
+            assert!(reported.eq(known.filter(|_| is_reported)));
+            assert_eq!(witness.stats(0).records, 1, "the SYN may begin a real connection");
+        }
     }
 
     #[test]

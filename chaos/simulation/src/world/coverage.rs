@@ -67,8 +67,6 @@ pub enum CoveragePoint {
     WriteFailed,
     /// A shard that had permanently lost the majority of its voters was re-created.
     ShardRecreated,
-    /// The router dropped all of a client's packets for a whole idle timeout, and the client's session expired.
-    ExpiredUnserved,
     /// A director transferred its leadership of a Raft group because the director's disk did not respond.
     LeadershipTransferred,
     /// The heartbeats between directors woke quiescent Raft groups.
@@ -202,7 +200,7 @@ pub enum CoveragePoint {
 
 impl CoveragePoint {
     /// All coverage points.
-    pub const ALL: [CoveragePoint; 90] = [
+    pub const ALL: [CoveragePoint; 89] = [
         CoveragePoint::MissFound,
         CoveragePoint::MissDenied,
         CoveragePoint::AuthorityWithheld,
@@ -232,7 +230,6 @@ impl CoveragePoint {
         CoveragePoint::StartOnFullDisk,
         CoveragePoint::WriteFailed,
         CoveragePoint::ShardRecreated,
-        CoveragePoint::ExpiredUnserved,
         CoveragePoint::LeadershipTransferred,
         CoveragePoint::QuiescenceEnded,
         CoveragePoint::SessionGroupsQuiescent,
@@ -300,7 +297,6 @@ impl CoveragePoint {
         CoveragePoint::LastWitnessDied,
         CoveragePoint::LateBackendLoss,
         CoveragePoint::StartOnFullDisk,
-        CoveragePoint::ExpiredUnserved,
         CoveragePoint::RecordFromPreviousStart,
         CoveragePoint::RecentlyClosedRecord,
         CoveragePoint::RecentlyHalfClosedRecord,

@@ -2,8 +2,7 @@
 //!
 //! A connection may be lost if only one director has or had its session and could not pass the session on. The
 //! permission ends when other directors can obtain the session again. It covers only the loss of the connection. It
-//! never covers a wrong backend, corrupt data, or a reset while some director has the session. As an exception, a
-//! session that has expired on every director stays lost even if a director later learns it from an old Raft log.
+//! never covers a wrong backend, corrupt data, or a reset while some director has the session.
 //!
 //! A client is *unserved* while the router has no director for its packets.
 
@@ -16,7 +15,6 @@ use super::World;
 use super::coverage::CoveragePoint;
 use super::trace::FlowId;
 use super::trace_event::Location;
-use super::unreachable::{Holders, Outages, UnreachableSessions};
 use crate::director::Director;
 use crate::endpoint::{ConnectionId, EventKind};
 use crate::plan::forwarding;
@@ -84,10 +82,6 @@ pub(super) struct LossTracker {
     causes: BTreeMap<FlowId, Cause>,
     /// For each client, the last time at which the router had no director for one of its packets, in microseconds.
     unserved: BTreeMap<FlowId, u64>,
-    /// Tracks how long the router has had no director for any packet of a connection.
-    outages: Outages,
-    /// Tracks for how long a connection's packets have reached only directors that could not find its session.
-    unreachable: UnreachableSessions,
     /// For each client, the last time at which a director dropped one of its segments during a SYN flood because the
     /// session was unknown. The time is in microseconds.
     unanswered: BTreeMap<FlowId, (u64, Cause)>,
@@ -135,35 +129,6 @@ impl LossTracker {
     /// Records that the router had no director for a packet of this client.
     pub(super) fn unserved(&mut self, flow: FlowId, now_us: u64) {
         self.unserved.insert(flow, now_us);
-        self.outages.unserved(flow);
-    }
-
-    /// Records that a packet of a connection was lost on its way to the router or to a director.
-    pub(super) fn lost_elsewhere(&mut self, flow: FlowId) {
-        self.outages.lost_elsewhere(flow);
-    }
-
-    /// Records that a director received a packet of a connection with the idle timeout `idle_us`. Returns whether the
-    /// session may have expired legitimately since the previous packet.
-    pub(super) fn received(&mut self, flow: FlowId, now_us: u64, idle_us: u64) -> bool {
-        self.outages.received(flow, now_us, idle_us)
-    }
-
-    /// Records that a packet reached a director that does not have the packet's session. `idle_us` is the session's
-    /// idle timeout.
-    pub(super) fn unreachable(
-        &mut self,
-        flow: FlowId,
-        now_us: u64,
-        idle_us: u64,
-        holders: Holders,
-    ) {
-        self.unreachable.dropped(flow, now_us, idle_us, holders);
-    }
-
-    /// Records that a packet of a connection was forwarded to its backend.
-    pub(super) fn forwarded(&mut self, flow: FlowId) {
-        self.unreachable.forwarded(flow);
     }
 
     /// Records that a segment of this flow was dropped because its session was unknown, at a time when a SYN flood had
@@ -186,8 +151,6 @@ impl LossTracker {
         }
         self.causes.remove(&flow);
         self.unserved.remove(&flow);
-        self.outages.begin(flow);
-        self.unreachable.begin(flow);
         self.unanswered.remove(&flow);
         self.connected_us.remove(&flow);
         self.accepted.remove(&flow);
@@ -243,12 +206,9 @@ impl LossTracker {
         let cause = cause.or(unserved.map(|_| Cause::Unserved));
         let cause = cause.or(unanswered.map(|(_, cause)| *cause));
         let cause = cause.filter(|_| loss != Loss::Reset || !known);
-        // An unreachable session that expired stays lost. Its backend has been notified of the end, so a director that
-        // learns the session again cannot revive the connection.
-        let unreachable = self.unreachable.expired(flow).then_some(Cause::Unreachable);
-        // So does an evicted session whose backend was reset before it received the client's ACK.
+        // An evicted session stays lost if its backend was reset before it received the client's ACK.
         let is_evicted = self.evicted.contains(&flow) && !self.accepted.contains(&flow);
-        let Some(cause) = cause.or(unreachable).or(is_evicted.then_some(Cause::Flooded)) else {
+        let Some(cause) = cause.or(is_evicted.then_some(Cause::Flooded)) else {
             return false;
         };
         self.counts.count(cause, loss);
@@ -504,24 +464,6 @@ mod tests {
         assert!(check_loss(&mut tracker, Loss::Reset, true));
         tracker.begin(7, None);
         assert!(!check_loss(&mut tracker, Loss::Reset, true));
-    }
-
-    #[test]
-    fn session_that_expired_while_unreachable_stays_lost() {
-        let mut tracker = LossTracker::default();
-        tracker.unreachable(7, 1_000_000, IDLE_US, Holders::CutOff);
-        assert!(
-            !check_loss(&mut tracker, Loss::Reset, true)
-                && !check_loss(&mut tracker, Loss::Reset, false)
-        );
-        tracker.unreachable(7, 9_000_000, IDLE_US, Holders::Absent);
-        assert!(check_loss(&mut tracker, Loss::Reset, true));
-        assert_eq!(tracker.counts.0, [((Cause::Unreachable, Loss::Reset), 1)].into());
-        tracker.begin(7, None);
-        assert!(
-            !check_loss(&mut tracker, Loss::TimedOut, false),
-            "a new connection has no permitted loss"
-        );
     }
 
     #[test]

@@ -31,7 +31,6 @@ mod stalled_streams;
 pub mod trace;
 pub mod trace_event;
 mod unanswered;
-mod unreachable;
 mod watch;
 mod witnesses;
 pub mod workload;

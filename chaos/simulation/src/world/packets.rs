@@ -15,7 +15,6 @@ use super::{Event, World};
 use crate::director::frame;
 use crate::director::packets::PacketOutcome;
 use crate::director::process::Effects;
-use crate::endpoint::segment::Flags;
 use crate::plan::{cluster, forwarding};
 
 /// The maximum time, in microseconds, before a director's worker thread polls its receive queue.
@@ -32,7 +31,6 @@ impl World {
         match reason {
             DropReason::MissUnknown | DropReason::MissTimeout => {
                 self.note_unknown(flow, packet);
-                self.note_unreachable(id, flow, packet);
             }
             DropReason::ReplyDenied => self.note_rejected_reply(id, flow, packet),
             _ => {}
@@ -71,9 +69,6 @@ impl World {
         let link_down = matches!(to, Location::Director(id) if self.is_data_link_down(id));
         if lost || link_down {
             let flow = self.flow_of(&packet);
-            if let (Location::Router | Location::Director(_), Some(flow)) = (to, flow) {
-                self.losses.lost_elsewhere(flow);
-            }
             if let Some(headers) = PacketHeaders::parse(&packet) {
                 self.record_event(flow, TraceEvent::Lost(to, headers));
             }
@@ -149,12 +144,10 @@ impl World {
         };
         let location = Location::Director(id);
         if !taken {
-            flow.iter().for_each(|flow| self.losses.lost_elsewhere(*flow));
             return self.record_event(flow, TraceEvent::Lost(location, headers));
         }
         self.note_receiver(id, &packet);
         if let Some(flow) = flow {
-            self.note_received(flow, &packet);
             self.note_arrival(id, flow, &packet);
         }
         self.record_event(flow, TraceEvent::Packet(location, headers));
@@ -236,21 +229,12 @@ impl World {
         {
             let key = (frame::encode_socket(&src), frame::encode_socket(&dst));
             self.replies.insert(key, flow);
-            // Count only the client's own packets as forwarded. The director also generates packets to backends itself,
-            // for example to reply to a backend or to learn its sequence number.
-            if before.is_some_and(|before| source(before) == Some(flow)) {
-                self.losses.forwarded(flow);
-            }
             let owner = self.owners.get(src.ip()).copied();
             self.coverage
                 .reach(CoveragePoint::Takeover, u64::from(owner.is_some_and(|owner| owner != id)));
         }
         let flow = flow.or_else(|| self.flow_of(&packet));
         flow.inspect(|flow| self.note_eviction_probe(id, *flow, &packet));
-        let is_reset = frame::flags(&packet).is_some_and(|flags| Flags(flags).has(Flags::RST));
-        if let Some(flow) = flow.filter(|_| is_reset && !cluster::is_client(*dst.ip())) {
-            self.note_backend_reset(flow);
-        }
         if let Some(headers) = PacketHeaders::parse(&packet) {
             self.record_event(flow, TraceEvent::Released(id, headers));
         }

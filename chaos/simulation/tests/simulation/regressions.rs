@@ -15,7 +15,7 @@ use holdfast_simulation::plan::lan::{Interface, LinkFailure, Wiring};
 use holdfast_simulation::plan::{PacketConditions, Plan, Stream};
 use holdfast_simulation::run::{self, Outcome};
 use holdfast_simulation::world::coverage::CoveragePoint;
-use holdfast_simulation::world::losses::Cause;
+use holdfast_simulation::world::losses::{self, Cause};
 
 /// Runs that broke no rule.
 struct Passed(Vec<Outcome>);
@@ -27,7 +27,10 @@ impl Passed {
         for plan in plans {
             for fast_lane in [false, true] {
                 let outcome = run(Plan { fast_lane, ..plan.clone() });
-                assert!(outcome.violation.is_none(), "fast lane {fast_lane}: {}", outcome.report());
+                if let Some(violation) = &outcome.violation {
+                    let watched = Plan { fast_lane, watch: violation.flow, ..plan.clone() };
+                    panic!("fast lane {fast_lane}: {}", run(watched).report());
+                }
                 outcomes.push(outcome);
             }
         }
@@ -451,18 +454,18 @@ fn take_over_supersedes_the_revision_of_the_isolated_voter() {
     .reach(&[CoveragePoint::RevisionSuperseded]);
 }
 
-/// No director announced the virtual IP for a whole idle timeout, so sessions expired. The simulation wrongly reported
-/// their expiry as a failure.
+/// The drained directors expired the sessions of the only serving director while it was down.
 #[test]
-fn session_may_expire_while_no_director_serves() {
-    schedule(|seed| {
+fn sessions_outlast_the_outage_of_the_only_serving_director() {
+    let passed = schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 90, 2_000..24_000)
             .during(3_000..24_000, Drain(1))
             .during(3_000..24_000, Drain(2))
             .during(10_000..22_000, Kill(3));
         Plan { idle_timeout_ms: 4_000, ..plan }
-    })
-    .reach(&[CoveragePoint::ExpiredUnserved]);
+    });
+    let mut losses = passed.0.iter().flat_map(|run| run.permitted_losses.iter());
+    assert!(!losses.any(|(loss, _)| loss == (Cause::Unserved, losses::Loss::Reset)));
 }
 
 /// A backend reset a connection that its client had abandoned. The simulation wrongly attributed the reset to the next
@@ -480,13 +483,11 @@ fn restarted_director_recovers_its_reported_sequence_numbers() {
 }
 
 /// All clients reached a director that could not query a drained director, which had their sessions. The drained
-/// director saw no packets and expired the sessions. The simulation wrongly reported that loss as a failure. The
-/// simulation also wrongly required a returning director to have sessions whose clients were gone.
+/// director saw no packets and expired the sessions.
+/// The simulation also wrongly required a returning director to have sessions whose clients were gone.
 #[test]
-fn session_may_expire_while_its_director_is_partitioned() {
-    replay(Plan::without_attacks, &[2538, 1843])
-        .reach(&[CoveragePoint::LackedOnlyEndedSessions])
-        .permit_loss(Cause::Unreachable);
+fn sessions_outlast_the_partition_of_the_only_serving_director() {
+    replay(Plan::without_attacks, &[2538, 1843]).reach(&[CoveragePoint::LackedOnlyEndedSessions]);
 }
 
 /// A witness outside a shard proposed an orphan, and held it for the idle timeout. The simulation wrongly reported that

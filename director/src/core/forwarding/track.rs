@@ -71,7 +71,15 @@ impl Core {
             self.counters.add(Count::SegmentsUnbelieved, 1);
             return Ok(());
         }
-        if direct && tcp && flags.established() && !continues_stream(&session, segment) {
+        // A reset has passed its own check, and need not have an acknowledgement number.
+        let reset = segment.flags.has(TcpFlags::RST);
+        let is_bare_reset = reset && !segment.flags.has(TcpFlags::ACK);
+        if direct
+            && tcp
+            && flags.established()
+            && !is_bare_reset
+            && !continues_stream(&session, segment)
+        {
             // The segment does not match the recorded sequence numbers, so it is either forged or follows a takeover.
             // If this director saw the recorded numbers itself recently, it keeps them. A FIN that does not match never
             // closes the session and is never recorded, because the network may duplicate that FIN.
@@ -102,7 +110,6 @@ impl Core {
             }
             after = flags;
         }
-        let reset = segment.flags.has(TcpFlags::RST);
         if half_open
             && side == Side::Backend
             && !reset

@@ -41,7 +41,7 @@ use crate::core::packet::packet_meta::{Content, Meta, Segment};
 use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 use crate::fast_lane::layout::{DIRECT_TOLERANCE, DIRECT_WINDOW};
-use crate::session::{Session, Side, Slot};
+use crate::session::{DuplicateVerdict, Session, Side, Slot};
 use crate::wire::TcpFlags;
 use holdfast_schema::flow::FlowKey;
 
@@ -199,6 +199,38 @@ impl Core {
             && (client_midstream || self.is_remotely_learned(now_ms, found))
             && !(expiring && meta.opens())
             && is_mismatch(&session, side, segment)
+    }
+
+    /// Handles a client's segment that does not belong to a half-open session, if a forged SYN may have opened that
+    /// session in place of a connection that this director has not fetched.
+    #[inline(never)]
+    pub(in crate::core) fn restore_hidden_connection(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        (key, meta): (&FlowKey, &Meta),
+        slot: Slot,
+    ) -> Option<Verdict> {
+        let Content::Transport(segment) = &meta.content else { return None };
+        let session = self.table.session(slot);
+        if !session.may_hide_connection() || follows_syn(session.incarnation().isn, segment) {
+            return None;
+        }
+        // A real SYN can overtake the last segments of the previous connection. A witness also needs time for its report.
+        if session.age_ms(ctx.now_ms) < REMOTELY_LEARNED_AFTER_MS {
+            return Some(self.drop(DropReason::OtherBackend));
+        }
+        let is_near = |number, known| !is_beyond(MAX_SEQ_DISTANCE, number, [Some(known), None]);
+        match self.table.restore_hidden(slot, ctx.now_ms, |hidden| {
+            is_near(segment.seq, hidden.client.seq) || is_near(segment.ack, hidden.client.ack)
+        }) {
+            DuplicateVerdict::Kept => None,
+            DuplicateVerdict::Contended => Some(self.park(ctx, frame, key)),
+            DuplicateVerdict::Replaced(_) => {
+                self.replaced = self.replaced.wrapping_add(1);
+                Some(self.process_flow(ctx, frame, key, meta, None))
+            }
+        }
     }
 
     /// Handles a mismatching packet when no newer record was found or no query was possible. If the packet is dropped,

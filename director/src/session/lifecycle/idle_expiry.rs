@@ -36,7 +36,6 @@ use crate::session::storage::sync::Ordering;
 use crate::session::table::SessionTable;
 use crate::session::transition::Transition;
 use crate::session::{Side, Slot};
-use crate::tables::Fence;
 
 /// The delay between a session's expiry and the first probe, during which other directors can cancel the expiry.
 const CANCEL_WINDOW_MS: u64 = 2_000;
@@ -46,14 +45,10 @@ const CANCEL_WINDOW_MS: u64 = 2_000;
 pub(in crate::session) const REPLY_START_MS: u64 = CANCEL_WINDOW_MS / 2;
 
 /// The interval between probes. (Linux answers old segments of a connection at most twice a second.)
-const PROBE_INTERVAL_MS: u64 = 1_000;
+pub(super) const PROBE_INTERVAL_MS: u64 = 1_000;
 
 /// The time for which the shard's leader waits before it probes in place of an owner that may have lost the session.
 const LEADER_DELAY_MS: u64 = 2 * PROBE_INTERVAL_MS;
-
-/// The time for which clients are probed once their backend has been dead for the listener's `reset-dead-after`. The
-/// probing lasts longer if the table holds many sessions.
-const DEAD_BACKEND_PROBE_MS: u64 = 5 * PROBE_INTERVAL_MS;
 
 /// The maximum number of probes per end.
 const MAX_PROBES: u64 = 3;
@@ -87,11 +82,16 @@ pub struct Probe {
     pub client: bool,
     /// Whether to probe the backend.
     pub backend: bool,
-    /// Set if the session has not expired, but its backend is dead, fenced or not yet connected.
+    /// Set if the session has not expired, but its backend is dead, draining, fenced or not yet connected.
     is_unexpired: bool,
 }
 
 impl Probe {
+    /// A probe for a session that has not expired.
+    pub(super) fn unexpired(slot: Slot, version: u64, [client, backend]: [bool; 2]) -> Probe {
+        Probe { slot, version, client, backend, is_unexpired: true }
+    }
+
     /// The session's slot.
     pub fn slot(&self) -> Slot {
         self.slot
@@ -130,7 +130,12 @@ impl ProbeBudget {
         self.refilled_at = now;
     }
 
-    fn take(&mut self, n: u64) -> bool {
+    /// Whether half of the burst is left. A session that expires without its probes is lost, so optional probes stop there.
+    pub(super) fn is_half_full(&self) -> bool {
+        self.remaining > BURST / 2
+    }
+
+    pub(super) fn take(&mut self, n: u64) -> bool {
         let remaining = self.remaining.checked_sub(n);
         self.remaining = remaining.unwrap_or(self.remaining);
         remaining.is_some()
@@ -343,103 +348,6 @@ impl Session<'_> {
 }
 
 impl Step<'_> {
-    /// Whether this director sends a session's probes. The shard's leader inherits that duty from an owner that has
-    /// departed, because no director adopts a session without traffic.
-    fn is_responsible(&self, slot: Slot, bits: u64) -> bool {
-        let record = self.table.record(slot);
-        bits & state::OWNED != 0
-            || self.has_departed(record.owner())
-                && self.policy.led_shards.contains(&self.forwarding.shard(record.bucket()))
-    }
-
-    /// Probes a client whose backend has been dead for the listener's `reset-dead-after`. The director answers the
-    /// client's reply with a reset. Without the probe, a client that only receives would never notice the failure.
-    #[cold]
-    pub(in crate::session) fn probe_client_of_dead_backend(
-        &mut self,
-        slot: Slot,
-        version: u64,
-        bits: u64,
-    ) {
-        let flags = SessionFlags((bits & state::FLAGS) as u16);
-        let open = flags.established() && !flags.closing();
-        if !open
-            || bits & (state::EXPIRING | state::DETACHED) != 0
-            || !self.is_responsible(slot, bits)
-        {
-            return;
-        }
-        let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
-        let tcp = session.key().protocol == Protocol::Tcp;
-        let abandoned_ms =
-            self.forwarding.resetting_for_ms(session.listener(), session.backend(), now_ms);
-        let window = self.probe_window_ms();
-        if tcp && abandoned_ms.is_some_and(|for_ms| for_ms < window) && self.probe_budget.take(1) {
-            self.probes.push(Probe {
-                slot,
-                version,
-                client: true,
-                backend: false,
-                is_unexpired: true,
-            });
-        }
-    }
-
-    /// Probes the client of a cookie session that has no backend connection. The client's ACK resumes the handshake at
-    /// the director that receives it, or is answered with a reset.
-    pub(in crate::session) fn probe_unconnected_client(&mut self, slot: Slot, version: u64) {
-        let session = self.table.session(slot);
-        let is_responsible = session.record.last_local_packet() != 0
-            || session.owner() == self.table.me
-            || self.has_departed(session.owner());
-        if is_responsible
-            && session.local_idle_ms(Side::Client, self.now - TIME_BASE_MS) >= PROBE_INTERVAL_MS / 2
-            && self.probe_budget.take(1)
-        {
-            self.probes.push(Probe {
-                slot,
-                version,
-                client: true,
-                backend: false,
-                is_unexpired: true,
-            });
-        }
-    }
-
-    fn probe_window_ms(&self) -> u64 {
-        DEAD_BACKEND_PROBE_MS + u64::from(self.table.sessions()) * 2_000 / PROBES_PER_SECOND
-    }
-
-    /// Ends a session whose backend is fenced. One director probes both ends of a connection, and their replies are
-    /// answered with resets. A session whose client does not reply ends after some probes.
-    pub(super) fn end_if_fenced(&mut self, slot: Slot, version: u64, bits: u64) {
-        let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
-        let fence = self.forwarding.fence(session.listener(), session.backend(), now_ms);
-        let Some(Fence::Ended { since_ms }) = fence else { return };
-        if bits & state::IN_FAST_LANE != 0 {
-            self.table.pause_fast_lane(slot);
-        }
-        if !self.is_probing_pass || bits & state::DETACHED != 0 || !self.is_responsible(slot, bits)
-        {
-            return;
-        }
-        let flags = session.flags();
-        let is_connection = session.key().protocol == Protocol::Tcp && flags.established();
-        let is_late = now_ms >= since_ms + self.probe_window_ms();
-        if is_connection && (!flags.closing() || flags.has(SessionFlags::RESET) && !is_late) {
-            let client = !flags.closing();
-            let backend = bits & state::BACKEND_RESET == 0 && !session.mode().is_direct();
-            let count = u64::from(client) + u64::from(backend);
-            if count == 0 || !self.probe_budget.take(count) {
-                return;
-            }
-            self.probes.push(Probe { slot, version, client, backend, is_unexpired: true });
-        }
-        if !flags.closing() && (is_late || !is_connection) {
-            session.set_flags(SessionFlags::RESET);
-        }
-    }
-
     /// Advances an expiring session through its probes. Returns the time of the next check.
     pub(in crate::session) fn advance_expiry(
         &mut self,

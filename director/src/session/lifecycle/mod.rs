@@ -2,6 +2,7 @@
 
 mod adoption;
 mod binding;
+mod endpoint_probes;
 pub(super) mod forced_removal;
 mod holding;
 pub(super) mod idle_expiry;

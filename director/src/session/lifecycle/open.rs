@@ -209,8 +209,7 @@ impl SessionTable {
         if new.replaces.is_some_and(|old| self.record(old).key(Side::Backend) == *reply) {
             bits |= state::REOPENED;
         }
-        if new.key.protocol == holdfast_schema::flow::Protocol::Udp
-            && new.replaces.is_none()
+        if new.replaces.is_none_or(|old| self.session(old).may_hide_connection())
             && self.shard_of(new.bucket).is_some_and(|shard| !self.stored_shards().contains(shard))
         {
             bits |= state::PROVISIONAL;

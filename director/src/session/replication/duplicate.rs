@@ -22,7 +22,6 @@
 //! SYN-ACK, and the client's response to that stray segment would make the backend reset the client.
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "simulation")]
 use std::sync::atomic::Ordering;
 
 use holdfast_schema::flow::Protocol;
@@ -77,7 +76,29 @@ impl SessionTable {
         let _guest = self.slab.epochs.guest();
         if let Ok(Some(local)) = self.find_local_duplicate(other, Wait::Yes) {
             self.decide_duplicate(&local, other, self.now(), Wait::Yes);
+            return;
         }
+        let hides = self.with_record(&PackedKey::new(&other.key), Wait::Yes, |_, target| {
+            let local = self.session(target.slot());
+            local.may_hide_connection() && !local.has_duplicate()
+        });
+        if matches!(hides, Ok(Some(true))) && other.flags.established() {
+            self.add_candidate(other, self.now(), Wait::Yes);
+        }
+    }
+
+    /// Replaces the half-open session in `slot` with an earlier connection that a witness has reported, if that
+    /// connection `is_in_use`.
+    pub(crate) fn restore_hidden(
+        &self,
+        slot: Slot,
+        now_ms: u64,
+        is_in_use: impl Fn(&SessionRecord) -> bool,
+    ) -> DuplicateVerdict {
+        let created = self.record(slot).get(word::CREATED);
+        self.adopt_candidate(slot, now_ms, 0, |since, other| {
+            created < since + CANDIDATE_TIMEOUT_MS && other.flags.established() && is_in_use(other)
+        })
     }
 
     /// Installs the record that another director returned for a query, unless a local session takes precedence. Called
@@ -101,9 +122,27 @@ impl SessionTable {
             {
                 self.decide_duplicate(&local, remote, now, Wait::No)
             }
+            Ok(_) if self.has_yielded(remote) => true,
             Ok(_) => matches!(self.accept(remote, now, source), Ok(_) | Err(OpenError::Exists(_))),
             Err(_) => false,
         }
+    }
+
+    /// Whether this process opened the half-open session `remote`, and has since replaced it with an open connection. Its
+    /// witnesses still report it as the newer one.
+    fn has_yielded(&self, remote: &SessionRecord) -> bool {
+        let Incarnation { creator, counter, isn, .. } = remote.incarnation;
+        let is_replaced = || {
+            self.with_record(&PackedKey::new(&remote.key), Wait::No, |record, _| {
+                record.incarnation().isn != isn
+                    && record.flags().established()
+                    && !record.flags().closing()
+            })
+        };
+        creator == self.me
+            && counter >> 32 == self.next_counter.load(Ordering::Relaxed) >> 32
+            && !remote.flags.is_verified()
+            && matches!(is_replaced(), Ok(Some(true)))
     }
 
     /// Finds the local session that was opened by the same SYN as `other` and is not closed.
@@ -183,6 +222,7 @@ impl SessionTable {
         let record = self.record(local.slot);
         let bits = record.get(word::STATE) & (state::PROVISIONAL | state::PROPOSED | state::ACKED);
         bits == state::PROVISIONAL
+            && other.key.protocol == Protocol::Udp
             && other.incarnation < local.incarnation
             && other.flags.established()
             && !other.flags.closing()
@@ -195,10 +235,12 @@ impl SessionTable {
             Wait::No => self.duplicates.candidates.try_lock(),
         };
         let Some(mut candidates) = candidates else { return false };
-        if candidates.len() >= MAX_CANDIDATES {
+        // Hidden connections leave half of the room to duplicates.
+        let room = if other.flags.established() { MAX_CANDIDATES / 2 } else { MAX_CANDIDATES };
+        if candidates.len() >= room {
             candidates.retain(|_, (since, _)| now < *since + CANDIDATE_TIMEOUT_MS);
         }
-        let has_room = candidates.len() < MAX_CANDIDATES;
+        let has_room = candidates.len() < room;
         if has_room {
             candidates.insert(PackedKey::new(&other.key), (now, other.clone()));
         }
@@ -229,11 +271,6 @@ impl SessionTable {
         excluded: bool,
         ack: u32,
     ) -> DuplicateVerdict {
-        let record = self.record(slot);
-        let key = record.key(Side::Client);
-        let Some(mut candidates) = self.duplicates.candidates.try_lock() else {
-            return DuplicateVerdict::Contended;
-        };
         let matches_duplicate =
             |other: &SessionRecord| match other.flags.has(SessionFlags::BACKEND_ANSWERED) {
                 true => other.backend_seen.seq == ack,
@@ -241,7 +278,24 @@ impl SessionTable {
                 // session or to no session.
                 false => excluded && !other.flags.has(SessionFlags::DENIED),
             };
-        if candidates.get(&key).is_some_and(|(_, other)| !matches_duplicate(other)) {
+        self.adopt_candidate(slot, now_ms, ack, |_, other| matches_duplicate(other))
+    }
+
+    /// Replaces the session in `slot` with the record that was kept aside, if `matches` accepts its time of arrival and
+    /// its content. If its backend's sequence number is unknown, `ack` provides it.
+    fn adopt_candidate(
+        &self,
+        slot: Slot,
+        now_ms: u64,
+        ack: u32,
+        matches: impl Fn(u64, &SessionRecord) -> bool,
+    ) -> DuplicateVerdict {
+        let record = self.record(slot);
+        let key = record.key(Side::Client);
+        let Some(mut candidates) = self.duplicates.candidates.try_lock() else {
+            return DuplicateVerdict::Contended;
+        };
+        if candidates.get(&key).is_some_and(|(since, other)| !matches(*since, other)) {
             return DuplicateVerdict::Kept;
         }
         let other = candidates.remove(&key);

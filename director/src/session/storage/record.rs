@@ -145,7 +145,7 @@ pub(in crate::session) mod state {
     pub const PROBED: u64 = 1 << 44;
     /// The session's backend was probed a second time.
     pub const PROBED_TWICE: u64 = 1 << 45;
-    /// This director opened the UDP session without storing its shard, so the flow may have a replicated session.
+    /// This director opened the session without storing its shard, so the flow may have a replicated session.
     pub const PROVISIONAL: u64 = 1 << 46;
     /// This director counts the session for the cluster (`load/share.rs`). The bit is derived in `transition.rs`.
     pub const IN_SHARE: u64 = 1 << 47;

@@ -397,6 +397,25 @@ fn dsr_idle_time_counts_from_last_failure_of_any_director() {
     }
 }
 
+#[test]
+fn connections_do_not_expire_while_every_serving_director_is_down() {
+    use holdfast_schema::cluster::MemberState::{Active, Drained};
+    for (others, is_down, expired) in [(Drained, true, 0), (Active, true, 1), (Drained, false, 1)] {
+        let mut cluster = crate::control::tests::Cluster::of(3).record.cluster;
+        for member in cluster.members.values_mut() {
+            (member.state, member.down) =
+                if member.id == DirectorId(3) { (Active, is_down) } else { (others, false) };
+        }
+        let (mut shard, mut expiry) = (shard(), Expiry::default());
+        shard.apply(&entry(0, vec![SessionChange::Create(record(1, 5, 0))]), None).unwrap();
+        shard.apply(&entry(MAX_UNREPORTED_MS + 1, vec![]), None).unwrap();
+        expiry.observe_service(&shard, &cluster);
+        assert_eq!(due(&mut expiry, &shard, 10_000, ALIVE), expired);
+        shard.apply(&entry(MAX_UNREPORTED_MS + 1, vec![]), None).unwrap();
+        assert_eq!(due(&mut expiry, &shard, 20_000, ALIVE), 1);
+    }
+}
+
 /// An owner may restart before it is declared down. The restart still loses the activity that it had not reported.
 #[test]
 fn idle_time_counts_from_owner_restart() {

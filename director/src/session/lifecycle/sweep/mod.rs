@@ -109,6 +109,7 @@ pub struct Sweeper {
     confirm_budget: TokenBucket,
     /// The time of the last pass that probed sessions that have not expired. Only one pass per second probes them.
     last_probing_pass: u64,
+    probing_passes: u32,
     is_probing_pass: bool,
 }
 
@@ -125,6 +126,7 @@ pub(in crate::session) struct Step<'s> {
     pub(super) share_budget: &'s mut TokenBucket,
     pub(super) confirm_budget: &'s mut TokenBucket,
     pub(super) is_probing_pass: bool,
+    pub(super) probing_passes: u32,
     pub(super) out: &'s mut Vec<(ShardId, SessionChange)>,
     pub(super) progress: SweepProgress,
     pub(super) flooded: bool,
@@ -145,6 +147,7 @@ impl Sweeper {
             share_budget: TokenBucket::default(),
             confirm_budget: TokenBucket::default(),
             last_probing_pass: 0,
+            probing_passes: 0,
             is_probing_pass: false,
         }
     }
@@ -196,6 +199,7 @@ impl Sweeper {
             self.is_probing_pass = now >= self.last_probing_pass + REPEAT_MS;
             self.last_probing_pass =
                 if self.is_probing_pass { now } else { self.last_probing_pass };
+            self.probing_passes = self.probing_passes.wrapping_add(self.is_probing_pass.into());
         }
         let (probes, probe_budget) = (&mut self.probes, &mut self.probe_budget);
         let mut step = Step {
@@ -210,6 +214,7 @@ impl Sweeper {
             share_budget: &mut self.share_budget,
             confirm_budget: &mut self.confirm_budget,
             is_probing_pass: self.is_probing_pass,
+            probing_passes: self.probing_passes,
             out,
             progress,
             flooded: table.is_flooded(),
@@ -257,6 +262,9 @@ impl Step<'_> {
         }
         if self.is_probing_pass && state::is_unconnected_cookie(bits) {
             self.probe_unconnected_client(slot, version);
+        }
+        if self.is_probing_pass {
+            self.probe_client_of_draining_backend(slot, version, bits);
         }
         if self.forwarding.has_fences() {
             self.end_if_fenced(slot, version, bits);
@@ -411,7 +419,12 @@ impl Step<'_> {
             let close_stored = flags.closing() && stored.has(flags);
             match self.quorum_since(record) {
                 None => !open && (close_stored || self.table.blocks_new_sessions(record)),
-                Some(since) => self.now >= expires.max(since) + limit + LOST_BY_STORE_MS,
+                // The store keeps connections while no director is known to serve.
+                Some(since) => {
+                    self.now >= expires.max(since) + limit + LOST_BY_STORE_MS
+                        && !(self.has_departed(self.table.me)
+                            && self.forwarding.members().all(|id| self.has_departed(id)))
+                }
             }
         } else if open && !self.has_quorum(record) {
             // Another director may have taken the session over, and cannot report that without a quorum. Keep the

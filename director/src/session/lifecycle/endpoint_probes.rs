@@ -1,0 +1,135 @@
+//! Probes the endpoints of sessions that have not expired, but whose backend is dead, draining, fenced or not yet connected.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::session::{SessionFlags, TIME_WAIT_LINGER_MS};
+
+use super::idle_expiry::{PROBE_INTERVAL_MS, PROBES_PER_SECOND, Probe};
+use super::sweep::Step;
+use crate::session::storage::record::{TIME_BASE_MS, state};
+use crate::session::{Side, Slot};
+use crate::tables::Fence;
+
+/// The time for which clients are probed once their backend has been dead for the listener's `reset-dead-after`. The
+/// probing lasts longer if the table holds many sessions.
+const DEAD_BACKEND_PROBE_MS: u64 = 5 * PROBE_INTERVAL_MS;
+
+/// The idle time from which a drain probes a client. An earlier probe would only restart the client's TIME_WAIT, whose
+/// timer can be an eighth late in Linux.
+const DRAIN_IDLE_MS: u64 = TIME_WAIT_LINGER_MS as u64 * 9 / 8;
+
+/// A drain spreads its probes over this many passes.
+const DRAIN_PASSES: u32 = 8;
+
+impl Step<'_> {
+    /// Whether this director sends a session's probes. The shard's leader inherits that duty from an owner that has
+    /// departed, because no director adopts a session without traffic.
+    fn is_responsible(&self, slot: Slot, bits: u64) -> bool {
+        let record = self.table.record(slot);
+        bits & state::OWNED != 0
+            || self.has_departed(record.owner())
+                && self.policy.led_shards.contains(&self.forwarding.shard(record.bucket()))
+    }
+
+    /// Whether a session is an open, unexpired connection for which this director is responsible.
+    fn probes_connection(&self, slot: Slot, bits: u64) -> bool {
+        let flags = SessionFlags((bits & state::FLAGS) as u16);
+        flags.established()
+            && !flags.closing()
+            && bits & (state::EXPIRING | state::DETACHED) == 0
+            && self.table.session(slot).key().protocol == Protocol::Tcp
+            && self.is_responsible(slot, bits)
+    }
+
+    /// Probes a client whose backend has been dead for the listener's `reset-dead-after`. The director answers the
+    /// client's reply with a reset. Without the probe, a client that only receives would never notice the failure.
+    #[cold]
+    pub(in crate::session) fn probe_client_of_dead_backend(
+        &mut self,
+        slot: Slot,
+        version: u64,
+        bits: u64,
+    ) {
+        if !self.probes_connection(slot, bits) {
+            return;
+        }
+        let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
+        let abandoned_ms =
+            self.forwarding.resetting_for_ms(session.listener(), session.backend(), now_ms);
+        let window = self.probe_window_ms();
+        if abandoned_ms.is_some_and(|for_ms| for_ms < window) && self.probe_budget.take(1) {
+            self.probes.push(Probe::unexpired(slot, version, [true, false]));
+        }
+    }
+
+    /// Probes the client of a cookie session that has no backend connection. The client's ACK resumes the handshake at
+    /// the director that receives it, or is answered with a reset.
+    pub(in crate::session) fn probe_unconnected_client(&mut self, slot: Slot, version: u64) {
+        let session = self.table.session(slot);
+        let is_responsible = session.record.last_local_packet() != 0
+            || session.owner() == self.table.me
+            || self.has_departed(session.owner());
+        if is_responsible
+            && session.local_idle_ms(Side::Client, self.now - TIME_BASE_MS) >= PROBE_INTERVAL_MS / 2
+            && self.probe_budget.take(1)
+        {
+            self.probes.push(Probe::unexpired(slot, version, [true, false]));
+        }
+    }
+
+    fn probe_window_ms(&self) -> u64 {
+        DEAD_BACKEND_PROBE_MS + u64::from(self.table.sessions()) * 2_000 / PROBES_PER_SECOND
+    }
+
+    /// Ends a session whose backend is fenced. One director probes both ends of a connection, and their replies are
+    /// answered with resets. A session whose client does not reply ends after some probes.
+    pub(super) fn end_if_fenced(&mut self, slot: Slot, version: u64, bits: u64) {
+        let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
+        let fence = self.forwarding.fence(session.listener(), session.backend(), now_ms);
+        let Some(Fence::Ended { since_ms }) = fence else { return };
+        if bits & state::IN_FAST_LANE != 0 {
+            self.table.pause_fast_lane(slot);
+        }
+        if !self.is_probing_pass || bits & state::DETACHED != 0 || !self.is_responsible(slot, bits)
+        {
+            return;
+        }
+        let flags = session.flags();
+        let is_connection = session.key().protocol == Protocol::Tcp && flags.established();
+        let is_late = now_ms >= since_ms + self.probe_window_ms();
+        if is_connection && (!flags.closing() || flags.has(SessionFlags::RESET) && !is_late) {
+            let client = !flags.closing();
+            let backend = bits & state::BACKEND_RESET == 0 && !session.mode().is_direct();
+            let count = u64::from(client) + u64::from(backend);
+            if count == 0 || !self.probe_budget.take(count) {
+                return;
+            }
+            self.probes.push(Probe::unexpired(slot, version, [client, backend]));
+        }
+        if !flags.closing() && (is_late || !is_connection) {
+            session.set_flags(SessionFlags::RESET);
+        }
+    }
+
+    /// Probes an idle client whose backend is draining, because no director may have seen the connection's end. The
+    /// client's reset then closes the session. Other replies count as activity, so these probes end after one idle timeout.
+    pub(super) fn probe_client_of_draining_backend(&mut self, slot: Slot, version: u64, bits: u64) {
+        let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
+        let draining_ms = || self.forwarding.draining_for_ms(session.backend(), now_ms);
+        if slot.0 % DRAIN_PASSES != self.probing_passes % DRAIN_PASSES
+            || draining_ms().is_none_or(|ms| ms >= session.idle_timeout_ms().into())
+            || !self.probes_connection(slot, bits)
+        {
+            return;
+        }
+        self.table.collect_activity(session.record);
+        let is_idle = |side| session.cluster_idle_ms(side, now_ms) >= DRAIN_IDLE_MS;
+        if is_idle(Side::Client)
+            && is_idle(Side::Backend)
+            && self.probe_budget.is_half_full()
+            && self.probe_budget.take(1)
+        {
+            self.probes.push(Probe::unexpired(slot, version, [true, false]));
+        }
+    }
+}
