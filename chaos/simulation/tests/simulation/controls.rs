@@ -62,7 +62,7 @@ fn without_flush_a_restarted_director_lacks_sessions() {
 #[test]
 fn without_expiry_cancellation_live_connections_are_reset() {
     control(Without::ExpiryCancellation, 50, &[Rule::NoReset], |seed| {
-        let plan = Plan::scheduled(seed, 2, 150, 2_000..16_000);
+        let plan = Plan::scheduled(seed, 2, 300, 2_000..16_000);
         Plan { idle_timeout_ms: 4_000, ..plan.during(4_000..15_000, Fault::OneWay(2, 1)) }
     });
 }
