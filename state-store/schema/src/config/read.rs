@@ -568,6 +568,12 @@ impl<'r, 'd> Table<'r, 'd> {
             );
             return Err(problem(message, format!("1 to {max} bytes, as `ip link` shows it")));
         }
+        if matches!(text, "hf-local" | "hf-local-xdp")
+            || ["hf-tc-", "hf-xsk-"].iter().any(|prefix| text.starts_with(prefix))
+        {
+            let message = format!("{verb} {text}, which the daemon creates for its own use");
+            return Err(problem(message, "name another interface"));
+        }
         Ok(text.to_owned())
     }
 

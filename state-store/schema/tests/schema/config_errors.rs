@@ -580,6 +580,8 @@ fn extra_interfaces_are_distinct_and_limited() {
         (&(extra(8) + "\nxdp-mode='native'"), "the maximum is 8"),
         ("extra-interfaces=['v0']", "repeats the data interface v0"),
         ("extra-interfaces=['a b']", "not the name of an interface"),
+        ("extra-interfaces=['hf-local']", "creates for its own use"),
+        ("second-interface='hf-xsk-01ab'", "creates for its own use"),
         ("extra-interfaces='v1'", "must be a list"),
     ] {
         let error = parse(keys).unwrap_err().to_string();
