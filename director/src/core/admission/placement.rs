@@ -12,8 +12,8 @@
 //!
 //! If no query is possible or no answer arrives, a hash decides, so that directors in that state still agree.
 //!
-//! With direct server return, a SYN that replaces a replicated session keeps that session's backend after the query,
-//! because other directors may still forward the client's segments by the old record.
+//! Without full NAT, a SYN that replaces a replicated session keeps that session's backend after the query,
+//! because other directors may still forward the SYN or later segments by the old record.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::ReplicateAfter;
@@ -143,7 +143,7 @@ impl Core {
     ///
     /// A partitioned director may still have the old session as an open one. With direct server return, that director
     /// cannot probe the backend, so it forwards the new connection's segments by the old record. Any backend other than
-    /// the new connection's would reset the client.
+    /// the new connection's would reset the client. With `dnat`, an earlier copy of the SYN may have followed the old record.
     #[cold]
     fn backend_to_keep(
         &self,
@@ -156,7 +156,9 @@ impl Core {
         let may_be_replicated = session.replicated()
             || !self.stores_shard_of(ctx, &session.key())
                 && is_replicated_at(listener, session.age_ms(ctx.now_ms));
-        if !session.mode().is_direct() || !may_be_replicated {
+        if session.mode() == ForwardingMode::FullNat
+            || !(may_be_replicated || session.had_foreign_syn())
+        {
             return None;
         }
         let id = session.backend();

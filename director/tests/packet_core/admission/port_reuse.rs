@@ -89,3 +89,10 @@ fn reused_dsr_port_keeps_backend_outside_shard() {
         );
     }
 }
+
+#[test]
+fn dnat_syn_follows_its_copy_that_a_stale_record_has_forwarded() {
+    let from = client(1, 2_000);
+    let (mut one, mut stale) = after_unreported_close(Dnat, from);
+    assert_eq!([&mut stale, &mut one].map(|director| reconnect(director, from)), [2, 2]);
+}
