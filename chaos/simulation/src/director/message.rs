@@ -114,7 +114,9 @@ impl Message {
             Message::Request(Request::Cookies(_) | Request::Lookups(_)) | Message::Vote(..) => {
                 Format::NINTH
             }
-            Message::GetLedger | Message::Ledger(_) => Format::TENTH,
+            Message::GetLedger | Message::Ledger(_) | Message::Request(Request::Withdrawal(..)) => {
+                Format::TENTH
+            }
             // The other messages are JSON, or are requests and answers that have not changed since the first format.
             _ => Format::FIRST,
         }
@@ -173,6 +175,7 @@ impl Message {
             Message::Store(StoreMessage::ReplicaConfigs(_)) => "forms",
             Message::Request(Request::Lookups(_) | Request::Lookup(_)) => "ask",
             Message::Request(Request::Cookies(_)) => "cookie?",
+            Message::Request(Request::Withdrawal(..)) => "withdrawal",
             Message::Request(Request::Binding(..)) => "claim",
             Message::Answers { answers, .. } => match answers[..] {
                 [(_, Answer::Found(_))] => "found",

@@ -19,7 +19,7 @@ use crate::routing::outages::watch as outages;
 use crate::traffic::inspect;
 use crate::traffic::load::Load;
 use crate::traffic::persistence::messages as persistence;
-use crate::traffic::syn_cookies::{BatchRequest, LedgerRequest};
+use crate::traffic::syn_cookies::LedgerRequest;
 
 /// The features that receive messages and requests.
 pub(super) struct Receivers {
@@ -43,8 +43,8 @@ impl PeerCalls for Inbox {
                 if let Ok(claim) = from_slice(&request) {
                     return encode(to.api.syn_cookies.respond(&claim));
                 }
-                if let Ok(BatchRequest::ClaimCookies(cookies)) = from_slice(&request) {
-                    return encode(to.api.syn_cookies.vote(&cookies));
+                if let Ok(claims) = from_slice(&request) {
+                    return encode(to.api.syn_cookies.arbitrate(from, &claims));
                 }
                 if let Ok(claim @ persistence::Request::Claim(_)) = from_slice(&request) {
                     return encode(to.api.persistence.respond(claim));

@@ -18,6 +18,10 @@ impl ClaimQueue {
         self.claims.push((id, cookie));
     }
 
+    pub(super) fn cancel(&mut self, id: u64) {
+        self.claims.retain(|claim| claim.0 != id);
+    }
+
     pub(super) fn on_vote(&mut self, id: u64) {
         self.awaited.take_if(|(awaited, _)| *awaited == id);
     }

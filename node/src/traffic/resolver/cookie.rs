@@ -17,8 +17,8 @@ use crate::traffic::syn_cookies::claims::{Vote, has_majority};
 pub(super) struct Tally(BTreeMap<DirectorId, (u64, Option<Vote>)>);
 
 impl Tally {
-    /// Records a vote. A repeated request finds its own claim in the ledger, so it can neither replace a first vote nor
-    /// show a rival claim.
+    /// Records a vote. Before format 10, a repeated request is taken for a rival of its own claim, so it can neither
+    /// replace a first vote nor show a rival.
     pub(super) fn record(&mut self, from: DirectorId, vote: Vote) {
         let repeated_ns = self.0.values().map(|(sent_ns, _)| sent_ns + LIFETIME_NS).min();
         if let Some((sent_ns, recorded)) = self.0.get_mut(&from)
@@ -32,15 +32,18 @@ impl Tally {
         self.0.get(of)?.1
     }
 
-    /// Calls `send` for the directors whose request is due, and returns the result if the votes suffice. Calls
-    /// `withdraw` if the claim must leave this director's ledger.
+    /// The directors whose ledgers may have the claim.
+    pub(super) fn holders(&self) -> impl Iterator<Item = DirectorId> {
+        self.0.keys().copied().filter(|id| self.vote(id).is_none_or(Vote::is_first))
+    }
+
+    /// Calls `send` for the directors whose request is due, and returns the result if the votes suffice.
     pub(super) fn advance(
         &mut self,
         (now_ns, me): (u64, DirectorId),
         MissQuery { key, kind, .. }: &MissQuery,
         (cluster, peers): (&ClusterState, &Peers),
         mut send: impl FnMut(DirectorId),
-        withdraw: impl FnOnce(),
     ) -> Option<ClaimResult> {
         let bucket = cluster.bucket_key.bucket(key.protocol, &key.src, key.src_port);
         let arbiters = match self.vote(&me) {
@@ -71,26 +74,18 @@ impl Tally {
             () if self.0.values().any(|(_, vote)| *vote == Some(Vote::Spent)) => false,
             () if 2 * reliable > regular.len() => true,
             // The rival claim may have won with the vote of an arbiter that has failed since.
-            () if first < votes.len() && now_ns >= self.0.get(&me)?.0 + LIFETIME_NS / 2 => {
-                // If the rival has not won, it withdraws too, and the client's next segment can claim the cookie again.
-                // Pairs and older releases grant a tie, which relies on the loser's entry.
-                if self.vote(&me) == Some(Vote::First)
-                    && regular.len() > 2
-                    && cluster.format >= Format::TENTH
-                {
-                    withdraw();
-                }
-                false
-            }
+            () if first < votes.len() && now_ns >= self.0.get(&me)?.0 + LIFETIME_NS / 2 => false,
             () if votes.len() < arbiters.len() => return None,
             () if 2 * informed < regular.len() && cluster.format >= Format::TENTH => {
                 return Some(ClaimResult::Undecided);
             }
+            // A rival without a majority is withdrawn too, and the client's next segment claims the cookie again.
+            () if cluster.format >= Format::TENTH => first == votes.len(),
             // An arbiter that is declared down may be running, and may have completed the rival's majority.
             () if first < votes.len() && arbiters != regular => {
                 return Some(ClaimResult::Undecided);
             }
-            // Of two simultaneous claims with equal support, the highest-ranking arbiter's choice wins.
+            // Older releases cannot withdraw a claim, so the highest-ranking arbiter decides a tie.
             () => 2 * first + usize::from(votes.first()?.is_first()) > votes.len(),
         };
         match is_granted {

@@ -57,6 +57,8 @@ pub enum Request {
     Lookup(wire::Lookup),
     /// The IDs of claims, each with the fingerprint of its cookie. Before format 10, a request has only one.
     Cookies(Vec<(u64, u64)>),
+    /// The ID and the fingerprint of a claim that was not granted, so that the cookie can be claimed again. It has no reply.
+    Withdrawal(u64, u64),
     /// The ID of a claim, and the proposed binding.
     Binding(u64, ClaimRequest),
 }
@@ -79,8 +81,6 @@ pub struct Actions {
     pub requests: Vec<(DirectorId, Request)>,
     /// The number of lookups among them that are repeated.
     pub repeated: u64,
-    /// The fingerprints to remove from this director's ledger.
-    pub withdrawn: Vec<u64>,
     /// The results for the workers. A lookup gets a second result if a late answer has a better record.
     pub results: Vec<(WorkerId, MissQuery, Resolution)>,
 }
@@ -343,8 +343,15 @@ impl Resolver {
                 let cookie =
                     miss.kind.cookie().map_or(0, |c| c.fingerprint(&miss.key, &cluster.bucket_key));
                 let send = |to| claims.entry(to).or_default().push(id, cookie);
-                let withdraw = || actions.withdrawn.push(cookie);
-                (tally.advance((now_ns, *me), miss, (cluster, peers), send, withdraw), CLAIM_NS)
+                let result = tally.advance((now_ns, *me), miss, (cluster, peers), send);
+                let has_failed = result.map_or(age_ns >= CLAIM_NS, |r| r != ClaimResult::Granted);
+                if has_failed && cluster.format >= Format::TENTH {
+                    for to in tally.holders() {
+                        claims.entry(to).or_default().cancel(id);
+                        actions.requests.push((to, Request::Withdrawal(id, cookie)));
+                    }
+                }
+                (result, CLAIM_NS)
             }
             Task::Binding(arbiter, result) => match peers.timeout_ns(now_ns, *arbiter) {
                 timeout_ns if peers.is_silent(*arbiter) => (*result, timeout_ns.min(LIFETIME_NS)),

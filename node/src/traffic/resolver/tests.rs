@@ -117,6 +117,7 @@ impl Site {
                             lookups.iter().map(|lookup| lookup.id).collect()
                         }
                         Request::Cookies(claims) => claims.iter().map(|claim| claim.0).collect(),
+                        Request::Withdrawal(..) => Vec::new(),
                         Request::Lookup(wire::Lookup { id, .. }) | Request::Binding(id, _) => {
                             vec![*id]
                         }
@@ -401,30 +402,24 @@ fn restarted_arbiter_does_not_complete_a_majority() {
     assert_eq!(with_third((NEVER, First)).claim(), (5_000, Undecided));
     assert_eq!(with_third((NEVER, First)).with_down(3).claim(), (0, Undecided));
     assert_eq!(arbiters([(0, First), (9, FirstSinceStart)]).claim(), (9, Granted));
-    assert_eq!(
-        arbiters([(0, First), (0, Contested), (0, First)]).with_down(3).claim().1,
-        Undecided
-    );
+    assert_eq!(arbiters([(0, First), (0, Contested), (0, First)]).with_down(3).claim().1, Refused);
     assert_eq!(arbiters([(0, FirstSinceStart); 2]).claim(), (0, Undecided));
 }
 
 #[test]
 fn exactly_one_of_two_simultaneous_claims_is_granted() {
     let query = query(MissKind::Cookie(Cookie::new(7)));
-    for site in [arbiters([(0, First); 2]), arbiters([(0, First); 3]), arbiters([(0, First); 5])] {
+    let mut older_pair = arbiters([(0, First); 2]);
+    older_pair.cluster.format = Format::NINTH;
+    for site in [older_pair, arbiters([(0, First); 3]), arbiters([(0, First); 5])] {
         // Bit `n` selects the claim that reaches director `n + 1` first. Each claimant receives its own first.
         for order in (0b10..32).step_by(4) {
             let results = [0, 1].map(|claim| {
                 let mut tally = Tally::default();
                 (0..3).find_map(|_| {
                     let (mut asked, view) = (Vec::new(), (&site.cluster, &Peers::default()));
-                    let result = tally.advance(
-                        (0, DirectorId(claim + 1)),
-                        &query,
-                        view,
-                        |id| asked.push(id),
-                        || (),
-                    );
+                    let result = tally
+                        .advance((0, DirectorId(claim + 1)), &query, view, |id| asked.push(id));
                     let vote = |id: DirectorId| {
                         if order >> (id.0 - 1) & 1 == claim { First } else { Contested }
                     };
@@ -438,6 +433,20 @@ fn exactly_one_of_two_simultaneous_claims_is_granted() {
             );
         }
     }
+}
+
+#[test]
+fn failed_claim_is_withdrawn_wherever_it_may_be_entered() {
+    let withdrawn = |mut site: Site| {
+        let result = site.claim().1;
+        site.sent.retain(|sent| matches!(sent.2, Request::Withdrawal(..)));
+        (result, Vec::from_iter(site.sent.iter().map(|sent| sent.1)))
+    };
+    let (own, none) = ((0, First), (NEVER, First));
+    assert_eq!(withdrawn(arbiters([own, (9, Contested)])), (Refused, vec![1]));
+    assert_eq!(withdrawn(arbiters([own, (9, Spent), none])), (Refused, vec![1, 3]));
+    assert_eq!(withdrawn(arbiters([own, none])), (Undecided, vec![1, 2]));
+    assert_eq!(withdrawn(arbiters([own, (0, Contested), (9, First)])), (Granted, vec![]));
 }
 
 #[test]

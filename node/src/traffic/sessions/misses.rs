@@ -18,7 +18,7 @@ use super::Sessions;
 use crate::traffic::persistence::claims::ClaimRequest;
 use crate::traffic::persistence::service::Persistence;
 use crate::traffic::resolver::{Reply, Request, Resolver, View};
-use crate::traffic::syn_cookies::SynCookies;
+use crate::traffic::syn_cookies::{BatchRequest, SynCookies};
 
 /// An input of the resolver's thread.
 pub enum Event {
@@ -130,7 +130,6 @@ impl Misses {
                 }
             }
             let actions = resolver.poll(now_ns, &(&*self, &*node.cluster()?));
-            actions.withdrawn.into_iter().for_each(|cookie| self.syn_cookies.withdraw(cookie));
             actions.requests.into_iter().for_each(|(to, request)| self.request(to, request));
             actions
                 .results
@@ -154,13 +153,16 @@ impl Misses {
                     Reply::Lookup(node.store.request_lookup(to, lookup, lifetime).await?),
                 ),
                 Request::Cookies(claims) => {
-                    let (ids, cookies): (Vec<_>, _) = claims.into_iter().unzip();
-                    for (id, vote) in
-                        ids.into_iter().zip(misses.syn_cookies.claim(to, cookies).await?)
-                    {
+                    let request = BatchRequest::ClaimCookies(claims.clone());
+                    let votes = misses.syn_cookies.request(to, request).await?;
+                    for ((id, _), vote) in claims.into_iter().zip(votes) {
                         misses.events.send(Event::Reply(to, id, Reply::Cookie(vote))).await.ok()?;
                     }
                     return Some(());
+                }
+                Request::Withdrawal(id, cookie) => {
+                    let request = BatchRequest::WithdrawCookie(id, cookie);
+                    return misses.syn_cookies.request(to, request).await.map(drop);
                 }
                 Request::Binding(id, claim) => (
                     id,

@@ -59,10 +59,16 @@ struct Recovery {
     skipped_to_ms: Option<u64>,
 }
 
-/// The claims that a director has made, received or copied, with their times.
+/// The director that has made a claim, and the ID of its query.
+pub type Claimant = (DirectorId, u64);
+
+/// The time of a claim. Its claimant is unknown if the claim was copied, or was made before format 10.
+type Entry = (u64, Option<Claimant>);
+
+/// The claims that a director has made, received or copied.
 pub struct Ledger {
-    current: HashMap<u64, u64>,
-    previous: HashMap<u64, u64>,
+    current: HashMap<u64, Entry>,
+    previous: HashMap<u64, Entry>,
     current_since_ms: u64,
     recovery: Option<Recovery>,
     /// The control group's generation and the membership epoch at the last review.
@@ -92,24 +98,29 @@ impl Ledger {
         self.recovery.as_ref().is_some_and(|recovery| !recovery.is_before_copies)
     }
 
-    /// Enters a claim.
-    pub fn claim(&mut self, cookie: u64, now_ms: u64) -> Vote {
-        let vote = match self.current.get(&cookie).or_else(|| self.previous.get(&cookie)) {
+    /// Enters a claim. A repeated request is no rival of itself.
+    pub fn claim(&mut self, cookie: u64, by: Option<Claimant>, now_ms: u64) -> Vote {
+        let entry = self.current.get(&cookie).or_else(|| self.previous.get(&cookie));
+        let (vote, by) = match entry.filter(|entry| by.is_none() || entry.1 != by) {
             // The copy of a ledger may have overtaken this very claim.
-            Some(at_ms) if now_ms < *at_ms => Vote::FirstSinceStart,
-            Some(at_ms) if now_ms < at_ms + DECIDED_MS => return Vote::Contested,
+            Some((at_ms, _)) if now_ms < *at_ms => (Vote::FirstSinceStart, None),
+            Some((at_ms, _)) if now_ms < at_ms + DECIDED_MS => return Vote::Contested,
             Some(_) => return Vote::Spent,
-            None if self.recovery.is_none() => Vote::First,
-            None => Vote::FirstSinceStart,
+            None if self.recovery.is_none() => (Vote::First, by),
+            None => (Vote::FirstSinceStart, by),
         };
         self.expire(now_ms);
-        self.current.insert(cookie, now_ms);
+        self.current.insert(cookie, (now_ms, by));
         vote
     }
 
-    /// Removes a claim that this director has made and given up.
-    pub fn withdraw(&mut self, cookie: u64) {
-        self.current.remove(&cookie).or_else(|| self.previous.remove(&cookie));
+    /// Removes a claim that was not granted.
+    pub fn withdraw(&mut self, cookie: u64, by: Claimant) {
+        for claims in [&mut self.current, &mut self.previous] {
+            if claims.get(&cookie).is_some_and(|entry| entry.1 == Some(by)) {
+                claims.remove(&cookie);
+            }
+        }
     }
 
     fn expire(&mut self, now_ms: u64) {
@@ -126,7 +137,7 @@ impl Ledger {
             return LedgerCopy::Incomplete;
         }
         let recent = self.current.iter().chain(&self.previous);
-        let recent = recent.filter(|(_, at_ms)| now_ms < *at_ms + RETENTION_MS);
+        let recent = recent.filter(|(_, (at_ms, _))| now_ms < *at_ms + RETENTION_MS);
         let claims: Vec<_> = recent.map(|(cookie, _)| *cookie).take(COPY_CAPACITY + 1).collect();
         if claims.len() > COPY_CAPACITY { LedgerCopy::TooLarge } else { LedgerCopy::Claims(claims) }
     }
@@ -139,7 +150,8 @@ impl Ledger {
                 if self.current.len() + claims.len() < GENERATION_CAPACITY =>
             {
                 for cookie in claims {
-                    self.current.entry(cookie).or_insert(now_ms + CLAIM_MS);
+                    // The copied claim may differ from the local one, whose withdrawal must not remove it.
+                    self.current.entry(cookie).or_insert((now_ms + CLAIM_MS, None)).1 = None;
                 }
                 recovery.copied.insert(from)
             }
@@ -233,20 +245,44 @@ mod tests {
     fn claim_is_kept_until_its_cookie_has_expired() {
         let (mut rig, at_ms) = (restarted(3), RETENTION_MS - 1);
         rig.review(0);
-        assert_eq!([0, 1].map(|ms| rig.ledger.claim(7, at_ms + ms)), [FirstSinceStart, Contested]);
+        assert_eq!(
+            [0, 1].map(|ms| rig.ledger.claim(7, None, at_ms + ms)),
+            [FirstSinceStart, Contested]
+        );
         (at_ms..at_ms + RETENTION_MS).for_each(|now_ms| _ = rig.review(now_ms));
-        assert_eq!(rig.ledger.claim(7, at_ms + RETENTION_MS), Spent);
+        assert_eq!(rig.ledger.claim(7, None, at_ms + RETENTION_MS), Spent);
         rig.review(2 * RETENTION_MS);
-        assert_eq!(rig.ledger.claim(7, 2 * RETENTION_MS), First);
+        assert_eq!(rig.ledger.claim(7, None, 2 * RETENTION_MS), First);
+    }
+
+    #[test]
+    fn only_its_claimant_can_repeat_or_withdraw_a_claim() {
+        let (mut rig, [own, later, rival]) =
+            (restarted(3), [(2, 1), (2, 2), (3, 1)].map(|(by, id)| (DirectorId(by), id)));
+        rig.ledger.claim(8, Some(own), 0);
+        rig.recover(&LedgerCopy::Claims(vec![8]));
+        let mut ledger = rig.ledger;
+        assert_eq!([0, 1_000].map(|ms| ledger.claim(7, Some(own), ms)), [First; 2]);
+        for other in [later, rival] {
+            ledger.withdraw(7, other);
+            assert_eq!(ledger.claim(7, Some(other), 2_000), Spent);
+        }
+        for (cookie, vote) in [(7, First), (8, Spent)] {
+            ledger.withdraw(cookie, own);
+            assert_eq!(ledger.claim(cookie, Some(rival), 2_000), vote);
+        }
     }
 
     #[test]
     fn restarted_director_copies_every_ledger() {
         let (mut rig, mut peer) = (restarted(3), Ledger::new(0, 1));
-        assert_eq!([7, 8].map(|cookie| peer.claim(cookie, 0)), [FirstSinceStart; 2]);
+        assert_eq!([7, 8].map(|cookie| peer.claim(cookie, None, 0)), [FirstSinceStart; 2]);
         assert_eq!(rig.recover(&peer.copy(0)), [2, 3]);
-        assert_eq!([6, 7, 7].map(|c| rig.ledger.claim(c, 1)), [First, FirstSinceStart, Contested]);
-        assert_eq!(rig.ledger.claim(8, CLAIM_MS + DECIDED_MS), Spent);
+        assert_eq!(
+            [6, 7, 7].map(|c| rig.ledger.claim(c, None, 1)),
+            [First, FirstSinceStart, Contested]
+        );
+        assert_eq!(rig.ledger.claim(8, None, CLAIM_MS + DECIDED_MS), Spent);
     }
 
     #[test]
@@ -265,7 +301,7 @@ mod tests {
     #[test]
     fn oversized_ledger_leaves_the_cookies_valid() {
         let (mut rig, mut peer) = (restarted(3), Ledger::new(0, 1));
-        (0..=COPY_CAPACITY as u64).for_each(|cookie| _ = peer.claim(cookie, 0));
+        (0..=COPY_CAPACITY as u64).for_each(|cookie| _ = peer.claim(cookie, None, 0));
         assert_eq!(rig.recover(&peer.copy(0)), [2]);
         assert!(rig.ledger.lacks_claims() && rig.rotation.clock(0).elapsed_ms == 0);
     }
@@ -275,9 +311,9 @@ mod tests {
         let mut rig = restarted(3);
         rig.cluster.format = Format::NINTH;
         assert_eq!((rig.review(0), rig.ledger.lacks_claims()), (None, false));
-        assert_eq!(rig.ledger.claim(1, 0), FirstSinceStart);
+        assert_eq!(rig.ledger.claim(1, None, 0), FirstSinceStart);
         rig.cluster.format = Format::TENTH;
-        assert_eq!((rig.review(0), rig.ledger.claim(2, 0)), (None, First));
+        assert_eq!((rig.review(0), rig.ledger.claim(2, None, 0)), (None, First));
     }
 
     #[test]

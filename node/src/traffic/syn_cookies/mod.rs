@@ -37,12 +37,14 @@ impl Call for Request {
     type Response = Vote;
 }
 
-/// Several claims in one request, since format 10.
+/// The requests to an arbiter since format 10.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BatchRequest {
-    /// Enters these fingerprints in the director's ledger. The votes have the same order.
-    ClaimCookies(Vec<u64>),
+    /// Enters claims in the director's ledger. Each has an ID and a fingerprint, and the votes have the same order.
+    ClaimCookies(Vec<(u64, u64)>),
+    /// Removes the claim with this ID and fingerprint.
+    WithdrawCookie(u64, u64),
 }
 
 impl Call for BatchRequest {
@@ -171,29 +173,34 @@ impl SynCookies {
 
     /// Votes on a claim.
     pub fn respond(&self, &Request::ClaimCookie(cookie): &Request) -> Vote {
-        self.ledger.lock().claim(cookie, mono_ms())
+        self.ledger.lock().claim(cookie, None, mono_ms())
     }
 
-    /// Votes on several claims.
-    pub fn vote(&self, cookies: &[u64]) -> Vec<Vote> {
+    /// Votes on a director's claims, or removes one.
+    pub fn arbitrate(&self, from: DirectorId, request: &BatchRequest) -> Vec<Vote> {
         let (mut ledger, now_ms) = (self.ledger.lock(), mono_ms());
-        cookies.iter().map(|cookie| ledger.claim(*cookie, now_ms)).collect()
-    }
-
-    /// Removes a claim that this director has made and given up.
-    pub fn withdraw(&self, cookie: u64) {
-        self.ledger.lock().withdraw(cookie);
-    }
-
-    /// Requests the votes of a director, which may be this one.
-    pub async fn claim(&self, at: DirectorId, cookies: Vec<u64>) -> Option<Vec<Vote>> {
-        let (node, deadline) = (&self.node, Duration::from_nanos(CLAIM_NS));
-        match cookies[..] {
-            _ if Some(at) == node.me() => Some(self.vote(&cookies)),
-            [cookie] => {
-                Some(vec![node.request(at, &Request::ClaimCookie(cookie), deadline).await.ok()?])
+        match request {
+            BatchRequest::ClaimCookies(claims) => {
+                let vote = |&(id, cookie)| ledger.claim(cookie, Some((from, id)), now_ms);
+                claims.iter().map(vote).collect()
             }
-            _ => node.request(at, &BatchRequest::ClaimCookies(cookies), deadline).await.ok(),
+            BatchRequest::WithdrawCookie(id, cookie) => {
+                ledger.withdraw(*cookie, (from, *id));
+                Vec::new()
+            }
+        }
+    }
+
+    /// Sends a request to an arbiter, which may be this director.
+    pub async fn request(&self, at: DirectorId, request: BatchRequest) -> Option<Vec<Vote>> {
+        let (node, deadline) = (&self.node, Duration::from_nanos(CLAIM_NS));
+        match &request {
+            _ if Some(at) == node.me() => Some(self.arbitrate(at, &request)),
+            BatchRequest::ClaimCookies(claims) if node.cluster()?.format < Format::TENTH => {
+                let single = Request::ClaimCookie(claims.first()?.1);
+                Some(vec![node.request(at, &single, deadline).await.ok()?])
+            }
+            _ => node.request(at, &request, deadline).await.ok(),
         }
     }
 

@@ -172,9 +172,10 @@ impl Process {
         (id, cookie): (u64, u64),
         out: &mut Effects,
     ) {
+        let claimant = (self.cluster.format >= Format::TENTH).then_some((from, id));
         let vote = match self.without {
             Some(Without::CookieClaims) => Vote::First,
-            _ => self.cookies.ledger.claim(cookie, now_us / 1_000),
+            _ => self.cookies.ledger.claim(cookie, claimant, now_us / 1_000),
         };
         if from != self.me {
             return out.messages.push((from, Message::Vote(id, cookie, vote)));

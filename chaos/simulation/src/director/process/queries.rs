@@ -95,7 +95,6 @@ impl Process {
             let mut resolver = std::mem::take(&mut self.resolver);
             let actions = resolver.poll(now_us * 1_000, &At(self, now_us / 1_000));
             self.resolver = resolver;
-            actions.withdrawn.into_iter().for_each(|cookie| self.cookies.ledger.withdraw(cookie));
             for (to, request) in actions.requests {
                 match to == self.me {
                     true => self.handle_request(now_us, to, request, out),
@@ -162,6 +161,9 @@ impl Process {
         let (lookups, is_batch) = match request {
             Request::Cookies(claims) => {
                 return claims.into_iter().for_each(|claim| self.vote(now_us, from, claim, out));
+            }
+            Request::Withdrawal(id, cookie) => {
+                return self.cookies.ledger.withdraw(cookie, (from, id));
             }
             Request::Binding(id, claim) => return self.arbitrate(now_us, from, (id, claim), out),
             Request::Lookups(lookups) => (lookups, true),
