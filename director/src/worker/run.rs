@@ -177,7 +177,7 @@ impl<C: PacketCore> Worker<C> {
         // Without a free chunk, the fill ring may be empty until the kernel completes transmissions.
         let may_sleep = |channel: &Channel| {
             let fins = self.fast_lane.fin_ring(channel.endpoint.index);
-            channel.queue_pair.free_chunks() > 0 && fins.is_none_or(|ring| ring.close())
+            channel.queue_pair.spare_chunks() > 0 && fins.is_none_or(|ring| ring.close())
         };
         now_ns >= self.ticket_ns + ACCEPT_FINS_NS
             && self.control.supervised.load(Ordering::Relaxed)

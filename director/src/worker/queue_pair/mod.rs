@@ -52,6 +52,9 @@ pub(crate) struct QueuePair {
     rx: RxRing,
     tx: TxRing,
     free: Vec<Chunk>,
+    /// The number of free chunks that are kept for copies. A full receive ring and a full fill ring would otherwise have
+    /// all chunks, and every packet that leaves the waiting room would be dropped.
+    reserve: usize,
     held: [Option<HeldFrame>; BATCH],
     reassembler: Reassembler,
     counters: Arc<IoCounters>,
@@ -77,6 +80,7 @@ impl QueuePair {
             completion,
             rx,
             tx,
+            reserve: free.len() / 8,
             free,
             held,
             reassembler,
@@ -100,9 +104,14 @@ impl QueuePair {
         self.refill();
     }
 
+    /// The number of free chunks that the fill ring may take.
+    pub(crate) fn spare_chunks(&self) -> usize {
+        self.free.len().saturating_sub(self.reserve)
+    }
+
     fn refill(&mut self) {
-        let room = self.fill.free_entries() as usize;
-        if room == 0 || self.free.is_empty() {
+        let room = self.spare_chunks().min(self.fill.free_entries() as usize);
+        if room == 0 {
             return;
         }
         for _ in 0..room {
@@ -434,10 +443,6 @@ impl QueuePair {
     /// A view of the receive ring for another thread.
     pub(crate) fn observer(&self) -> RxObserver {
         self.rx.observer()
-    }
-
-    pub(crate) fn free_chunks(&self) -> usize {
-        self.free.len()
     }
 }
 

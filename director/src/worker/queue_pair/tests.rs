@@ -132,7 +132,7 @@ fn frame_is_sent_from_its_receive_chunk() {
     queue_pair.recycle();
     let snapshot = counters.snapshot();
     assert_eq!((snapshot.received, snapshot.transmitted, snapshot.bad_descriptor), (2, 1, 0));
-    assert_eq!(queue_pair.free_chunks() + kernel.fill.waiting() as usize, CHUNKS as usize);
+    assert_eq!(queue_pair.free.len() + kernel.fill.waiting() as usize, CHUNKS as usize);
 }
 
 #[test]
@@ -151,7 +151,15 @@ fn full_transmit_ring_counts_drops_and_leaks_no_chunk() {
     assert!(snapshot.tx_ring_full > 0);
     assert_eq!(core.unsent, snapshot.tx_ring_full, "the core is notified of every unsent frame");
     let lent = kernel.fill.waiting() as usize + CHUNKS as usize / 2;
-    assert_eq!(queue_pair.free_chunks() + lent, CHUNKS as usize);
+    assert_eq!(queue_pair.free.len() + lent, CHUNKS as usize);
+}
+
+#[test]
+fn full_receive_ring_leaves_chunks_for_copies() {
+    let (mut queue_pair, mut kernel, _) = queue_pair(0);
+    while kernel.deliver(60) {}
+    queue_pair.recycle();
+    assert_eq!(queue_pair.send_copy(&[0; 60]), Ok(()));
 }
 
 #[test]
@@ -190,7 +198,7 @@ fn long_packet_is_received_and_sent_in_several_buffers() {
     assert_eq!(bytes, packet[..4_498]);
     sent.iter().for_each(|buffer| kernel.complete(buffer.address));
     queue_pair.recycle();
-    assert_eq!(queue_pair.free_chunks() + kernel.fill.waiting() as usize, CHUNKS as usize);
+    assert_eq!(queue_pair.free.len() + kernel.fill.waiting() as usize, CHUNKS as usize);
 
     // The mock core drops an odd-length packet, and an oversized packet is counted as `bad_length`. Then `discard`
     // removes a partly received packet.
@@ -214,7 +222,7 @@ fn long_packet_is_received_and_sent_in_several_buffers() {
     queue_pair.flush(|| Ok(()));
     kernel.sent(9).iter().for_each(|buffer| kernel.complete(buffer.address));
     queue_pair.recycle();
-    assert_eq!(queue_pair.free_chunks() + kernel.fill.waiting() as usize, CHUNKS as usize);
+    assert_eq!(queue_pair.free.len() + kernel.fill.waiting() as usize, CHUNKS as usize);
     // Packets that the core generates may also be longer than a chunk.
     assert_eq!(queue_pair.send_copy(&packet), Ok(()));
     queue_pair.flush(|| Ok(()));
