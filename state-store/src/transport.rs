@@ -104,6 +104,10 @@ pub trait Receiver: Send + Sync {
     fn removed(&self, by: DirectorId);
     /// Handles a join request from an unauthenticated peer with a token.
     fn join(&self, request: Bytes) -> BoxFuture<'static, Bytes>;
+    /// Answers a request, if that is possible without waiting.
+    fn try_request(&self, _from: DirectorId, _request: &[u8]) -> Option<Bytes> {
+        None
+    }
 }
 
 /// Creates transports, and sends the requests of directors that are not members yet.

@@ -237,7 +237,10 @@ async fn serve(shared: Arc<Shared>, entry: Entry) {
             stream = connection.accept_bi() => match stream {
                 Ok((send, recv)) => {
                     let task = serve_bi_stream(shared.clone(), entry.clone(), send, recv);
-                    shared.spawn(&shared.handler_runtime, task);
+                    match purpose {
+                        Purpose::Control => shared.spawn(&shared.peer_runtime, task),
+                        _ => shared.spawn(&shared.handler_runtime, task),
+                    };
                 }
                 Err(close_reason) => break close_reason,
             },

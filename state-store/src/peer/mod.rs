@@ -224,6 +224,11 @@ pub trait Inbound: Send + Sync + 'static {
     fn try_message(&self, _from: DirectorId, _class: TrafficClass, _message: &Bytes) -> bool {
         false
     }
+    /// Answers a request on the thread `hf-peers`, if that is possible without waiting. Otherwise the request is passed
+    /// to [`Inbound::request`].
+    fn try_request(&self, _from: DirectorId, _request: &[u8]) -> Option<Bytes> {
+        None
+    }
     /// Handles a request and returns the response. The future is dropped at the requester's deadline.
     fn request(&self, from: DirectorId, request: Bytes) -> BoxFuture<'static, Bytes>;
     /// Receives a snapshot. The result is returned to the director that sent the snapshot.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_schema::cluster::DirectorId;
 use quinn::{RecvStream, SendStream};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::TrafficClass;
@@ -19,6 +20,9 @@ const CONNECT_GRACE: Duration = Duration::from_millis(250);
 
 /// Maximum time for handling one request, regardless of the requester's deadline.
 const MAX_DEADLINE: Duration = Duration::from_secs(120);
+
+/// The size of the largest request that `hf-peers` may decode itself.
+const MAX_DIRECT_BYTES: usize = 16 << 10;
 
 pub(super) async fn send(
     shared: &Shared,
@@ -70,6 +74,18 @@ pub(super) async fn send(
     }
 }
 
+/// Answers a request at once if the handler can, and otherwise in a task that ends with this future.
+async fn handle(shared: &Shared, from: DirectorId, body: Bytes) -> Option<Bytes> {
+    if body.len() <= MAX_DIRECT_BYTES
+        && let Some(answer) = shared.handler.try_request(from, &body)
+    {
+        return Some(answer);
+    }
+    let (handler, mut task) = (shared.handler.clone(), JoinSet::new());
+    task.spawn_on(async move { handler.request(from, body).await }, &shared.handler_runtime);
+    task.join_next().await?.ok()
+}
+
 pub(super) async fn serve(
     shared: &Shared,
     entry: &Entry,
@@ -96,7 +112,8 @@ pub(super) async fn serve(
         let counters = shared.metrics.class(entry.purpose);
         add(&counters.messages_in, 1);
         add(&counters.bytes_in, length as u64);
-        let answer = shared.handler.request(entry.peer, body.into()).await;
+        let answer =
+            handle(shared, entry.peer, body.into()).await.ok_or("the request was aborted")?;
         if answer.len() > limit {
             let bytes = answer.len();
             return Err(format!("a response of {bytes} bytes exceeds the limit of {limit}"));

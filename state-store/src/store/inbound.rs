@@ -74,6 +74,12 @@ impl Receiver for Inbox {
         }
     }
 
+    fn try_request(&self, from: DirectorId, request: &[u8]) -> Option<Bytes> {
+        let Request::Node { body } = codec::decode(request).ok()? else { return None };
+        let body = self.store()?.shared.config.on_call.try_call(from, &body)?;
+        Some(codec::encode(&Response::Node { body }).into())
+    }
+
     fn request(&self, from: DirectorId, body: Bytes) -> BoxFuture<'static, Bytes> {
         let store = self.store();
         Box::pin(async move {

@@ -174,6 +174,10 @@ impl Inbound for Adapter {
         self.0.try_message(from, message)
     }
 
+    fn try_request(&self, from: DirectorId, request: &[u8]) -> Option<Bytes> {
+        self.0.try_request(from, request)
+    }
+
     fn request(&self, from: DirectorId, request: Bytes) -> BoxFuture<'static, Bytes> {
         self.0.request(from, request)
     }

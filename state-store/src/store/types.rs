@@ -90,6 +90,11 @@ pub enum Fsync {
 pub trait PeerCalls: Send + Sync {
     /// Handles a request from another director's node ([`crate::Store::call`]).
     fn call(&self, from: DirectorId, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>>;
+    /// Answers a request on the network's thread, if that is possible without waiting. Otherwise the request is passed
+    /// to [`PeerCalls::call`].
+    fn try_call(&self, _from: DirectorId, _request: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
     /// Handles a best-effort message from another director's node ([`crate::Store::broadcast`]).
     fn message(&self, from: DirectorId, message: Vec<u8>);
 }

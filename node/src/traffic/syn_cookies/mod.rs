@@ -171,6 +171,11 @@ impl SynCookies {
         tables.review_defences(now_ms, &elsewhere, is_current);
     }
 
+    /// Whether a vote would have to wait for another thread.
+    pub fn is_busy(&self) -> bool {
+        self.ledger.is_locked()
+    }
+
     /// Votes on a claim.
     pub fn respond(&self, &Request::ClaimCookie(cookie): &Request) -> Vote {
         self.ledger.lock().claim(cookie, None, mono_ms())

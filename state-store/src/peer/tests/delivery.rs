@@ -160,3 +160,10 @@ async fn directly_handled_message_does_not_overtake_queued_messages() {
     assert_eq!(received, sent);
     assert!(*recorder.direct.lock() > 0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quick_request_does_not_wait_for_the_handlers_runtime() {
+    let (_ca, nodes) = connected(2).await;
+    let answer = nodes[0].network.request(id(2), TrafficClass::Control, "thread".into(), TIMEOUT);
+    assert_eq!(answer.await.unwrap(), "hf-peers");
+}

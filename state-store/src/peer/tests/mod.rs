@@ -120,6 +120,11 @@ impl Inbound for RecordingHandler {
         message.len() == 20
     }
 
+    fn try_request(&self, _: DirectorId, request: &[u8]) -> Option<Bytes> {
+        let thread = std::thread::current();
+        thread.name().filter(|_| request == b"thread").map(|name| name.to_owned().into())
+    }
+
     fn request(&self, from: DirectorId, request: Bytes) -> BoxFuture<'static, Bytes> {
         async move {
             if request == "never" {
