@@ -69,6 +69,7 @@ holdfast_schema::labels! {
         NoFreePort "no_free_port" "No local port was free for a new session.";
         SessionTableFull "session_table_full" "The session table is full.";
         HalfOpenFull "half_open_full" "The limit on half-open sessions was reached.";
+        Overload "overload" "An overloaded worker dropped the first datagram or SYN-ACK of a flooded listener's flow.";
         SynToLip "syn_to_lip" "The packet tried to open a connection to a LIP.";
         UnsupportedMode "unsupported_mode" "The session has a forwarding mode that this version does not support.";
         TtlExpired "ttl_expired" "The time to live has expired, and no ICMP error may be sent about the packet.";

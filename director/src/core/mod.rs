@@ -103,6 +103,8 @@ pub struct Core {
     settings_version: Option<u64>,
     /// Until this time, in milliseconds, a SYN may repeat one that was placed under an earlier configuration.
     reconfigured_until_ms: u64,
+    /// The time since which the receive rings have not been empty.
+    backlog_since_ns: Option<u64>,
     batch: Batch,
     room: WaitingRoom,
     pending: PendingCookies,
@@ -149,6 +151,7 @@ impl Core {
             query_udp: false,
             settings_version: None,
             reconfigured_until_ms: 0,
+            backlog_since_ns: None,
             batch: Batch {
                 keys: Vec::with_capacity(BATCH),
                 metas: Vec::with_capacity(BATCH),

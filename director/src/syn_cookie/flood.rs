@@ -77,7 +77,10 @@ pub struct FloodWatch {
     /// The part of `begun - completed` that does not count towards the threshold.
     tolerated: AtomicI64,
     flooded: AtomicBool,
+    confirmed: AtomicBool,
     heavy: AtomicBool,
+    /// Whether a worker has been overloaded during the confirmed flood, which then stays heavy at any rate.
+    overloading: AtomicBool,
     expected_until_ms: AtomicU64,
     stateless: AtomicU64,
     accepted: AtomicU64,
@@ -104,7 +107,21 @@ impl FloodWatch {
 
     /// Whether the flood is so heavy that the XDP program issues the cookies, and nothing remembers them.
     pub fn is_heavy(&self) -> bool {
-        self.heavy.load(Relaxed)
+        self.heavy.load(Relaxed) || self.is_overloading()
+    }
+
+    /// Whether a flood has outlasted any burst of real connections, and continues.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.confirmed.load(Relaxed)
+    }
+
+    pub(crate) fn is_overloading(&self) -> bool {
+        self.overloading.load(Relaxed)
+    }
+
+    /// Records that a worker is overloaded. Returns whether that makes a flood heavy.
+    pub(crate) fn note_overload(&self) -> bool {
+        self.is_confirmed() && !self.overloading.swap(true, Relaxed)
     }
 
     /// Counts handshakes that now wait for their clients. Returns whether a flood begins or becomes heavy.
@@ -183,6 +200,9 @@ impl FloodWatch {
             self.flooded.store(false, Relaxed);
             (last.findings, last.calm_since_ms) = (0, now_ms);
         }
+        let is_confirmed = last.findings >= CONFIRMING_REVIEWS && rate >= CONTINUE_RATE;
+        self.confirmed.store(is_confirmed, Relaxed);
+        self.overloading.fetch_and(is_confirmed, Relaxed);
     }
 
     /// The counts since the daemon started.

@@ -167,6 +167,7 @@ impl PacketCore for Forwarder {
     }
 
     fn run_pending(&mut self, now_ns: u64, received: usize, send: &mut SendPacket<'_>) {
+        self.core.note_received(now_ns, received);
         self.observer.follow_capture(&mut self.core);
         let (tables, observer) = (&**self.tables.load(), &mut self.observer);
         let mut unsent = [0; DropReason::COUNT];

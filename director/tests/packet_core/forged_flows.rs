@@ -3,7 +3,7 @@
 use std::net::SocketAddrV4;
 use std::sync::Arc;
 
-use holdfast_director::core::{CoreConfig, MissAnswer};
+use holdfast_director::core::{BATCH, CoreConfig, DropReason, MissAnswer, Verdict};
 use holdfast_director::session::{SessionTable, SweepPolicy, Sweeper, YoungScan};
 use holdfast_schema::cluster::{DirectorId, Member, MemberState, ReplicaId};
 use holdfast_schema::config::ReplicateAfter;
@@ -170,4 +170,20 @@ fn forged_dsr_handshakes_are_evicted_and_not_replicated() {
     let established = registered(&lab).iter().filter(|r| r.flags.established()).count();
     assert_eq!((established, flushed(&lab)), (UNDETECTED + 1, UNDETECTED + 1));
     assert_eq!(registered(&lab).len(), lab.table.sessions() as usize);
+}
+
+#[test]
+fn standing_queue_sheds_only_the_first_datagrams_of_a_flood() {
+    let mut lab = replicating(ForwardingMode::FullNat);
+    let is_shed = |lab: &mut Lab, port| {
+        let datagram = Packet::udp(at(CLIENT, port), at(VIP, DNS)).bytes();
+        lab.batch(&[datagram])[0].0 == Verdict::Drop(DropReason::Overload)
+    };
+    lab.core.note_received(lab.now_ns, BATCH);
+    (1..=UNDETECTED as u16).for_each(|port| _ = exchange(&mut lab, at(CLIENT, port)));
+    assert_eq!([1, 900, 900].map(|port| is_shed(&mut lab, port)), [false, true, false]);
+    for frames in [BATCH - 1, BATCH] {
+        lab.core.note_received(lab.now_ns, frames);
+        assert!(!is_shed(&mut lab, 900 + frames as u16));
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use holdfast_director::core::{MissAnswer, Verdict};
+use holdfast_director::core::{BATCH, DropReason, MissAnswer, Verdict};
 use holdfast_director::session::Lookup;
 use holdfast_director::tables::ForwardingTables;
 use holdfast_schema::cluster::{BackendId, ClusterState, ListenerId};
@@ -341,4 +341,19 @@ fn forged_dnat_handshakes_become_tentative() {
     assert!(table.session(slot).is_tentative());
     case.lab.sent(&write(&case.to_vip(Tcp, COMPLETE, b"GET")));
     assert!(!table.session(slot).is_tentative());
+}
+
+#[test]
+fn overloaded_worker_sheds_the_first_syn_ack_in_a_confirmed_flood() {
+    let mut director = Director::new(Dnat, false);
+    let (reply, lab) = (director.reply(ACCEPT, b""), &mut director.0.lab);
+    lab.core.note_received(lab.now_ns, BATCH);
+    lab.advance_ms(100);
+    let are_shed = [1_000, 2_000, 3_000].map(|now_ms| {
+        let flood = &lab.tables.listener_by_id(LISTENER).unwrap().flood;
+        flood.count_begun(900);
+        flood.review(now_ms);
+        lab.process_one(&reply).0 == Verdict::Drop(DropReason::Overload)
+    });
+    assert_eq!(are_shed, [false, true, false]);
 }

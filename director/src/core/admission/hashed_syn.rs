@@ -80,6 +80,9 @@ impl Core {
         if !(answers_syn || meta.is_midstream() && (denied || ctx.is_unfound())) {
             return None;
         }
+        if segment.flags.has(TcpFlags::SYN) && self.sheds_syn_ack(ctx, &other, listener) {
+            return Some(self.drop(DropReason::Overload));
+        }
         let request = listener.direction(&other, ctx.tables.backend(backend)?);
         let direction = Direction { key: *key, other, from_backend: true, ..request };
         self.send_without_session(ctx, frame, (meta, segment), listener, &direction)

@@ -11,5 +11,6 @@ mod holding;
 pub(super) mod inspection;
 mod limits;
 pub(super) mod open_session;
+mod overload;
 pub(super) mod placement;
 pub(super) mod prediction;

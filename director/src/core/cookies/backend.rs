@@ -28,7 +28,7 @@ use crate::session::{Lookup, Session, Side, Slot};
 use crate::syn_cookie::{Cookie, SynOptions, WINDOW_SCALE, write_segment};
 use crate::wire::TcpFlags;
 use crate::wire::emit::{BARE_FRAME, BareSegment};
-use crate::wire::tcp_fields::{MAX_OPTIONS, WINDOW};
+use crate::wire::tcp_fields::{MAX_OPTIONS, SEQUENCE, WINDOW, overwrite};
 
 /// The shortest and the longest interval between two SYNs. In between, the interval equals the time waited so far.
 const SYN_INTERVAL_NS: (u64, u64) = (250_000_000, 2_000_000_000);
@@ -123,7 +123,22 @@ impl Core {
         {
             return Break(self.repeat_reset(ctx, frame, key));
         }
-        let seq = segment.seq.wrapping_add(if side == Side::Backend { cookie.delta } else { 0 });
+        let mut seq =
+            segment.seq.wrapping_add(if side == Side::Backend { cookie.delta } else { 0 });
+        // The reply to a probe is numbered after the client's data, which may have been lost. A backend with SYN cookies of
+        // its own resets a handshake that ends with such a number.
+        if side == Side::Client
+            && !flags.established()
+            && meta.is_midstream()
+            && segment.len == 0
+            && session.seq_numbers(Side::Backend) == Some((segment.ack, isn.wrapping_add(1)))
+        {
+            seq = isn.wrapping_add(1);
+            let bytes = segment_of(frame, meta);
+            if bytes.and_then(|bytes| overwrite(bytes, SEQUENCE, &seq.to_be_bytes())).is_none() {
+                return Break(self.drop(DropReason::CookieHandshake));
+            }
+        }
         Continue(Meta { content: Content::Transport(Segment { seq, ..*segment }), ..*meta })
     }
 

@@ -84,7 +84,8 @@ impl Core {
         {
             return Some(self.drop(DropReason::Internal));
         }
-        if listener.flood.count_stateless(1) {
+        let overloads = self.is_overloaded(ctx.now_ns) && listener.flood.note_overload();
+        if listener.flood.count_stateless(1) || overloads {
             self.table.hooks.flood.call();
         }
         self.counters.add(Count::AnsweredCookie, 1);

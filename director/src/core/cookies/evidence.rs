@@ -81,6 +81,13 @@ impl Core {
         }
     }
 
+    /// Whether a client has credits.
+    pub(in crate::core) fn is_known_client(&self, ctx: &BatchContext<'_>, client: &Addr) -> bool {
+        let credits =
+            self.table.fast_lane().and_then(|notes| notes.note(ctx.tables.source_hash(client)));
+        credits.is_some()
+    }
+
     /// Takes one of a client's credits. Returns false if the client is unknown.
     pub(super) fn take_credit(&self, ctx: &BatchContext<'_>, client: &Addr) -> bool {
         let Some(notes) = self.table.fast_lane() else { return false };

@@ -159,7 +159,10 @@ impl Core {
             let _ = self.begin_batch(tables, now_ns);
             let ((key, expected), Handshake { stage, first, macs: [own, sender], .. }) =
                 (id, handshake);
-            if self.has_verified_session(&key, first.wrapping_sub(1)) {
+            let listener = tables.listener(&key.dst, key.dst_port, key.protocol);
+            let is_shed =
+                stage == Stage::Issued && listener.is_some_and(|l| l.flood.is_overloading());
+            if is_shed || self.has_verified_session(&key, first.wrapping_sub(1)) {
                 self.pending.remove(&id);
             } else {
                 let (seq, flags, count) = match is_last && stage == Stage::Granted {

@@ -27,7 +27,8 @@ pub const REGISTRATION_NS: u64 = 10 * MS;
 /// more CPU time than a lookup in it.
 pub const BATCH_NS: u64 = MS;
 
-/// The same interval for lookups that will probably find nothing, and for claims whose arbiter has yet to reply.
+/// The same interval for lookups that will probably find nothing, and for claims whose arbiter has yet to reply. A worker
+/// whose receive rings have not been empty for this long is overloaded.
 pub const BULK_NS: u64 = 25 * MS;
 
 /// A packet that repeats a key after this time counts as a retransmission, and a denial is cached until then. TCP waits

@@ -81,6 +81,7 @@ impl Core {
                 _ if denied || ctx.placed().is_some() => {
                     self.open_udp(ctx, frame, key, meta, listener)
                 }
+                _ if self.sheds_datagram(ctx, key, listener) => self.drop(DropReason::Overload),
                 _ => self.process_unknown_udp(ctx, frame, key, meta, listener),
             }
         } else if let Some(verdict) = self.translate_hashed_reply(ctx, frame, (key, meta), denied) {

@@ -9,7 +9,7 @@
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 
 use holdfast_schema::cluster::ListenerId;
-use holdfast_schema::flow::Protocol;
+use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::sweep::{REPEAT_MS, Step};
@@ -105,6 +105,18 @@ impl SessionTable {
     /// Whether a listener has so many young, forgeable sessions that its new sessions are tentative.
     pub fn has_flood_of_flows(&self, listener: ListenerId) -> bool {
         self.exceeds_young_limit(listener, 1)
+    }
+
+    /// Whether a listener is flooded, alone or together with others.
+    pub(crate) fn contributes_to_flood(&self, listener: ListenerId) -> bool {
+        self.exceeds_young_limit(listener, if self.is_flooded() { SCARCITY_DIVISOR } else { 1 })
+    }
+
+    /// Records that a flow is refused a session, as if it had been evicted. Returns false if it was refused before.
+    pub(crate) fn shed_once(&self, key: &FlowKey) -> bool {
+        let is_first = !self.evicted.contains(key);
+        self.evicted.insert(key);
+        is_first
     }
 
     /// Whether a flush confirms the session with this state word. A burst of real flows looks like a flood, so a flush

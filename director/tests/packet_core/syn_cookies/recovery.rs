@@ -1,6 +1,6 @@
 //! Tests that real clients are not taken for a flood, and that their cookies end in a connection or a reset.
 
-use holdfast_director::core::{CoreConfig, Count};
+use holdfast_director::core::{BATCH, CoreConfig, Count};
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_director::syn_cookie::FloodWatch;
 use holdfast_schema::cluster::ListenerId;
@@ -149,5 +149,32 @@ fn window_is_small_until_all_backends_have_answered() {
         rig.case.lab.tables.review_defences(1, &[].into(), true);
         assert_eq!(window_and_options(&rig.client((SYN, 100, 0), b"", &LINUX)[0]).0, window);
         rig.establish();
+    }
+}
+
+#[test]
+fn overload_makes_a_confirmed_flood_heavy_until_it_ends() {
+    let mut rig = Rig::new();
+    rig.flood().review(1_000);
+    rig.case.lab.core.note_received(rig.case.lab.now_ns, BATCH);
+    rig.after_ms(100);
+    for (second, syns, is_heavy) in [(2, 900, false), (3, 900, true), (4, 0, false)] {
+        rig.flood().count_begun(syns);
+        rig.flood().review(second * 1_000);
+        rig.case.client.set_port(second as u16);
+        rig.cookie(&LINUX);
+        assert_eq!((rig.flood().is_heavy(), rig.after_ms(1_000).is_empty()), (is_heavy, is_heavy));
+    }
+}
+
+#[test]
+fn reply_to_a_probe_completes_the_handshake_of_a_backend_with_cookies() {
+    let mut rig =
+        Rig::new().configured(CoreConfig { waiting_flows: 1, ..CoreConfig::for_workers(100, 8) });
+    let reply = (ACK, CLIENT_FIRST + 200, rig.open());
+    rig.after_ms(100);
+    rig.syn_ack(&[]);
+    for seq in [CLIENT_FIRST, CLIENT_FIRST + 200] {
+        assert_eq!(numbers(&rig.client(reply, b"", &[])), [(ACK, seq, BACKEND_FIRST)]);
     }
 }

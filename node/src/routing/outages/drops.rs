@@ -69,6 +69,7 @@ const HARMFUL: [(&[&str], &str); 6] = [
     (
         &[
             "contended",
+            "overload",
             "tx_ring_full",
             "no_free_chunk",
             "stale",
