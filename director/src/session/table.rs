@@ -82,6 +82,8 @@ pub struct SessionTable {
     pub(super) registrations: RegistrationTimes,
     /// The reply keys and expected sequence numbers of evicted sessions whose backends were probed.
     pub(super) evicted: Fingerprints,
+    /// The flows whose first packet an overloaded worker has dropped.
+    pub(super) shed: Fingerprints,
     pub(super) fragments: FragmentTable,
     reach: ReachChecks,
     pub(super) configured: RwLock<Arc<ConfiguredIds>>,
@@ -156,6 +158,7 @@ impl SessionTable {
             load: Load::new(),
             refused: RefusedRecords::new(max_sessions),
             duplicates: Duplicates::new(),
+            shed: Fingerprints::new(max_half_open, second_hasher.clone()),
             evicted: Fingerprints::new(max_half_open, second_hasher.clone()),
             fragments: FragmentTable::new(second_hasher.clone()),
             reach: ReachChecks::default(),

@@ -200,7 +200,8 @@ impl FloodWatch {
             self.flooded.store(false, Relaxed);
             (last.findings, last.calm_since_ms) = (0, now_ms);
         }
-        let is_confirmed = last.findings >= CONFIRMING_REVIEWS && rate >= CONTINUE_RATE;
+        let is_confirmed =
+            last.findings >= CONFIRMING_REVIEWS && rate >= CONTINUE_RATE.max(real / 4);
         self.confirmed.store(is_confirmed, Relaxed);
         self.overloading.fetch_and(is_confirmed, Relaxed);
     }

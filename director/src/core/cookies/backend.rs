@@ -128,7 +128,7 @@ impl Core {
         // The reply to a probe is numbered after the client's data, which may have been lost. A backend with SYN cookies of
         // its own resets a handshake that ends with such a number.
         if side == Side::Client
-            && !flags.established()
+            && !(flags.established() || is_lost)
             && meta.is_midstream()
             && segment.len == 0
             && session.seq_numbers(Side::Backend) == Some((segment.ack, isn.wrapping_add(1)))

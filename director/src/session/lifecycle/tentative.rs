@@ -109,13 +109,16 @@ impl SessionTable {
 
     /// Whether a listener is flooded, alone or together with others.
     pub(crate) fn contributes_to_flood(&self, listener: ListenerId) -> bool {
-        self.exceeds_young_limit(listener, if self.is_flooded() { SCARCITY_DIVISOR } else { 1 })
+        self.exceeds_young_limit(
+            listener,
+            if self.is_pool_crowded() { SCARCITY_DIVISOR } else { 1 },
+        )
     }
 
-    /// Records that a flow is refused a session, as if it had been evicted. Returns false if it was refused before.
+    /// Records that a flow loses a packet to overload. Returns false if it has lost one recently.
     pub(crate) fn shed_once(&self, key: &FlowKey) -> bool {
-        let is_first = !self.evicted.contains(key);
-        self.evicted.insert(key);
+        let is_first = !self.shed.contains(key);
+        self.shed.insert(key);
         is_first
     }
 

@@ -68,8 +68,7 @@ impl PeerCalls for Inbox {
 
     /// A crash loses the connections whose cookies are being claimed, so votes must not wait for a busy runtime.
     fn try_call(&self, from: DirectorId, request: &[u8]) -> Option<Vec<u8>> {
-        let cookies = Some(&self.0.get()?.api.syn_cookies).filter(|cookies| !cookies.is_busy())?;
-        encode(cookies.arbitrate(from, &from_slice(request).ok()?)).ok()
+        encode(self.0.get()?.api.syn_cookies.try_arbitrate(from, &from_slice(request).ok()?)?).ok()
     }
 
     fn message(&self, from: DirectorId, bytes: Vec<u8>) {

@@ -62,7 +62,7 @@ struct Recovery {
 /// The director that has made a claim, and the ID of its query.
 pub type Claimant = (DirectorId, u64);
 
-/// The time of a claim. Its claimant is unknown if the claim was copied, or was made before format 10.
+/// The time of a claim. Only a known claimant can repeat or withdraw it, and copies and older requests name none.
 type Entry = (u64, Option<Claimant>);
 
 /// The claims that a director has made, received or copied.
@@ -100,11 +100,15 @@ impl Ledger {
 
     /// Enters a claim. A repeated request is no rival of itself.
     pub fn claim(&mut self, cookie: u64, by: Option<Claimant>, now_ms: u64) -> Vote {
-        let entry = self.current.get(&cookie).or_else(|| self.previous.get(&cookie));
+        let mut entry = self.current.get_mut(&cookie).or_else(|| self.previous.get_mut(&cookie));
+        // A rival from before format 10 may win a tie, and this entry is then the only trace of its claim.
+        if let (Some((_, claimant)), None) = (&mut entry, by) {
+            *claimant = None;
+        }
         let (vote, by) = match entry.filter(|entry| by.is_none() || entry.1 != by) {
             // The copy of a ledger may have overtaken this very claim.
             Some((at_ms, _)) if now_ms < *at_ms => (Vote::FirstSinceStart, None),
-            Some((at_ms, _)) if now_ms < at_ms + DECIDED_MS => return Vote::Contested,
+            Some((at_ms, _)) if now_ms < *at_ms + DECIDED_MS => return Vote::Contested,
             Some(_) => return Vote::Spent,
             None if self.recovery.is_none() => (Vote::First, by),
             None => (Vote::FirstSinceStart, by),
@@ -112,6 +116,11 @@ impl Ledger {
         self.expire(now_ms);
         self.current.insert(cookie, (now_ms, by));
         vote
+    }
+
+    /// Whether these claims fit without growing the ledger, which can take milliseconds.
+    pub fn has_room(&self, claims: usize) -> bool {
+        self.current.len() + claims <= self.current.capacity()
     }
 
     /// Removes a claim that was not granted.
@@ -267,7 +276,8 @@ mod tests {
             ledger.withdraw(7, other);
             assert_eq!(ledger.claim(7, Some(other), 2_000), Spent);
         }
-        for (cookie, vote) in [(7, First), (8, Spent)] {
+        assert_eq!([Some(own), None].map(|by| ledger.claim(9, by, 0)), [First, Contested]);
+        for (cookie, vote) in [(7, First), (8, Spent), (9, Spent)] {
             ledger.withdraw(cookie, own);
             assert_eq!(ledger.claim(cookie, Some(rival), 2_000), vote);
         }

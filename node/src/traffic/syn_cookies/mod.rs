@@ -47,6 +47,21 @@ pub enum BatchRequest {
     WithdrawCookie(u64, u64),
 }
 
+impl BatchRequest {
+    fn apply(&self, from: DirectorId, ledger: &mut Ledger) -> Vec<Vote> {
+        match self {
+            BatchRequest::ClaimCookies(claims) => {
+                let vote = |&(id, cookie)| ledger.claim(cookie, Some((from, id)), mono_ms());
+                claims.iter().map(vote).collect()
+            }
+            BatchRequest::WithdrawCookie(id, cookie) => {
+                ledger.withdraw(*cookie, (from, *id));
+                Vec::new()
+            }
+        }
+    }
+}
+
 impl Call for BatchRequest {
     type Response = Vec<Vote>;
 }
@@ -171,11 +186,6 @@ impl SynCookies {
         tables.review_defences(now_ms, &elsewhere, is_current);
     }
 
-    /// Whether a vote would have to wait for another thread.
-    pub fn is_busy(&self) -> bool {
-        self.ledger.is_locked()
-    }
-
     /// Votes on a claim.
     pub fn respond(&self, &Request::ClaimCookie(cookie): &Request) -> Vote {
         self.ledger.lock().claim(cookie, None, mono_ms())
@@ -183,17 +193,14 @@ impl SynCookies {
 
     /// Votes on a director's claims, or removes one.
     pub fn arbitrate(&self, from: DirectorId, request: &BatchRequest) -> Vec<Vote> {
-        let (mut ledger, now_ms) = (self.ledger.lock(), mono_ms());
-        match request {
-            BatchRequest::ClaimCookies(claims) => {
-                let vote = |&(id, cookie)| ledger.claim(cookie, Some((from, id)), now_ms);
-                claims.iter().map(vote).collect()
-            }
-            BatchRequest::WithdrawCookie(id, cookie) => {
-                ledger.withdraw(*cookie, (from, *id));
-                Vec::new()
-            }
-        }
+        request.apply(from, &mut self.ledger.lock())
+    }
+
+    /// Like [`Self::arbitrate`], unless that would have to wait.
+    pub fn try_arbitrate(&self, from: DirectorId, request: &BatchRequest) -> Option<Vec<Vote>> {
+        let BatchRequest::ClaimCookies(claims) = request else { return None };
+        let mut ledger = self.ledger.try_lock()?;
+        ledger.has_room(claims.len()).then(|| request.apply(from, &mut ledger))
     }
 
     /// Sends a request to an arbiter, which may be this director.
