@@ -92,8 +92,8 @@ table! {
         "Clients that wait for a greeting, and whose ACK is lost in a heavy flood", "no director remembers the cookie";
     CookieLost: KnownFault, "Clients that wait for a greeting, and hang if their director dies before the cookie is claimed",
         "only the issuer of a cookie probes its client", rates: &[(Stalled, 100, 3)];
-    Unregistered: KnownFault, "Connections with a cookie whose director dies or hangs during the backend's handshake",
-        "the cookie is spent before another director has the session", rates: &[(TimedOut, 20, 3), (Reset, 20, 3)];
+    Unregistered: KnownFault, "Handshakes with a cookie whose director dies or hangs, mostly in a pair or with a client that waits for a greeting",
+        "no other director has the session, and the cookie is spent or its client does not present it again", rates: &[(TimedOut, 20, 3), (Reset, 20, 3)];
     Unarbitrated: Inherent("The cookie may have been used, and a second use would run the request twice."),
         "Handshakes with a cookie that are in progress when a partition or a second outage begins, or that move during it",
         "too many of the directors that record the cookie's use are unreachable, or have lost their records",

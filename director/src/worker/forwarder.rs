@@ -212,6 +212,14 @@ impl PacketCore for Forwarder {
         if parked > 0 || probes > 0 || checks > 0 {
             self.count_unsent(&unsent);
         }
+        let (young, mut any_young) = (&mut self.outgoing.young, false);
+        self.core.take_young(|slot| {
+            any_young = true;
+            young.push(slot).is_ok()
+        });
+        if any_young && self.outgoing.consumer.dormant.load(Ordering::Relaxed) {
+            self.outgoing.consumer.wake.call();
+        }
         if self.core.parked() > 0 {
             self.core.take_queries(now_ns, &mut self.queries);
             // Queries always wake the consumer, because packets are waiting for the answers.
@@ -223,14 +231,6 @@ impl PacketCore for Forwarder {
                 }
                 self.outgoing.consumer.wake.call();
             }
-        }
-        let (young, mut any_young) = (&mut self.outgoing.young, false);
-        self.core.take_young(|slot| {
-            any_young = true;
-            young.push(slot).is_ok()
-        });
-        if any_young && self.outgoing.consumer.dormant.load(Ordering::Relaxed) {
-            self.outgoing.consumer.wake.call();
         }
         self.core.set_query_udp(self.shared.query_udp.load(Ordering::Relaxed));
         if now_ns.saturating_sub(self.clock_read_ns) >= CLOCK_INTERVAL_NS {

@@ -150,11 +150,11 @@ fn claims_survive_a_rolling_restart() {
 
 /// Hundreds of handshakes a second are in progress when their director dies.
 #[test]
-fn director_that_dies_after_a_claim_loses_only_unregistered_sessions() {
-    schedule(|seed| {
+fn handshakes_with_cookies_survive_their_director() {
+    let passed = schedule(|seed| {
         Plan::scheduled(seed, 3, 150, 13_950..14_050).during(14_000..14_050, Kill(1)).with_cookies()
-    })
-    .permit_loss(Cause::Unregistered);
+    });
+    assert!(passed.0.iter().all(|run| run.permitted_losses.total(Cause::Unregistered) == 0));
 }
 
 /// A client reused a port, and then the director of the new connection died. Another director applied the record of the

@@ -125,14 +125,15 @@ impl Core {
         }
         let mut seq =
             segment.seq.wrapping_add(if side == Side::Backend { cookie.delta } else { 0 });
+        let completes = side == Side::Client && !flags.established() && meta.is_midstream();
+        let is_exact =
+            session.seq_numbers(Side::Backend) == Some((segment.ack, isn.wrapping_add(1)));
+        if completes && let Some(verdict) = self.await_commit(ctx, frame, slot, segment.ack) {
+            return Break(verdict);
+        }
         // The reply to a probe is numbered after the client's data, which may have been lost. A backend with SYN cookies of
         // its own resets a handshake that ends with such a number.
-        if side == Side::Client
-            && !(flags.established() || is_lost)
-            && meta.is_midstream()
-            && segment.len == 0
-            && session.seq_numbers(Side::Backend) == Some((segment.ack, isn.wrapping_add(1)))
-        {
+        if completes && is_exact && !is_lost && segment.len == 0 {
             seq = isn.wrapping_add(1);
             let bytes = segment_of(frame, meta);
             if bytes.and_then(|bytes| overwrite(bytes, SEQUENCE, &seq.to_be_bytes())).is_none() {

@@ -1,7 +1,8 @@
 //! Answers SYNs with cookies, and accepts the segments that acknowledge them.
 //!
 //! A cookie stays valid for up to a minute, and every copy of the client's first segments carries it. A director therefore
-//! *claims* a cookie from the other directors before it opens a session. Only the first claim is granted.
+//! *claims* a cookie from the other directors before it opens a session. Only the first claim is granted. It can be
+//! taken over until the session [commits](super::commit) the cookie.
 
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::ForwardingMode;
@@ -37,6 +38,10 @@ pub(in crate::core) enum Claim {
     Spent(Cookie),
     /// An unreachable director may have used the cookie.
     Undecided(Cookie),
+    /// A director has reserved the cookie, and may have failed before it registered a session.
+    Reserved(Cookie),
+    /// The session with this stamp may complete its backend's handshake.
+    Committed(u64),
 }
 
 impl Claim {
@@ -136,32 +141,41 @@ impl Core {
         if ctx.claim == Some(Claim::Spent(cookie)) {
             return None;
         }
-        // A reset is better than a request that runs twice, but it must not end a connection at another director.
-        if ctx.claim == Some(Claim::Undecided(cookie)) {
-            let known = replaces.map(|slot| self.table.session(slot).incarnation());
-            let query = MissQuery { known, ..MissQuery::new(*key, MissKind::Reset) };
-            let refusal = match ctx.outcome {
-                None => self.query(ctx, frame, (key, query), Priority::Verified).err(),
-                Some(Outcome::Unanswered) => Some(DropReason::MissTimeout),
-                Some(_) => {
+        if ctx.claim != Some(Claim::Granted(cookie)) {
+            let earlier = replaces.map(|slot| self.table.session(slot));
+            let (known, is_free) = match earlier {
+                Some(session) => (Some(session.incarnation()), session.flags().closing()),
+                None => (None, ctx.outcome != Some(Outcome::Found)),
+            };
+            let [is_undecided, is_reserved] =
+                [Claim::Undecided, Claim::Reserved].map(|claim| ctx.claim == Some(claim(cookie)));
+            let kind = match ctx.outcome {
+                // The handshake may have failed, and its port may have a later connection.
+                _ if is_reserved && !is_free => return None,
+                None if is_undecided || is_reserved => MissKind::Reset,
+                // A reset is better than a request that runs twice, but it must not end a connection at another director.
+                Some(Outcome::Unanswered) if is_undecided => {
+                    return Some(self.drop(DropReason::MissTimeout));
+                }
+                _ if is_undecided => {
                     self.pending.remove(&id);
                     return Some(self.repeat_reset(ctx, frame, key));
                 }
+                _ => {
+                    // A segment that cannot open a session must not spend the cookie of its retransmission.
+                    if let Some(refusal) = self.check_first_packet(ctx, frame, key, meta) {
+                        return Some(refusal);
+                    }
+                    self.remember_cookie(ctx.now_ms, frame, (id, segment.seq), Stage::Verified);
+                    match is_reserved {
+                        true => MissKind::AbandonedCookie(cookie),
+                        false => shared.map_or(MissKind::OwnCookie(cookie), MissKind::Cookie),
+                    }
+                }
             };
+            let query = MissQuery { known, ..MissQuery::new(*key, kind) };
+            let refusal = self.query(ctx, frame, (key, query), Priority::Verified).err();
             return Some(refusal.map_or(Verdict::Parked, |reason| self.drop(reason)));
-        }
-        if ctx.claim != Some(Claim::Granted(cookie)) {
-            // A segment that cannot open a session must not spend the cookie of its retransmission.
-            let refusal = self.check_first_packet(ctx, frame, key, meta);
-            return refusal.or_else(|| {
-                self.remember_cookie(ctx.now_ms, frame, (id, segment.seq), Stage::Verified);
-                let query = MissQuery::new(
-                    *key,
-                    shared.map_or(MissKind::OwnCookie(cookie), MissKind::Cookie),
-                );
-                let refusal = self.query(ctx, frame, (key, query), Priority::Verified).err();
-                Some(refusal.map_or(Verdict::Parked, |reason| self.drop(reason)))
-            });
         }
         self.remember_cookie(ctx.now_ms, frame, (id, segment.seq), Stage::Granted);
         Some(self.open_granted(ctx, frame, (key, meta, segment), (listener, replaces), cookie))
@@ -223,6 +237,10 @@ impl Core {
     ) {
         let (key, mut flow) = (&flow.key, *flow);
         let claim = match result {
+            _ if matches!(flow.query.kind, MissKind::Commit(_)) => {
+                flow.claim = self.finish_commit(&flow.query, result);
+                return self.release_afresh(ctx, flow, release);
+            }
             ClaimResult::Granted => {
                 if let Some(listener) = ctx.tables.listener(&key.dst, key.dst_port, key.protocol) {
                     listener.flood.count_accepted();
@@ -230,7 +248,10 @@ impl Core {
                 }
                 Claim::Granted
             }
-            ClaimResult::Refused => {
+            ClaimResult::Reserved if matches!(flow.query.kind, MissKind::Cookie(_)) => {
+                Claim::Reserved
+            }
+            ClaimResult::Refused | ClaimResult::Reserved => {
                 self.counters.add(Count::CookiesRepeated, 1);
                 Claim::Spent
             }

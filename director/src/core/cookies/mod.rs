@@ -3,6 +3,7 @@
 
 mod backend;
 mod client;
+mod commit;
 mod evidence;
 mod pending;
 mod segments;

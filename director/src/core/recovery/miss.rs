@@ -6,7 +6,7 @@ use holdfast_schema::session::{Incarnation, SessionRecord};
 
 use crate::syn_cookie::Cookie;
 
-/// The packet that waits for a query. The last three kinds are *claims*, and the others are *lookups*.
+/// The packet that waits for a query. The kinds from `Claim` on are *claims*, and the others are *lookups*.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum MissKind {
     /// A client's TCP segment.
@@ -39,6 +39,10 @@ pub enum MissKind {
     Cookie(Cookie),
     /// The same for a cookie that only this process can verify.
     OwnCookie(Cookie),
+    /// The same for a cookie that is reserved, and whose session a lookup has not found.
+    AbandonedCookie(Cookie),
+    /// A client's segment that would complete the backend's handshake of the known session, which has this cookie.
+    Commit(Cookie),
 }
 
 impl MissKind {
@@ -55,7 +59,10 @@ impl MissKind {
     /// The cookie to claim.
     pub fn cookie(self) -> Option<Cookie> {
         match self {
-            MissKind::Cookie(cookie) | MissKind::OwnCookie(cookie) => Some(cookie),
+            MissKind::Cookie(cookie)
+            | MissKind::OwnCookie(cookie)
+            | MissKind::AbandonedCookie(cookie)
+            | MissKind::Commit(cookie) => Some(cookie),
             _ => None,
         }
     }
@@ -114,6 +121,8 @@ pub enum ClaimResult {
     Granted,
     /// The cookie was claimed before, or the arbiter cannot bind the client.
     Refused,
+    /// An earlier claim has reserved the cookie, and no session is known to have committed it.
+    Reserved,
     /// Too few arbiters have replied, or too many have lost their records.
     Undecided,
 }
@@ -138,7 +147,7 @@ impl Resolution {
     /// The result of a query without any reply.
     pub fn unanswered(query: &MissQuery) -> Resolution {
         match query.kind {
-            MissKind::Claim(_) | MissKind::Cookie(_) | MissKind::OwnCookie(_) => {
+            kind if matches!(kind, MissKind::Claim(_)) || kind.cookie().is_some() => {
                 Resolution::Claim(query.id, ClaimResult::Undecided)
             }
             _ => MissAnswer::Unanswered { id: query.id }.into(),

@@ -221,6 +221,9 @@ impl Core {
                 self.credit(ctx, flow);
                 self.release(ctx, flow, None, release);
             }
+            WaitFor::Answer if self.is_commit_obsolete(flow) => {
+                self.release_afresh(ctx, *flow, release)
+            }
             WaitFor::Answer => {}
         }
     }

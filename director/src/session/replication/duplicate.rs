@@ -172,8 +172,9 @@ impl SessionTable {
         wait: Wait,
     ) -> bool {
         let (flags, other_established) = (local.flags, other.flags.is_verified());
-        // A cookie session may have moved to another backend before any backend answered.
-        let has_moved = flags.awaits_backend()
+        // A cookie session may have moved to another backend before any backend answered, or its cookie was taken over.
+        let has_moved = (flags.awaits_backend()
+            || !flags.established() && other.flags.established())
             && other_established
             && supersedes((&other.incarnation, other.flags), (&local.incarnation, flags));
         if flags.is_verified() && !has_moved && !self.hides_replicated(local, other) {

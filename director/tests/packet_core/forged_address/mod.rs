@@ -187,11 +187,12 @@ impl Attack {
     fn deliver(&mut self, frames: Vec<Vec<u8>>) {
         let lab = &mut self.case.lab;
         let mut out = lab.batch(&frames);
+        out.extend(lab.poll());
         for query in lab.take_queries() {
             let is_first =
                 matches!(query.kind, MissKind::Cookie(_)) && !self.claimed.contains(&query.kind);
             self.claimed.push(query.kind);
-            out.extend(lab.answer(match is_first {
+            out.extend(lab.answer(match is_first || matches!(query.kind, MissKind::Commit(_)) {
                 true => unopposed(&query),
                 false => unsuccessful(&query),
             }));

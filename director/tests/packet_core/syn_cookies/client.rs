@@ -248,7 +248,7 @@ fn own_cookie_stays_valid_only_at_its_issuer() {
     assert!(matches!(kinds, [MissKind::OwnCookie(_), MissKind::Tcp]), "{kinds:?}");
 }
 
-fn first_ack(rig: &mut Rig) -> Vec<u8> {
+pub(super) fn first_ack(rig: &mut Rig) -> Vec<u8> {
     let ack = (ACK, CLIENT_FIRST, rig.cookie(&LINUX));
     write_with(&rig.case.to_vip(Tcp, ack, b""), &[])
 }

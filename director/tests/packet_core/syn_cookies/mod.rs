@@ -2,6 +2,7 @@
 
 mod backend;
 mod client;
+mod commit;
 mod recovery;
 
 use std::net::SocketAddr;
@@ -63,18 +64,22 @@ impl Rig {
     fn process(&mut self, frames: &[Vec<u8>]) -> Frames {
         let lab = &mut self.case.lab;
         let mut out = lab.batch(frames);
-        for _ in 0..2 {
+        for round in 0..4 {
+            if round == 2 {
+                out.extend(lab.poll());
+            }
             for query in lab.take_queries() {
                 let is_first = matches!(query.kind, MissKind::Cookie(_))
                     && !self.claimed.contains(&query.kind);
                 self.claimed.push(query.kind);
-                out.extend(lab.answer(match is_first {
-                    true => unopposed(&query),
-                    false => unsuccessful(&query),
-                }));
+                out.extend(lab.answer(
+                    match is_first || matches!(query.kind, MissKind::Commit(_)) {
+                        true => unopposed(&query),
+                        false => unsuccessful(&query),
+                    },
+                ));
             }
         }
-        out.extend(lab.poll());
         lab.core.probe_pending(&lab.tables, lab.now_ns, &mut |frame, verdict| {
             out.push((verdict, frame.packet().to_vec()))
         });

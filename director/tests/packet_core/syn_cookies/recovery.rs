@@ -109,6 +109,8 @@ fn session_resumes_a_handshake_that_left_the_waiting_room() {
     rig.case.client = client;
     assert_eq!(numbers(&rig.client(ack, b"", &[])), [(SYN, 100, 0)]);
     rig.syn_ack(&[]);
+    assert!(rig.client(ack, b"", &[]).is_empty(), "the commit finds no room");
+    rig.after_ms(100);
     assert!(numbers(&rig.sweep()).contains(&probe[0]));
     assert_eq!(numbers(&rig.client(ack, b"", &[]))[0], (ACK, CLIENT_FIRST, BACKEND_FIRST));
     assert!(!numbers(&rig.sweep()).contains(&probe[0]));

@@ -1,21 +1,21 @@
 //! Collects the claims of cookies for one arbiter while its previous request is unanswered.
 //!
-//! A request costs much more CPU time than a claim in it. A backlog of requests would also consist of cookies that are
-//! spent but have no session yet, and a crash loses those connections.
+//! A request costs much more CPU time than a claim in it.
 
 use holdfast_director::core::tuning::BULK_NS;
 
+use crate::traffic::syn_cookies::claims::CookieClaim;
+
 #[derive(Default)]
 pub(super) struct ClaimQueue {
-    /// The ID of each claim, and the fingerprint of its cookie.
-    claims: Vec<(u64, u64)>,
+    claims: Vec<CookieClaim>,
     /// The last claim that was sent, and the time until which later claims wait for its vote.
     awaited: Option<(u64, u64)>,
 }
 
 impl ClaimQueue {
-    pub(super) fn push(&mut self, id: u64, cookie: u64) {
-        self.claims.push((id, cookie));
+    pub(super) fn push(&mut self, claim: CookieClaim) {
+        self.claims.push(claim);
     }
 
     pub(super) fn cancel(&mut self, id: u64) {
@@ -32,7 +32,7 @@ impl ClaimQueue {
     }
 
     /// Takes the claims if they are due.
-    pub(super) fn take(&mut self, now_ns: u64) -> Option<Vec<(u64, u64)>> {
+    pub(super) fn take(&mut self, now_ns: u64) -> Option<Vec<CookieClaim>> {
         self.due_ns().filter(|due_ns| *due_ns <= now_ns)?;
         self.awaited = Some((self.claims.last()?.0, now_ns + BULK_NS));
         Some(std::mem::take(&mut self.claims))

@@ -48,18 +48,22 @@ impl Tally {
         let bucket = cluster.bucket_key.bucket(key.protocol, &key.src, key.src_port);
         let arbiters = match self.vote(&me) {
             None => vec![me],
+            Some(Vote::Reserved) => return Some(ClaimResult::Reserved),
             Some(vote) if !vote.is_first() => return Some(ClaimResult::Refused),
             Some(_) if matches!(kind, MissKind::OwnCookie(_)) => return Some(ClaimResult::Granted),
             Some(_) => WitnessTable::ranking(bucket, live(cluster)),
         };
-        for id in &arbiters {
+        // Any director that still runs may have made the reservation, and would refuse its takeover.
+        let takes_over = matches!(kind, MissKind::AbandonedCookie(_));
+        let running = || live(cluster).filter(|id| takes_over && !peers.is_silent(*id));
+        for id in arbiters.iter().copied().chain(running()) {
             if self
                 .0
-                .get(id)
+                .get(&id)
                 .is_none_or(|(sent_ns, vote)| vote.is_none() && now_ns >= sent_ns + LIFETIME_NS)
             {
-                self.0.insert(*id, (now_ns, None));
-                send(*id);
+                self.0.insert(id, (now_ns, None));
+                send(id);
             }
         }
         let votes: Vec<Vote> = arbiters.iter().filter_map(|id| self.vote(id)).collect();
@@ -72,6 +76,8 @@ impl Tally {
         let informed = informed.filter(|vote| *vote != Vote::FirstSinceStart).count();
         let is_granted = match () {
             () if self.0.values().any(|(_, vote)| *vote == Some(Vote::Spent)) => false,
+            () if votes.contains(&Vote::Reserved) => return Some(ClaimResult::Reserved),
+            () if running().any(|id| self.vote(&id).is_none()) => return None,
             () if 2 * reliable > regular.len() => true,
             // The rival claim may have won with the vote of an arbiter that has failed since.
             () if first < votes.len() && now_ns >= self.0.get(&me)?.0 + LIFETIME_NS / 2 => false,

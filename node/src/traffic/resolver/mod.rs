@@ -25,7 +25,7 @@ use holdfast_state_store::codec::wire;
 use holdfast_state_store::witness::{Answer, Recipients};
 
 use super::persistence::claims::ClaimRequest;
-use super::syn_cookies::claims::Vote;
+use super::syn_cookies::claims::{CookieClaim, Purpose, Vote};
 use claim_queue::ClaimQueue;
 use cookie::Tally;
 use lookup::Lookup;
@@ -55,8 +55,8 @@ pub enum Request {
     Lookups(Vec<wire::Lookup>),
     /// A lookup on a stream of its own. It never goes to this director.
     Lookup(wire::Lookup),
-    /// The IDs of claims, each with the fingerprint of its cookie. Before format 10, a request has only one.
-    Cookies(Vec<(u64, u64)>),
+    /// Claims of cookies. Before format 10, a request has only one.
+    Cookies(Vec<CookieClaim>),
     /// The ID and the fingerprint of a claim that was not granted, so that the cookie can be claimed again. It has no reply.
     Withdrawal(u64, u64),
     /// The ID of a claim, and the proposed binding.
@@ -245,7 +245,7 @@ impl Resolver {
     /// Starts a claim, or adds a lookup to the next batch. After a pause, that batch leaves at once.
     fn start(&mut self, now_ns: u64, id: u64, mut query: Box<Query>, view: &impl View) {
         query.task = match (query.miss.kind, view.arbiter(&query.miss)) {
-            (MissKind::Cookie(_) | MissKind::OwnCookie(_), _) => Task::Cookie(Tally::default()),
+            (kind, _) if kind.cookie().is_some() => Task::Cookie(Tally::default()),
             (MissKind::Claim(_), Some((request, arbiter))) => {
                 self.actions.requests.push((arbiter, Request::Binding(id, request)));
                 Task::Binding(arbiter, None)
@@ -340,12 +340,19 @@ impl Resolver {
                 (None, patience_ns)
             }
             Task::Cookie(tally) => {
+                let Some(purpose) = Purpose::of(miss, cluster) else {
+                    return Step::Resolve(Resolution::Claim(miss.id, ClaimResult::Granted));
+                };
                 let cookie =
                     miss.kind.cookie().map_or(0, |c| c.fingerprint(&miss.key, &cluster.bucket_key));
-                let send = |to| claims.entry(to).or_default().push(id, cookie);
+                let send = |to| claims.entry(to).or_default().push((id, cookie, purpose));
                 let result = tally.advance((now_ns, *me), miss, (cluster, peers), send);
                 let has_failed = result.map_or(age_ns >= CLAIM_NS, |r| r != ClaimResult::Granted);
-                if has_failed && cluster.format >= Format::TENTH {
+                // Another director may be committing the same session.
+                if has_failed
+                    && cluster.format >= Format::TENTH
+                    && !matches!(purpose, Purpose::Commit(_))
+                {
                     for to in tally.holders() {
                         claims.entry(to).or_default().cancel(id);
                         actions.requests.push((to, Request::Withdrawal(id, cookie)));

@@ -465,3 +465,40 @@ fn claims_wait_briefly_for_the_previous_vote() {
         assert_eq!(site.batches(), batches);
     }
 }
+
+#[test]
+fn only_three_current_directors_reserve_and_commit() {
+    let (cookie, Incarnation { creator, counter, .. }) = (Cookie::new(7), session(1).incarnation);
+    let purposes = |mut site: Site| {
+        [MissKind::Cookie, MissKind::AbandonedCookie, MissKind::Commit].map(|kind| {
+            assert_eq!(site.run(revalidation(kind(cookie))), [(0, Resolution::Claim(0, Granted))]);
+            site.sent.pop().map(|sent| match sent.2 {
+                Request::Cookies(claims) => claims[0].2,
+                other => panic!("{other:?}"),
+            })
+        })
+    };
+    let (own, commit) = ((0, First), Purpose::Commit((creator, counter)));
+    assert_eq!(
+        purposes(arbiters([own; 3])),
+        [Purpose::Reserve, Purpose::TakeOver, commit].map(Some)
+    );
+    let mut older = arbiters([own; 3]);
+    older.cluster.format = Format::NINTH;
+    for site in [older, arbiters([own; 2])] {
+        assert_eq!(purposes(site), [Some(Purpose::Spend), Some(Purpose::Spend), None]);
+    }
+    assert_eq!(
+        arbiters([own, (9, Vote::Reserved), (NEVER, First)]).claim(),
+        (9, ClaimResult::Reserved)
+    );
+}
+
+#[test]
+fn takeover_needs_the_vote_of_every_director_with_heartbeats() {
+    for (silent, ms, result) in [(vec![], 90, Refused), (vec![3], 0, Granted)] {
+        let mut site = Site { silent, ..arbiters([(0, First), (0, First), (90, Spent)]) };
+        let query = query(MissKind::AbandonedCookie(Cookie::new(7)));
+        assert_eq!(site.run(query), [(ms, Resolution::Claim(0, result))]);
+    }
+}

@@ -155,7 +155,7 @@ impl Misses {
                 Request::Cookies(claims) => {
                     let request = BatchRequest::ClaimCookies(claims.clone());
                     let votes = misses.syn_cookies.request(to, request).await?;
-                    for ((id, _), vote) in claims.into_iter().zip(votes) {
+                    for ((id, ..), vote) in claims.into_iter().zip(votes) {
                         misses.events.send(Event::Reply(to, id, Reply::Cookie(vote))).await.ok()?;
                     }
                     return Some(());

@@ -59,11 +59,12 @@ pub fn run(sessions: &Sessions, misses: &Misses) {
         }
         let mut queries = Vec::new();
         more = forwarder.take_queries(MAX_QUERIES, |worker, query| queries.push((worker, query)));
+        let registrar = node.store.registrar();
+        let is_busy = registrar.as_ref().is_some_and(|r| registration.poll(forwarder, &table, r));
+        // The commit of a cookie must not overtake the registration of its session.
         if !queries.is_empty() {
             misses.send(Event::Queries(queries));
         }
-        let registrar = node.store.registrar();
-        let is_busy = registrar.as_ref().is_some_and(|r| registration.poll(forwarder, &table, r));
         let now_ms = mono_ms();
         if more || registration.has_new_sessions {
             worked_ms = now_ms;

@@ -1,9 +1,46 @@
 //! Defines the votes on the claim of a SYN cookie, and when a director cannot obtain them. This module does no I/O.
 
 use holdfast_director::core::tuning::HOLD_NS;
+use holdfast_director::core::{MissKind, MissQuery};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::format::Format;
 use holdfast_state_store::PeerStatus;
 use serde::{Deserialize, Serialize};
+
+/// The director that has made a claim, and the ID of its query. In a commit, they are a session's creator and counter.
+pub type Claimant = (DirectorId, u64);
+
+/// The effect of a claim.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Purpose {
+    /// Spends the cookie at once, because no other director could take a reservation over.
+    Spend,
+    /// Reserves the cookie.
+    Reserve,
+    /// Reserves the cookie in place of a claimant whose session was not found.
+    TakeOver,
+    /// Spends the cookie on this session. Any director that has the session may repeat the commit.
+    Commit(Claimant),
+}
+
+impl Purpose {
+    /// The purpose of a worker's claim. Returns `None` for the commit of a cookie that was spent at once.
+    pub fn of(query: &MissQuery, cluster: &ClusterState) -> Option<Purpose> {
+        let reserves = cluster.format >= Format::TENTH && cluster.members.len() > 2;
+        match query.kind {
+            MissKind::Commit(_) => {
+                query.known.filter(|_| reserves).map(|s| Purpose::Commit((s.creator, s.counter)))
+            }
+            MissKind::Cookie(_) if reserves => Some(Purpose::Reserve),
+            MissKind::AbandonedCookie(_) if reserves => Some(Purpose::TakeOver),
+            _ => Some(Purpose::Spend),
+        }
+    }
+}
+
+/// The ID of a claim, the fingerprint of its cookie, and its purpose.
+pub type CookieClaim = (u64, u64, Purpose);
 
 /// An arbiter's answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -17,6 +54,8 @@ pub enum Vote {
     Contested,
     /// Another claim has been decided.
     Spent,
+    /// Another claim has reserved the cookie, and no commit has followed.
+    Reserved,
 }
 
 impl Vote {

@@ -11,7 +11,7 @@ use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::format::Format;
 use serde::{Deserialize, Serialize};
 
-use super::claims::Vote;
+use super::claims::{Claimant, Purpose, Vote};
 use super::rotation::{EPOCH_MS, Rotation};
 use crate::cluster::summary::Summary;
 
@@ -59,11 +59,19 @@ struct Recovery {
     skipped_to_ms: Option<u64>,
 }
 
-/// The director that has made a claim, and the ID of its query.
-pub type Claimant = (DirectorId, u64);
+/// The state of a claimed cookie.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Use {
+    Reserved(Claimant),
+    Committed(Claimant),
+    /// Only a known claimant can repeat or withdraw its claim, and the requests of older releases name none.
+    Spent(Option<Claimant>),
+    /// Another ledger has the cookie as spent or committed.
+    Copied,
+}
 
-/// The time of a claim. Only a known claimant can repeat or withdraw it, and copies and older requests name none.
-type Entry = (u64, Option<Claimant>);
+/// The time of a claim, and its result.
+type Entry = (u64, Use);
 
 /// The claims that a director has made, received or copied.
 pub struct Ledger {
@@ -73,6 +81,7 @@ pub struct Ledger {
     recovery: Option<Recovery>,
     /// The control group's generation and the membership epoch at the last review.
     reviewed: Option<(u32, u64)>,
+    me: DirectorId,
 }
 
 impl Recovery {
@@ -90,6 +99,7 @@ impl Ledger {
             current_since_ms: now_ms,
             recovery: Recovery::new(boot_count > 1),
             reviewed: None,
+            me: DirectorId::default(),
         }
     }
 
@@ -99,22 +109,41 @@ impl Ledger {
     }
 
     /// Enters a claim. A repeated request is no rival of itself.
-    pub fn claim(&mut self, cookie: u64, by: Option<Claimant>, now_ms: u64) -> Vote {
+    pub fn claim(&mut self, cookie: u64, by: Option<(Claimant, Purpose)>, now_ms: u64) -> Vote {
+        let new = match by {
+            Some((by, Purpose::Reserve | Purpose::TakeOver)) => Use::Reserved(by),
+            Some((_, Purpose::Commit(session))) => Use::Committed(session),
+            _ => Use::Spent(by.map(|(by, _)| by)),
+        };
         let mut entry = self.current.get_mut(&cookie).or_else(|| self.previous.get_mut(&cookie));
         // A rival from before format 10 may win a tie, and this entry is then the only trace of its claim.
-        if let (Some((_, claimant)), None) = (&mut entry, by) {
-            *claimant = None;
+        if let (Some((_, old @ (Use::Spent(_) | Use::Reserved(_)))), None) = (&mut entry, by) {
+            *old = new;
         }
-        let (vote, by) = match entry.filter(|entry| by.is_none() || entry.1 != by) {
+        let first = if self.recovery.is_none() { Vote::First } else { Vote::FirstSinceStart };
+        let (vote, new) = match (entry.copied().filter(|(_, old)| by.is_none() || *old != new), new)
+        {
+            (None, _) | (Some((_, Use::Reserved(_))), Use::Committed(_)) => (first, new),
+            (Some((_, Use::Copied)), Use::Committed(_)) => return Vote::FirstSinceStart,
+            // The session has opened before the cluster made reservations.
+            (Some((_, Use::Spent(by))), Use::Committed(of)) if by.is_none_or(|by| by.0 == of.0) => {
+                (first, new)
+            }
+            // The rival may have only a minority.
+            (Some(_), Use::Committed(_)) => return Vote::Contested,
             // The copy of a ledger may have overtaken this very claim.
-            Some((at_ms, _)) if now_ms < *at_ms => (Vote::FirstSinceStart, None),
-            Some((at_ms, _)) if now_ms < *at_ms + DECIDED_MS => return Vote::Contested,
-            Some(_) => return Vote::Spent,
-            None if self.recovery.is_none() => (Vote::First, by),
-            None => (Vote::FirstSinceStart, by),
+            (Some((at_ms, old)), _) if now_ms < at_ms => (Vote::FirstSinceStart, old),
+            (Some((at_ms, _)), _) if now_ms < at_ms + DECIDED_MS => return Vote::Contested,
+            // A running process defends its own reservations.
+            (Some((_, Use::Reserved(by))), _) if by.0 == self.me => return Vote::Spent,
+            (Some((_, Use::Reserved(_))), _) if matches!(by, Some((_, Purpose::TakeOver))) => {
+                (first, new)
+            }
+            (Some((_, Use::Reserved(_))), _) => return Vote::Reserved,
+            (Some(_), _) => return Vote::Spent,
         };
         self.expire(now_ms);
-        self.current.insert(cookie, (now_ms, by));
+        self.current.insert(cookie, (now_ms, new));
         vote
     }
 
@@ -125,8 +154,9 @@ impl Ledger {
 
     /// Removes a claim that was not granted.
     pub fn withdraw(&mut self, cookie: u64, by: Claimant) {
+        let own = [Use::Reserved(by), Use::Spent(Some(by))];
         for claims in [&mut self.current, &mut self.previous] {
-            if claims.get(&cookie).is_some_and(|entry| entry.1 == Some(by)) {
+            if claims.get(&cookie).is_some_and(|entry| own.contains(&entry.1)) {
                 claims.remove(&cookie);
             }
         }
@@ -140,13 +170,15 @@ impl Ledger {
         }
     }
 
-    /// Copies the claims of valid cookies for another director.
+    /// Copies the spent cookies that are still valid, for another director.
     pub fn copy(&self, now_ms: u64) -> LedgerCopy {
         if self.recovery.as_ref().is_some_and(|recovery| recovery.has_lost_claims) {
             return LedgerCopy::Incomplete;
         }
         let recent = self.current.iter().chain(&self.previous);
-        let recent = recent.filter(|(_, (at_ms, _))| now_ms < *at_ms + RETENTION_MS);
+        let recent = recent.filter(|(_, (at_ms, state))| {
+            now_ms < *at_ms + RETENTION_MS && !matches!(state, Use::Reserved(_))
+        });
         let claims: Vec<_> = recent.map(|(cookie, _)| *cookie).take(COPY_CAPACITY + 1).collect();
         if claims.len() > COPY_CAPACITY { LedgerCopy::TooLarge } else { LedgerCopy::Claims(claims) }
     }
@@ -160,7 +192,8 @@ impl Ledger {
             {
                 for cookie in claims {
                     // The copied claim may differ from the local one, whose withdrawal must not remove it.
-                    self.current.entry(cookie).or_insert((now_ms + CLAIM_MS, None)).1 = None;
+                    self.current.entry(cookie).or_insert((now_ms + CLAIM_MS, Use::Copied)).1 =
+                        Use::Copied;
                 }
                 recovery.copied.insert(from)
             }
@@ -178,6 +211,7 @@ impl Ledger {
         summary: impl Fn(DirectorId) -> Option<Arc<Summary>>,
     ) -> Option<DirectorId> {
         self.expire(now_ms);
+        self.me = me;
         // One director of a pair grants claims alone while the other is down. A skipped epoch may hide such a time.
         let (generation, epoch) = (cluster.control.generation, cluster.membership_epoch);
         let is_down = cluster.members.get(&me).is_none_or(|member| member.down);
@@ -214,7 +248,8 @@ mod tests {
     use super::*;
     use crate::cluster::fixture;
     use crate::cluster::summary::CookieClock;
-    use Vote::{Contested, First, FirstSinceStart, Spent};
+    use Purpose::{Commit, Reserve, Spend, TakeOver};
+    use Vote::{Contested, First, FirstSinceStart, Reserved, Spent};
 
     /// Director 1, whose peers report `peer_clock_ms`.
     struct Rig {
@@ -268,19 +303,54 @@ mod tests {
     fn only_its_claimant_can_repeat_or_withdraw_a_claim() {
         let (mut rig, [own, later, rival]) =
             (restarted(3), [(2, 1), (2, 2), (3, 1)].map(|(by, id)| (DirectorId(by), id)));
-        rig.ledger.claim(8, Some(own), 0);
+        rig.ledger.claim(8, Some((own, Spend)), 0);
         rig.recover(&LedgerCopy::Claims(vec![8]));
         let mut ledger = rig.ledger;
-        assert_eq!([0, 1_000].map(|ms| ledger.claim(7, Some(own), ms)), [First; 2]);
+        assert_eq!([0, 1_000].map(|ms| ledger.claim(7, Some((own, Spend)), ms)), [First; 2]);
         for other in [later, rival] {
             ledger.withdraw(7, other);
-            assert_eq!(ledger.claim(7, Some(other), 2_000), Spent);
+            assert_eq!(ledger.claim(7, Some((other, Spend)), 2_000), Spent);
         }
-        assert_eq!([Some(own), None].map(|by| ledger.claim(9, by, 0)), [First, Contested]);
+        assert_eq!([Some((own, Spend)), None].map(|by| ledger.claim(9, by, 0)), [First, Contested]);
         for (cookie, vote) in [(7, First), (8, Spent), (9, Spent)] {
             ledger.withdraw(cookie, own);
-            assert_eq!(ledger.claim(cookie, Some(rival), 2_000), vote);
+            assert_eq!(ledger.claim(cookie, Some((rival, Spend)), 2_000), vote);
         }
+    }
+
+    #[test]
+    fn reservation_can_be_taken_over_until_a_session_commits() {
+        let (mut rig, [a, b, c]) = (restarted(3), [2, 3, 1].map(|id| (DirectorId(id), 1)));
+        rig.recover(&LedgerCopy::Claims(Vec::new()));
+        for (now_ms, claim, vote, is_copied) in [
+            (0, (a, Reserve), First, false),
+            (1, (b, TakeOver), Contested, false),
+            (500, (b, Reserve), Reserved, false),
+            (500, (b, TakeOver), First, false),
+            (501, (b, Commit(b)), First, true),
+            (900, (a, Commit(a)), Contested, true),
+            (900, (c, TakeOver), Spent, true),
+            (900, (c, Commit(b)), First, true),
+        ] {
+            assert_eq!(rig.ledger.claim(7, Some(claim), now_ms), vote, "{claim:?}");
+            assert_eq!(
+                matches!(rig.ledger.copy(now_ms), LedgerCopy::Claims(all) if all == [7]),
+                is_copied
+            );
+        }
+        rig.ledger.claim(8, Some((c, Reserve)), 0);
+        assert_eq!(rig.ledger.claim(8, Some((a, TakeOver)), 900), Spent);
+        rig.ledger.withdraw(7, b);
+        assert_eq!(rig.ledger.claim(7, Some((c, Reserve)), 2_000), Spent);
+    }
+
+    #[test]
+    fn copied_claim_neither_supports_nor_refuses_a_commit() {
+        let (mut rig, by) = (restarted(3), (DirectorId(2), 1));
+        rig.recover(&LedgerCopy::Claims(vec![7]));
+        rig.ledger.claim(8, None, 0);
+        let votes = [7, 8].map(|cookie| rig.ledger.claim(cookie, Some((by, Commit(by))), 9_000));
+        assert_eq!(votes, [FirstSinceStart, First]);
     }
 
     #[test]

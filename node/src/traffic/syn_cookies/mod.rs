@@ -21,7 +21,7 @@ use super::forward::ForwarderCell;
 use crate::cluster::summary::CookieClock;
 use crate::cluster::{Call, Node};
 use crate::os::clock::{TICK, mono_ms, unix_ms, until_next_tick};
-use claims::Vote;
+use claims::{CookieClaim, Vote};
 use ledger::{Ledger, LedgerCopy};
 use rotation::{OwnKeys, Rotation};
 
@@ -41,8 +41,8 @@ impl Call for Request {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BatchRequest {
-    /// Enters claims in the director's ledger. Each has an ID and a fingerprint, and the votes have the same order.
-    ClaimCookies(Vec<(u64, u64)>),
+    /// Enters claims in the director's ledger. The votes have the same order.
+    ClaimCookies(Vec<CookieClaim>),
     /// Removes the claim with this ID and fingerprint.
     WithdrawCookie(u64, u64),
 }
@@ -51,7 +51,9 @@ impl BatchRequest {
     fn apply(&self, from: DirectorId, ledger: &mut Ledger) -> Vec<Vote> {
         match self {
             BatchRequest::ClaimCookies(claims) => {
-                let vote = |&(id, cookie)| ledger.claim(cookie, Some((from, id)), mono_ms());
+                let vote = |&(id, cookie, purpose)| {
+                    ledger.claim(cookie, Some(((from, id), purpose)), mono_ms())
+                };
                 claims.iter().map(vote).collect()
             }
             BatchRequest::WithdrawCookie(id, cookie) => {

@@ -124,6 +124,8 @@ struct Queue {
     last_synced_since: Option<u64>,
     /// A leaky bucket: the time at which the batches that were sent no longer delay deferrable records.
     spent_until_ms: u64,
+    /// Whether a queued session is about to commit its SYN cookie. The record must leave first.
+    is_urgent: bool,
 }
 
 /// Whether a record may wait under load. A crash at worst gives a UDP flow a new session. Handshakes and the replies of
@@ -146,6 +148,7 @@ impl Queue {
             last_sent_ms: None,
             last_synced_since: None,
             spent_until_ms: 0,
+            is_urgent: false,
         }
     }
 
@@ -289,13 +292,15 @@ impl Registrar {
             return;
         }
         let Some(assignment) = &self.assignment else { return };
-        let bucket = record.bucket(&self.bucket_key);
+        let (bucket, flags) = (record.bucket(&self.bucket_key), record.flags);
+        let commits = flags.is_verified() && !flags.awaits_backend() && !flags.established();
         for witness in assignment.witnesses(now_ms, bucket, self.me) {
             let Some(queue) = self.queues.get_mut(&witness) else { continue };
             if walk && !queue.walking {
                 continue;
             }
             if queue.records.len() < self.limit {
+                queue.is_urgent |= commits && !walk;
                 queue.records.push_back(record.clone());
                 continue;
             }
@@ -415,7 +420,8 @@ impl Registrar {
         for (witness, queue) in &mut self.queues {
             let changed = !queue.records.is_empty()
                 || queue.synced_since(self.behind) != queue.last_synced_since;
-            if queue.paused || silent_ms(queue) < INTERVAL_MS || !changed && !is_due {
+            let is_early = silent_ms(queue) < INTERVAL_MS && !queue.is_urgent;
+            if queue.paused || is_early || !changed && !is_due {
                 continue;
             }
             if !self.behind && queue.defers(now_ms, self.is_flooded) {
@@ -431,7 +437,7 @@ impl Registrar {
             let sequence = queue.number;
             queue.number += 1;
             self.unused_number = self.unused_number.max(queue.number);
-            queue.last_sent_ms = Some(now_ms);
+            (queue.last_sent_ms, queue.is_urgent) = (Some(now_ms), false);
             queue.last_synced_since = synced_since;
             let (epoch, incarnation) = (self.epoch, self.incarnation);
             out.push((

@@ -478,3 +478,18 @@ fn compact_registrations_need_fewer_bytes() {
         assert!(after * 100 <= before * percent);
     }
 }
+
+#[test]
+fn answered_cookie_session_is_sent_at_once() {
+    use holdfast_schema::session::SessionFlags as F;
+    let answered = F::SYN_COOKIE.with(F::BACKEND_ANSWERED);
+    let batches = [F::SYN_COOKIE, F::BACKEND_ANSWERED, answered, answered.with(F::ESTABLISHED)]
+        .map(|flags| {
+            let mut registrar = registrar(&cluster(2), 1_000);
+            resync_all(&mut registrar, 0);
+            registrar.tick(1_000);
+            registrar.on_opened(1_000, &SessionRecord { flags, ..record(1, 1, 1, 1) });
+            registrar.tick(1_000).len()
+        });
+    assert_eq!(batches, [0, 0, 1, 0]);
+}

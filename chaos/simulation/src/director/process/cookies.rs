@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use holdfast_director::core::{ClaimResult, MissQuery};
+use holdfast_director::core::{ClaimResult, MissKind, MissQuery};
 use holdfast_node::cluster::summary::{CookieClock, SUMMARY_LIFETIME_MS, Summary};
 use holdfast_node::traffic::resolver::{Reply, View};
-use holdfast_node::traffic::syn_cookies::claims::{Vote, lacks_arbiters};
+use holdfast_node::traffic::syn_cookies::claims::{CookieClaim, Vote, lacks_arbiters};
 use holdfast_node::traffic::syn_cookies::ledger::{Ledger, LedgerCopy};
 use holdfast_node::traffic::syn_cookies::rotation::{OwnKeys, Rotation};
 use holdfast_schema::cluster::{DirectorId, ListenerId};
@@ -159,9 +159,8 @@ impl Process {
 
     /// Follows a worker's query if it claims a cookie.
     pub(super) fn begin_cookie_claim(&mut self, query: &MissQuery) {
-        self.cookies
-            .pending
-            .extend(self.fingerprint(query).map(|cookie| (cookie, (query.key, BTreeSet::new()))));
+        let cookie = self.fingerprint(query).filter(|_| !matches!(query.kind, MissKind::Commit(_)));
+        self.cookies.pending.extend(cookie.map(|cookie| (cookie, (query.key, BTreeSet::new()))));
     }
 
     /// Enters a claim in this director's ledger, and replies with the vote.
@@ -169,10 +168,10 @@ impl Process {
         &mut self,
         now_us: u64,
         from: DirectorId,
-        (id, cookie): (u64, u64),
+        (id, cookie, purpose): CookieClaim,
         out: &mut Effects,
     ) {
-        let claimant = (self.cluster.format >= Format::TENTH).then_some((from, id));
+        let claimant = (self.cluster.format >= Format::TENTH).then_some(((from, id), purpose));
         let vote = match self.without {
             Some(Without::CookieClaims) => Vote::First,
             _ => self.cookies.ledger.claim(cookie, claimant, now_us / 1_000),
@@ -202,12 +201,15 @@ impl Process {
         result: ClaimResult,
         out: &mut Effects,
     ) {
+        if matches!(query.kind, MissKind::Commit(_)) && result != ClaimResult::Undecided {
+            return;
+        }
         let cookie = self.fingerprint(query).expect("the query has a cookie");
         let voters =
             self.cookies.pending.remove(&cookie).map_or([self.me.0].into(), |claim| claim.1);
         let step = match result {
             ClaimResult::Granted => ClaimStep::Granted(voters),
-            ClaimResult::Refused => ClaimStep::Refused,
+            ClaimResult::Refused | ClaimResult::Reserved => ClaimStep::Refused,
             ClaimResult::Undecided => ClaimStep::Undecided,
         };
         out.claims.push((query.key, cookie, step));

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use cookies::Cookies;
 pub use cookies::{ClaimEvent, ClaimStep};
-use holdfast_director::core::Counters;
+use holdfast_director::core::{Counters, MissKind};
 use holdfast_director::session::{PreviousSlab, SessionTable};
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
 use holdfast_node::cluster::planned::Watch;
@@ -358,6 +358,11 @@ impl Process {
             |sent| out.sent.push(sent),
             |worker, query| due_queries.push((worker, query)),
         );
+        // As in the daemon, a commit follows the registration of its session.
+        if due_queries.iter().any(|(_, query)| matches!(query.kind, MissKind::Commit(_))) {
+            self.take_opened(now_us);
+            self.young.turn(now_us / 1_000, &mut out.messages);
+        }
         for (worker, query) in due_queries {
             self.begin_cookie_claim(&query);
             self.submit(now_us, worker, query);
