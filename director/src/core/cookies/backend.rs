@@ -19,6 +19,7 @@ use crate::core::packet::packet_meta::{Class, Content, Meta, Segment, classify};
 use crate::core::packet::tcp_edit::segment_of;
 use crate::core::recovery::duplicate_session::belongs_to_handshake;
 use crate::core::recovery::limiter::Priority;
+use crate::core::recovery::waiting_release::Outcome;
 use crate::core::recovery::waiting_room::{Flow, WaitFor};
 use crate::core::tuning::{HOLD_NS, MARGIN_NS, REGISTRATION_NS};
 use crate::core::{BatchContext, Core, MissKind, MissQuery, Release};
@@ -214,18 +215,26 @@ impl Core {
     ) -> Verdict {
         let session = self.table.session(slot);
         let (flags, incarnation) = (session.flags(), session.incarnation());
-        if ctx.waited.is_none() {
-            let query = MissQuery { known: Some(incarnation), ..self.lookup_of(ctx, key, meta) };
-            let refusal = self.query(ctx, frame, (key, query), Priority::Established).err();
-            return refusal.map_or(Verdict::Parked, |reason| self.drop(reason));
-        }
         // A backend that still has an earlier connection on this port answers the SYN with that connection's numbers. A
         // reset ends that connection (RFC 9293 section 3.5.1), and the next SYN succeeds.
-        let is_challenge = side == Side::Backend
+        let may_challenge = side == Side::Backend
             && meta.is_midstream()
             && segment.len == 0
-            && !belongs_to_handshake(flags, incarnation.isn, segment);
-        match is_challenge && incarnation.creator == self.table.me() {
+            && incarnation.creator == self.table.me();
+        let Some(waited) = ctx.waited else {
+            let kind = if may_challenge {
+                MissKind::Challenge
+            } else {
+                self.lookup_of(ctx, key, meta).kind
+            };
+            let query = MissQuery { known: Some(incarnation), ..MissQuery::new(*key, kind) };
+            let refusal = self.query(ctx, frame, (key, query), Priority::Established).err();
+            return refusal.map_or(Verdict::Parked, |reason| self.drop(reason));
+        };
+        let is_denied =
+            waited.query.kind == MissKind::Challenge && ctx.outcome == Some(Outcome::Denied);
+        match may_challenge && (is_denied || !belongs_to_handshake(flags, incarnation.isn, segment))
+        {
             true => self.repeat_reset(ctx, frame, key),
             false => self.drop(DropReason::CookieHandshake),
         }

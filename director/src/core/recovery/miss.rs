@@ -27,6 +27,9 @@ pub enum MissKind {
     Expiry,
     /// A client's segment whose cookie session waits for the backend. Another director may have received the SYN-ACK.
     Connect,
+    /// The backend's ACK for such a session, which may belong to an earlier connection. A denial states that no director
+    /// has received the SYN-ACK.
+    Challenge,
     /// A client's SYN with this initial sequence number. An earlier copy of the SYN may have a session.
     Syn(u32),
     /// The first packet of a `dnat` flow for this backend. The key is that of the flow's replies, which a session of

@@ -114,6 +114,17 @@ fn earlier_connection_on_the_backend_is_reset() {
 }
 
 #[test]
+fn earlier_connection_with_similar_numbers_is_reset_only_after_a_denial() {
+    let (mut rig, tcp) = (Rig::new(), (ACK, 77, CLIENT_FIRST + 900));
+    rig.open();
+    assert!(rig.backend(tcp, b"", &[]).is_empty());
+    let ((dst, src), lab) = (rig.connection.unwrap(), &mut rig.case.lab);
+    lab.process_one(&write_with(&PacketSpec { src, dst, protocol: Tcp, tcp, payload: b"" }, &[]));
+    let query = lab.take_queries()[0];
+    assert_eq!(read(&lab.answer(unopposed(&query))[0].1).tcp, (RST, tcp.2, 0));
+}
+
+#[test]
 fn repeated_syn_ack_makes_the_client_repeat_its_ack() {
     let mut rig = Rig::new();
     let expected = rig.establish();

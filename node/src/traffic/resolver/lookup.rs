@@ -10,6 +10,7 @@ use holdfast_state_store::witness::{
 };
 
 use super::live;
+use crate::traffic::syn_cookies::claims::commits;
 
 /// One recipient's answer, without its record.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,8 +34,9 @@ impl Lookup {
     pub(super) fn new(query: MissQuery, recipients: Recipients, cluster: &ClusterState) -> Lookup {
         let Recipients { witnesses, leader, others, .. } = &recipients;
         // These lookups can end a connection, so they do not rely on registrations having arrived.
-        let all =
-            live(cluster).filter(|_| matches!(query.kind, MissKind::Reset | MissKind::Expiry));
+        let all = live(cluster).filter(|_| {
+            matches!(query.kind, MissKind::Reset | MissKind::Expiry | MissKind::Challenge)
+        });
         let ids = witnesses.iter().chain(leader).chain(others).copied().chain(all);
         let mut states: Vec<_> = ids.map(|id| (id, State::Pending)).collect();
         states.sort_unstable_by_key(|(id, _)| *id);
@@ -46,8 +48,10 @@ impl Lookup {
     pub(super) fn message(&self, id: u64, cluster: &ClusterState) -> wire::Lookup {
         let MissQuery { key, ack, kind, is_bulk, .. } = self.query;
         let shard = cluster.shards.shard(bucket_of(cluster, &key)).0;
-        let needs_no_denial =
-            matches!(kind, MissKind::Fragment | MissKind::Expiry | MissKind::Connect);
+        let needs_no_denial = matches!(
+            kind,
+            MissKind::Fragment | MissKind::Expiry | MissKind::Connect | MissKind::Challenge
+        );
         let confirm = !(kind.opens_session() || is_bulk || needs_no_denial);
         wire::Lookup { id, key, shard: ack.map_or(shard, |ack| AckTag::of(ack).to_wire()), confirm }
     }
@@ -93,7 +97,11 @@ impl Lookup {
     pub(super) fn wanted(&self) -> Option<&SessionRecord> {
         self.best.as_deref().filter(|record| match self.query {
             MissQuery { kind: MissKind::Expiry, .. } => false,
-            MissQuery { kind: MissKind::Connect, .. } if !record.flags.awaits_backend() => true,
+            MissQuery { kind: MissKind::Connect | MissKind::Challenge, .. }
+                if !record.flags.awaits_backend() =>
+            {
+                true
+            }
             MissQuery { known: Some(known), .. } => record.incarnation > known,
             MissQuery { ack, .. } => {
                 ack.is_none() || record.flags.established() || awaited_ack(record) == ack
@@ -164,7 +172,15 @@ impl Lookup {
                 && !witnesses.is_empty()
                 && all(|s| *s == State::Absent(true))
         };
+        // A backend's answer is registered before its cookie is committed, so it outlives the director that received it.
+        let has_all_answers =
+            || is_complete && commits(cluster) && live(cluster).count() == cluster.members.len();
         match &self.best {
+            Some(_)
+                if kind == MissKind::Challenge && self.wanted().is_none() && has_all_answers() =>
+            {
+                MissAnswer::Denied { id }
+            }
             Some(best) if is_complete || kind != MissKind::Expiry => {
                 MissAnswer::Found { id, record: (**best).clone() }
             }

@@ -502,3 +502,19 @@ fn takeover_needs_the_vote_of_every_director_with_heartbeats() {
         assert_eq!(site.run(query), [(ms, Resolution::Claim(0, result))]);
     }
 }
+
+#[test]
+fn challenge_is_denied_only_if_every_member_lacks_the_answer() {
+    let [waiting, answered] =
+        [SessionFlags::SYN_COOKIE, SessionFlags::SYN_COOKIE.with(SessionFlags::BACKEND_ANSWERED)]
+            .map(|flags| has(SessionRecord { flags, ..session(1) }));
+    let with_last = |last| site([(0, waiting.clone()), (0, waiting.clone()), (0, ABSENT), last]);
+    let sites = [
+        with_last((0, ABSENT)),
+        with_last((0, answered)),
+        with_last((NEVER, ABSENT)),
+        with_last((0, ABSENT)).with_down(4),
+    ];
+    let denied = sites.map(|mut site| site.run(revalidation(MissKind::Challenge))[0].1 == DENIED);
+    assert_eq!(denied, [true, false, false, false]);
+}

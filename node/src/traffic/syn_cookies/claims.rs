@@ -24,10 +24,15 @@ pub enum Purpose {
     Commit(Claimant),
 }
 
+/// Whether a cluster reserves cookies first, and commits them later.
+pub fn commits(cluster: &ClusterState) -> bool {
+    cluster.format >= Format::TENTH && cluster.members.len() > 2
+}
+
 impl Purpose {
     /// The purpose of a worker's claim. Returns `None` for the commit of a cookie that was spent at once.
     pub fn of(query: &MissQuery, cluster: &ClusterState) -> Option<Purpose> {
-        let reserves = cluster.format >= Format::TENTH && cluster.members.len() > 2;
+        let reserves = commits(cluster);
         match query.kind {
             MissKind::Commit(_) => {
                 query.known.filter(|_| reserves).map(|s| Purpose::Commit((s.creator, s.counter)))
