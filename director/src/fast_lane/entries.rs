@@ -212,6 +212,13 @@ impl FastLane {
         Some(index)
     }
 
+    /// Lets an entry's next packet overtake those that wait for a worker.
+    pub(crate) fn clear_order(&self, index: u32) {
+        let Some(entry) = self.entry(index) else { return };
+        let cleared = |word: u64| Some(word >> 32 << 32 | u64::from(CLEAR));
+        let _ = entry[word::ORDER].fetch_update(Ordering::Relaxed, Ordering::Relaxed, cleared);
+    }
+
     fn insert_extension(&self, hash: u32, key: &FlowKey, rewrite: &Rewrite) -> Option<u32> {
         let (index, uses) = self.claim(hash)?;
         fence(Ordering::Release);

@@ -106,6 +106,15 @@ impl SessionTable {
         }
     }
 
+    /// Lets a session's next packets in the fast lane overtake those that wait for a worker.
+    pub(crate) fn permit_overtaking(&self, slot: Slot) {
+        let Some(fast_lane) = self.fast_lane() else { return };
+        let entries = self.record(slot).0[word::FLOW_ENTRIES].load(Ordering::Acquire);
+        for entry in [high(entries), low(entries)].iter().filter_map(|entry| entry.checked_sub(1)) {
+            fast_lane.clear_order(entry);
+        }
+    }
+
     /// Removes a session's flow entries. The caller has already cleared `IN_FAST_LANE` in the state word.
     pub(super) fn leave_fast_lane(&self, record: Record<'_>) {
         #[cfg(feature = "simulation")]

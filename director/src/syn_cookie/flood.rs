@@ -78,6 +78,8 @@ pub struct FloodWatch {
     tolerated: AtomicI64,
     flooded: AtomicBool,
     confirmed: AtomicBool,
+    /// Whether another director defends the listener. A flood that moves here from there needs no second confirmation.
+    elsewhere: AtomicBool,
     heavy: AtomicBool,
     /// Whether a worker has been overloaded during the confirmed flood, which then stays heavy at any rate.
     overloading: AtomicBool,
@@ -99,6 +101,10 @@ impl FloodWatch {
     /// Whether clients may still complete handshakes that a director has begun without a session.
     pub(crate) fn is_expected(&self, now_ms: u64) -> bool {
         now_ms < self.expected_until_ms.load(Relaxed)
+    }
+
+    pub(crate) fn set_elsewhere(&self, is_defended: bool) {
+        self.elsewhere.store(is_defended, Relaxed);
     }
 
     pub(crate) fn expect_until(&self, until_ms: u64) {
@@ -189,7 +195,7 @@ impl FloodWatch {
         let calm_ms =
             if last.findings < CONFIRMING_REVIEWS { UNCONFIRMED_CALM_MS } else { CALM_MS };
         if !self.is_flooded() && rate < start && !is_throttled {
-            last.calm_since_ms = now_ms;
+            (last.findings, last.calm_since_ms) = (self.elsewhere.load(Relaxed).into(), now_ms);
         } else if is_throttled || rate >= CONTINUE_RATE.max(real / 4) {
             self.flooded.store(true, Relaxed);
             last.findings = last.findings.saturating_add(1);
@@ -200,8 +206,10 @@ impl FloodWatch {
             self.flooded.store(false, Relaxed);
             (last.findings, last.calm_since_ms) = (0, now_ms);
         }
-        let is_confirmed =
-            last.findings >= CONFIRMING_REVIEWS && rate >= CONTINUE_RATE.max(real / 4);
+        let is_confirmed = match self.is_flooded() {
+            true => last.findings >= CONFIRMING_REVIEWS && rate >= CONTINUE_RATE.max(real / 4),
+            false => last.findings > 0,
+        };
         self.confirmed.store(is_confirmed, Relaxed);
         self.overloading.fetch_and(is_confirmed, Relaxed);
     }
@@ -291,5 +299,19 @@ mod tests {
     fn real_connections_are_not_reported_as_a_flood() {
         assert_eq!(states(&[(500, 500), (1_000, 990), (1_500, 1_480), (1_900, 1_880)]), "....");
         assert_eq!(states(&[(5_000, 1_000), (0, 4_000), (0, 0), (0, 0)]), "dd..");
+    }
+
+    #[test]
+    fn flood_that_moves_from_another_director_is_shed_at_once() {
+        for is_elsewhere in [false, true] {
+            let watch = FloodWatch::default();
+            watch.set_elsewhere(is_elsewhere);
+            watch.review(1_000);
+            watch.count_begun(900);
+            watch.note_overload();
+            assert_eq!(watch.is_heavy(), is_elsewhere);
+            watch.review(2_000);
+            assert_eq!(watch.is_heavy(), is_elsewhere);
+        }
     }
 }

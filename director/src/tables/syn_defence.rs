@@ -55,6 +55,7 @@ impl ForwardingTables {
     /// all replicated sessions.
     pub fn review_defences(&self, now_ms: u64, elsewhere: &BTreeSet<ListenerId>, is_current: bool) {
         for listener in &self.listeners {
+            listener.flood.set_elsewhere(elsewhere.contains(&listener.id));
             if listener.has_stateless_syns() || elsewhere.contains(&listener.id) {
                 if let Some(schedule) = listener.schedule() {
                     listener.flood.offer.review(schedule.eligible().iter().map(|(id, _)| *id));

@@ -94,3 +94,24 @@ fn replicated_session_enters_fast_lane_on_first_tcp_or_second_udp_packet() {
         assert_eq!(lab.counters().count(Count::EstablishedByWorker), 2);
     }
 }
+
+#[test]
+fn moved_connection_overtakes_the_ring_only_in_an_overload() {
+    use holdfast_director::core::{BATCH, MissAnswer};
+    let outcomes = [BATCH - 1, BATCH].map(|frames| {
+        let (f, mut lab) = (remote_session(44_000, false), Lab::new());
+        let mut record = f.record.clone();
+        record.flags = record.flags.with(SessionFlags::ESTABLISHED);
+        lab.core.note_received(lab.now_ns, frames);
+        lab.advance_ms(100);
+        let segment = || Packet::tcp(f.client, f.vip, ACK, 101, 501).bytes();
+        lab.table.fast_lane().unwrap().run_model(0, &mut segment(), lab.now_ns / MS);
+        lab.process_one(&segment());
+        let id = lab.take_queries()[0].id;
+        lab.answer(MissAnswer::Found { id, record });
+        let fast_lane = lab.table.fast_lane().unwrap();
+        fast_lane.activate(&lab.tables);
+        fast_lane.run_model(0, &mut segment(), lab.now_ns / MS)
+    });
+    assert_eq!(outcomes, [XdpOutcome::ToWorker(Some(2)), XdpOutcome::Forwarded]);
+}

@@ -1,10 +1,12 @@
 //! Sheds a flood's packets while the worker cannot keep up. They would otherwise fill its receive ring, which delays and
 //! drops the packets of real connections too.
 
-use holdfast_schema::flow::FlowKey;
+use holdfast_schema::flow::{FlowKey, Protocol};
 
-use crate::core::tuning::BULK_NS;
+use crate::core::cookies::Claim;
+use crate::core::tuning::{BULK_NS, LIFETIME_NS};
 use crate::core::{BATCH, BatchContext, Core};
+use crate::session::Slot;
 use crate::tables::ListenerEntry;
 
 impl Core {
@@ -16,6 +18,18 @@ impl Core {
     /// Whether the receive rings have a standing queue, as opposed to a burst.
     pub(in crate::core) fn is_overloaded(&self, now_ns: u64) -> bool {
         self.backlog_since_ns.is_some_and(|since_ns| now_ns >= since_ns + BULK_NS)
+    }
+
+    /// Whether a connection may use the fast lane ahead of its segments in the ring. Each segment would otherwise follow
+    /// its predecessor into the ring, and prolong the overload. A new connection keeps its order, because the last
+    /// ACK of its handshake may not have left yet.
+    pub(in crate::core) fn sheds_order(&self, ctx: &BatchContext<'_>, slot: Slot) -> bool {
+        let session = self.table.session(slot);
+        self.is_overloaded(ctx.now_ns)
+            && session.key().protocol == Protocol::Tcp
+            && !matches!(ctx.claim, Some(Claim::Committed(_)))
+            && (session.incarnation().creator != self.table.me()
+                || session.age_ms(ctx.now_ms) >= LIFETIME_NS / 1_000_000)
     }
 
     /// Whether to drop a datagram without a session, because nothing distinguishes it from its listener's flood. The

@@ -25,13 +25,17 @@ impl Core {
         if self.table.fast_lane().is_none() {
             return;
         }
-        if in_fast_lane {
-            if self.table.update_flow_entry(slot, side, ctx.tables.hop_ids().generation()) {
-                return;
+        if !(in_fast_lane
+            && self.table.update_flow_entry(slot, side, ctx.tables.hop_ids().generation()))
+        {
+            if in_fast_lane {
+                self.table.pause_fast_lane(slot);
             }
-            self.table.pause_fast_lane(slot);
+            self.enter_fast_lane(ctx, slot, None);
         }
-        self.enter_fast_lane(ctx, slot, None);
+        if self.sheds_order(ctx, slot) {
+            self.table.permit_overtaking(slot);
+        }
     }
 
     /// Adds a connection to the fast lane when the client's segment completes the handshake. The backend sends nothing
@@ -79,7 +83,7 @@ impl Core {
         // If some of the session's packets are still waiting in this worker, later packets in the fast lane would
         // overtake them.
         let waits = self.room.len() > 0 && (self.room.contains(&key) || self.room.contains(&reply));
-        if waits || ctx.waited.is_some() {
+        if (waits || ctx.waited.is_some()) && !self.sheds_order(ctx, slot) {
             return;
         }
         let stored = |side| {
