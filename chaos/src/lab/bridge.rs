@@ -21,6 +21,9 @@ pub async fn create(plan: &Plan) -> Result<()> {
     run(&["ip", "netns", "add", &switch]).await?;
     // Disable IPv6, so that the bridge's namespace sends no packets of its own.
     run_in(&switch, &["sysctl", "-qw", "net.ipv6.conf.default.disable_ipv6=1"]).await?;
+    // The bridge stands for a switch, so it does not pass its frames through the IP stack if the host has `br_netfilter`.
+    let [v4, v6] = ["ip", "ip6"].map(|name| format!("net.bridge.bridge-nf-call-{name}tables=0"));
+    run_in(&switch, &["sysctl", "-qwe", &v4, &v6]).await?;
     let create =
         format!("link add name {BRIDGE} type bridge mcast_snooping 0\nlink set {BRIDGE} up\n");
     ip_batch(Some(&switch), &create).await.context(
