@@ -101,7 +101,7 @@ fn moved_connection_overtakes_the_ring_only_in_an_overload() {
     let outcomes = [BATCH - 1, BATCH].map(|frames| {
         let (f, mut lab) = (remote_session(44_000, false), Lab::new());
         let mut record = f.record.clone();
-        record.flags = record.flags.with(SessionFlags::ESTABLISHED);
+        record.incarnation.creator = OTHER;
         lab.core.note_received(lab.now_ns, frames);
         lab.advance_ms(100);
         let segment = || Packet::tcp(f.client, f.vip, ACK, 101, 501).bytes();
