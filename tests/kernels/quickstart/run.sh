@@ -185,6 +185,6 @@ await "$victim"
 settled "$victim"
 
 step purge
-on "$guests" 'apt purge holdfast holdfast-director && rm -r /run/systemd/system/holdfastd.service.d'
+on "$guests" 'apt purge holdfast holdfast-director'
 on "$guests" '/test/kernels/guest/leftovers.sh all'
 echo "result pass" >&3
