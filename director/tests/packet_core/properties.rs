@@ -56,16 +56,21 @@ proptest! {
     #[test]
     fn round_trip_preserves_the_packet(packet in packet()) {
         let mut lab = Lab::new();
+        // The segment must belong to the connection, except for a reset, which would then end it.
+        let next = match packet.l4 {
+            L4::Tcp { flags, seq, .. } if flags & RST == 0 => seq,
+            _ => 2,
+        };
         let opener = match packet.l4 {
-            L4::Tcp { .. } => Packet::tcp(packet.src, packet.dst, SYN, 1, 0),
+            L4::Tcp { .. } => Packet::tcp(packet.src, packet.dst, SYN, next.wrapping_sub(1), 0),
             L4::Udp { .. } => Packet::udp(packet.src, packet.dst),
         };
         let (local, backend) = verified_endpoints(&lab.sent(&opener.bytes()));
         if let L4::Tcp { .. } = packet.l4 {
             // Establish the connection first. If a segment does not match a half-open connection, the director holds
             // the segment and queries the other directors.
-            lab.sent(&Packet::tcp(backend, local, SYN | ACK, 1, 2).bytes());
-            lab.sent(&Packet::tcp(packet.src, packet.dst, ACK, 2, 2).bytes());
+            lab.sent(&Packet::tcp(backend, local, SYN | ACK, 1, next).bytes());
+            lab.sent(&Packet::tcp(packet.src, packet.dst, ACK, next, 2).bytes());
         }
         let at_backend = lab.sent(&packet.bytes());
         prop_assert_eq!(&at_backend, &packet.forwarded(local, backend).bytes());

@@ -254,10 +254,9 @@ fn mismatching_backend_segment_triggers_revalidation() {
 fn session_with_recent_local_traffic_is_not_revalidated() {
     let mut stale = StaleRecord::new(44_203);
     stale.assert_forwarded(&stale.data(OLD));
-    // The sequence numbers jump too soon after the last packet to be explained by traffic through another director. The
-    // director forwards the segment but does not record its sequence numbers.
     stale.lab.advance_ms(199);
-    stale.assert_forwarded(&stale.data(NEW));
+    stale.lab.process_one(&stale.data(NEW).bytes());
+    assert!(stale.lab.take_queries().is_empty());
     stale.lab.advance_ms(5_000);
     assert_eq!(
         stale.lab.process_one(&stale.data(OLD).bytes()).0,
@@ -581,4 +580,16 @@ fn full_queue_of_a_revalidated_flow_drops_nothing() {
         assert_eq!(stale.lab.process_one(&stale.data(NEW).bytes()).0, Verdict::Parked);
     }
     stale.assert_forwarded(&stale.data(OLD));
+}
+
+/// The router moves a client away and back within 200 ms, and the client reconnects from the same port in between.
+#[test]
+fn quick_reconnection_does_not_reach_the_old_backend() {
+    let mut stale = StaleRecord::new(44_230);
+    stale.assert_forwarded(&stale.data(OLD));
+    stale.lab.advance_ms(50);
+    let verdict = stale.lab.process_one(&stale.data(NEW).bytes()).0;
+    assert_eq!(verdict, Verdict::Drop(DropReason::OtherBackend));
+    stale.lab.advance_ms(200);
+    stale.assert_follows_new_record();
 }

@@ -22,8 +22,8 @@ use crate::session::{Side, Slot};
 use crate::wire::TcpFlags;
 
 impl Core {
-    /// Updates a session from a segment or datagram, unless the segment may be forged. Only a reset can still meet an
-    /// obstacle at this stage.
+    /// Updates a session from a segment or datagram, unless the segment may be forged. Only a reset, or a segment of
+    /// another connection, can still meet an obstacle at this stage.
     #[inline]
     pub(super) fn track(
         &mut self,
@@ -101,10 +101,14 @@ impl Core {
         // The next check is skipped for direct server return. In that mode the backend's sequence numbers are unknown,
         // and after a takeover most of the client's numbers are unknown too.
         if tcp && flags.established() && !direct && contradicts_record(&session, side, segment) {
-            // There are two possible causes. An attacker who knows only the addresses and ports may have forged the
-            // segment. Or the backend may have sent a lot of data through another director. In the second case, the new
-            // sequence numbers are recorded, so that the next segments from both sides match the session again.
+            // The segment may be forged. Or the backend may have sent a lot of data through another director, in which case
+            // its new sequence numbers are recorded, so that the next segments from both sides match the session again.
             if side == Side::Client || !self.is_remotely_learned(ctx.now_ms, (slot, side)) {
+                // The client may also have reconnected through another director, and this backend would then reset it.
+                // The segment's retransmission revalidates the record.
+                if side == Side::Client && !reset && !segment.flags.has(TcpFlags::SYN) {
+                    return Err(Obstacle::Drop(DropReason::OtherBackend));
+                }
                 self.counters.add(Count::SegmentsUnbelieved, 1);
                 return Ok(());
             }
