@@ -43,9 +43,6 @@ table! {
         rates: &[(TimedOut, 790, 12), (Reset, 160, 5), (Stalled, 5, 6)];
     AllKilled: KnownFault, "Unreplicated connections, also by a reset",
         "all daemons were killed, and their successors recover only the sessions left in memory", one_in: 100;
-    Saturated: KnownFault, "A larger share of new connections, if a director crashes while it lacks CPU time",
-        "registrations fall behind; labs of over three directors on few cores avoid this with weaker floods and a larger \
-         CPU share";
     OpeningFailed: KnownFault, "Connection attempts around a crash, which end with an error instead of being retransmitted",
         "the router still sent them to a failed director";
     Undetected: Inherent("Detecting a failure takes time, and only the sender can repeat a datagram."),
@@ -69,6 +66,12 @@ table! {
          cannot query the sessions' owners", one_in: 10;
     ShardUnreachable: Inherent("With fewer copies than directors, a partition can separate a director from all of them."),
         "Connections that time out at a director outside their shard", "the director can reach no copy of the session";
+    SplitSyn: Inherent("Directors that cannot communicate agree only on a function of the packet, which turns and loads are not."),
+        "Handshakes without full NAT and without a hash scheduler, whose SYN reaches both sides of a new partition",
+        "one director has used the scheduler, and the other cannot learn its choice";
+    ReusedPort: Inherent("A new connection looks like one that has advanced, and neither the backend nor a peer can report which it is."),
+        "Connections with direct server return that reuse a port, get another backend, and move to a partitioned director",
+        "that director still has the port's previous session";
 
     // UDP and persistence
     UdpWithoutCopy: Inherent("A flow's first datagram looks like its later ones, so the only alternative is to refuse all new flows."),

@@ -4,21 +4,20 @@ use std::net::SocketAddr;
 use std::process::Stdio;
 
 use anyhow::{Context, Result};
-use holdfast_losses::Cause;
 use tokio::process::Child;
 
 use super::Run;
 use crate::command::command;
+use crate::lab::Plan;
 use crate::lab::backends::{ECHO_PORT, UDP_PORT};
 use crate::lab::modes::MODE_VARIANTS;
 use crate::lab::plan::VIPS;
 use crate::lab::spawn::LAUNCH_PREFIX;
-use crate::lab::{Plan, cluster};
 use crate::scenario::inject::Effect;
 use crate::scenario::steps::StepName;
 use crate::workload::flood::{Flood, FloodKind, FloodTotals, MAX_SECONDS, Target};
 
-/// The usual packets per second of a step's floods together.
+/// The packets per second of a step's floods together.
 const RATE: u32 = 20_000;
 
 /// The time by which a flood precedes the burst of young connections, in milliseconds.
@@ -26,21 +25,6 @@ const LEAD_MS: u64 = 1_500;
 
 /// The flooded modes besides full NAT. With all modes, each listener's share would be too small to start its defence.
 const MODES: [&str; 3] = ["dnat", "dsr-l2", "dsr-ipip"];
-
-/// Whether the machine has fewer than two cores for every three directors.
-fn is_crowded(directors: usize, cores: usize) -> bool {
-    Cause::Saturated.applies_if(directors > 3 && directors * 2 > cores * 3)
-}
-
-fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
-}
-
-/// The packets per second of a step's floods together. A crowded machine gets half of [`RATE`], except in a SYN flood, which
-/// would then be too weak to start each director's defence.
-fn rate(step: StepName, directors: usize, cores: usize) -> u32 {
-    if is_crowded(directors, cores) && step != StepName::KillInSynFlood { RATE / 2 } else { RATE }
-}
 
 /// The echo listeners for one kind of packet.
 fn targets(plan: &Plan, kind: FloodKind) -> Vec<Target> {
@@ -56,61 +40,39 @@ fn targets(plan: &Plan, kind: FloodKind) -> Vec<Target> {
 pub async fn send(run: &str, step: StepName) -> Result<()> {
     let plan = Plan::load(run)?;
     let targets = step.floods().iter().flat_map(|kind| targets(&plan, *kind)).collect();
-    let rate = rate(step, plan.directors.len(), cores());
-    let flood = Flood::start(&plan, targets, rate, MAX_SECONDS).await?;
+    let flood = Flood::start(&plan, targets, RATE, MAX_SECONDS).await?;
     std::io::copy(&mut std::io::stdin(), &mut std::io::sink())?;
     println!("{}", serde_json::to_string(&flood.stop()?)?);
     Ok(())
 }
 
-/// The nice values of scheduling groups during a flood. This process gets the share of the other lab processes, so that the
-/// fault is on time. On a crowded machine, the daemons and the flood's sender get twice as much, because real directors do
-/// not wait for the CPUs of clients and backends.
-const HARNESS_NICE: &str = "-10";
-const DAEMON_NICE: &str = "-13";
+const AUTOGROUP: &str = "/proc/self/autogroup";
 
-/// The files of the scheduling groups whose nice values were changed, and the previous values. Dropping restores them.
-#[derive(Default)]
-pub(super) struct CpuShares(Vec<(String, String)>);
+/// Gives this process the CPU share of the other lab processes, so that the fault is on time. It holds the previous nice
+/// value, which dropping restores.
+pub(super) struct CpuShare(String);
 
-impl CpuShares {
-    /// Does nothing where the system does not permit the change.
-    fn set(&mut self, pid: u32, nice: &str) {
-        let file = format!("/proc/{pid}/autogroup");
-        let group = std::fs::read_to_string(&file).unwrap_or_default();
-        if let Some(previous) = group.split_whitespace().last()
-            && std::fs::write(&file, nice).is_ok()
-        {
-            self.0.push((file, previous.to_owned()));
-        }
+impl CpuShare {
+    /// Returns `None` where the system does not permit the change.
+    fn raise() -> Option<CpuShare> {
+        let group = std::fs::read_to_string(AUTOGROUP).ok()?;
+        let previous = group.split_whitespace().last()?;
+        std::fs::write(AUTOGROUP, "-10").ok().map(|()| CpuShare(previous.to_owned()))
     }
 }
 
-impl Drop for CpuShares {
+impl Drop for CpuShare {
     fn drop(&mut self) {
-        for (file, nice) in &self.0 {
-            let _ = std::fs::write(file, nice);
-        }
+        let _ = std::fs::write(AUTOGROUP, &self.0);
     }
 }
 
 impl Run {
-    /// Lets a flood run until the burst is due. The CPU shares change until the result is dropped.
-    pub(super) async fn lead_with_flood(&mut self, sender: &Child) -> Result<CpuShares> {
-        let mut shares = CpuShares::default();
-        let is_crowded = is_crowded(self.plan.directors.len(), cores());
-        shares.set(std::process::id(), HARNESS_NICE);
-        if is_crowded {
-            for director in self.plan.directors() {
-                shares.set(cluster::daemon_pid(&self.plan, director).await?, DAEMON_NICE);
-            }
-        }
+    /// Lets a flood run until the burst is due.
+    pub(super) async fn lead_with_flood(&mut self) -> Result<Option<CpuShare>> {
+        let share = CpuShare::raise();
         self.watch_for(LEAD_MS).await?;
-        // The sender has a scheduling group of its own by now.
-        if let Some(pid) = sender.id().filter(|_| is_crowded) {
-            shares.set(pid, DAEMON_NICE);
-        }
-        Ok(shares)
+        Ok(share)
     }
 
     /// Starts the step's floods, if it has any. The sender is a process with the same CPU share as a daemon, so that
@@ -127,37 +89,18 @@ impl Run {
 }
 
 /// Ends a flood. A flood that was too weak or ended early makes the step inconclusive.
-pub(super) async fn stop(
-    plan: &Plan,
-    step: StepName,
-    mut sender: Child,
-    effect: &mut Effect,
-) -> Result<()> {
+pub(super) async fn stop(mut sender: Child, effect: &mut Effect) -> Result<()> {
     drop(sender.stdin.take());
     let output = sender.wait_with_output().await?.stdout;
     let totals: FloodTotals =
         serde_json::from_slice(&output).context("the flood's sender failed")?;
     let (packets, seconds) = (totals.packets, totals.took.as_secs_f64());
     effect.notes.push(format!("the flood had {packets} packets in {seconds:.1} s"));
-    let rate = rate(step, plan.directors.len(), cores());
-    if (packets as f64) < seconds * f64::from(rate / 2) {
-        effect.problems.push(format!("the flood had less than half of {rate} packets a second"));
+    if (packets as f64) < seconds * f64::from(RATE / 2) {
+        effect.problems.push(format!("the flood had less than half of {RATE} packets a second"));
     }
     if seconds >= MAX_SECONDS.into() {
         effect.problems.push("the flood ended before the connections had resumed".into());
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_enlarged_labs_on_few_cores_get_weaker_floods() {
-        let rates = [(3, 1), (6, 2), (6, 4)]
-            .map(|(directors, cores)| rate(StepName::KillInUdpFlood, directors, cores));
-        assert_eq!(rates, [20_000, 10_000, 20_000]);
-        assert_eq!(rate(StepName::KillInSynFlood, 6, 2), 20_000);
-    }
 }

@@ -287,10 +287,7 @@ impl Run {
         // A flood can leave this process too little CPU time for thousands of path queries, so they come first.
         let burst = self.prepare_burst(size, &targets).await?;
         let flood = self.start_flood(step)?;
-        let cpu_shares = match &flood {
-            Some(sender) => Some(self.lead_with_flood(sender).await?),
-            None => None,
-        };
+        let cpu_share = if flood.is_some() { self.lead_with_flood().await? } else { None };
         let mut before = self.burst(burst).await?;
         let vips: Vec<String> = self.plan.vips().iter().map(ToString::to_string).collect();
         let mut trace = Trace::new(Router::of(&self.plan));
@@ -360,9 +357,9 @@ impl Run {
             }
         }
         if let Some(flood) = flood {
-            flood::stop(&self.plan, step, flood, &mut effect).await?;
+            flood::stop(flood, &mut effect).await?;
         }
-        drop(cpu_shares);
+        drop(cpu_share);
         self.trace_new_flows(&mut trace).await?;
         inject::end_ongoing_fault(self).await?;
         self.trace_new_flows(&mut trace).await?;
