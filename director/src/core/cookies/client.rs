@@ -138,7 +138,9 @@ impl Core {
             }
             return None;
         };
-        if ctx.claim == Some(Claim::Spent(cookie)) {
+        if ctx.claim == Some(Claim::Spent(cookie))
+            || replaces.is_some() && self.pending.has_failed(&id)
+        {
             return None;
         }
         if ctx.claim != Some(Claim::Granted(cookie)) {
@@ -158,7 +160,7 @@ impl Core {
                     return Some(self.drop(DropReason::MissTimeout));
                 }
                 _ if is_undecided => {
-                    self.pending.remove(&id);
+                    self.pending.fail(&id);
                     return Some(self.repeat_reset(ctx, frame, key));
                 }
                 _ => {

@@ -44,6 +44,8 @@ struct Handshake {
     macs: [[u8; 6]; 2],
     since_ms: u64,
     due_ms: u64,
+    /// Whether the client was reset. Its cookie is unspent, but must not replace the port's next connection.
+    has_failed: bool,
 }
 
 /// One worker's handshakes. All memory is allocated at startup.
@@ -96,6 +98,15 @@ impl PendingCookies {
         self.handshakes.get(id).filter(|h| h.stage == Stage::Granted).map(|h| h.first)
     }
 
+    /// Ends the probes of a handshake whose client is reset.
+    pub(super) fn fail(&mut self, id: &Id) {
+        self.handshakes.get_mut(id).into_iter().for_each(|handshake| handshake.has_failed = true);
+    }
+
+    pub(super) fn has_failed(&self, id: &Id) -> bool {
+        self.handshakes.get(id).is_some_and(|handshake| handshake.has_failed)
+    }
+
     pub(in crate::core) fn remove(&mut self, id: &Id) {
         if let Some(old) = self.handshakes.remove(id) {
             self.free[old.stage as usize] += 1;
@@ -111,6 +122,7 @@ impl PendingCookies {
             let Some(handshake) = current else { continue };
             let age_ms = now_ms.saturating_sub(handshake.since_ms);
             let (interval_ms, lifetime_ms) = match handshake.stage {
+                _ if handshake.has_failed => (age_ms, CONNECT_TIMEOUT_MS),
                 Stage::Issued if self.free[Stage::Issued as usize] < self.reserve => (0, 0),
                 Stage::Issued => (age_ms + INTERVAL_MS.0, CONNECT_TIMEOUT_MS / 4),
                 Stage::Verified => (age_ms / 2, CONNECT_TIMEOUT_MS / 3),
@@ -137,8 +149,14 @@ impl Core {
         stage: Stage,
     ) {
         let Some(&macs) = frame.packet().as_chunks().0.first_chunk() else { return };
-        let new =
-            Handshake { stage, first, macs, since_ms: now_ms, due_ms: now_ms + INTERVAL_MS.0 };
+        let new = Handshake {
+            stage,
+            first,
+            macs,
+            has_failed: false,
+            since_ms: now_ms,
+            due_ms: now_ms + INTERVAL_MS.0,
+        };
         if !self.pending.advance(id, new) {
             self.counters.add(Count::CookiesUntracked, 1);
         }
@@ -164,7 +182,7 @@ impl Core {
                 stage == Stage::Issued && listener.is_some_and(|l| l.flood.is_overloading());
             if is_shed || self.has_verified_session(&key, first.wrapping_sub(1)) {
                 self.pending.remove(&id);
-            } else {
+            } else if !handshake.has_failed {
                 let (seq, flags, count) = match is_last && stage == Stage::Granted {
                     true => (expected, TcpFlags::RST, Count::CookiesTimedOut),
                     false => (expected.wrapping_sub(1), TcpFlags::ACK, Count::ProbesToClient),
