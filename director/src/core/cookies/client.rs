@@ -17,6 +17,7 @@ use crate::core::recovery::revalidation::is_beyond;
 use crate::core::recovery::tcp_probe::idle_numbers;
 use crate::core::recovery::waiting_release::Outcome;
 use crate::core::recovery::waiting_room::Flow;
+use crate::core::tuning::CLAIM_NS;
 use crate::core::{BatchContext, ClaimResult, Core, MissKind, MissQuery, Release};
 use crate::drop_reason::DropReason;
 use crate::session::{Side, Slot};
@@ -259,7 +260,9 @@ impl Core {
             }
             ClaimResult::Undecided => {
                 self.counters.add(Count::CookiesUndecided, 1);
-                Claim::Undecided
+                // A reset would need the answers of the silent directors. Once they answer, a new claim can succeed.
+                let was_unanswered = ctx.now_ns >= flow.queried_ns + CLAIM_NS;
+                if was_unanswered { Claim::Spent } else { Claim::Undecided }
             }
         };
         flow.claim = flow.query.kind.cookie().map(claim);

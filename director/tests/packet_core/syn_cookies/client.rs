@@ -252,3 +252,34 @@ pub(super) fn first_ack(rig: &mut Rig) -> Vec<u8> {
     let ack = (ACK, CLIENT_FIRST, rig.cookie(&LINUX));
     write_with(&rig.case.to_vip(Tcp, ack, b""), &[])
 }
+
+/// Leaves a claim undecided after `ms`, and answers the lookup without a session. Returns the segment's verdict.
+fn fail_claim(rig: &mut Rig, ack: &[u8], ms: u64) -> Verdict {
+    let lab = &mut rig.case.lab;
+    lab.process_one(ack);
+    lab.advance_ms(ms);
+    lab.time_out();
+    let id = lab.take_queries()[0].id;
+    lab.answer(MissAnswer::Unknown { id })[0].0
+}
+
+#[test]
+fn unanswered_claim_is_repeated_instead_of_reset() {
+    let mut rig = Rig::new();
+    let ack = first_ack(&mut rig);
+    assert_ne!(fail_claim(&mut rig, &ack, 5_000), Verdict::Transmit);
+    rig.process(&[ack]);
+    assert_eq!(rig.case.lab.table.sessions(), 1);
+}
+
+#[test]
+fn failed_cookie_does_not_replace_the_next_connection() {
+    let (mut rig, isn) = (Rig::new(), CLIENT_FIRST ^ 1 << 30);
+    let expected = numbers(&rig.client((SYN, isn, 0), b"", &LINUX))[0].1 + 1;
+    let ack = write_with(&rig.case.to_vip(Tcp, (ACK, isn + 1, expected), b""), &[]);
+    assert_eq!(fail_claim(&mut rig, &ack, 0), Verdict::Transmit);
+    rig.establish();
+    assert!(rig.after_ms(3_000).is_empty(), "the failed handshake is not probed");
+    rig.process(&[ack]);
+    assert_eq!(rig.case.session(Tcp).unwrap().incarnation.isn, CLIENT_FIRST - 1);
+}
