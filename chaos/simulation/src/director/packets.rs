@@ -204,9 +204,18 @@ impl PacketPath {
                 })
                 .collect();
             let mut verdicts = vec![Verdict::Parked; frames.len()];
+            let incarnation =
+                |packet: &Vec<u8>| Some(table.find(&key(packet)?).session()?.incarnation);
+            let mut before = Vec::from_iter(originals.iter().map(incarnation)).into_iter();
             worker.core.process(tables, now_ns, &mut frames, &mut verdicts);
             for ((original, frame), verdict) in originals.into_iter().zip(&frames).zip(verdicts) {
-                on_outcome(outcome(table, Some(original), frame, verdict));
+                let (mut outcome, known) =
+                    (outcome(table, Some(original), frame, verdict), before.next());
+                // A later packet of the batch may have opened the session of a dropped one.
+                outcome
+                    .record
+                    .take_if(|r| outcome.dropped.is_some() && known != Some(Some(r.incarnation)));
+                on_outcome(outcome);
             }
             if let Some(ticket) = worker.ticket.take() {
                 self.fast_lane.report_done(number, ticket, worker.core.parked() > 0);
