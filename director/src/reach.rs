@@ -4,6 +4,8 @@
 //! does not have the VIP configured. The director therefore sends a SYN from one of its own local IPs (LIPs), and
 //! forwards that SYN to the backend like a client's packet. The backend's reply returns to the LIP. Each running check
 //! occupies a slot in a fixed array, and the slot's index determines the SYN's source port.
+//!
+//! A router may deliver the reply to a nearer director, which keeps it until the sender requests it.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -31,6 +33,8 @@ struct CheckSlot {
     state: AtomicU64,
     /// The ID of the backend that was last checked from this slot, plus one. Zero means that the slot was never used.
     backend: AtomicU32,
+    /// A recent reply to any director's check, in the form of `state`. The sequence number selects the slot.
+    reply: AtomicU64,
 }
 
 /// The running checks, shared by all workers.
@@ -50,6 +54,8 @@ pub struct ReachCheck {
     pub backend: BackendId,
     /// The sequence number of the SYN.
     pub isn: u32,
+    /// Whether to reset the check's connection instead of opening it.
+    pub resets: bool,
     slot: usize,
 }
 
@@ -92,7 +98,7 @@ impl ReachChecks {
         taken.backend.store(backend.0.wrapping_add(1), Ordering::Relaxed);
         taken.state.store(u64::from(isn) << 32 | WAITING, Ordering::Release);
         let (vip, port) = vip;
-        Some(ReachCheck { vip, port, backend, isn, slot })
+        Some(ReachCheck { vip, port, backend, isn, resets: false, slot })
     }
 
     /// Returns the result of a check, if there is one yet.
@@ -103,6 +109,12 @@ impl ReachChecks {
             UNSENT => Some(ReachResult::Unsent),
             _ => None,
         }
+    }
+
+    /// Whether the backend accepted the SYN with this sequence number, if this director has received the reply.
+    pub fn was_accepted(&self, isn: u32) -> Option<bool> {
+        let reply = self.slots.get(isn as usize % SLOTS)?.reply.load(Ordering::Relaxed);
+        (reply != FREE && reply >> 32 == u64::from(isn)).then_some(reply & STATE_MASK == ANSWERED)
     }
 
     /// Ends a check.
@@ -121,7 +133,12 @@ impl ReachChecks {
     /// checked from that port.
     pub(crate) fn record_reply(&self, port: u16, ack: u32, refused: bool) -> Option<BackendId> {
         let slot = usize::from(port.checked_sub(FIRST_PORT)?);
-        self.set_result(slot, ack.wrapping_sub(1), if refused { REFUSED } else { ANSWERED });
+        let (isn, result) = (ack.wrapping_sub(1), if refused { REFUSED } else { ANSWERED });
+        self.set_result(slot, isn, result);
+        self.slots
+            .get(isn as usize % SLOTS)?
+            .reply
+            .store(u64::from(isn) << 32 | result, Ordering::Relaxed);
         let backend = self.slots.get(slot)?.backend.load(Ordering::Relaxed);
         backend.checked_sub(1).map(BackendId)
     }
@@ -139,6 +156,15 @@ impl ReachChecks {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reply_to_another_directors_check_is_kept() {
+        let checks = ReachChecks::default();
+        checks.record_reply(FIRST_PORT, 8, false);
+        checks.record_reply(FIRST_PORT, 9, true);
+        let replies = [7, 8, 0, 7 + SLOTS as u32].map(|isn| checks.was_accepted(isn));
+        assert_eq!(replies, [Some(true), Some(false), None, None]);
+    }
 
     fn vip() -> (Addr, u16) {
         (Addr::from_v4_octets([203, 0, 113, 10]), 80)

@@ -30,9 +30,9 @@ impl Core {
             let syn = BareSegment {
                 src: (lip, check.local_port()),
                 dst: (check.vip, check.port),
-                seq: check.isn,
+                seq: check.isn.wrapping_add(check.resets.into()),
                 ack: 0,
-                flags: TcpFlags::SYN,
+                flags: if check.resets { TcpFlags::RST } else { TcpFlags::SYN },
             };
             self.send_directly(&ctx, &mut frame, &syn, check.backend)
         });

@@ -1,25 +1,29 @@
 //! Runs an additional health check for backends that use direct server return. The check takes the same path as the
 //! clients' packets, and verifies that the backend decapsulates tunnelled packets and accepts packets for the VIP.
 //!
-//! The backend's reply is addressed to one of this director's LIPs, which all directors announce. While announcements
-//! are changing, another director may receive the reply. A result therefore counts only if the announcements have been
-//! stable for a while.
+//! The backend's reply is addressed to one of this director's LIPs, which all directors announce. If it does not
+//! arrive, the other directors are queried for it. It can be lost while routes change, so a result counts only if the
+//! announcements have been stable for a while.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use holdfast_director::reach::{ReachCheck, ReachResult};
 use holdfast_director::session::SessionTable;
 use holdfast_schema::admin::Announcement;
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::ListenerSpec;
 use holdfast_schema::flow::Protocol;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::failure::Failure;
 use crate::cluster::Node;
+use crate::cluster::node::Call;
 use crate::traffic::forward::{Forwarder, ForwarderCell};
 
 /// Polling interval while waiting for the reply.
@@ -122,7 +126,38 @@ pub struct Sender {
     pub(super) forwarder: ForwarderCell,
 }
 
+/// A request to another director.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Request {
+    /// Whether a backend has accepted the check with this sequence number.
+    CheckReply(u32),
+}
+
+impl Call for Request {
+    type Response = Option<bool>;
+}
+
 impl Sender {
+    /// Returns the result of a check whose reply has reached another director.
+    async fn remote_result(&self, check: ReachCheck, limit: Duration) -> Option<ReachResult> {
+        let request = Request::CheckReply(check.isn);
+        let others = self.node.live_others().into_iter();
+        let mut responses =
+            FuturesUnordered::from_iter(others.map(|id| self.node.request(id, &request, limit)));
+        loop {
+            match responses.next().await? {
+                Ok(Some(true)) => break,
+                Ok(Some(false)) => return Some(ReachResult::Refused),
+                Ok(None) | Err(_) => {}
+            }
+        }
+        let mut reset = check;
+        reset.resets = true;
+        self.forwarder.get()?.check_reach(reset);
+        Some(ReachResult::Accepted)
+    }
+
     /// Returns the packet forwarder, or `None` if replies to checks might currently not reach this director.
     fn receiving_forwarder(&self) -> Option<&Forwarder> {
         let announced =
@@ -146,18 +181,24 @@ pub async fn check(
     // Send the check a second time after half of the timeout, in case the first packet is lost.
     for until in [timeout / 2, timeout] {
         forwarder.check_reach(check);
-        while started.elapsed() < until {
-            match pending.table.reach().result(&check) {
-                Some(ReachResult::Accepted) => return Some(Ok(())),
-                // The check could not be sent. That is a local problem and says nothing about the backend.
-                Some(ReachResult::Unsent) => return None,
-                Some(ReachResult::Refused) if !must_accept => return Some(Ok(())),
-                Some(ReachResult::Refused) => {
-                    let reason = format!("the backend refuses connections to {vip} port {port}");
-                    return Some(Err(Failure::Backend(reason)));
-                }
-                None => tokio::time::sleep(POLL_INTERVAL).await,
+        let local = || pending.table.reach().result(&check);
+        while local().is_none() && started.elapsed() < until {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let result = match local() {
+            None => sender.remote_result(check, timeout / 4).await,
+            result => result,
+        };
+        match result {
+            Some(ReachResult::Accepted) => return Some(Ok(())),
+            // The check could not be sent. That is a local problem and says nothing about the backend.
+            Some(ReachResult::Unsent) => return None,
+            Some(ReachResult::Refused) if !must_accept => return Some(Ok(())),
+            Some(ReachResult::Refused) => {
+                let reason = format!("the backend refuses connections to {vip} port {port}");
+                return Some(Err(Failure::Backend(reason)));
             }
+            None => {}
         }
     }
     sender.receiving_forwarder()?;

@@ -12,6 +12,7 @@ use serde_json::from_slice;
 use crate::api::admin::{directors, machines, peers, status};
 use crate::api::features::Api;
 use crate::backends::discovery::{self, Discovery};
+use crate::backends::health::reach;
 use crate::cluster::node::Failure;
 use crate::cluster::{recovery, summary, take_over};
 use crate::http::site_certificates::keys;
@@ -57,6 +58,11 @@ impl PeerCalls for Inbox {
                 }
                 if let Ok(request) = from_slice(&request) {
                     return encode(to.api.single_active.respond(from, request));
+                }
+                if let Ok(reach::Request::CheckReply(isn)) = from_slice(&request) {
+                    return encode(
+                        to.api.forwarder.get().and_then(|f| f.sessions().reach().was_accepted(isn)),
+                    );
                 }
                 // Scanning the session table takes milliseconds, so it must not run on a network task.
                 let task = tokio::task::spawn_blocking(move || to.respond(&request));
