@@ -141,6 +141,16 @@ async fn watch(
             }
             MemberState::Draining => {}
             MemberState::Active | MemberState::Joining => {
+                if let Some(note) =
+                    status.notes.iter().find(|n| n.starts_with(DrainStatus::CANCELLED))
+                {
+                    return Err(Failure::precondition(
+                        format!("the drain of {name} failed: {note}"),
+                        format!(
+                            "let the routers accept the other directors' routes, also with a prepended AS path; `holdfast node undrain {name}` resumes a proxy on that machine"
+                        ),
+                    ));
+                }
                 return Err(Failure::precondition(
                     format!("{name} is no longer being drained: another request undrained it"),
                     "find out why it was undrained, or drain it again",

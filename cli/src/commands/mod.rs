@@ -23,7 +23,7 @@ mod progress;
 pub mod proxy;
 mod recovery;
 pub mod session;
-mod status;
+pub mod status;
 pub mod support_bundle;
 pub mod syn_floods;
 pub mod token;

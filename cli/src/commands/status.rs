@@ -6,7 +6,7 @@ use std::fmt::Write;
 
 use holdfast_schema::admin::{
     BackendStatus, CertificateStatus, ClusterStatus, FastLaneStatus, FormatStatus, LanStatus,
-    LeadingDrop, Outage, PlacementStatus, RaftGroupStatus, Status,
+    LeadingDrop, Outage, PlacementStatus, RaftGroupStatus, RouterStatus, Status,
 };
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::cluster::source_of;
@@ -170,6 +170,13 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
         let _ = writeln!(out, "copies    {copies} of each replicated session{moves}");
     }
     let _ = write!(out, "\n{}", node::table(cluster, director));
+    // With a single router, the outages cover everything that this table would show.
+    if cluster.routers.windows(2).any(|pair| pair[0].director == pair[1].director) {
+        let mut table =
+            Table::new(&["ROUTER", "OF", "INTERFACE", "BGP", "BFD", "DELIVERY", "SENT"]);
+        cluster.routers.iter().for_each(|router| table.row(router_cells(router)));
+        let _ = write!(out, "\n{}", table.print());
+    }
     if !cluster.proxies.is_empty() {
         let _ = write!(out, "\n{}", proxy::table(&cluster.proxies));
     }
@@ -184,6 +191,22 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
     if !cluster.backends.is_empty() {
         let _ = write!(out, "\n{}", backends(cluster.backends.iter()));
     }
+}
+
+/// The cells of a router's row.
+pub fn router_cells(router: &RouterStatus) -> [String; 7] {
+    let word = |state: Option<bool>, words: [&str; 2]| {
+        state.map_or("-", |up| words[usize::from(up)]).to_owned()
+    };
+    [
+        router.address.to_string(),
+        router.director.clone(),
+        router.interface.clone(),
+        word(Some(router.established), ["DOWN", "up"]),
+        word(router.bfd_up, ["DOWN", "up"]),
+        word(router.delivers, ["FAILS", "ok"]),
+        format!("{} %", router.sent_percent),
+    ]
 }
 
 /// Describes the remaining lifetime of the CA certificate and of the director certificate that expires first.

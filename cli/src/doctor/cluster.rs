@@ -36,7 +36,27 @@ const MESSAGES: &[(&str, Check, &str)] = &[
         Check::Routes,
         "stop the program that removes the routes, such as systemd-networkd",
     ),
-    ("leads through a gateway", Check::Routes, "add a route to the router on the data interface"),
+    (
+        "leads through a gateway",
+        Check::Routes,
+        "with declared peers, see `birdc show protocols`; otherwise add a route to the router on the data interface",
+    ),
+    (
+        "sends no default route",
+        Check::Bgp,
+        "repair the router's own uplinks, or use `holdfast router-config --originate`",
+    ),
+    (
+        "standby routes",
+        Check::Bgp,
+        "let the routers accept the whole LIP pool, also with a prepended AS path",
+    ),
+    ("only default gateway", Check::Routes, "give the default route a next hop for each router"),
+    (
+        "cannot be followed",
+        Check::Routes,
+        "reach clients and backends by plain routes in the main table",
+    ),
     ("the router (", Check::Routes, "check the gateway's address, the VLAN and the cabling"),
     (
         "ICMP redirects",

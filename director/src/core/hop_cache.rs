@@ -1,10 +1,10 @@
 //! Caches next hops while a batch of packets is processed. A batch has few distinct destinations, so the cache saves
 //! most route lookups.
 
-use holdfast_schema::flow::Addr;
+use holdfast_schema::flow::FlowKey;
 
 use super::BatchContext;
-use crate::tables::NextHop;
+use crate::tables::{NextHop, hop_of_flow};
 
 const ENTRIES: usize = 64;
 
@@ -37,15 +37,16 @@ impl HopCache {
         }
     }
 
-    /// The next hop towards an address. Only those of IPv4 addresses are cached.
+    /// The next hop towards a flow's source. It is cached only for IPv4 addresses with a single next hop.
     #[inline]
-    pub(super) fn get(&mut self, ctx: &BatchContext<'_>, addr: &Addr) -> Option<NextHop> {
-        let Some(dst) = addr.v4_octets() else { return ctx.tables.next_hop(addr) };
+    pub(super) fn get(&mut self, ctx: &BatchContext<'_>, key: &FlowKey) -> Option<NextHop> {
+        let Some(dst) = key.src.v4_octets() else { return ctx.tables.reply_hop(key) };
         // Fibonacci hashing spreads adjacent addresses over different entries.
         let hash = u32::from_be_bytes(dst).wrapping_mul(0x9e37_79b9) >> 26;
         let entry = self.entries.get_mut(hash as usize % ENTRIES)?;
         if entry.dst != dst || entry.batch != self.batch {
-            let hop = ctx.tables.next_hop(addr)?;
+            let hops = ctx.tables.next_hops(&key.src);
+            let &[hop] = hops else { return hop_of_flow(hops, key) };
             *entry = Entry { dst, batch: self.batch, hop };
         }
         Some(entry.hop)

@@ -391,7 +391,9 @@ impl Core {
         if !recovery::unknown_session::may_be_client(tables, src) {
             return self.drop(DropReason::BadSource);
         }
-        let Some(hop) = tables.next_hop(src) else { return self.drop(DropReason::NoRoute) };
+        let Some(&hop) = tables.next_hops(src).first() else {
+            return self.drop(DropReason::NoRoute);
+        };
         match packet::local_reply::echo(frame, &hop) {
             Some(()) => {
                 self.counters.add(Count::AnsweredEcho, 1);

@@ -65,7 +65,7 @@ fn constant_header_sum(addresses: u64, protocol: u8) -> u16 {
 }
 
 impl Rewrite {
-    /// Compiles a direction. `route` returns the next hop towards an address. The error is the reason why the
+    /// Compiles a direction. `route` returns the next hop towards a flow's source. The error is the reason why the
     /// direction's packets must be dropped.
     ///
     /// The fast lane stores the result. If this function starts to read another value from `tables`, then
@@ -74,7 +74,7 @@ impl Rewrite {
     pub(crate) fn compile(
         direction: &Direction,
         tables: &ForwardingTables,
-        route: impl FnOnce(&Addr) -> Option<NextHop>,
+        route: impl FnOnce(&FlowKey) -> Option<NextHop>,
     ) -> Result<Rewrite, DropReason> {
         let Direction { ref key, ref other, from_backend, mode, shift, splice, .. } = *direction;
         let backend = || tables.backend(direction.backend).ok_or(DropReason::NoBackend);
@@ -82,7 +82,7 @@ impl Rewrite {
         let listener = || tables.listener_by_id(direction.listener).ok_or(DropReason::NoListener);
         match (mode, from_backend) {
             (ForwardingMode::FullNat | ForwardingMode::Dnat, _) => {
-                let hop = route(&other.src).ok_or(DropReason::NoRoute)?;
+                let hop = route(other).ok_or(DropReason::NoRoute)?;
                 Ok(Rewrite { shift, splice, from_backend, ..Rewrite::translating(key, other, hop) })
             }
             // Replies bypass the directors. A reply that arrives here anyway cannot be forwarded.
@@ -99,7 +99,8 @@ impl Rewrite {
             }
             (ForwardingMode::DsrTunnel, false) => {
                 let to = backend()?.addr;
-                let hop = route(&to).ok_or(DropReason::NoRoute)?;
+                let hop =
+                    route(&FlowKey { src: to, ..key.reversed() }).ok_or(DropReason::NoRoute)?;
                 let kind = listener()?.options.tunnel;
                 let from = own_lip(tables, &to).ok_or(DropReason::NoLip)?;
                 Ok(Rewrite::encapsulating(key, kind, (from, to), hop))

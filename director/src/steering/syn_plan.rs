@@ -10,7 +10,7 @@ use holdfast_schema::session::ForwardingMode;
 
 use crate::counter_slots::CounterSlots;
 use crate::rewrite::Rewrite;
-use crate::tables::{ForwardingTables, ListenerEntry};
+use crate::tables::{ForwardingTables, ListenerEntry, hop_of_flow};
 
 pub(super) const SYN_LISTENERS: usize = 1_024;
 pub(super) const SYN_TARGETS: usize = 4_096;
@@ -67,7 +67,8 @@ fn target(
 ) -> Option<[u8; 64]> {
     let (backend, vip) = (tables.backend(id)?, listener.vip);
     let key = FlowKey { src: vip, dst: vip, src_port: 0, dst_port: 0, protocol: Protocol::Tcp };
-    let resolved = tables.resolved_hop(&backend.addr)?;
+    let resolved =
+        hop_of_flow(tables.resolved_hops(&backend.addr), &FlowKey { src: backend.addr, ..key })?;
     let Rewrite { hop, src, dst, action, .. } =
         Rewrite::compile(&listener.direction(&key, backend), tables, |_| Some(resolved)).ok()?;
     let fields: [&[u8]; 11] = [

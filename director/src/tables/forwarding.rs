@@ -24,7 +24,7 @@ use super::hashed_syns::Hashing;
 use super::listener_index::ListenerIndex;
 use super::maglev::Maglev;
 use super::next_hop_ids::NextHopIds;
-use super::next_hops::{NextHop, NextHops};
+use super::next_hops::{NextHop, NextHops, hop_of_flow};
 use super::ports::{CLASS_PORTS, PortCursors};
 use super::quic_lb::QuicLb;
 use super::schedule::Schedule;
@@ -478,16 +478,28 @@ impl ForwardingTables {
         &self.ports
     }
 
-    /// The next hop towards an address.
+    /// Adds LIPs without an owner.
+    pub fn with_lips(mut self, lips: impl IntoIterator<Item = Addr>) -> ForwardingTables {
+        self.lips.extend(lips);
+        self
+    }
+
+    /// The next hops towards an address.
     #[inline]
-    pub fn next_hop(&self, dst: &Addr) -> Option<NextHop> {
+    pub fn next_hops(&self, dst: &Addr) -> &[NextHop] {
         self.next_hops.get(dst)
     }
 
-    /// The next hop towards an address, unless the next hop is provisional, which means that the neighbour's MAC
+    /// The next hop towards the sender of a flow.
+    #[inline]
+    pub(crate) fn reply_hop(&self, key: &FlowKey) -> Option<NextHop> {
+        hop_of_flow(self.next_hops(&key.src), key)
+    }
+
+    /// The next hops towards an address, unless they are provisional, which means that the neighbour's MAC
     /// address is still unconfirmed. The fast lane must not use a provisional next hop, because it would keep that next
     /// hop after the neighbour has been resolved.
-    pub fn resolved_hop(&self, dst: &Addr) -> Option<NextHop> {
+    pub(crate) fn resolved_hops(&self, dst: &Addr) -> &[NextHop] {
         self.next_hops.resolved(dst)
     }
 

@@ -18,6 +18,6 @@ impl ListenerEntry {
 impl ForwardingTables {
     /// The route towards an address. Unlike [`ForwardingTables::next_hop`], this requests no address resolution.
     pub fn route_to(&self, dst: &Addr) -> Route {
-        self.next_hops.route(dst).copied().unwrap_or(Route::Unusable)
+        self.next_hops.route(dst).cloned().unwrap_or(Route::Unusable)
     }
 }

@@ -41,6 +41,7 @@ pub use fences::{Lease, Leases};
 pub use forwarding::{BackendEntry, ForwardingTables, ListenerEntry, PortsFree};
 pub use maglev::Maglev;
 pub(crate) use next_hop_ids::MAX_NEXT_HOP_IDS;
+pub(crate) use next_hops::hop_of_flow;
 pub use next_hops::{NextHop, NextHops, Route};
 pub(crate) use ports::LOADED_TRIES;
 pub use ports::{

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use ahash::RandomState;
-use holdfast_schema::flow::Addr;
+use holdfast_schema::flow::{Addr, FlowKey};
 use holdfast_schema::prefix::Prefix;
 
 use super::requests::NeighbourRequests;
@@ -30,12 +30,12 @@ impl NextHop {
 }
 
 /// How packets reach the addresses of a prefix.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Route {
     /// The prefix is unreachable: the route uses another interface, or its gateway or backend does not answer.
     Unusable,
-    /// Packets go through a gateway.
-    Gateway(NextHop),
+    /// The flow's hash selects one of these gateways. They have one MTU, and are repeated in proportion to their weights.
+    Gateway(Arc<[NextHop]>),
     /// Packets go directly to the neighbour. The daemon keeps the neighbour's MAC address current.
     Neighbour(NextHop),
     /// Packets go directly to the neighbour, with a MAC address from the kernel's cache that may be stale. Using this
@@ -47,22 +47,37 @@ pub enum Route {
 }
 
 impl Route {
-    /// The next hop for a packet that is sent now.
-    pub fn hop(self) -> Option<NextHop> {
+    /// The next hops for packets that are sent now.
+    #[inline]
+    pub fn hops(&self) -> &[NextHop] {
         match self {
-            Route::Unusable => None,
-            Route::Gateway(hop) | Route::Neighbour(hop) | Route::Cached(hop) => Some(hop),
-            Route::OnLink(gateway) => gateway,
+            Route::Unusable => &[],
+            Route::Gateway(hops) => hops,
+            Route::Neighbour(hop) | Route::Cached(hop) => std::slice::from_ref(hop),
+            Route::OnLink(gateway) => gateway.as_slice(),
         }
     }
 
-    /// The next hop, unless it is provisional.
-    fn resolved(self) -> Option<NextHop> {
-        match self {
-            Route::Gateway(hop) | Route::Neighbour(hop) => Some(hop),
-            Route::Unusable | Route::Cached(_) | Route::OnLink(_) => None,
-        }
+    /// The next hop for a packet that belongs to no flow.
+    pub fn hop(&self) -> Option<NextHop> {
+        self.hops().first().copied()
     }
+
+    /// The next hops, unless they are provisional.
+    fn resolved(&self) -> &[NextHop] {
+        if matches!(self, Route::Cached(_) | Route::OnLink(_)) { &[] } else { self.hops() }
+    }
+}
+
+/// Selects a flow's next hop. Each hop gets a range of the hash values (RFC 2992).
+#[inline]
+pub(crate) fn hop_of_flow(hops: &[NextHop], flow: &FlowKey) -> Option<NextHop> {
+    const HASHER: RandomState =
+        RandomState::with_seeds(0x9e37_79b9, 0x7f4a_7c15, 0xf39c_c060, 0x5ced_c834);
+    if let [hop] = hops {
+        return Some(*hop);
+    }
+    hops.get((((HASHER.hash_one(flow) >> 32) * hops.len() as u64) >> 32) as usize).copied()
 }
 
 /// The routes of one prefix length, indexed by masked address.
@@ -94,7 +109,7 @@ impl NextHops {
             Some(hop) if prefix == Prefix::host(prefix.address()) => {
                 (prefix, Route::Neighbour(hop))
             }
-            Some(hop) => (prefix, Route::Gateway(hop)),
+            Some(hop) => (prefix, Route::Gateway([hop].into())),
         };
         NextHops::from_routes(routes.into_iter().map(route), None)
     }
@@ -124,9 +139,9 @@ impl NextHops {
     }
 
     /// The resolved next hop towards an address, ignoring prefixes longer than `mask`.
-    fn resolved_within(&self, addr: u128, mask: u128) -> Option<NextHop> {
+    fn resolved_within(&self, addr: u128, mask: u128) -> &[NextHop] {
         let mut lengths = self.lengths.iter().filter(|length| length.mask & !mask == 0);
-        lengths.find_map(|l| l.routes.get(&(addr & l.mask)))?.resolved()
+        lengths.find_map(|l| l.routes.get(&(addr & l.mask))).map_or(&[], Route::resolved)
     }
 
     /// Whether every address that had a resolved next hop in `before` still has the same next hop.
@@ -135,14 +150,14 @@ impl NextHops {
         let mut routes = resolved_hops.flat_map(|l| l.routes.keys().map(|addr| (*addr, l.mask)));
         routes.all(|(addr, mask)| {
             let old = before.resolved_within(addr, mask);
-            old.is_none() || old == self.resolved_within(addr, mask)
+            old.is_empty() || old == self.resolved_within(addr, mask)
         })
     }
 
-    /// The resolved next hop of each route that has one.
+    /// The resolved next hops of all routes.
     pub(super) fn resolved_hops(&self) -> impl Iterator<Item = NextHop> {
         let routes = self.lengths.iter().flat_map(|length| length.routes.values());
-        routes.filter_map(|route| route.resolved())
+        routes.flat_map(Route::resolved).copied()
     }
 
     /// The longest route that matches an address.
@@ -160,20 +175,19 @@ impl NextHops {
         }
     }
 
-    /// The next hop towards an address, unless it is provisional.
-    pub fn resolved(&self, addr: &Addr) -> Option<NextHop> {
-        self.route(addr)?.resolved()
+    /// The next hops towards an address, unless they are provisional.
+    pub fn resolved(&self, addr: &Addr) -> &[NextHop] {
+        self.route(addr).map_or(&[], Route::resolved)
     }
 
-    /// The next hop towards an address, if there is a usable one. If the next hop is provisional, this function also
-    /// requests address resolution.
+    /// The usable next hops towards an address. If they are provisional, this function also requests address resolution.
     #[inline]
-    pub fn get(&self, addr: &Addr) -> Option<NextHop> {
-        let route = self.route(addr)?;
+    pub fn get(&self, addr: &Addr) -> &[NextHop] {
+        let Some(route) = self.route(addr) else { return &[] };
         if let (Route::Cached(_) | Route::OnLink(_), Some(requests)) = (route, &self.requests) {
             requests.add(addr);
         }
-        route.hop()
+        route.hops()
     }
 }
 
@@ -192,19 +206,33 @@ mod tests {
     }
 
     fn hops(routes: &[(&str, Route)], requests: Option<Arc<NeighbourRequests>>) -> NextHops {
-        NextHops::from_routes(routes.iter().map(|(to, r)| (to.parse().unwrap(), *r)), requests)
+        NextHops::from_routes(
+            routes.iter().map(|(to, r)| (to.parse().unwrap(), r.clone())),
+            requests,
+        )
+    }
+
+    #[test]
+    fn flows_of_one_client_follow_the_weights() {
+        let (hops, vip) = ([1, 1, 1, 2].map(hop), "203.0.113.10:80".parse().unwrap());
+        let flow = |port| {
+            FlowKey::new(holdfast_schema::flow::Protocol::Tcp, ([192, 0, 2, 1], port).into(), vip)
+        };
+        let second =
+            (0..1_000).filter(|n| hop_of_flow(&hops, &flow(64 * n)) == Some(hop(2))).count();
+        assert!((200..300).contains(&second), "{second}");
     }
 
     #[test]
     fn only_provisional_hops_request_resolution() {
         let requests = Arc::new(NeighbourRequests::default());
         let routes = [
-            ("0.0.0.0/0", Route::Gateway(hop(1))),
+            ("0.0.0.0/0", Route::Gateway([hop(1)].into())),
             ("10.0.0.0/24", Route::OnLink(Some(hop(1)))),
             ("10.0.0.2/32", Route::Neighbour(hop(2))),
             ("10.0.0.3/32", Route::Cached(hop(3))),
             ("10.0.0.4/32", Route::Unusable),
-            ("10.0.0.5/32", Route::Gateway(hop(1))),
+            ("10.0.0.5/32", Route::Gateway([hop(1)].into())),
             ("fd00::/64", Route::OnLink(None)),
         ];
         let hops = hops(&routes, Some(requests.clone()));
@@ -218,9 +246,9 @@ mod tests {
             ("fd00::6", None, false, true),
         ] {
             let (to, now) = (addr(to), now.map(hop));
-            assert_eq!(hops.get(&to), now, "{to}");
+            assert_eq!(hops.get(&to), now.as_slice(), "{to}");
             assert_eq!(hops.neighbour(&to), now.filter(|_| direct), "{to}");
-            assert_eq!(hops.resolved(&to), now.filter(|_| !provisional), "{to}");
+            assert_eq!(hops.resolved(&to), now.filter(|_| !provisional).as_slice(), "{to}");
             assert_eq!(requests.take().next(), provisional.then_some(to), "{to}");
         }
     }
@@ -228,8 +256,9 @@ mod tests {
     #[test]
     fn next_hops_are_preserved_unless_a_resolved_neighbour_changes() {
         let subnet = ("10.0.0.0/24", Route::OnLink(Some(hop(1))));
-        let hops_with_route = |route| hops(&[subnet, ("10.0.0.2/32", route)], None);
-        let (unknown, cached) = (hops(&[subnet], None), hops_with_route(Route::Cached(hop(9))));
+        let hops_with_route = |route| hops(&[subnet.clone(), ("10.0.0.2/32", route)], None);
+        let (unknown, cached) =
+            (hops(std::slice::from_ref(&subnet), None), hops_with_route(Route::Cached(hop(9))));
         let resolved = hops_with_route(Route::Neighbour(hop(2)));
         assert!(
             resolved.preserves(&unknown)

@@ -181,7 +181,9 @@ fn longest_prefix_wins_even_if_unusable() {
         route("10.1.2.0/24", Some(hop(9))),
         route("2001:db8::/32", Some(hop(4))),
     ]);
-    let get = |text: &str| hops.get(&text.parse::<IpAddr>().unwrap().into()).map(|h| h.dst_mac[0]);
+    let get = |text: &str| {
+        hops.get(&text.parse::<IpAddr>().unwrap().into()).first().map(|h| h.dst_mac[0])
+    };
     assert_eq!(get("192.0.2.1"), Some(1));
     assert_eq!(get("10.1.3.1"), Some(2));
     assert_eq!(get("10.1.2.4"), Some(3));
@@ -240,7 +242,7 @@ proptest! {
         for n in addresses {
             // `max_by_key` returns the last of equal elements, so search backwards to make the first route win.
             let best = routes.iter().rev().filter(|(p, _)| p.contains(ip(n))).max_by_key(|(p, _)| p.length());
-            prop_assert_eq!(hops.get(&ip(n).into()), best.and_then(|(_, hop)| *hop));
+            prop_assert_eq!(hops.get(&ip(n).into()).first().copied(), best.and_then(|(_, hop)| *hop));
         }
     }
 }

@@ -47,3 +47,22 @@ fn probe_with_invalid_addresses_is_dropped() {
         assert_eq!(Lab::new().process_one(&probe(router, ends)).0, Verdict::Drop(reason));
     }
 }
+
+#[test]
+fn probe_reply_names_its_director() {
+    let frame = |(from, to), ends, kind, id: [u8; 4]| {
+        icmp_frame(
+            from,
+            to,
+            ends,
+            64,
+            kind,
+            &[&DELIVERY_PROBE_MAGIC[..], &[7; 8], &id].concat(),
+            |_| (),
+        )
+    };
+    let probe = frame((MAC_ROUTER, MAC_ME), (PROBER, VIP), Icmpv4Type::EchoRequest(ECHO), [0; 4]);
+    let reply =
+        frame((MAC_ME, MAC_ROUTER), (VIP, PROBER), Icmpv4Type::EchoReply(ECHO), [0, 1, !0, !1]);
+    assert_eq!(Lab::new().sent(&probe), reply);
+}

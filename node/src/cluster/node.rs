@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::summary::Summaries;
 use crate::os::clock::mono_ms;
-use crate::os::netlink::watch::Network;
+use crate::os::netlink::network::Network;
 
 /// After a change of membership or announcements, a denial is not trusted for this many milliseconds.
 pub const NO_DENIAL_MS: u64 = 10_000;
@@ -23,6 +23,8 @@ pub const NO_DENIAL_MS: u64 = 10_000;
 pub enum Shutdown {
     /// All sessions are replicated immediately.
     Leaving = 1,
+    /// The routes are a last resort, until the routers use those of other directors.
+    HandingOver,
     /// The routes are withdrawn.
     Withdrawing,
     /// No more traffic arrives and the final replication is over. The threads that replicate sessions exit.

@@ -57,7 +57,13 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
             .await
             .context("LAN mode needs the kernel module veth")?;
     }
-    let interfaces = spec.interfaces().map(str::to_owned).collect();
+    // A director with several uplinks has its address on the loopback interface.
+    let is_multihomed =
+        crate::api::admin::machines::addresses("lo").contains(&spec.peer_address.ip());
+    let peers =
+        spec.announce.as_ref().filter(|_| is_multihomed).map_or(0, |announce| announce.peers.len());
+    let interfaces =
+        (spec.interfaces().map(str::to_owned).collect(), peers.min(spec.required_interfaces()));
     let network =
         netlink::watch::start(netlink.clone(), interfaces, spec.is_lan(), routing.clone()).await?;
     let tun =

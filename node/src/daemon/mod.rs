@@ -108,7 +108,7 @@ impl Tasks {
     /// Creates a marker for a task or thread that must not end before the daemon has begun to stop.
     fn essential(&self, name: &'static str) -> Essential {
         let node = self.daemon.features.api.node.clone();
-        Essential::new(name, move || node.has_begun(Shutdown::Withdrawing), self.fail.clone())
+        Essential::new(name, move || node.has_begun(Shutdown::HandingOver), self.fail.clone())
     }
 
     /// Starts all services and joins the cluster if a token is given. Returns only on an error.

@@ -25,6 +25,9 @@ const MAX_REPLICATION_TIME: Duration = Duration::from_secs(5);
 /// How long a shutdown waits for the withdrawal of the routes to reach BIRD.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The systemd unit's `TimeoutStopSec`.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Started components that need an orderly shutdown.
 #[derive(Default)]
 pub struct Running {
@@ -84,13 +87,26 @@ async fn replicate_all(api: &Api, time_limit: Duration) {
 ///
 /// All sessions are replicated before the traffic moves to the other directors, and again afterwards, because
 /// new connections keep arriving at this director until the router has processed the withdrawal.
-pub async fn stop(api: &Api, running: Running, clean: bool) {
+pub async fn stop(api: &Api, mut running: Running, clean: bool) {
     let (node, guard) = (&api.node, &api.announcer.guard);
     tracing::info!("stopping");
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
     // A failed daemon gets less time, because it may be dropping the traffic that it still attracts.
     let time_limit = if clean { MAX_REPLICATION_TIME } else { REPLICATION_STALL_TIMEOUT };
     replicate_all(api, time_limit).await;
+    if let (Some(announcer), Some(announce)) = (&mut running.announcer, &node.spec.announce)
+        && clean
+        && api.announcer.status().ready
+        && api.announcer.bird.is_some()
+    {
+        let limit = Duration::from_millis(announce.convergence_ms.into());
+        let extension = (limit + STOP_TIMEOUT).as_micros() as u32;
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::ExtendTimeoutUsec(extension)]);
+        node.begin(Shutdown::HandingOver);
+        if tokio::time::timeout(limit, announcer).await.is_ok() {
+            running.announcer = None;
+        }
+    }
     node.begin(Shutdown::Withdrawing);
     // The announcer withdraws the routes before it returns. The timeout keeps it from blocking the shutdown forever.
     if let Some(announcer) = running.announcer {

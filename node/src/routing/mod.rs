@@ -3,5 +3,6 @@
 pub mod announce;
 pub mod outages;
 pub mod readiness;
+mod standby;
 pub mod summary;
 pub mod tables;

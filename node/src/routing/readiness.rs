@@ -6,6 +6,7 @@ use holdfast_schema::cluster::{Member, MemberState};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::standby;
 use crate::backends::health::service::Health;
 use crate::cluster::{Node, format};
 use crate::os::clock::{TICK, next_tick};
@@ -78,7 +79,16 @@ impl Readiness {
                 problems.extend(lan::report::detachment(lan));
                 problems.dedup();
             }
-            None => problems.extend(network.problems(&cluster.vips(), required)),
+            None => {
+                // Two interfaces may be two uplinks, of which one suffices to reach clients and backends.
+                let down = network.link_problems(required);
+                let reaches_both = || {
+                    (0..2).any(|f| network.has_default_route(f))
+                        && !self.health.healthy_vips(&cluster).is_empty()
+                };
+                problems.extend(down.into_iter().filter(|_| !reaches_both()));
+                problems.extend(network.problems(&cluster.vips(), required));
+            }
         }
         if self.persistence.is_copying() {
             problems.push("the persistence entries of the other directors are being copied".into());
@@ -107,7 +117,10 @@ impl Readiness {
         loop {
             let mut failed = false;
             if let Some(cluster) = node.cluster() {
-                let blackholes = blackhole_prefixes(&cluster.vips(), cluster.lips.keys().copied());
+                let blackholes = blackhole_prefixes(
+                    &cluster.vips(),
+                    cluster.lips.keys().copied().chain(standby::addresses(&cluster, &node.spec)),
+                );
                 if let Err(error) = rules.sync_blackholes(&netlink, &blackholes).await {
                     tracing::warn!(%error, "cannot update the blackhole routes");
                 }

@@ -19,7 +19,7 @@ use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::config::{NodeSpec, XdpMode};
 use tokio::sync::watch;
 
-use crate::os::netlink::watch::{Network, link_problem};
+use crate::os::netlink::network::{Network, link_problem};
 
 /// The nice value of the workers, which lets them run before ordinary processes.
 const WORKER_NICE: i32 = -10;
@@ -223,15 +223,16 @@ impl Forwarder {
     }
 
     /// Describes the data interfaces on which this director cannot forward. The loss of the first interface's link is
-    /// omitted, because the routers or the LAN's heartbeats detect it.
-    pub fn interface_faults(&self, network: &Network) -> Vec<String> {
+    /// omitted, because the routers or the LAN's heartbeats detect it. With `has_bgp`, so is that of a redundant uplink.
+    pub fn interface_faults(&self, network: &Network, has_bgp: bool) -> Vec<String> {
         let interfaces = self.interfaces();
         let faults = interfaces.iter().zip(&network.links).enumerate().map(
             |(port, (state, (name, link)))| {
                 let down = link_problem(name, link).or_else(|| {
                     (!link.carrier).then(|| format!("interface {name} has no carrier"))
                 });
-                down.map_or_else(|| state.fault.clone(), |down| (port > 0).then_some(down))
+                let is_needed = port > 0 && !(has_bgp && network.is_replaced(name, link));
+                down.map_or_else(|| state.fault.clone(), |down| is_needed.then_some(down))
             },
         );
         faults.flatten().collect()

@@ -12,5 +12,6 @@ mod limits;
 mod metrics_reference;
 mod netlink;
 mod proxy_metrics;
+mod route_lookup;
 mod server_states;
 mod units;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use holdfast_director::tables::Route;
 use holdfast_node::os::guard::tun::Tun;
+use holdfast_node::os::netlink::network::Network;
 use holdfast_node::os::netlink::resolver::Limits;
 use holdfast_node::os::netlink::routes::{Announcements, DesiredRoutes};
 use holdfast_node::os::netlink::rules::{Rules, blackhole_prefixes};
@@ -15,7 +16,7 @@ use holdfast_node::os::netlink::{Netlink, NetlinkError, watch};
 use holdfast_test_support::netns::{Namespace, ip};
 use holdfast_test_support::privileged;
 
-fn in_namespace<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
+pub fn in_namespace<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
     if !privileged() {
         return;
     }
@@ -221,10 +222,14 @@ async fn flood(router: &str) {
     for neighbour in [backend, client, late_backend] {
         ip(&format!("-n {router} addr add {neighbour}/64 dev eth0 nodad"));
     }
-    let network =
-        watch::start(Netlink::open().unwrap(), vec!["eth0".to_owned()], false, Default::default())
-            .await
-            .unwrap();
+    let network = watch::start(
+        Netlink::open().unwrap(),
+        (vec!["eth0".to_owned()], 0),
+        false,
+        Default::default(),
+    )
+    .await
+    .unwrap();
     let demand = network.borrow().demand.clone();
     let resolved = |to| matches!(network.borrow().hops.route(to), Route::Neighbour(_));
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
@@ -280,7 +285,7 @@ async fn follow_gateway(_router: &str) {
     let netlink = Netlink::open().unwrap();
     assert!(matches!(netlink.link("eth9").await, Err(NetlinkError::NoInterface(_))));
     let mut network =
-        watch::start(netlink.clone(), vec!["eth0".to_owned()], false, Default::default())
+        watch::start(netlink.clone(), (vec!["eth0".to_owned()], 0), false, Default::default())
             .await
             .unwrap();
     let limit = Duration::from_secs(10);
@@ -292,7 +297,7 @@ async fn follow_gateway(_router: &str) {
         .expect("the gateway is resolved in time")
         .unwrap()
         .clone();
-    let hop = |n: &watch::Network, ip: &str| n.hops.route(address(ip)).hop();
+    let hop = |n: &Network, ip: &str| n.hops.route(address(ip)).hop();
     let to_world = hop(&seen, "192.0.2.1").expect("there is an IPv4 next hop");
     assert_eq!((to_world.mtu, to_world.src_mac), (1500, holdfast_director::port::alias(0)));
     assert_eq!(hop(&seen, "10.7.0.1").unwrap().dst_mac, to_world.dst_mac);

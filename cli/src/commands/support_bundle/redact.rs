@@ -1,7 +1,7 @@
 //! Removes secrets from the files of a support bundle, by the rules of [`holdfast_schema::redact`]. This module does no
 //! I/O.
 
-use holdfast_schema::config::keys::{ANNOUNCE, NODE};
+use holdfast_schema::config::keys::{ANNOUNCE, NODE, PEER};
 pub use holdfast_schema::redact::text;
 use holdfast_schema::redact::{self, REDACTED, value};
 use serde_json::Value;
@@ -48,11 +48,19 @@ pub fn node_file(file: &str) -> String {
             text.len() <= 40 && text.chars().all(|c| c.is_ascii_lowercase() || "-_[]".contains(c))
         };
         out += &match code.split_once('=').map(|(key, _)| key.trim()) {
-            Some(key) if key != "notify-url" && NODE.key(key).or(ANNOUNCE.key(key)).is_some() => {
+            Some(key)
+                if key != "notify-url"
+                    && NODE.key(key).or(ANNOUNCE.key(key)).or(PEER.key(key)).is_some() =>
+            {
                 text(code)
             }
             Some(key) if is_word(key) => format!("{key} = {REDACTED}"),
-            None if code.is_empty() || code.starts_with('[') && is_word(code) => code.to_owned(),
+            None if code.is_empty()
+                || code == PEER.title
+                || code.starts_with('[') && is_word(code) =>
+            {
+                code.to_owned()
+            }
             _ => REDACTED.to_owned(),
         };
         out.push('\n');

@@ -7,6 +7,7 @@ use holdfast_schema::cluster::MemberState;
 use maud::{Markup, html};
 
 use crate::commands::problems::{drain_activity, switch_off_advice};
+use crate::commands::status::router_cells;
 use crate::commands::top::model::number_text;
 use crate::console::html::graph::colour;
 use crate::console::html::layout::{Page, Refresh};
@@ -68,6 +69,12 @@ pub fn page(visit: &Visit) -> Result<Page, Problem> {
                 members,
             ),
         ))
+        @if !cluster.routers.is_empty() {
+            @let headings = ["Router", "Of", "Interface", "BGP", "BFD", "Delivery", "Sent"];
+            (card("Routers", html! {}, table(&headings, html! {
+                @for router in &cluster.routers { tr { @for cell in router_cells(router) { td { (cell) } } } }
+            })))
+        }
         (card("Proxies", html! {}, proxies))
         @if let Some(lan) = lan {
             (card("Addresses on the LAN", html! {}, table(&["Address", "Kind", "State", "Holder"], html! {

@@ -361,6 +361,7 @@ pub fn status() -> Status {
             ],
             listeners: None,
             outages: None,
+            routers: Vec::new(),
             settled: false,
             unsettled: vec!["d2 is draining".into(), "shard-1 has no leader".into()],
         }),

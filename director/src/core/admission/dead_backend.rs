@@ -76,7 +76,7 @@ impl Core {
         key: &FlowKey,
         slot: Slot,
     ) -> Verdict {
-        let Some(hop) = ctx.tables.next_hop(&key.src) else {
+        let Some(hop) = ctx.tables.reply_hop(key) else {
             return self.drop(DropReason::NoRoute);
         };
         if local_reply::reset(frame, &hop).is_none() {

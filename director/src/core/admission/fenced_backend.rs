@@ -43,7 +43,7 @@ impl Core {
         key: &FlowKey,
         (slot, side): (Slot, Side),
     ) -> Verdict {
-        let Some(hop) = ctx.tables.next_hop(&key.src) else {
+        let Some(hop) = ctx.tables.reply_hop(key) else {
             return self.drop(DropReason::NoRoute);
         };
         let session = self.table.session(slot);

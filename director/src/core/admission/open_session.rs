@@ -347,7 +347,7 @@ impl Core {
         if key.protocol == Protocol::Udp {
             return self.send_icmp_error(ctx, frame, key, IcmpError::PortUnreachable);
         }
-        if ctx.tables.next_hop(&key.src).and_then(|hop| local_reply::reset(frame, &hop)).is_none() {
+        if ctx.tables.reply_hop(key).and_then(|hop| local_reply::reset(frame, &hop)).is_none() {
             return self.drop(reason);
         }
         self.counters.add(Count::AnsweredRejected, 1);
@@ -396,7 +396,7 @@ impl Core {
             };
             tried[attempt] = Some(backend.id);
             let backend_port = listener.backend_port(backend, key.dst_port);
-            if self.hops.get(ctx, &backend.addr).is_none() {
+            if ctx.tables.next_hops(&backend.addr).is_empty() {
                 refused_by = refused_by.or(Some(backend.id));
                 continue;
             }

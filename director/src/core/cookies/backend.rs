@@ -199,7 +199,7 @@ impl Core {
         };
         // The window of a SYN-ACK is never scaled.
         let scale = cookie.client_options(!key.src.is_v4()).scale.map_or(0, |_| WINDOW_SCALE);
-        let hop = self.hops.get(ctx, &key.src)?;
+        let hop = self.hops.get(ctx, &key)?;
         write_segment(frame, [hop.dst_mac, hop.src_mac], &reply, window.div_ceil(1 << scale), &[])?;
         self.count_forwarded((slot, Side::Backend), frame.len() as u64, false);
         Some(())

@@ -2,7 +2,7 @@
 #![forbid(unsafe_code)]
 
 use holdfast_schema::config::ClientAddress;
-use holdfast_schema::flow::Protocol;
+use holdfast_schema::flow::{FlowKey, Protocol};
 
 use crate::core::packet::toa::handshake_may_be_open;
 use crate::core::{BatchContext, Core};
@@ -10,7 +10,7 @@ use crate::drop_reason::DropReason;
 use crate::fast_lane::StoredRewrite;
 use crate::rewrite::Rewrite;
 use crate::session::{Side, Slot};
-use crate::tables::ListenerEntry;
+use crate::tables::{ListenerEntry, hop_of_flow};
 
 impl Core {
     /// After a worker has forwarded a packet, adds the packet's session to the fast lane or updates the session's flow
@@ -87,9 +87,10 @@ impl Core {
             return;
         }
         let stored = |side| {
-            let resolved = |to: &_| ctx.tables.resolved_hop(to);
+            let resolved = |to: &FlowKey| hop_of_flow(ctx.tables.resolved_hops(&to.src), to);
             let rewrite = Rewrite::compile(&session.direction(side), ctx.tables, resolved)?;
-            let hop = resolved(&rewrite.dst).and_then(|hop| hop_ids.id(&hop));
+            let is_resolved = !ctx.tables.resolved_hops(&rewrite.dst).is_empty();
+            let hop = hop_ids.id(&rewrite.hop).filter(|_| is_resolved);
             Ok(StoredRewrite { rewrite, hop: hop.ok_or(DropReason::NoRoute)? })
         };
         let rewrites = match [Side::Client, Side::Backend].map(stored) {

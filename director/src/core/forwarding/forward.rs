@@ -239,7 +239,7 @@ impl Core {
             IcmpError::TtlExceeded => (Count::AnsweredTtl, DropReason::TtlExpired),
             IcmpError::PortUnreachable => (Count::AnsweredRejected, DropReason::NoBackend),
         };
-        let Some(hop) = ctx.tables.next_hop(&key.src) else { return self.drop(reason) };
+        let Some(hop) = ctx.tables.reply_hop(key) else { return self.drop(reason) };
         let allowed = match error {
             IcmpError::TooBig(_) => self.too_big_budget.take(Some(&key.src), ctx.now_ns).is_ok(),
             IcmpError::TtlExceeded | IcmpError::PortUnreachable => {

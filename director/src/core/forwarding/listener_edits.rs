@@ -104,7 +104,7 @@ fn exceeds_minimum_mtu(
     original.is_v6
         && (original.total_len..grown.total_len).contains(&ipv6::MIN_MTU)
         && (session.seq_numbers(Side::Client).is_some_and(retransmitted)
-            || ctx.tables.next_hop(&session.reply().src).is_some_and(|h| h.mtu < grown.total_len))
+            || ctx.tables.reply_hop(&session.reply()).is_some_and(|h| h.mtu < grown.total_len))
 }
 
 impl Core {

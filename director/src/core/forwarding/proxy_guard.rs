@@ -161,7 +161,7 @@ impl Core {
         frame: &mut Frame<'_>,
         key: &FlowKey,
     ) -> Verdict {
-        let Some(hop) = ctx.tables.next_hop(&key.src) else {
+        let Some(hop) = ctx.tables.reply_hop(key) else {
             return self.drop(DropReason::NoRoute);
         };
         if local_reply::reset(frame, &hop).is_none() {

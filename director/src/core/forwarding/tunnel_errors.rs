@@ -60,7 +60,7 @@ impl Core {
         if !ctx.tables.is_lip(&ip.dst()) || !matches!(self.table.lookup(&key), Lookup::Found(..)) {
             return Err(DropReason::IcmpDenied);
         }
-        let hop = ctx.tables.next_hop(&key.src).ok_or(DropReason::NoRoute)?;
+        let hop = ctx.tables.reply_hop(&key).ok_or(DropReason::NoRoute)?;
         if self.too_big_budget.take(Some(&key.src), ctx.now_ns).is_err() {
             return Err(DropReason::TooBig);
         }

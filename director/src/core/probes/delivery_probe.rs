@@ -4,7 +4,9 @@
 //! of the backends. Also, the reply goes straight back to the router that delivered the request. The reason is that the
 //! probe may come from this director itself, which has no next hop for its own address.
 //!
-//! The probes test whether the routers deliver packets for these addresses.
+//! The probes test whether the routers deliver packets for these addresses. The data consists of a magic number, a token of
+//! eight bytes and, since release 0.5.0, four zeros. The reply replaces those with the director's ID and its complement,
+//! which leaves the checksum unchanged.
 
 use holdfast_schema::flow::Addr;
 
@@ -15,7 +17,7 @@ use crate::core::recovery::unknown_session;
 use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 use crate::tables::NextHop;
-use crate::wire::{Ip, icmp};
+use crate::wire::{Ip, ethernet, icmp};
 
 /// The first bytes of a probe's echo data.
 pub const DELIVERY_PROBE_MAGIC: [u8; 8] = *b"holdfast";
@@ -30,6 +32,14 @@ pub(in crate::core) fn is_probe(frame: &[u8]) -> bool {
 fn return_hop(frame: &[u8]) -> Option<NextHop> {
     let (src_mac, rest) = frame.split_first_chunk()?;
     Some(NextHop { src_mac: *src_mac, dst_mac: *rest.first_chunk()?, mtu: u16::MAX })
+}
+
+fn write_responder(frame: &mut [u8], id: u16) -> Option<()> {
+    const OFFSET: usize = icmp::HEADER_LEN + DELIVERY_PROBE_MAGIC.len() + 8;
+    let ip = Ip::in_frame(frame).ok().filter(|ip| ip.payload().get(OFFSET..) == Some(&[0; 4]))?;
+    let end = ethernet::HEADER_LEN + usize::from(ip.total_len());
+    *frame.get_mut(..end)?.last_chunk_mut()? = (u32::from(id) << 16 | u32::from(!id)).to_be_bytes();
+    Some(())
 }
 
 impl Core {
@@ -52,6 +62,7 @@ impl Core {
         if local_reply::echo(frame, &hop).is_none() {
             return self.drop(DropReason::Internal);
         }
+        write_responder(frame.packet_mut(), self.table.me().0 as u16);
         self.counters.add(Count::AnsweredEcho, 1);
         Verdict::Transmit
     }

@@ -71,7 +71,7 @@ impl Core {
             splice: None,
         };
         let rewrite =
-            Rewrite::compile(&direction, ctx.tables, |to| ctx.tables.next_hop(to)).ok()?;
+            Rewrite::compile(&direction, ctx.tables, |to| ctx.tables.reply_hop(to)).ok()?;
         rewrite.apply(frame, &meta.packet(protocol)).ok()
     }
 

@@ -220,7 +220,7 @@ impl Core {
         for _ in 0..MAX_RESETS {
             let Some(reset) = self.table.next_reset() else { return };
             let _ = self.begin_batch(tables, now_ns);
-            if let Some(hop) = tables.next_hop(&reset.reply.src) {
+            if let Some(hop) = tables.reply_hop(&reset.reply) {
                 let segment = reset_segment(&reset);
                 let (mut bytes, len) = bare_frame(&segment, hop.dst_mac, hop.src_mac);
                 self.counters.add(Count::TwinsReset, u64::from(!reset.is_probe));

@@ -175,7 +175,7 @@ impl Core {
             let segment = self.table.session_to_probe(probe).and_then(|session| {
                 let segment = build_probe(&session, side, None)?;
                 let key = if side == Side::Client { session.key() } else { session.reply() };
-                Some((segment, tables.next_hop(&key.src)?))
+                Some((segment, tables.reply_hop(&key)?))
             });
             if let Some((segment, hop)) = segment {
                 let (mut bytes, len) = bare_frame(&segment, hop.dst_mac, hop.src_mac);
@@ -219,7 +219,7 @@ impl Core {
         let may_probe = segment.len > 0 || !session.was_probed();
         let ack = (!established).then_some(segment.ack);
         let probe = build_probe(&session, Side::Backend, ack).filter(|_| may_probe);
-        let hop = ctx.tables.next_hop(&session.reply().src);
+        let hop = ctx.tables.reply_hop(&session.reply());
         let sent =
             probe.zip(hop).and_then(|(probe, hop)| local_reply::bare_segment(frame, &probe, &hop));
         if sent.is_none() {
@@ -241,7 +241,7 @@ impl Core {
     ) -> Verdict {
         let session = self.table.session(slot);
         let probe = build_probe(&session, Side::Backend, None);
-        let hop = ctx.tables.next_hop(&session.reply().src);
+        let hop = ctx.tables.reply_hop(&session.reply());
         if probe
             .zip(hop)
             .and_then(|(probe, hop)| local_reply::bare_segment(frame, &probe, &hop))
@@ -326,7 +326,7 @@ impl Core {
         key: &FlowKey,
         (slot, side): (Slot, Side),
     ) -> Verdict {
-        let Some(hop) = ctx.tables.next_hop(&key.src) else {
+        let Some(hop) = ctx.tables.reply_hop(key) else {
             return self.drop(DropReason::NoRoute);
         };
         if local_reply::reset(frame, &hop).is_none() {

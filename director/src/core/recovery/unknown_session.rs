@@ -162,7 +162,7 @@ impl Core {
         if !self.denials.confirm(key, numbers, ctx.now_ns, delay_ns) {
             return self.drop(DropReason::DeniedOnce);
         }
-        let Some(hop) = ctx.tables.next_hop(&key.src) else {
+        let Some(hop) = ctx.tables.reply_hop(key) else {
             return self.drop(DropReason::NoRoute);
         };
         match local_reply::reset(frame, &hop) {

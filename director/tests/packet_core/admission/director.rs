@@ -154,7 +154,7 @@ impl Director {
             let prefix = format!("{}/32", backend_ip(number)).parse().unwrap();
             (prefix, Route::Neighbour(hop([2, 0, 0, 0, 1, number])))
         };
-        let default = ("0.0.0.0/0".parse().unwrap(), Route::Gateway(hop(MAC_ROUTER)));
+        let default = ("0.0.0.0/0".parse().unwrap(), Route::Gateway([hop(MAC_ROUTER)].into()));
         let inputs = TableInputs {
             own_id: self.id,
             health: &|id| !self.unhealthy.contains(&(id.0 as u8)),

@@ -98,7 +98,7 @@ pub fn tunnel_mtu_problems(api: &Api, spec: &ClusterSpec) -> Vec<String> {
     let tables = forwarder.tables();
     let spec =
         api.node.cluster().map_or(Cow::Borrowed(spec), |cluster| with_discovered(&cluster, spec));
-    tunnel_mtu::problems(&spec, |to| tables.next_hop(&to.into()).map(|hop| hop.mtu))
+    tunnel_mtu::problems(&spec, |to| tables.next_hops(&to.into()).first().map(|hop| hop.mtu))
 }
 
 fn bad_request(message: String) -> ApiError {

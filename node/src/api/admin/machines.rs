@@ -78,6 +78,9 @@ pub fn describe(node: &Node) -> Machine {
         interfaces: node.spec.interfaces().map(interface).collect(),
         workers: node.spec.workers,
         announce: node.spec.announce.as_ref().map(|announce| announce.mode),
+        local_as: node.spec.announce.as_ref().and_then(|announce| announce.local_as),
+        peers: node.spec.announce.iter().flat_map(|announce| announce.peers.clone()).collect(),
+        loopbacks: addresses("lo").into_iter().filter(|ip| !ip.is_loopback()).collect(),
         unix_ms: unix_ms(),
         admin_address: node.spec.admin_address.map(|address| match address.ip().is_unspecified() {
             true => (node.spec.peer_address.ip(), address.port()).into(),
@@ -86,7 +89,8 @@ pub fn describe(node: &Node) -> Machine {
     }
 }
 
-fn addresses(interface: &str) -> Vec<IpAddr> {
+/// An interface's addresses, without IPv6 link-local ones.
+pub fn addresses(interface: &str) -> Vec<IpAddr> {
     let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
     all.filter(|entry| entry.interface_name == interface)
         .filter_map(|entry| {

@@ -89,7 +89,8 @@ pub fn build_status(api: &Api) -> Status {
     let cluster = api.node.cluster().map(|cluster| {
         let found = api.outages.merged(&cluster);
         warnings.extend(found.outages.iter().map(Outage::to_string).chain(found.warnings));
-        let status = cluster_status(api, &cluster, found.outages, found.syns);
+        let mut status = cluster_status(api, &cluster, found.outages, found.syns);
+        status.routers = found.routers;
         match eviction_reason {
             None => status,
             Some(reason) => last_known_status(status, &cluster, reason),
@@ -276,6 +277,7 @@ fn cluster_status(
         proxies,
         listeners: Some(listeners),
         outages: Some(outages),
+        routers: Vec::new(),
         settled: reasons.is_empty(),
         unsettled: reasons,
     }

@@ -10,7 +10,11 @@ use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 
 use super::reply::{MAX_REPLY_BYTES, Malformed, Parser, Reply};
-use super::view::{DownSession, Exported, bfd_protocols, bfd_sessions, bgp_sessions, hosts};
+use super::view::{
+    DownSession, Exported, bfd_protocols, bfd_sessions, bgp_sessions, hosts, is_range, neighbor,
+};
+use crate::os::clock::next_tick;
+use crate::os::netlink::network::ResolutionRequests;
 
 /// How long one poll of BIRD may take.
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -20,6 +24,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Polling interval while a change is expected.
 const FAST_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The interval at which the sessions alone are polled while another router could take over. BIRD has no notifications.
+const SESSION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reason why BIRD's state could not be read.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -119,7 +126,11 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
         let protocols = client.request("show protocols").await?;
         let sessions = bgp_sessions(&protocols);
         let mut exported = Exported { sessions: sessions.len(), ..Exported::default() };
-        for (name, established) in sessions {
+        for (name, established) in sessions.clone() {
+            let details = client.request_optional(&format!("show protocols all {name}")).await?;
+            if let Some(router) = neighbor(&details) {
+                *exported.routers.entry(router).or_default() |= established;
+            }
             if established {
                 // `show route export` lists the metrics that the current filters assign, and `show route exported`
                 // lists the routes that were actually sent. A BGP session that disappears between these requests is
@@ -138,9 +149,12 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
                 };
                 exported.add(&announced, &sent);
                 exported.established.push(name);
+            } else if is_range(&details)
+                && sessions.iter().any(|(other, _)| other.starts_with(&format!("{name}_")))
+            {
+                // The session that this protocol has started stands for it.
+                exported.sessions -= 1;
             } else {
-                let details =
-                    client.request_optional(&format!("show protocols all {name}")).await?;
                 exported.down.push(DownSession::from_reply(name, &details));
             }
         }
@@ -156,6 +170,21 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
     }
 }
 
+/// Waits until one of these sessions has gone down. Returns `None` if BIRD fails, or if there is no second session.
+async fn session_lost(path: &Path, established: &[String]) -> Option<()> {
+    established.get(1)?;
+    let mut client = Client::connect(path).await.ok()?;
+    loop {
+        next_tick(SESSION_INTERVAL).await;
+        let sessions = bgp_sessions(&client.request("show protocols").await.ok()?);
+        if sessions.iter().filter(|(name, up)| *up && established.contains(name)).count()
+            < established.len()
+        {
+            return Some(());
+        }
+    }
+}
+
 /// Provides BIRD's latest state, which a background task polls.
 #[derive(Clone)]
 pub struct BirdWatch {
@@ -165,8 +194,8 @@ pub struct BirdWatch {
 }
 
 impl BirdWatch {
-    /// Starts the polling task.
-    pub fn start(path: PathBuf) -> BirdWatch {
+    /// Starts the polling task, which also reports the sessions to the network's watcher.
+    pub fn start(path: PathBuf, network: ResolutionRequests) -> BirdWatch {
         let unknown = socket_error(&path, &"not polled yet");
         let (sender, view) = watch::channel(Arc::new(Err(unknown)));
         let (fast_polling, wake) = (Arc::new(AtomicBool::new(false)), Arc::new(Notify::new()));
@@ -181,6 +210,11 @@ impl BirdWatch {
                     _ => {}
                 }
                 had_failed = result.is_err();
+                let (routers, established) = result
+                    .as_ref()
+                    .map(|e| (e.routers.clone(), e.established.clone()))
+                    .unwrap_or_default();
+                network.set_sessions(routers);
                 sender.send_replace(Arc::new(result));
                 let pause = if fast_polling.load(Ordering::Relaxed) {
                     FAST_INTERVAL
@@ -188,7 +222,8 @@ impl BirdWatch {
                     IDLE_INTERVAL
                 };
                 tokio::select! {
-                    () = crate::os::clock::next_tick(pause) => {}
+                    () = next_tick(pause) => {}
+                    Some(()) = session_lost(&path, &established) => {}
                     () = wake.notified() => {}
                 }
             }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use holdfast_schema::prefix::Prefix;
 
 use super::reply::Reply;
+use crate::os::netlink::network::RouterSessions;
 
 /// The routes that BIRD currently announces, and the state of its BGP and BFD sessions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -18,6 +19,8 @@ pub struct Exported {
     pub routes: BTreeMap<IpAddr, u32>,
     /// BGP sessions that are not established.
     pub down: Vec<DownSession>,
+    /// Whether a BGP session with each router is established. A link-local address comes with its interface.
+    pub routers: RouterSessions,
     /// All BFD sessions.
     pub bfd: Vec<BfdSession>,
 }
@@ -33,17 +36,28 @@ pub struct DownSession {
     pub info: String,
 }
 
+fn field<'r>(reply: &'r Reply, label: &str) -> Option<&'r str> {
+    reply.lines.iter().find_map(|(_, text)| Some(text.trim().strip_prefix(label)?.trim()))
+}
+
+/// The router in a reply to `show protocols all NAME`, and its interface if the configuration names one. A protocol
+/// that only accepts sessions from a range has no router.
+pub fn neighbor(reply: &Reply) -> Option<(IpAddr, Option<String>)> {
+    let mut parts = field(reply, "Neighbor address:")?.split('%');
+    Some((parts.next()?.parse().ok()?, parts.next().map(str::to_owned)))
+}
+
+/// Whether a reply to `show protocols all NAME` describes a protocol that only starts sessions for a range of routers.
+pub fn is_range(reply: &Reply) -> bool {
+    field(reply, "Neighbor range:").is_some()
+}
+
 impl DownSession {
     /// Reads a reply to `show protocols all NAME`.
     pub fn from_reply(name: String, reply: &Reply) -> DownSession {
-        let field = |label: &str| {
-            let mut lines = reply.lines.iter();
-            lines.find_map(|(_, text)| Some(text.trim().strip_prefix(label)?.trim()))
-        };
-        let state = field("BGP state:").unwrap_or("Down");
-        let info = field("Last error:").map_or_else(|| state.to_owned(), str::to_owned);
-        // BIRD prints a link-local address with a suffix such as `%eth0`.
-        let neighbor = field("Neighbor address:").and_then(|a| a.split('%').next()?.parse().ok());
+        let state = field(reply, "BGP state:").unwrap_or("Down");
+        let info = field(reply, "Last error:").map_or_else(|| state.to_owned(), str::to_owned);
+        let neighbor = neighbor(reply).map(|(address, _)| address);
         DownSession { name, neighbor, info: info.chars().take(MAX_INFO_CHARS).collect() }
     }
 }
@@ -56,6 +70,8 @@ const MAX_INFO_CHARS: usize = 200;
 pub struct BfdSession {
     /// The router's address.
     pub neighbor: IpAddr,
+    /// The interface, or `---` for a multihop session.
+    pub interface: String,
     /// `Up`, `Init`, `Down` or `AdminDown`.
     pub state: String,
 }
@@ -86,7 +102,11 @@ pub fn bfd_protocols(reply: &Reply) -> Vec<String> {
 pub fn bfd_sessions(reply: &Reply) -> Vec<BfdSession> {
     let session = |text: &str| {
         let mut words = text.split_whitespace();
-        Some(BfdSession { neighbor: words.next()?.parse().ok()?, state: words.nth(1)?.to_owned() })
+        Some(BfdSession {
+            neighbor: words.next()?.parse().ok()?,
+            interface: words.next()?.to_owned(),
+            state: words.next()?.to_owned(),
+        })
     };
     reply.lines.iter().filter_map(|(_, text)| session(text)).collect()
 }

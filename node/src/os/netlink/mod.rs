@@ -1,13 +1,17 @@
 //! Reads and changes the kernel's routes, rules, neighbours and links through rtnetlink.
 //!
-//! [`hops`] turns the kernel's state into next hops, and [`watch`] keeps them up to date. [`resolver`] decides which
+//! [`fib`] copies the routes, [`hops`] turns them into next hops, and [`watch`] keeps them up to date. [`resolver`] decides which
 //! neighbours to resolve, and when. [`routes`] installs the routes that the director announces. [`rules`] checks the
 //! routing rule and maintains the blackhole routes, which make the kernel drop packets that are meant for the daemon.
 //! [`cover`] aggregates the addresses of those routes into prefixes.
 
 pub mod cover;
+mod events;
+pub mod fib;
 pub mod hops;
+mod kernel_route;
 mod local_link;
+pub mod network;
 pub mod resolver;
 pub mod routes;
 pub mod rules;
@@ -26,13 +30,12 @@ use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourState,
 };
-use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteProtocol, RouteType,
-};
-use rtnetlink::{Handle, RouteMessageBuilder};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteType};
+use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use tokio::sync::Mutex;
 
-use hops::{Link, Neighbour, NeighbourKey, RouteEntry, Via};
+use hops::{Link, Neighbour, NeighbourKey};
+use kernel_route::KernelRoute;
 
 /// A request to the kernel failed.
 #[derive(Debug, thiserror::Error)]
@@ -79,37 +82,11 @@ pub struct Netlink {
     dumping: Arc<Mutex<()>>,
 }
 
-/// A route as returned by [`Netlink::routes`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct KernelRoute {
-    /// The route's destination and next hops.
-    pub entry: RouteEntry,
-    /// The routing table that contains the route.
-    pub table: u32,
-    /// Whether this is a blackhole route.
-    pub blackhole: bool,
-    /// The original netlink message, which is needed to delete the route.
-    message: RouteMessage,
-}
-
-impl KernelRoute {
-    /// Returns the route's address if this is a local host route for one of this machine's non-loopback addresses.
-    fn own_address(&self) -> Option<IpAddr> {
-        let (prefix, local) = (self.entry.prefix, self.message.header.kind == RouteType::Local);
-        let address = prefix.address();
-        (local && prefix == Prefix::host(address) && !address.is_loopback()).then_some(address)
-    }
-
-    /// The routing protocol that installed the route.
-    fn protocol(&self) -> RouteProtocol {
-        self.message.header.protocol
-    }
-}
-
 impl Netlink {
     /// Opens a connection. A task on the current tokio runtime handles its messages.
     pub fn open() -> Result<Netlink, NetlinkError> {
-        let (connection, handle, _) = rtnetlink::new_connection()?;
+        // Only with strict checks does the kernel limit a list of routes to one table.
+        let (connection, handle, _) = rtnetlink::new_connection_with_strict_check()?;
         tokio::spawn(connection);
         Ok(Netlink { handle, dumping: Arc::default() })
     }
@@ -146,23 +123,46 @@ impl Netlink {
         Ok(link)
     }
 
-    /// Lists the IPv4 and IPv6 routes in `table`, or in all tables if `table` is `None`.
-    pub async fn routes(&self, table: Option<u32>) -> Result<Vec<KernelRoute>, NetlinkError> {
+    /// Passes the IPv4 and IPv6 routes in `table` to `visit`.
+    async fn visit_routes(
+        &self,
+        table: u32,
+        mut visit: impl FnMut(KernelRoute),
+    ) -> Result<(), NetlinkError> {
         let _dump_lock = self.dumping.lock().await;
-        let mut routes = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let mut query = RouteMessage::default();
             query.header.address_family = family;
+            query.attributes.push(RouteAttribute::Table(table));
             let mut dump = self.handle.route().get(query).execute();
-            while let Some(message) = dump.try_next().await.map_err(request_error("list routes"))? {
-                if let Some(route) = kernel_route(message)
-                    && table.is_none_or(|t| t == route.table)
-                {
-                    routes.push(route);
+            loop {
+                let message = match dump.try_next().await {
+                    // The kernel creates a table together with its first route.
+                    Err(error) if errno(&error) == Some(libc::ENOENT) => None,
+                    result => result.map_err(request_error("list routes"))?,
+                };
+                let Some(message) = message else { break };
+                // A kernel without IPv6 replies with the routes of all families.
+                if message.header.address_family == family {
+                    KernelRoute::parse(message)
+                        .into_iter()
+                        .filter(|r| r.table == table)
+                        .for_each(&mut visit);
                 }
             }
         }
-        Ok(routes)
+        Ok(())
+    }
+
+    async fn routes(&self, table: u32) -> Result<Vec<KernelRoute>, NetlinkError> {
+        let mut routes = Vec::new();
+        self.visit_routes(table, |route| routes.push(route)).await.map(|()| routes)
+    }
+
+    /// Waits until the kernel has finished its current change. The kernel reports the loss of a link or an address
+    /// before it removes the routes, and lists routes without taking its lock. An empty change of `lo` takes that lock.
+    async fn settle(&self) {
+        let _ = self.handle.link().set(LinkUnspec::new_with_index(1).build()).execute().await;
     }
 
     /// The neighbours on these interfaces.
@@ -283,8 +283,8 @@ fn request_error(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> Ne
 }
 
 fn describe(route: &RouteMessage) -> String {
-    kernel_route(route.clone())
-        .map(|r| format!("{} in table {}", r.entry.prefix, r.table))
+    KernelRoute::parse(route.clone())
+        .map(|r| format!("{} in table {}", r.prefix, r.table))
         .unwrap_or_else(|| "of an unknown family".to_owned())
 }
 
@@ -304,57 +304,4 @@ fn with_destination(prefix: Prefix, build: RouteMessageBuilder<IpAddr>) -> Route
     // The prefix length is always valid for the address family, so the builder cannot fail.
     let addressed = build.clone().destination_prefix(prefix.address(), prefix.length());
     addressed.unwrap_or(build).build()
-}
-
-fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
-    match address {
-        RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
-        RouteAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
-        _ => None,
-    }
-}
-
-fn kernel_route(message: RouteMessage) -> Option<KernelRoute> {
-    let header = &message.header;
-    let any: IpAddr = match header.address_family {
-        AddressFamily::Inet => [0u8; 4].into(),
-        AddressFamily::Inet6 => [0u8; 16].into(),
-        _ => return None,
-    };
-    let mut destination = any;
-    let (mut table, mut metric, mut mtu) = (u32::from(header.table), 0, None);
-    let (mut gateway, mut oif, mut via) = (None, None, Vec::new());
-    for attribute in &message.attributes {
-        match attribute {
-            RouteAttribute::Destination(ip) => destination = ip_of(ip)?,
-            RouteAttribute::Table(t) => table = *t,
-            RouteAttribute::Priority(p) => metric = *p,
-            RouteAttribute::Gateway(ip) => gateway = ip_of(ip),
-            RouteAttribute::Oif(index) => oif = Some(*index),
-            RouteAttribute::Metrics(metrics) => {
-                mtu = metrics.iter().find_map(|m| match m {
-                    RouteMetric::Mtu(mtu) => Some(*mtu),
-                    _ => None,
-                });
-            }
-            RouteAttribute::MultiPath(hops) => {
-                via.extend(hops.iter().map(|hop| Via {
-                    ifindex: hop.interface_index,
-                    gateway: hop.attributes.iter().find_map(|a| match a {
-                        RouteAttribute::Gateway(ip) => ip_of(ip),
-                        _ => None,
-                    }),
-                }));
-            }
-            _ => {}
-        }
-    }
-    if let Some(ifindex) = oif {
-        via.push(Via { ifindex, gateway });
-    }
-    let prefix = Prefix::containing(destination, header.destination_prefix_length);
-    let unicast = header.kind == RouteType::Unicast;
-    let blackhole = header.kind == RouteType::BlackHole;
-    let entry = RouteEntry { prefix, unicast, metric, mtu, via };
-    Some(KernelRoute { entry, table, blackhole, message })
 }

@@ -72,16 +72,14 @@ impl Announcements {
     ) -> Result<usize, NetlinkError> {
         let existing: BTreeSet<(IpAddr, u32)> = self
             .netlink
-            .routes(Some(self.table))
+            .routes(self.table)
             .await?
             .into_iter()
             .filter(|r| r.entry.via.iter().any(|v| v.ifindex == ifindex))
             // Consider only host routes, which Holdfast installed. The kernel itself adds the routes ff00::/8 and
             // fe80::/64 to the device.
-            .filter(|r| {
-                r.entry.prefix == holdfast_schema::prefix::Prefix::host(r.entry.prefix.address())
-            })
-            .map(|r| (r.entry.prefix.address(), r.entry.metric))
+            .filter(|r| r.prefix == holdfast_schema::prefix::Prefix::host(r.prefix.address()))
+            .map(|r| (r.prefix.address(), r.entry.metric))
             .collect();
         let steps = steps(&existing, desired);
         for (n, step) in steps.iter().enumerate() {

@@ -16,6 +16,7 @@ use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
 use super::cover::{cover, is_covered};
+use super::kernel_route::{LOCAL_TABLE, MAIN_TABLE};
 use super::{KernelRoute, Netlink, NetlinkError, blackhole, errno, request_error};
 
 /// Priority of the main table's rule. Holdfast's rule must come earlier, because the main table has a route for every
@@ -66,6 +67,52 @@ fn is_required_rule(rule: &RuleMessage, interface: &str, table: u32) -> bool {
         && found_interface == Some(interface)
 }
 
+/// A routing rule that takes precedence over the main table. Directors do not follow it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PolicyRule {
+    /// The rule's priority.
+    pub priority: u32,
+    /// The sources to which the rule applies.
+    pub from: Prefix,
+}
+
+impl PolicyRule {
+    /// Returns `None` for the default rules, and for those that cannot apply to a packet that the director sends.
+    fn parse(rule: &RuleMessage, mut source: IpAddr) -> Option<PolicyRule> {
+        use RuleAttribute as A;
+        let (mut priority, mut table) = (0, 0);
+        for attribute in &rule.attributes {
+            match attribute {
+                A::Priority(number) => priority = *number,
+                A::Table(number) => table = *number,
+                A::Source(ip) => source = *ip,
+                A::Iifname(_) | A::Oifname(_) | A::FwMark(_) | A::L3MDev(_) | A::UidRange(_) => {
+                    return None;
+                }
+                _ => {}
+            }
+        }
+        let from = Prefix::containing(source, rule.header.src_len);
+        (priority < MAIN_TABLE_RULE && ![MAIN_TABLE, LOCAL_TABLE].contains(&table))
+            .then_some(PolicyRule { priority, from })
+    }
+}
+
+impl Netlink {
+    /// Lists the policy rules. A family that the kernel lacks has none.
+    pub(super) async fn policy_rules(&self) -> Vec<PolicyRule> {
+        let (_dump_lock, mut rules) = (self.dumping.lock().await, Vec::new());
+        for (version, any) in [(IpVersion::V4, [0u8; 4].into()), (IpVersion::V6, [0u8; 16].into())]
+        {
+            let mut dump = self.handle.rule().get(version).execute();
+            while let Ok(Some(rule)) = dump.try_next().await {
+                rules.extend(PolicyRule::parse(&rule, any));
+            }
+        }
+        rules
+    }
+}
+
 /// The smallest set of blackhole prefixes that covers exactly these addresses.
 pub fn blackhole_prefixes(vips: &[IpAddr], lips: impl Iterator<Item = IpAddr>) -> BTreeSet<Prefix> {
     cover(&vips.iter().copied().chain(lips).collect())
@@ -99,7 +146,7 @@ impl Rules {
                 }
             }
         }
-        let existing = self.blackholes(netlink).await?.iter().map(|r| r.entry.prefix).collect();
+        let existing = self.blackholes(netlink).await?.iter().map(|r| r.prefix).collect();
         let uncovered: Vec<&Prefix> =
             blackholes.iter().filter(|p| !is_covered(&existing, p)).collect();
         if let Some(first) = uncovered.first() {
@@ -130,8 +177,8 @@ impl Rules {
     }
 
     async fn blackholes(&self, netlink: &Netlink) -> Result<Vec<KernelRoute>, NetlinkError> {
-        let routes = netlink.routes(Some(self.table)).await?;
-        Ok(routes.into_iter().filter(|r| r.blackhole).collect())
+        let routes = netlink.routes(self.table).await?;
+        Ok(routes.into_iter().filter(KernelRoute::is_blackhole).collect())
     }
 
     /// Adds the rules that are missing. This method is used by `holdfastd --install-rules`.
@@ -187,11 +234,12 @@ impl Rules {
     ) -> Result<(), NetlinkError> {
         let (obsolete, retained): (Vec<_>, Vec<_>) =
             self.blackholes(netlink).await?.into_iter().partition(|route| {
-                let prefix = route.entry.prefix;
+                let prefix = route.prefix;
                 let host = prefix == Prefix::host(prefix.address());
-                (host || route.protocol() == HOLDFAST_PROTOCOL) && !blackholes.contains(&prefix)
+                (host || route.message.header.protocol == HOLDFAST_PROTOCOL)
+                    && !blackholes.contains(&prefix)
             });
-        let retained = retained.iter().map(|r| r.entry.prefix).collect();
+        let retained = retained.iter().map(|r| r.prefix).collect();
         for prefix in blackholes.iter().filter(|p| !is_covered(&retained, p)) {
             netlink.add_route(blackhole(*prefix, self.table, HOLDFAST_PROTOCOL)).await?;
         }

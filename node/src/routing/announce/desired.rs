@@ -84,6 +84,15 @@ impl DesiredLevels {
     }
 }
 
+/// Makes the standby routes of a director that is cut off the last resort. It cannot look up the others' sessions, and a
+/// router may prefer its short path to that of a LIP's owner.
+pub fn demote_standby(routes: &mut DesiredRoutes) {
+    routes
+        .values_mut()
+        .filter(|m| **m == METRIC_OTHERS)
+        .for_each(|metric| *metric = METRIC_DRAINING);
+}
+
 /// Lowers the preference of a director that lacks data interfaces. Each of the first four outweighs the ownership of a
 /// LIP, but directors that lack equally many keep their own LIPs. A draining director remains the last choice.
 pub fn demoted(mut routes: DesiredRoutes, lacking: usize) -> DesiredRoutes {

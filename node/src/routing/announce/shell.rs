@@ -10,13 +10,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use holdfast_schema::cluster::{ClusterState, ControlOutcome, DirectorId};
+use holdfast_schema::cluster::{ClusterState, ControlOutcome, DirectorId, MemberState};
 use holdfast_schema::config::AddressGroup;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use super::desired::{
-    DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE, demoted,
+    DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE,
+    demote_standby, demoted,
 };
 use super::flush_job::FlushJob;
 use super::machine::{ClusterRequest, Inputs, Machine, Stage};
@@ -32,7 +33,10 @@ use crate::os::clock::{TICK, mono_ms, next_tick, until_next_tick};
 use crate::os::guard::child::GuardError;
 use crate::os::netlink::Netlink;
 use crate::os::netlink::routes::{Announcements, DesiredRoutes};
+use crate::routing::outages::handover::Handover;
+use crate::routing::outages::handover_probes::HandoverProbes;
 use crate::routing::readiness::Readiness;
+use crate::routing::standby;
 use crate::traffic::lan::{self, Lan};
 use crate::traffic::sessions::Sessions;
 
@@ -71,6 +75,10 @@ struct Shell {
     unusable_ms: u64,
     /// The number of unusable data interfaces.
     lacking: usize,
+    /// The probes of a drain or a stop.
+    probes: Option<HandoverProbes>,
+    /// Whether a stop may withdraw the routes.
+    may_stop: bool,
 }
 
 /// Converts BIRD's exported routes into announcement levels. Addresses that should not be announced are ignored.
@@ -121,6 +129,7 @@ pub async fn run(
     let with_bgp = node.spec.announce.as_ref().filter(|_| shared.lan.is_none());
     let announcements = with_bgp.map(|a| Netlink::open().map(|n| Announcements::new(n, a.table)));
     let mut machine = Machine::new(mono_ms());
+    machine.convergence_ms = node.spec.announce.as_ref().map_or(0, |a| a.convergence_ms.into());
     if node.store.offline_cause().is_some() {
         machine.expect_no_leader();
     }
@@ -143,11 +152,16 @@ pub async fn run(
         address_groups: None,
         unusable_ms: mono_ms(),
         lacking: 0,
+        probes: None,
+        may_stop: false,
     };
     let mut changes = node.changes();
     let mut exits = signal(SignalKind::child())?;
     while !node.has_begun(Shutdown::Withdrawing) {
         let interval = shell.step().await;
+        if shell.may_stop {
+            break;
+        }
         if interval == BUSY_INTERVAL {
             // A status that contains a count would otherwise wake this task again without a pause.
             next_tick(interval).await;
@@ -184,8 +198,11 @@ impl Shell {
         let cluster = self.node.cluster();
         let withheld = cluster.as_ref().map(|c| self.withheld(c, now_ms)).unwrap_or_default();
         self.sole_director.update(&self.shared, cluster.as_deref());
-        let inputs = self.inputs(now_ms, cluster.as_deref(), &withheld);
+        let mut inputs = self.inputs(now_ms, cluster.as_deref(), &withheld);
+        inputs.is_stopping = self.node.has_begun(Shutdown::HandingOver);
+        inputs.handover = self.handover(&inputs);
         let out = self.machine.step(&inputs);
+        self.may_stop = out.may_stop;
         if let Some(guard) = &self.shared.guard {
             // A hung daemon would not notice that another director has begun to serve, so this expires with the summaries.
             guard.set_last_for(if inputs.others_serve.is_err() { SUMMARY_LIFETIME_MS } else { 0 });
@@ -223,10 +240,28 @@ impl Shell {
         }
     }
 
+    /// Runs probes during a drain or a stop, and returns their result.
+    fn handover(&mut self, inputs: &Inputs) -> Handover {
+        let is_leaving = inputs.is_stopping || inputs.state == Some(MemberState::Draining);
+        if !is_leaving || self.shared.bird.is_none() {
+            self.probes = None;
+            return Handover::Complete;
+        }
+        // An earlier result may refer to a director that has left since.
+        if inputs.others_serve.is_err() || inputs.others_drain_first {
+            self.probes = None;
+            return Handover::Starting;
+        }
+        self.probes.get_or_insert_with(|| HandoverProbes::start(self.node.clone())).state()
+    }
+
     fn follow_interfaces(&mut self) {
         let network = self.node.network.borrow().clone();
-        self.lacking =
-            self.shared.forwarder.get().map_or(0, |f| f.interface_faults(&network).len());
+        self.lacking = self
+            .shared
+            .forwarder
+            .get()
+            .map_or(0, |f| f.interface_faults(&network, self.shared.bird.is_some()).len());
         // A guard cannot send its farewell on an interface that was created after it.
         if let (Some(_), Some(guard), Some((_, first))) =
             (&self.shared.lan, &self.shared.guard, network.links.first())
@@ -383,7 +418,15 @@ impl Shell {
         let ifindex = guard.page().ifindex.load(Ordering::Relaxed) as u32;
         let routes = match (self.node.cluster(), self.node.me()) {
             (Some(cluster), Some(me)) => {
-                demoted(desired.routes(&cluster, me, withheld), self.lacking)
+                let mut routes = desired.routes(&cluster, me, withheld);
+                if desired.lips == Level::Normal {
+                    let standby = standby::addresses(&cluster, &self.node.spec);
+                    routes.extend(standby.into_iter().map(|ip| (ip, METRIC_OTHERS)));
+                }
+                if *self.machine.stage() == Stage::Serving && desired.vips == Level::Worse {
+                    demote_standby(&mut routes);
+                }
+                demoted(routes, self.lacking)
             }
             _ => DesiredRoutes::new(),
         };
@@ -484,6 +527,7 @@ impl Shell {
             stage: stage.name(),
             announcement,
             drain,
+            drain_failure: self.machine.drain_failure.clone(),
             quiet_ms: inputs.quiet_clients_ms,
             routes: self.applied.as_ref().map_or(0, |(_, routes)| routes.len()),
         };

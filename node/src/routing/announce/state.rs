@@ -37,6 +37,8 @@ pub struct AnnouncerStatus {
     pub announcement: Option<Announcement>,
     /// The name of the current drain step, and notes for the operator. `None` if no drain is in progress.
     pub drain: Option<(&'static str, Vec<String>)>,
+    /// The reason why this director cancelled its last drain.
+    pub drain_failure: Option<String>,
     /// The number of milliseconds since the last packet from a client.
     pub quiet_ms: u64,
     /// The number of routes that are installed for BIRD to announce.
@@ -103,7 +105,9 @@ impl Announcer {
         guard: Option<Arc<Guard>>,
     ) -> Announcer {
         let with_bgp = node.spec.announce.as_ref().filter(|_| lan.is_none());
-        let bird = with_bgp.map(|announce| BirdWatch::start(announce.bird_socket.clone()));
+        let bird = with_bgp.map(|announce| {
+            BirdWatch::start(announce.bird_socket.clone(), node.network.borrow().demand.clone())
+        });
         let not_ready = vec!["just started".to_owned()];
         let status = AnnouncerStatus { not_ready, stage: "down", ..AnnouncerStatus::default() };
         let (status, (stalls, route_changes)) = (ArcSwap::from_pointee(status), Default::default());
@@ -151,7 +155,7 @@ impl Announcer {
             Some((step, notes)) => ((*step).to_owned(), notes.clone()),
             None if state == MemberState::Drained => ("drained".to_owned(), Vec::new()),
             None if state == MemberState::Draining => ("waiting".to_owned(), Vec::new()),
-            None => (announced.stage.to_owned(), Vec::new()),
+            None => (announced.stage.to_owned(), Vec::from_iter(announced.drain_failure.clone())),
         };
         DrainStatus {
             name: self.node.spec.id.clone(),

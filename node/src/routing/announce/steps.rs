@@ -7,14 +7,16 @@
 
 use super::desired::{DesiredLevels, Level};
 use super::machine::{ClusterRequest, Inputs, Outputs};
+use crate::routing::outages::handover::Handover;
+use holdfast_schema::admin::DrainStatus;
 use holdfast_schema::cluster::PlannedKind;
 
 /// How long a drain waits for other directors to replace this director as a Raft voter. After that time the drain
 /// continues, and the director remains a voter.
 const VOTER_REPLACEMENT_TIMEOUT_MS: u64 = 5_000;
 
-/// The time that the routers have to react to the lowered preference. If client traffic continues after this time, the
-/// VIPs are withdrawn.
+/// The time that the routers have to react to the lowered preference, once probes show that they have other routes. If
+/// client traffic continues after this time, the VIPs are withdrawn.
 const ROUTER_REACTION_TIMEOUT_MS: u64 = 2_000;
 
 /// The `VipsWorse` step can end once no new session has been opened for this long and all sessions are replicated.
@@ -62,11 +64,16 @@ pub struct Drain {
     /// A description of the condition that the drain is currently waiting for.
     blocked_on: Option<String>,
     notes: Vec<String>,
+    /// The time for which the drain may wait for the routers. With 0, it ignores the probes.
+    convergence_ms: u64,
+    waited_ms: u64,
+    /// The reason why the drain has restored its routes.
+    pub(super) failure: Option<String>,
 }
 
 impl Drain {
     /// Begins a drain from the currently announced levels, `initial`.
-    pub fn new(initial: DesiredLevels, now_ms: u64) -> Drain {
+    pub fn new(initial: DesiredLevels, now_ms: u64, convergence_ms: u64) -> Drain {
         Drain {
             step: DrainStep::Waiting,
             since_ms: now_ms,
@@ -76,6 +83,9 @@ impl Drain {
             flushed: None,
             blocked_on: None,
             notes: Vec::new(),
+            convergence_ms,
+            waited_ms: 0,
+            failure: None,
         }
     }
 
@@ -86,7 +96,7 @@ impl Drain {
 
     /// Returns the condition that the drain is waiting for, if any, followed by notes for the operator.
     pub fn notes(&self) -> Vec<String> {
-        self.blocked_on.iter().chain(&self.notes).cloned().collect()
+        self.failure.iter().chain(&self.blocked_on).chain(&self.notes).cloned().collect()
     }
 
     fn enter(&mut self, step: DrainStep, now_ms: u64) {
@@ -116,6 +126,19 @@ impl Drain {
     ) -> DesiredLevels {
         let now_ms = inputs.now_ms;
         self.blocked_on = None;
+        if let Handover::Lost(cause) = &inputs.handover
+            && self.convergence_ms > 0
+            && self.failure.is_none()
+            && self.step != DrainStep::Drained
+            && self.desired_levels() != self.initial
+        {
+            tracing::warn!(cause, "the drain is cancelled");
+            self.failure = Some(format!("{}{cause}", DrainStatus::CANCELLED));
+        }
+        if self.failure.is_some() {
+            out.requests.push(ClusterRequest::CancelDrain);
+            return self.initial;
+        }
         match self.step {
             DrainStep::Waiting => {
                 match planned {
@@ -136,6 +159,11 @@ impl Drain {
                     self.blocked_on =
                         Some("waiting until every Raft group has a leader".to_owned());
                 }
+                self.initial
+            }
+            DrainStep::MovingVotes
+                if inputs.handover == Handover::Starting && inputs.others_serve.is_ok() =>
+            {
                 self.initial
             }
             DrainStep::MovingVotes => {
@@ -174,7 +202,7 @@ impl Drain {
                 return self.desired_levels();
             }
         }
-        if self.step == DrainStep::Drained {
+        if self.step == DrainStep::Drained || self.awaits_routers(inputs) {
             return self.desired_levels();
         }
         out.awaiting_bird = self.exported_at_ms.is_none();
@@ -204,6 +232,22 @@ impl Drain {
             self.enter(next, now_ms);
         }
         levels
+    }
+
+    /// Returns true while probes for the addresses of this step reach only this director. The step's timers start afterwards.
+    fn awaits_routers(&mut self, inputs: &Inputs) -> bool {
+        let path = match (&inputs.handover, self.step) {
+            (Handover::Vips(path), DrainStep::VipsWorse)
+            | (Handover::Vips(path) | Handover::Lips(path), DrainStep::LipsWorse) => path,
+            _ => return false,
+        };
+        if self.waited_ms >= self.convergence_ms || !self.initial.any() {
+            return false;
+        }
+        self.waited_ms += inputs.now_ms - self.since_ms;
+        self.blocked_on = Some(format!("waiting until {path} reaches another director"));
+        self.restart(inputs.now_ms);
+        true
     }
 
     fn desired_levels(&self) -> DesiredLevels {
@@ -294,7 +338,8 @@ impl Drain {
 
     fn is_quiet(&mut self, inputs: &Inputs, exported_for_ms: Option<u64>, elapsed_ms: u64) -> bool {
         let quiet = inputs.quiet_all_ms >= QUIET_MS && elapsed_ms >= QUIET_MS;
-        let finished = exported_for_ms.is_some() && quiet || elapsed_ms >= STEP_TIMEOUT_MS;
+        let finished = exported_for_ms.is_some() && quiet && !inputs.handover.is_pending()
+            || elapsed_ms >= STEP_TIMEOUT_MS;
         if finished && !quiet {
             self.note("packets still arrive although nothing is announced");
         }

@@ -124,6 +124,8 @@ impl InputBuilder {
             quiet_new_ms: since(self.traffic.new_ms),
             unreplicated: observed.unreplicated,
             others_serve,
+            is_stopping: false,
+            handover: Default::default(),
         }
     }
 }
@@ -142,6 +144,7 @@ pub fn command(me: DirectorId, request: ClusterRequest) -> ControlCommand {
         ClusterRequest::Begin(kind) => ControlCommand::BeginPlanned { director: me, kind },
         ClusterRequest::End(id) => ControlCommand::EndPlanned { id },
         ClusterRequest::Active => proceed(MemberState::Joining, MemberState::Active),
+        ClusterRequest::CancelDrain => proceed(MemberState::Draining, MemberState::Active),
         ClusterRequest::Drained => proceed(MemberState::Draining, MemberState::Drained),
     }
 }

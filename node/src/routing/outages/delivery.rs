@@ -53,6 +53,14 @@ pub struct Router {
     pub gateway: IpAddr,
     /// The interface's MTU.
     pub mtu: u16,
+    /// Whether the router is a BGP peer and a default gateway, and so must deliver every address.
+    pub is_uplink: bool,
+}
+
+impl std::fmt::Display for Router {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "router {} on {}", self.gateway, self.interface)
+    }
 }
 
 /// The property that a probe tests.
@@ -108,6 +116,8 @@ pub struct Targets {
     pub lips: Vec<IpAddr>,
     /// The LIPs of the other directors, limited to directors that are in service.
     pub other_lips: Vec<IpAddr>,
+    /// The addresses that have only standby routes.
+    pub standby: Vec<IpAddr>,
     /// Addresses of healthy backends.
     pub backends: Vec<IpAddr>,
 }
@@ -183,11 +193,10 @@ impl Delivery {
     /// The probes of the next round.
     pub fn plan(&mut self, targets: &Targets) -> Vec<Probe> {
         self.round += 1;
-        let routers = |family_index| {
-            targets.routers.iter().filter(move |r| family(r.gateway) == family_index)
-        };
+        let routers =
+            |family_index| targets.routers.iter().filter(move |r| family(r.source) == family_index);
         // Skip address families without a router. The director reports a missing router as a local problem instead.
-        let all = targets.vips.iter().chain(&targets.lips);
+        let all = targets.vips.iter().chain(&targets.lips).chain(&targets.standby);
         let all = all.filter(|address| routers(family(**address)).next().is_some());
         let state = |address| self.addresses.get(address).copied().unwrap_or_default();
         self.addresses = all.map(|address| (*address, state(address))).collect();
@@ -213,7 +222,7 @@ impl Delivery {
             probes.extend(router.map(|router| Probe { test: Test::Address(*address), router }));
         }
         for router in &targets.routers {
-            let (family_index, mut tests) = (family(router.gateway), Vec::new());
+            let (family_index, mut tests) = (family(router.source), Vec::new());
             if lost().any(|(address, _)| family(*address) == family_index) {
                 tests.push(Test::Control(router.source));
                 tests.extend(pick(&targets.backends, family_index, self.round).map(Test::Control));
@@ -223,7 +232,7 @@ impl Delivery {
             if let [Some(own), Some(other)] = lips {
                 tests.extend([other, own].map(Test::Source));
             }
-            if router.mtu < ETHERNET_MTU {
+            if router.mtu < ETHERNET_MTU && family(router.gateway) == family_index {
                 tests.extend([ETHERNET_MTU, router.mtu].map(Test::Length));
             }
             probes.extend(tests.into_iter().map(|test| Probe { test, router: router.clone() }));
@@ -235,7 +244,7 @@ impl Delivery {
     pub fn record(&mut self, targets: &Targets, results: &[(Probe, bool)], traffic: &Traffic) {
         for family_index in 0..2 {
             let results =
-                results.iter().filter(|(probe, _)| family(probe.router.gateway) == family_index);
+                results.iter().filter(|(probe, _)| family(probe.router.source) == family_index);
             self.record_addresses(family_index, targets, &results.collect::<Vec<_>>(), traffic);
         }
         // The `Source` and `Length` tests each send a pair of probes: the actual probe, then its control.
@@ -297,6 +306,18 @@ impl Delivery {
         }
     }
 
+    /// Whether real traffic has arrived for an address whose probes are lost.
+    pub fn is_filtered(&self, address: &IpAddr) -> bool {
+        self.addresses.get(address).is_some_and(|state| state.filtered.is_some())
+    }
+
+    /// Whether an address is delivered, or `None` if that is uncertain.
+    pub fn delivers(&self, address: &IpAddr) -> Option<bool> {
+        let state = self.addresses.get(address)?;
+        let is_answered = state.losses == 0 && state.answered > 0;
+        (is_answered || state.losses >= OUTAGE_LOSSES).then_some(is_answered)
+    }
+
     /// The outages that the probes have shown.
     pub fn findings(&self, targets: &Targets) -> Vec<Finding> {
         let mut findings = Vec::new();
@@ -344,7 +365,7 @@ impl Delivery {
                      will break at a takeover"
                 ),
                 "turn off strict reverse-path filtering and source filters on the router's links to directors \
-                 (Linux: `rp_filter` 0 or 2)",
+                 (Linux: `rp_filter` 0, or 2 on a link with an IPv4 address)",
             ));
         }
         findings
@@ -389,7 +410,7 @@ pub(super) mod tests {
         text.parse().unwrap()
     }
 
-    fn router(mac: u8, source: &str, gateway: &str) -> Router {
+    pub fn router(mac: u8, source: &str, gateway: &str) -> Router {
         let (source, gateway) = (ip(source), ip(gateway));
         Router {
             interface: "eth0".into(),
@@ -398,6 +419,7 @@ pub(super) mod tests {
             source,
             gateway,
             mtu: 1500,
+            is_uplink: true,
         }
     }
 
@@ -407,6 +429,7 @@ pub(super) mod tests {
             vips: vec![ip("203.0.113.10"), ip("2001:db8:1::10")],
             lips: vec![ip("198.51.100.0"), ip("198.51.100.1")],
             other_lips: vec![ip("198.51.100.2")],
+            standby: Vec::new(),
             backends: vec![ip("10.0.0.1")],
         }
     }

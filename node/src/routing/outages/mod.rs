@@ -11,10 +11,13 @@
 mod cookie_failures;
 pub mod delivery;
 pub mod drops;
+pub mod handover;
+pub mod handover_probes;
 mod lan;
 pub mod packet;
 pub mod redirects;
 pub mod report;
+mod routers;
 pub mod sessions;
 mod socket;
 pub mod syn_floods;

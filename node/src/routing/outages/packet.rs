@@ -24,7 +24,7 @@ pub const ICMP_OFFSETS: [usize; 3] = [
     ethernet::HEADER_LEN + ipv6::HEADER_LEN + FRAGMENT_HEADER_LEN,
 ];
 
-/// An ICMP echo message whose data is [`DELIVERY_PROBE_MAGIC`] and a token.
+/// An ICMP echo message whose data is [`DELIVERY_PROBE_MAGIC`], a token, and room for the responder's ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Echo {
     /// The source address.
@@ -89,7 +89,8 @@ impl Echo {
         };
         let token = token.to_be_bytes();
         // The ICMP identifier and sequence number are the low 32 bits of the token.
-        let mut message = [&[kind, 0, 0, 0], &token[4..], &DELIVERY_PROBE_MAGIC, &token].concat();
+        let mut message =
+            [&[kind, 0, 0, 0], &token[4..], &DELIVERY_PROBE_MAGIC, &token, &[0; 4]].concat();
         // An echo reply that is sent as a probe gets a different identifier. Otherwise a stateful router could match it
         // with an echo request that is sent at about the same time.
         if self.is_reply {
@@ -138,15 +139,21 @@ pub fn redirect(frame: &[u8]) -> Option<Redirect> {
     Some(Redirect { to_mac: *frame.first_chunk()?, destination })
 }
 
-/// Returns the token in a received frame, and whether the frame's ICMP message is an echo reply.
-pub fn token(frame: &[u8]) -> Option<(u64, bool)> {
+/// Returns the token in a received frame, whether the frame's ICMP message is an echo reply, and the ID of the
+/// director that sent it. Other hosts and older releases leave that ID 0.
+pub fn token(frame: &[u8]) -> Option<(u64, bool, u16)> {
     // Check only the offsets that apply to the frame's address family. An ICMPv4 error quotes the probe at the same
     // offset at which an IPv6 fragment carries it, and such an error must not be mistaken for a reply to the probe.
     let offsets = if is_ipv6(frame) { &ICMP_OFFSETS[1..] } else { &ICMP_OFFSETS[..1] };
     offsets.iter().find_map(|&offset| {
         let (header, data) = frame.get(offset..)?.split_at_checked(icmp::HEADER_LEN)?;
-        let token = u64::from_be_bytes(*data.strip_prefix(&DELIVERY_PROBE_MAGIC)?.first_chunk()?);
-        Some((token, [icmp::ECHO_REPLY, icmp::ECHO_REPLY_V6].contains(&header[0])))
+        let (token, rest) = data.strip_prefix(&DELIVERY_PROBE_MAGIC)?.split_first_chunk()?;
+        let is_reply = [icmp::ECHO_REPLY, icmp::ECHO_REPLY_V6].contains(&header[0]);
+        Some((
+            u64::from_be_bytes(*token),
+            is_reply,
+            (u32::from_be_bytes(*rest.first_chunk()?) >> 16) as u16,
+        ))
     })
 }
 
@@ -163,7 +170,7 @@ mod tests {
             for length in [1400, 1500] {
                 let echo = Echo { src, dst, is_reply: false, padded_to: Some(length) };
                 let (frames, mut whole) = (echo.frames(7, [2; 6], [4; 6], 1400), Vec::<u8>::new());
-                assert_eq!((frames.len(), token(&frames[0])), (2, Some((7, false))));
+                assert_eq!((frames.len(), token(&frames[0])), (2, Some((7, false, 0))));
                 for (index, frame) in frames.iter().enumerate() {
                     let ip = Ip::in_frame(frame).unwrap();
                     let fragment = ip.fragment().unwrap();
@@ -216,7 +223,7 @@ mod tests {
         let address = "192.0.2.2".parse().unwrap();
         let echo = Echo { src: address, dst: address, is_reply: true, padded_to: None };
         let frame = echo.frames(u64::MAX, [2; 6], [4; 6], 1500).remove(0);
-        assert_eq!(token(&frame), Some((u64::MAX, true)));
+        assert_eq!(token(&frame), Some((u64::MAX, true, 0)));
         assert!((0..frame.len()).all(|length| token(&frame[..length]).is_none()));
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use holdfast_schema::admin::{Outage, OutageKind, SynDefence};
+use holdfast_schema::admin::{Outage, OutageKind, RouterStatus, SynDefence};
 use holdfast_schema::cluster::{ClusterState, Listener, ListenerId, is_owned};
 use holdfast_schema::config::CheckType;
 use holdfast_schema::session::ForwardingMode;
@@ -57,6 +57,9 @@ pub struct Report {
     pub answered: BTreeSet<(Pair, u32)>,
     /// The listeners that are under a SYN flood or have used a defence.
     pub syns: Syns,
+    /// The director's routers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub routers: Vec<RouterStatus>,
 }
 
 /// Tracks the number of rounds for which this director's MTU has been unchanged.
@@ -86,6 +89,8 @@ pub struct Merged {
     pub unanswered: BTreeSet<ListenerId>,
     /// The listeners that are under a SYN flood or have used a defence.
     pub syns: Syns,
+    /// The routers of all directors.
+    pub routers: Vec<RouterStatus>,
 }
 
 /// Merges the reports of the named directors. Identical findings of several directors appear only once.
@@ -103,6 +108,14 @@ pub fn merge(cluster: &ClusterState, reports: &[(&str, &Report)]) -> Merged {
         report.suspects.iter().for_each(|s| suspects.entry(s.pair.0).or_default().push((name, s)));
     }
     let mut merged = Merged { syns: syn_floods::merge(reports), ..Merged::default() };
+    for (name, report) in reports {
+        let named = |r: &RouterStatus| RouterStatus {
+            director: (*name).to_owned(),
+            interface: printable(&r.interface),
+            ..*r
+        };
+        merged.routers.extend(report.routers.iter().map(named));
+    }
     for (finding, names) in findings {
         let message = format!("{}: {}", names.join(", "), finding.message);
         merged.outages.push(outage(Finding { message, ..finding.clone() }, names));

@@ -87,7 +87,7 @@ fn down(bird: &Result<Exported, BirdError>) -> Vec<(String, Finding, bool)> {
                 "BFD to {neighbor} is configured but not up (BIRD reports {state:?}): if the director fails, the \
                  router keeps its routes until the BGP hold time expires"
             ),
-            "enable BFD for this neighbor on the router and allow UDP port 3784; some routers also require a source \
+            "enable BFD for this neighbor on the router and allow UDP port 3784 (4784 for multihop); some routers also require a source \
              port of 49152 or above (`net.ipv4.ip_local_port_range` on the director)",
         );
         (format!("bfd {neighbor}"), finding, false)
@@ -107,7 +107,7 @@ mod tests {
             neighbor: Some(neighbor),
             info: info.to_owned(),
         });
-        let bfd = vec![BfdSession { neighbor, state: bfd.to_owned() }];
+        let bfd = vec![BfdSession { neighbor, interface: "eth0".into(), state: bfd.to_owned() }];
         Ok(Exported { down: Vec::from_iter(down), bfd, ..Exported::default() })
     }
 

@@ -4,14 +4,13 @@
 //! directors' subnet would redirect the probes to another director, and later probes would no longer pass through the
 //! router.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use holdfast_director::core::DELIVERY_PROBE_MAGIC;
-use holdfast_director::tables::Route;
 use holdfast_director::wire::{ethernet, icmp, ipv4};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrStorage, sendto};
@@ -19,13 +18,16 @@ use socket2::{Domain, SockFilter, Socket, Type};
 
 use super::delivery::{Probe, Router};
 use super::packet::{self, ICMP_OFFSETS, ICMP_V6, PROTOCOL_OFFSETS, REDIRECT, Redirect};
-use crate::os::netlink::watch::Network;
+use crate::os::netlink::network::Network;
 
 /// The number of probes in one *burst*, a series that is sent without a pause. The replies to one burst fit into the
 /// receive buffer.
 const PROBES_PER_BURST: usize = 25;
 
 const BURST_PAUSE: Duration = Duration::from_millis(20);
+
+/// The maximum number of frames that are read at once, which exceeds the capacity of the receive buffer.
+const MAX_FRAMES: usize = 2_048;
 
 /// The maximum number of routers that are probed in each address family.
 const MAX_ROUTERS: usize = 4;
@@ -101,7 +103,7 @@ impl Prober {
         Ok(Prober { sockets, links: BTreeMap::new() })
     }
 
-    /// Lists the gateways on the data interfaces whose MAC addresses are resolved. The gateways are ordered by the
+    /// Lists the gateways on the data interfaces that the director would use. The gateways are ordered by the
     /// prefix length of their routes, shortest first.
     pub fn routers(&mut self, network: &Network) -> io::Result<Vec<Router>> {
         let mut addresses = Vec::new();
@@ -117,29 +119,36 @@ impl Prober {
             }
         }
         let mut routers: Vec<Router> = Vec::new();
-        for (prefix, route) in network.hops.table.iter().rev() {
-            let Route::Gateway(hop) = route else { continue };
-            let v6 = prefix.address().is_ipv6();
-            let known = || routers.iter().filter(|router| router.gateway.is_ipv6() == v6);
-            if known().count() == MAX_ROUTERS || known().any(|router| router.mac == hop.dst_mac) {
+        let working = network.hops.gateways.iter().filter(|(_, g)| g.is_resolved());
+        let uses = working.flat_map(|(key, g)| {
+            [false, true].map(|v6| Some((g.lengths[usize::from(v6)]?, v6, key, g)))
+        });
+        let mut uses = Vec::from_iter(uses.flatten());
+        uses.retain(|(_, v6, _, g)| Some(g.condition) <= network.condition(usize::from(*v6)));
+        uses.sort_by_key(|(length, ..)| *length);
+        for (length, v6, (index, ip), gateway) in uses {
+            let known = || routers.iter().filter(|router| router.source.is_ipv6() == v6);
+            if known().count() == MAX_ROUTERS
+                || known().any(|router| Some(router.mac) == gateway.mac)
+            {
                 continue;
             }
             let router = || {
-                let (name, link) = network.links.get(usize::from(hop.port()))?;
-                let mut gateways = network.hops.gateways.iter().filter(|(_, g)| g.resolved);
-                let ((_, gateway), _) = gateways
-                    .find(|((interface, ip), _)| *interface == link.index && ip.is_ipv6() == v6)?;
-                let own = addresses
-                    .iter()
-                    .filter(|(interface, ip)| interface == name && ip.is_ipv6() == v6);
-                let (_, source) = own.max_by_key(|(_, ip)| common_bits(*ip, *gateway))?;
+                let (name, link) = network.links.iter().find(|(_, link)| link.index == *index)?;
+                // An unnumbered interface uses an address of the loopback interface.
+                let own = addresses.iter().filter(|(on, own)| {
+                    (on == name || on == "lo") && own.is_ipv6() == v6 && !own.is_loopback()
+                });
+                let (_, source) =
+                    own.max_by_key(|(on, own)| (on == name, common_bits(*own, *ip)))?;
                 Some(Router {
                     interface: name.clone(),
                     own_mac: link.mac,
-                    mac: hop.dst_mac,
+                    mac: gateway.mac?,
                     source: *source,
-                    gateway: *gateway,
+                    gateway: *ip,
                     mtu: u16::try_from(link.mtu).unwrap_or(u16::MAX),
+                    is_uplink: length == 0 && gateway.peer.is_some(),
                 })
             };
             routers.extend(router());
@@ -147,32 +156,34 @@ impl Prober {
         Ok(routers)
     }
 
-    /// Sends the probes and waits until `deadline`. Returns the indexes of the answered probes, and the redirects that
-    /// were received.
+    /// Sends the probes with the indexes `due`, and waits until `deadline`. Returns the responder for the index of each
+    /// answered probe, and the redirects that were received. A call with the same `first_token` also receives late replies.
     pub fn exchange(
         &self,
-        probes: &[Probe],
+        (probes, first_token): (&[Probe], u64),
+        due: impl IntoIterator<Item = usize>,
         deadline: Instant,
-    ) -> (BTreeSet<usize>, Vec<Redirect>) {
-        let mut redirects = Vec::new();
-        let (first_token, mut answered) = (rand::random::<u64>(), BTreeSet::new());
+    ) -> (BTreeMap<usize, u16>, Vec<Redirect>) {
+        let (mut answered, mut redirects) = (BTreeMap::new(), Vec::new());
         let mut receive = || {
             let mut frame = [0; SNAP_LEN];
             for mut socket in &self.sockets {
-                for _ in 0..3 * probes.len() + PROBES_PER_BURST {
+                for _ in 0..MAX_FRAMES {
                     let Ok(length) = socket.read(&mut frame) else { break };
                     redirects.extend(packet::redirect(&frame[..length]));
-                    let Some((token, is_reply)) = packet::token(&frame[..length]) else { continue };
+                    let Some((token, is_reply, responder)) = packet::token(&frame[..length]) else {
+                        continue;
+                    };
                     let index = token.wrapping_sub(first_token) as usize;
                     if probes.get(index).is_some_and(|probe| probe.accepts(is_reply)) {
-                        answered.insert(index);
+                        answered.insert(index, responder);
                     }
                 }
             }
         };
-        for (index, probe) in probes.iter().enumerate() {
-            self.send(probe, first_token.wrapping_add(index as u64));
-            if (index + 1) % PROBES_PER_BURST == 0 {
+        for (sent, index) in (1..).zip(due) {
+            self.send(&probes[index], first_token.wrapping_add(index as u64));
+            if sent % PROBES_PER_BURST == 0 {
                 std::thread::sleep(BURST_PAUSE);
                 receive();
             }

@@ -8,7 +8,8 @@
 //!
 //! In the forwarding mode `dnat`, a backend's answer may pass through any director. Each director therefore publishes
 //! its suspects, and the other directors report when they last forwarded an answer for each suspect. A recent answer
-//! *refutes* the suspect, which is then forgotten.
+//! *refutes* the suspect, which is then forgotten. With full NAT, a router may prefer a nearer director to a LIP's owner.
+//! But the backend may also reject only this director's LIPs, so a refutation then also requires an established connection.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -42,6 +43,8 @@ pub struct Counts {
     pub answers: u64,
     /// The number of resets from the backend.
     pub resets: u64,
+    /// The number of packets of established connections.
+    pub established: u64,
 }
 
 /// The parameters with which a pair is evaluated.
@@ -78,6 +81,8 @@ pub struct Tracker {
     counts: HashMap<Pair, Counts>,
     /// For each pair, the last round in which the backend answered.
     answered: HashMap<Pair, u32>,
+    /// For each pair, the last round with a packet of an established connection.
+    established: HashMap<Pair, u32>,
     /// Each suspect, with the round of its last attempt.
     suspects: BTreeMap<Pair, (Suspect, u32)>,
 }
@@ -94,6 +99,7 @@ impl Tracker {
     ) -> Vec<(Pair, Counts)> {
         self.round += 1;
         self.answered.retain(|pair, _| counts.contains_key(pair));
+        self.established.retain(|pair, _| counts.contains_key(pair));
         let (mut earlier, mut all) = (std::mem::take(&mut self.suspects), Vec::new());
         let mut room = MAX_SUSPECTS - earlier.len();
         for (pair, current) in &counts {
@@ -103,8 +109,10 @@ impl Tracker {
                 requests: current.requests.saturating_sub(before.requests),
                 answers: current.answers.saturating_sub(before.answers),
                 resets: current.resets.saturating_sub(before.resets),
+                established: current.established.saturating_sub(before.established),
             };
             all.push((*pair, new));
+            self.established.extend((new.established > 0).then_some((*pair, self.round)));
             let is_refusing =
                 || new.resets >= new.answers && rule(pair).is_some_and(|rule| rule.ignores_resets);
             if new.answers > 0 && !is_refusing() {
@@ -120,8 +128,10 @@ impl Tracker {
                 }
                 None => continue,
             };
+            let has_connected =
+                self.established.get(pair).is_some_and(|at| self.round - at <= suspect.rounds);
             // Allow one extra round, because the rounds of different directors are not aligned.
-            if rule.shared
+            if (rule.shared || has_connected)
                 && remote_answer_ages.get(pair).is_some_and(|age| *age <= suspect.rounds + 1)
             {
                 continue;
@@ -164,6 +174,19 @@ pub fn confirmed<T>(mut suspects: Vec<(T, &Suspect)>) -> Vec<(T, &Suspect)> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn remote_answers_refute_only_connections_that_were_established() {
+        let pair = (ListenerId(1), BackendId(1));
+        let rule = |_: &Pair| Some(Rule { shared: false, grace_rounds: 5, ignores_resets: false });
+        for (established, suspects) in [(0, 1), (2, 0)] {
+            let (mut tracker, counts) =
+                (Tracker::default(), Counts { opened: 1, established, ..Counts::default() });
+            tracker.record([(pair, counts)].into(), rule, &HashMap::new());
+            tracker.record([(pair, counts)].into(), rule, &[(pair, 1)].into());
+            assert_eq!(tracker.suspects().len(), suspects);
+        }
+    }
+
     const PAIR: Pair = (ListenerId(1), BackendId(2));
     const FULL_NAT: Option<Rule> =
         Some(Rule { shared: false, grace_rounds: 5, ignores_resets: false });
@@ -172,9 +195,10 @@ mod tests {
     /// Runs one round, and returns whether there is an outage. `new` holds the round's numbers of new sessions, client
     /// packets and backend packets.
     fn round(tracker: &mut Tracker, rule: Option<Rule>, new: [u64; 3], age: Option<u32>) -> bool {
-        let Counts { opened, requests, answers, resets } =
+        let Counts { opened, requests, answers, resets, established } =
             tracker.counts.get(&PAIR).copied().unwrap_or_default();
         let current = Counts {
+            established,
             opened: opened + new[0],
             requests: requests + new[1],
             answers: answers + new[2],
@@ -199,8 +223,10 @@ mod tests {
     #[test]
     fn backend_that_only_resets_is_a_suspect_if_resets_are_ignored() {
         for (ignores_resets, answers, suspects) in [(true, 9, 1), (true, 10, 0), (false, 9, 0)] {
-            let (mut tracker, counts) =
-                (Tracker::default(), Counts { opened: 9, requests: 9, answers, resets: 9 });
+            let (mut tracker, counts) = (
+                Tracker::default(),
+                Counts { opened: 9, requests: 9, answers, resets: 9, established: 0 },
+            );
             let rule = FULL_NAT.map(|rule| Rule { ignores_resets, ..rule });
             tracker.record([(PAIR, counts)].into(), |_| rule, &HashMap::new());
             assert_eq!(tracker.suspects().len(), suspects);

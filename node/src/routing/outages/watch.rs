@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use holdfast_director::counter_slots::{PairTotals, Sender, Totals};
+use holdfast_director::counter_slots::{PairTotals, Path, Sender, Totals};
 use holdfast_schema::admin::{Announcement, LeadingDrop, Outage, OutageKind, SynDefence};
 use holdfast_schema::cluster::{
     BackendId, ClusterState, DirectorId, ListenerId, MemberState, is_owned,
@@ -21,10 +21,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::cookie_failures::{self, CookieFailures};
-use super::delivery::{Delivery, Probe, Targets, Traffic, family};
+use super::delivery::{Probe, Targets, Traffic, family};
 use super::drops::{Drops, Sample};
 use super::redirects::Redirects;
 use super::report::{self, Finding, Merged, MtuAge, Report};
+use super::routers::Paths;
 use super::sessions::Sessions;
 use super::socket::Prober;
 use super::syn_floods::{self, Syns};
@@ -34,6 +35,7 @@ use crate::cluster::summary::{SUMMARY_LIFETIME_MS, Summary};
 use crate::cluster::{Node, Shutdown, broadcast};
 use crate::os::bird::BirdWatch;
 use crate::os::clock::mono_ms;
+use crate::os::netlink::hops::Condition;
 use crate::traffic::forward::{Forwarder, ForwarderCell};
 use crate::traffic::inspect;
 use crate::traffic::lan::Lan;
@@ -124,7 +126,7 @@ pub fn run(outages: &Outages) {
 #[derive(Default)]
 struct Watch {
     prober: Option<Prober>,
-    delivery: Delivery,
+    paths: Paths,
     /// The targets of the last probes, or `None` while no probes are sent.
     targets: Option<Targets>,
     results: Vec<(Probe, bool)>,
@@ -201,7 +203,10 @@ impl Watch {
             },
         ));
         let remedy = "correct that, or remove the interface from the node file; other directors are preferred meanwhile";
-        let faults = forwarder.interface_faults(&network).into_iter().filter(|_| active);
+        let faults = forwarder
+            .interface_faults(&network, outages.bird.is_some())
+            .into_iter()
+            .filter(|_| active);
         report
             .findings
             .extend(faults.map(|fault| Finding::new(OutageKind::Interface, fault, remedy)));
@@ -209,7 +214,7 @@ impl Watch {
         if outages.lan.is_none() {
             self.check_delivery(&context, &traffic, &mut report);
         } else if active {
-            let silent = network.hops.gateways.iter().filter(|(_, gateway)| !gateway.resolved);
+            let silent = network.hops.gateways.iter().filter(|(_, gateway)| !gateway.is_resolved());
             report.warnings.extend(silent.map(|((_, ip), _)| {
                 format!("the gateway {ip} does not answer, so only hosts on the LAN are served")
             }));
@@ -225,6 +230,8 @@ impl Watch {
         report.findings.extend(self.drops.finding().filter(|_| serving));
         if active {
             self.check_routing(&context, &mut report);
+            let sources = Vec::from_iter(cluster.vips().into_iter().chain(cluster.lips_of(me)));
+            report.warnings.extend(network.warnings(&sources));
             report.mtu = network.links.iter().filter(|(_, l)| l.up).map(|(_, l)| l.mtu).min();
         } else {
             self.sessions = Sessions::default();
@@ -252,7 +259,21 @@ impl Watch {
             }
             bird => self.sessions.record(bird),
         }
-        report.findings.extend(self.sessions.findings());
+        let network = context.node.network.borrow().clone();
+        let has_router = |vip| network.condition(family(vip)) == Some(Condition::Working);
+        let is_connected = context.cluster.vips().into_iter().all(has_router)
+            && bird.as_ref().as_ref().is_ok_and(|bird| !bird.established.is_empty());
+        for finding in self.sessions.findings() {
+            match is_connected && finding.kind == OutageKind::BgpDown.label() {
+                true => report.warnings.push(format!("{}; another session is up", finding.message)),
+                false => report.findings.push(finding),
+            }
+        }
+        if let Ok(bird) = &*bird {
+            let peers = context.node.spec.announce.iter().flat_map(|announce| &announce.peers);
+            let learns_routes = peers.map(|peer| peer.multihop.is_none()).min() == Some(true);
+            self.paths.describe(&network, bird, learns_routes, report);
+        }
     }
 
     /// Returns the listeners that are flooded or have used a defence, and looks for failures after their cookies.
@@ -372,13 +393,11 @@ impl Watch {
     ) {
         let next = self.next_targets(context);
         match (&self.targets, &next) {
-            (Some(targets), Some(_)) => {
-                self.delivery.record(targets, &self.results, traffic);
-                report.findings.extend(self.delivery.findings(targets));
-                report.warnings.extend(self.delivery.warnings());
+            (Some(_), Some(_)) => {
+                self.paths.record(&self.results, traffic, report);
                 report.warnings.extend(self.redirects.warnings());
             }
-            _ => self.delivery = Delivery::default(),
+            _ => self.paths = Paths::default(),
         }
         self.targets = next;
         if self.prober.is_none() {
@@ -413,6 +432,7 @@ impl Watch {
         if !context.mixed_releases {
             targets.vips = cluster.vips();
             targets.lips = cluster.lips_of(*me).collect();
+            targets.standby = crate::routing::standby::addresses(cluster, &node.spec);
             targets.other_lips = in_service.flat_map(|(id, _)| cluster.lips_of(*id)).collect();
             targets.backends = backends.map(|backend| backend.spec.address.ip()).collect();
         }
@@ -422,10 +442,11 @@ impl Watch {
     /// Sends this round's probes and waits for their replies.
     fn probe(&mut self, deadline: Instant) {
         let (Some(prober), Some(targets)) = (&self.prober, &self.targets) else { return };
-        let probes = self.delivery.plan(targets);
-        let (answered, redirects) = prober.exchange(&probes, deadline);
+        let probes = self.paths.plan(targets);
+        let (answered, redirects) =
+            prober.exchange((&probes, rand::random()), 0..probes.len(), deadline);
         self.redirects.record(targets, &redirects);
-        let result = |(index, probe)| (probe, answered.contains(&index));
+        let result = |(index, probe)| (probe, answered.contains_key(&index));
         self.results = probes.into_iter().enumerate().map(result).collect();
     }
 
@@ -457,8 +478,14 @@ impl Watch {
 fn counts(counted: &PairTotals) -> Option<(Pair, Counts)> {
     let sums = &counted.totals;
     let (requests, answers) = (sums.forwarded(false).0, sums.forwarded(true).0);
-    let counts =
-        Counts { opened: sums.opened(), requests, answers, resets: sums.resets(Sender::Backend) };
+    let established = sums.established(Path::FastLane) + sums.established(Path::Worker);
+    let counts = Counts {
+        opened: sums.opened(),
+        established,
+        requests,
+        answers,
+        resets: sums.resets(Sender::Backend),
+    };
     Some(((counted.listener?, counted.backend?), counts))
 }
 

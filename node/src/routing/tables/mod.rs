@@ -23,7 +23,7 @@ use crate::backends::single_active::SingleActive;
 use crate::cluster::Node;
 use crate::os::clock::mono_ms;
 use crate::os::netlink::hops::Hops;
-use crate::os::netlink::watch::Network;
+use crate::os::netlink::network::Network;
 use crate::traffic::forward::ForwarderCell;
 use crate::traffic::lan::Lan;
 
@@ -143,7 +143,8 @@ pub async fn run(
                     && i.conflicting_lips == inputs.conflicting_lips
                     && i.leases.0 == inputs.leases.0
                     && i.network.links == inputs.network.links
-                    && i.network.hops.table == inputs.network.hops.table
+                    && (Arc::ptr_eq(&i.network.hops, &inputs.network.hops)
+                        || i.network.hops.table == inputs.network.hops.table)
                     && (Arc::ptr_eq(&i.health, &inputs.health) || i.health == inputs.health)
             });
             if !built.as_ref().is_some_and(|(c, _)| Arc::ptr_eq(c, &cluster)) {
@@ -184,7 +185,7 @@ async fn install(
         let Some(forwarder) = forwarder.get() else { return false };
         let previous = forwarder.tables();
         let requests = inputs.network.demand.requests.clone();
-        let hops = NextHops::from_routes(inputs.network.hops.table.iter().copied(), Some(requests));
+        let hops = NextHops::from_routes(inputs.network.hops.table.iter().cloned(), Some(requests));
         let usable = without_lips(&cluster, &inputs.conflicting_lips);
         let tables = build_with(
             &usable,
@@ -192,7 +193,8 @@ async fn install(
             (&inputs.health, &inputs.leases.1),
             hops,
             Some(&previous),
-        );
+        )
+        .with_lips(super::standby::addresses(&cluster, &node.spec).into_iter().map(Into::into));
         tracing::debug!(
             revision = tables.revision,
             health = tables.health_version,

@@ -196,7 +196,10 @@ fn hop(tables: &ForwardingTables, to: String, address: IpAddr) -> ViewedHop {
         Route::Cached(_) => "unconfirmed neighbour",
         Route::OnLink(_) => "unresolved neighbour",
     };
-    let mac = route.hop().map(|hop| hop.dst_mac.map(|byte| format!("{byte:02x}")).join(":"));
+    let macs = route.hops().iter().map(|hop| hop.dst_mac.map(|b| format!("{b:02x}")).join(":"));
+    let mut macs = Vec::from_iter(macs);
+    macs.dedup();
+    let mac = (!macs.is_empty()).then(|| macs.join(" or "));
     ViewedHop { to, address, route: kind.to_owned(), mac, mtu: route.hop().map(|hop| hop.mtu) }
 }
 

@@ -256,7 +256,7 @@ impl Responder<'_> {
         };
         // Every director resolves the client now, so that it loses no packet if it takes the address over.
         if let Some((host, forwarder)) = host.zip(self.forwarder.get()) {
-            let _ = forwarder.tables().next_hop(&host.into());
+            let _ = forwarder.tables().next_hops(&host.into());
         }
         if self.machine.holds(target) {
             self.requests.push((message, now_ms + if host.is_some() { RESOLUTION_MS } else { 0 }));

@@ -23,7 +23,7 @@ use crate::cluster::Shutdown;
 use crate::os::clock::{mono_ms, next_tick};
 use crate::os::interface::Interface;
 use crate::os::netlink::Netlink;
-use crate::os::netlink::watch::Network;
+use crate::os::netlink::network::Network;
 
 /// Polling interval.
 const TICK: Duration = Duration::from_millis(100);

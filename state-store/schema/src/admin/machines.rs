@@ -48,6 +48,15 @@ pub struct Machine {
     /// The address at which the director serves the admin API over TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin_address: Option<SocketAddr>,
+    /// The directors' AS number, if the node file declares peers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local_as: Option<u32>,
+    /// The BGP peers that the node file declares.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<crate::config::PeerSpec>,
+    /// The global addresses of the loopback interface.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub loopbacks: Vec<IpAddr>,
 }
 
 /// An interface that carries VIP and LIP traffic.

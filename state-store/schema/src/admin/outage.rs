@@ -10,7 +10,7 @@ crate::labels! {
     pub enum OutageKind {
         Lan "lan" "In LAN mode, a director cannot use the LAN or an address on it, or directors have different modes.";
         AddressConflict "address_conflict" "In LAN mode, a host outside the cluster answers for a VIP or LIP.";
-        BgpDown "bgp_down" "A BGP session is down, or the routing daemon BIRD does not respond.";
+        BgpDown "bgp_down" "All BGP sessions of a director are down, or the routing daemon BIRD does not respond.";
         VipUndelivered "vip_undelivered" "The routers do not deliver packets for a VIP to a director.";
         LipUndelivered "lip_undelivered" "The routers do not deliver packets for a LIP to a director.";
         Mtu "mtu" "The directors' MTUs differ from each other or from the MTU of their router.";
@@ -58,4 +58,24 @@ pub struct LeadingDrop {
     pub of_packets: u64,
     /// The length of the measurement period, in seconds.
     pub seconds: u32,
+}
+
+/// A BGP peer, as one director sees it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RouterStatus {
+    /// The director's name.
+    pub director: String,
+    /// The router's address.
+    pub address: std::net::IpAddr,
+    /// The data interface towards the router. It is empty if there is none.
+    pub interface: String,
+    /// Whether the BGP session is established.
+    pub established: bool,
+    /// Whether the BFD session is up, if there is one.
+    pub bfd_up: Option<bool>,
+    /// Whether probes for the VIPs and LIPs return through the router. Only default gateways are probed.
+    pub delivers: Option<bool>,
+    /// The router's share of the flows that the director sends along its default route.
+    pub sent_percent: u8,
 }

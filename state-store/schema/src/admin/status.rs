@@ -147,6 +147,9 @@ pub struct ClusterStatus {
     /// not affect `settled`. Earlier releases do not report this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outages: Option<Vec<Outage>>,
+    /// The BGP peers of the active directors.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routers: Vec<super::RouterStatus>,
     /// Whether the cluster is stable: every member is up, has caught up and announces its routes, every Raft group has
     /// its intended voters, no replica has to move, and no planned change is running.
     pub settled: bool,
@@ -393,6 +396,9 @@ pub struct DrainStatus {
 }
 
 impl DrainStatus {
+    /// The beginning of the note with which a director explains why it has ended its own drain.
+    pub const CANCELLED: &str = "the routes were restored, because ";
+
     /// The step in which a director without traffic waits until its replicas have moved.
     pub const MOVING_REPLICAS: &str = "moving-replicas";
 }

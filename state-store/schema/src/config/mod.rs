@@ -36,6 +36,7 @@ mod node;
 mod node_file;
 mod numbers;
 mod owner;
+mod peer;
 mod read;
 pub mod reference;
 mod rules;
@@ -77,6 +78,7 @@ pub use node::{AnnounceMode, AnnounceSpec, DEFAULT_ADMIN_SOCKET, NodeSpec, XdpMo
 pub use node_file::parse_node;
 pub use numbers::NumberSet;
 pub use owner::OwnerSpec;
+pub use peer::{PeerSpec, is_reserved_as};
 pub use read::{FileKind, kind_of};
 pub use session_copies::SessionCopies;
 pub use settings::{Keys, Settings};

@@ -108,6 +108,12 @@ pub struct AnnounceSpec {
     pub table: u32,
     /// The routing table that holds the blackhole routes for the VIP and LIP prefixes.
     pub blackhole_table: u32,
+    /// The longest time for which a drain or a stop waits for the routers, in milliseconds.
+    pub convergence_ms: u32,
+    /// The directors' AS number, if peers are declared.
+    pub local_as: Option<u32>,
+    /// The declared BGP peers.
+    pub peers: Vec<super::PeerSpec>,
 }
 
 /// The protocol with which a director attracts traffic.

@@ -163,6 +163,8 @@ fn announce(table: &Table<'_, '_>, interfaces: &[&String]) -> Option<AnnounceSpe
         let hint = "BIRD would announce the blackholes; give them another table";
         table.invalid("blackhole-table", "is the same as `table`", hint);
     }
+    let convergence_ms = table.millis("convergence-time");
+    let (local_as, peers) = super::peer::read(table, mode == Some(AnnounceMode::Lan));
     table.finish();
     Some(AnnounceSpec {
         mode: mode?,
@@ -170,6 +172,9 @@ fn announce(table: &Table<'_, '_>, interfaces: &[&String]) -> Option<AnnounceSpe
         device: device?,
         table: announced?,
         blackhole_table: blackhole?,
+        convergence_ms: convergence_ms?,
+        local_as,
+        peers,
     })
 }
 

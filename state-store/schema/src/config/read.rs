@@ -403,7 +403,7 @@ impl<'r, 'd> Table<'r, 'd> {
         }
     }
 
-    fn typed<T: Setting>(&self, name: &str) -> Option<T> {
+    pub(super) fn typed<T: Setting>(&self, name: &str) -> Option<T> {
         T::from_value(&self.value(name, |value, key| key.read(value))?)
     }
 

@@ -15,6 +15,7 @@ use holdfast_schema::cluster::{MemberState, PlannedChange, PlannedKind};
 
 use super::desired::{DesiredLevels, Level};
 use super::steps::{Drain, DrainStep};
+use crate::routing::outages::handover::Handover;
 
 /// The delay between the last change of an announcement and the end of the planned change.
 pub const SETTLE_MS: u64 = 10_000;
@@ -69,6 +70,10 @@ pub struct Inputs {
     pub unreplicated: u64,
     /// `Ok` if another director could take all traffic. Otherwise, the reason why no director can.
     pub others_serve: Result<(), String>,
+    /// Whether the daemon is about to stop.
+    pub is_stopping: bool,
+    /// The result of the probes of a drain or a stop.
+    pub handover: Handover,
 }
 
 /// A command to propose to the cluster.
@@ -80,6 +85,8 @@ pub enum ClusterRequest {
     End(u64),
     /// Mark this director as active.
     Active,
+    /// Return this draining director to service.
+    CancelDrain,
     /// Mark this director as drained.
     Drained,
 }
@@ -97,6 +104,8 @@ pub struct Outputs {
     pub requests: Vec<ClusterRequest>,
     /// Whether BIRD should be polled frequently.
     pub awaiting_bird: bool,
+    /// Whether a stopping daemon has no reason left to keep its routes.
+    pub may_stop: bool,
 }
 
 /// The stage of a director's announcement.
@@ -139,6 +148,10 @@ impl Stage {
 /// The announcement state machine.
 #[derive(Debug)]
 pub struct Machine {
+    /// The longest time for which a drain waits for the routers.
+    pub convergence_ms: u64,
+    /// The reason why this director cancelled its last drain.
+    pub drain_failure: Option<String>,
     stage: Stage,
     since_ms: u64,
     /// The levels announced while a join or undrain is being prepared.
@@ -163,6 +176,8 @@ impl Machine {
     /// Creates the machine of a director that has just started.
     pub fn new(now_ms: u64) -> Machine {
         Machine {
+            convergence_ms: 0,
+            drain_failure: None,
             stage: Stage::Down,
             since_ms: now_ms,
             base: DesiredLevels::default(),
@@ -300,7 +315,7 @@ impl Machine {
             // (after a restart in the middle of the drain), or announcing at lowered preference (if it has not caught
             // up).
             (MemberState::Draining, _) => {
-                let drain = Drain::new(self.last_desired, now_ms);
+                let drain = Drain::new(self.last_desired, now_ms, self.convergence_ms);
                 self.enter(Stage::Draining(drain), now_ms);
             }
             (_, Stage::Drained | Stage::Draining(_)) => {
@@ -438,6 +453,9 @@ impl Machine {
                 out.requests.push(ClusterRequest::End(change.id));
             }
         }
+        if inputs.is_stopping && inputs.handover.is_pending() {
+            return DesiredLevels { vips: Level::Draining, lips: Level::Draining };
+        }
         // A director that is cut off still forwards, but routers should prefer any other director.
         let vips = if self.majority.cut_off { Level::Worse } else { Level::Normal };
         DesiredLevels { vips, lips: Level::Normal }
@@ -450,12 +468,21 @@ impl Machine {
         if drain.current_step() == DrainStep::Drained {
             out.requests.push(ClusterRequest::Drained);
         }
+        self.drain_failure.clone_from(&drain.failure);
         self.stage = Stage::Draining(drain);
         desired
     }
 
-    fn finish(&mut self, inputs: &Inputs, mut out: Outputs, desired: DesiredLevels) -> Outputs {
+    fn finish(&mut self, inputs: &Inputs, mut out: Outputs, mut desired: DesiredLevels) -> Outputs {
         let now_ms = inputs.now_ms;
+        let awaits_routers = matches!(self.stage, Stage::Serving | Stage::Draining(_))
+            && desired.any()
+            && inputs.others_serve.is_ok()
+            && (inputs.handover == Handover::Starting || inputs.handover.is_pending());
+        out.may_stop = inputs.is_stopping && !awaits_routers;
+        if out.may_stop {
+            desired = self.last_desired;
+        }
         if desired != self.last_desired {
             self.changed_ms = now_ms;
             self.last_desired = desired;

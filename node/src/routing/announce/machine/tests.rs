@@ -39,6 +39,8 @@ impl World {
             quiet_new_ms: 0,
             unreplicated: 0,
             others_serve: Ok(()),
+            is_stopping: false,
+            handover: Handover::Complete,
         };
         let machine = Machine::new(1_000);
         World {
@@ -73,7 +75,9 @@ impl World {
                     });
                 }
                 ClusterRequest::End(id) => self.inputs.planned.retain(|p| p.id != *id),
-                ClusterRequest::Active => self.inputs.state = Some(MemberState::Active),
+                ClusterRequest::Active | ClusterRequest::CancelDrain => {
+                    self.inputs.state = Some(MemberState::Active)
+                }
                 ClusterRequest::Drained => self.inputs.state = Some(MemberState::Drained),
                 ClusterRequest::Begin(_) => {}
             }
@@ -610,4 +614,58 @@ mod any_order {
             prop_assert!(world.inputs.planned.is_empty());
         }
     }
+}
+
+const LOWEST: DesiredLevels = DesiredLevels { vips: Level::Draining, lips: Level::Draining };
+
+/// A drain whose LIPs have reached only the draining director for a minute.
+fn waiting_drain() -> World {
+    let mut world = World::serving();
+    (world.machine.convergence_ms, world.inputs.state) = (90_000, Some(MemberState::Draining));
+    for (handover, expected) in [
+        (Handover::Starting, FULL),
+        (Handover::Vips("a VIP".into()), DesiredLevels { vips: Level::Draining, ..FULL }),
+        (Handover::Lips("a LIP".into()), LOWEST),
+    ] {
+        world.inputs.handover = handover;
+        world.run(30_000);
+        assert_eq!(world.tick().desired, expected);
+    }
+    world
+}
+
+#[test]
+fn drain_withdraws_after_probes_or_convergence_time() {
+    for (handover, ms) in [(Handover::Complete, 1_000), (Handover::Lips("a LIP".into()), 40_000)] {
+        let mut world = waiting_drain();
+        world.inputs.handover = handover;
+        world.run(ms);
+        assert_eq!(world.machine.stage(), &Stage::Drained);
+    }
+}
+
+#[test]
+fn lost_probes_restore_routes_and_cancel_drain() {
+    let mut world = waiting_drain();
+    (world.inputs.handover, world.level_history) = (Handover::Lost("a cause".into()), vec![]);
+    world.run(1_000);
+    assert_eq!((world.machine.stage(), &world.level_history[..]), (&Stage::Serving, &[FULL][..]));
+    assert!(world.machine.drain_failure.unwrap().ends_with("because a cause"));
+}
+
+#[test]
+fn stop_lowers_routes_until_probes_reach_others() {
+    let mut world = World::serving();
+    world.inputs.is_stopping = true;
+    for (handover, expected) in [
+        (Handover::Starting, (FULL, false)),
+        (Handover::Lips("a LIP".into()), (LOWEST, false)),
+        (Handover::Complete, (LOWEST, true)),
+    ] {
+        world.inputs.handover = handover;
+        let out = world.tick();
+        assert_eq!((out.desired, out.may_stop), expected);
+    }
+    (world.inputs.handover, world.inputs.others_serve) = (Handover::Starting, Err("down".into()));
+    assert!(world.tick().may_stop);
 }

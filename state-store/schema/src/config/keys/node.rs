@@ -215,6 +215,59 @@ pub static ANNOUNCE: Section = Section {
             "The routing table for the blackhole routes that prevent the kernel from responding to packets for VIPs \
              and LIPs.",
         ).default("4243"),
+        Key::new(
+            "convergence-time",
+            Kind::Millis(0..=300_000),
+            "The longest time for which a drain or a stop keeps its BGP routes while probes show that a router has no \
+             route to another director. See [planned changes](routers.md#planned-changes).",
+        ).default("\"90s\""),
+        Key::new(
+            "local-as",
+            Kind::Integer(1..=u32::MAX),
+            "The directors' AS number, which must be the same on all directors.",
+        ).absent("no peer can be declared"),
+        Key::new(
+            "peer",
+            Kind::Tables(&PEER),
+            "The BGP peers, at most 16.",
+        ).absent("only BIRD's configuration names the routers"),
+    ]],
+    unsupported: &[],
+};
+
+/// The keys of `[[announce.peer]]` in a node file.
+pub static PEER: Section = Section {
+    title: "[[announce.peer]]",
+    intro: "A BGP session with a router. `holdfast setup` generates BIRD's configuration from these tables, and \
+            `holdfast router-config` the router's. See [several routers](topologies.md).",
+    parts: &[&[
+        Key::new(
+            "name",
+            Kind::Name,
+            "The router's name. Peers of different directors that have the same name are one router.",
+        ).absent("the value of `address` or `interface`"),
+        Key::new("address", Kind::Address, "The router's address.").absent("`interface` is required"),
+        Key::new(
+            "interface",
+            Kind::Interface,
+            "The director's interface on an unnumbered link. The router must open the session.",
+        ).absent("`address` is required"),
+        Key::new(
+            "as",
+            Kind::Integer(1..=u32::MAX),
+            "The router's AS number. If it equals `local-as`, the session is iBGP.",
+        ).required(),
+        Key::new(
+            "password-file",
+            Kind::Path,
+            "A file with the password for TCP MD5 signatures: up to 80 ASCII characters, without spaces, `\"`, `?` or `\\`.",
+        ).absent("no password"),
+        Key::new("bfd", Kind::Bool, "Whether the session uses BFD.").default("true"),
+        Key::new(
+            "multihop",
+            Kind::Integer(2..=255),
+            "The maximum number of hops to the router. No default route is learned from such a peer.",
+        ).absent("the router is on-link"),
     ]],
     unsupported: &[],
 };

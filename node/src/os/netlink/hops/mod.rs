@@ -1,0 +1,290 @@
+//! Computes next hops from routes, neighbours and the data interfaces. This module does no I/O.
+//!
+//! A *data interface* is a network interface on which the director forwards traffic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use holdfast_director::port;
+use holdfast_director::tables::Route;
+use holdfast_director::xdp::local_link::MAC;
+use holdfast_schema::prefix::Prefix;
+
+use super::fib::{RouteEntry, Routes, Via};
+
+/// A data interface.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Link {
+    /// The interface's index.
+    pub index: u32,
+    /// The interface's MAC address.
+    pub mac: [u8; 6],
+    /// The interface's MTU in bytes.
+    pub mtu: u32,
+    /// Whether the interface is up.
+    pub up: bool,
+    /// Whether the interface has a carrier.
+    pub carrier: bool,
+}
+
+/// A neighbour on a data interface.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Neighbour {
+    /// The neighbour's MAC address, or `None` if it is unresolved or resolution has failed.
+    pub mac: Option<[u8; 6]>,
+    /// Whether the kernel has recently confirmed that the neighbour is reachable.
+    pub confirmed: bool,
+    /// Whether the entry is static, so that the kernel does not resolve it.
+    pub is_static: bool,
+}
+
+/// A neighbour's interface index and address. The index is needed because link-local addresses can repeat on
+/// different interfaces.
+pub type NeighbourKey = (u32, IpAddr);
+
+pub use holdfast_director::tables::NextHop as Hop;
+
+/// The director's forwarding information about the surrounding network.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Hops {
+    /// The prefixes and how to reach each of them, sorted with the longest prefix first.
+    pub table: Vec<(Prefix, Route)>,
+    /// The gateways on the data interfaces.
+    pub gateways: BTreeMap<NeighbourKey, Gateway>,
+}
+
+impl Hops {
+    /// Returns the route with the longest prefix that matches the address.
+    pub fn route(&self, to: IpAddr) -> Route {
+        let found = self.table.iter().find(|(prefix, _)| prefix.contains(to));
+        found.map_or(Route::Unusable, |(_, route)| route.clone())
+    }
+}
+
+/// The condition of a gateway, best first. A prefix uses only those of its gateways that are in the best condition.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Condition {
+    /// No fault is known.
+    Working,
+    /// The router's BGP session is down, while that of another router is up. BFD ends the session when it fails.
+    SessionDown,
+    /// The gateway does not answer. Its last MAC address is kept, so that no packet has to wait when it returns.
+    Unresolved,
+    /// The interface is down or has no carrier.
+    LinkDown,
+}
+
+/// The state of a gateway.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Gateway {
+    /// The gateway's condition.
+    pub condition: Condition,
+    /// The router's address in its BGP session, if it has one.
+    pub peer: Option<IpAddr>,
+    /// The last known MAC address.
+    pub mac: Option<[u8; 6]>,
+    /// The length of the shortest IPv4 prefix, and of the shortest IPv6 prefix, that leads through the gateway.
+    pub lengths: [Option<u8>; 2],
+    /// Whether the gateway belongs to a prefix that has no resolved gateway.
+    pub blocks_route: bool,
+}
+
+impl Gateway {
+    /// Whether the gateway answers address resolution.
+    pub fn is_resolved(&self) -> bool {
+        self.condition < Condition::Unresolved
+    }
+
+    /// Whether a default route leads through the gateway.
+    pub fn is_default(&self) -> bool {
+        self.lengths.contains(&Some(0))
+    }
+}
+
+/// Everything from which the next hops are computed.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Inputs {
+    /// The data interfaces.
+    pub links: Vec<Link>,
+    /// The routes.
+    pub routes: Arc<Routes>,
+    /// The MTU of the local link, if there is one.
+    pub local_mtu: Option<u16>,
+    /// The MAC addresses in the kernel's neighbour cache, and whether each is static.
+    pub cached: BTreeMap<NeighbourKey, ([u8; 6], bool)>,
+    /// The neighbours that the [`Resolver`](super::resolver::Resolver) keeps up to date. An entry without a MAC address is an
+    /// unresponsive backend.
+    pub tracked: BTreeMap<NeighbourKey, Option<[u8; 6]>>,
+    /// Whether the BGP session with a neighbour is established.
+    pub sessions: BTreeMap<NeighbourKey, bool>,
+}
+
+/// A next hop of a route on a data interface.
+struct Exit<'a> {
+    /// The route's position among those of its prefix.
+    rank: usize,
+    /// Whether the route has the lowest metric of its prefix.
+    is_best: bool,
+    port: u8,
+    mtu: u16,
+    via: &'a Via,
+}
+
+impl Exit<'_> {
+    fn hop(&self, dst_mac: [u8; 6]) -> Hop {
+        Hop { src_mac: port::alias(self.port), dst_mac, mtu: self.mtu }
+    }
+}
+
+impl Inputs {
+    /// The next hops of a prefix's routes on data interfaces. There are none if the kernel prefers another interface.
+    fn exits<'a>(&self, routes: &'a [RouteEntry]) -> Vec<Exit<'a>> {
+        let forwarding = routes.iter().take_while(|r| !r.via.is_empty() && r.unsupported.is_none());
+        let mut exits = Vec::new();
+        for (rank, route) in forwarding.enumerate() {
+            let is_best = route.metric == routes[0].metric;
+            if !is_best && exits.is_empty() {
+                break;
+            }
+            exits.extend(route.via.iter().filter(|via| !via.is_dead).filter_map(|via| {
+                let (port, link) = (0..).zip(&self.links).find(|(_, l)| l.index == via.ifindex)?;
+                let mtu = route.mtu.unwrap_or(link.mtu).min(link.mtu).min(u16::MAX.into()) as u16;
+                Some(Exit { rank, is_best, port, mtu, via })
+            }));
+        }
+        exits
+    }
+
+    /// The data interfaces on which a remote address is on-link according to its longest matching prefix.
+    fn on_link(&self, ip: IpAddr) -> impl Iterator<Item = Exit<'_>> {
+        let longest = self.routes.covering(Prefix::host(ip)).next();
+        let longest = longest.filter(|_| !self.routes.own_addresses.contains(&ip));
+        let exits = longest.into_iter().flat_map(|(_, routes)| self.exits(routes));
+        exits.filter(|exit| exit.is_best && exit.via.gateway.is_none())
+    }
+
+    /// Returns the key for resolving `ip`, or `None` if `ip` is not on-link on a data interface.
+    pub fn locate(&self, ip: IpAddr) -> Option<NeighbourKey> {
+        self.on_link(ip).next().map(|exit| (exit.via.ifindex, ip))
+    }
+
+    /// Computes the next hops. `previous` has the last known MAC addresses of the gateways.
+    pub fn compute(&self, previous: &Hops) -> Hops {
+        let (mut gateways, mut routed) = (BTreeMap::new(), BTreeMap::new());
+        let mut sets: BTreeSet<Arc<[Hop]>> = BTreeSet::new();
+        for (prefix, routes) in &self.routes.all {
+            let hops = self.through_gateways(*prefix, routes, previous, &mut gateways);
+            if !hops.is_empty() {
+                let shared = sets.get(&hops[..]).cloned().unwrap_or_else(|| hops.into());
+                sets.insert(shared.clone());
+                routed.insert(*prefix, shared);
+            }
+        }
+        let towards = |prefix| self.routes.covering(prefix).filter_map(|(p, _)| routed.get(p));
+        let mut table = BTreeMap::new();
+        // Without a local link, packets for this machine's own addresses go to the router, which sends them back.
+        let local =
+            self.local_mtu.map(|mtu| Hop { src_mac: port::alias(port::LOCAL), dst_mac: MAC, mtu });
+        for own in self.routes.own_addresses.iter().copied().map(Prefix::host) {
+            let routed = towards(own).next().cloned().map_or(Route::Unusable, Route::Gateway);
+            table.insert(own, local.map_or(routed, Route::Neighbour));
+        }
+        let tracked = self.tracked.iter().map(|(key, mac)| (key, *mac, true));
+        let cached = (self.cached.iter()).map(|(key, (mac, is_static))| {
+            (key, Some(*mac), *is_static || gateways.contains_key(key))
+        });
+        for ((index, ip), mac, is_current) in tracked.chain(cached) {
+            if let Some(exit) = self.on_link(*ip).find(|exit| exit.via.ifindex == *index) {
+                let kind = if is_current { Route::Neighbour } else { Route::Cached };
+                let route = mac.map_or(Route::Unusable, |mac| kind(exit.hop(mac)));
+                table.entry(Prefix::host(*ip)).or_insert(route);
+            }
+        }
+        for (prefix, routes) in &self.routes.all {
+            let on_link = || {
+                let exit = self
+                    .exits(routes)
+                    .into_iter()
+                    .find(|e| e.is_best && e.via.gateway.is_none())?;
+                let mut hops = towards(*prefix).flat_map(|hops| hops.iter());
+                Some(Route::OnLink(hops.find(|hop| hop.port() == exit.port).copied()))
+            };
+            let route = routed.get(prefix).cloned().map(Route::Gateway).or_else(on_link);
+            table.entry(*prefix).or_insert(route.unwrap_or(Route::Unusable));
+        }
+        // The workers map IPv4 addresses into IPv6, where `::/0` would match them.
+        table.entry(Prefix::containing(Ipv4Addr::UNSPECIFIED.into(), 0)).or_insert(Route::Unusable);
+        let mut table = Vec::from_iter(table);
+        table.sort_by_key(|(prefix, _)| (std::cmp::Reverse(prefix.length()), *prefix));
+        Hops { table, gateways }
+    }
+
+    fn gateway(&self, key: NeighbourKey, link: &Link, previous: &Hops) -> Gateway {
+        let mac_of = |key: &NeighbourKey| {
+            self.cached.get(key).map(|(mac, _)| *mac).or_else(|| previous.gateways.get(key)?.mac)
+        };
+        let mac = mac_of(&key);
+        // One session usually carries both families, so it also applies to the router's other addresses.
+        let of_router = self
+            .sessions
+            .iter()
+            .filter(|(peer, _)| peer.0 == key.0 && mac.is_some() && mac_of(peer) == mac);
+        let session = self.sessions.get_key_value(&key).or(of_router.max_by_key(|(_, up)| **up));
+        let is_down = session.is_some_and(|(_, up)| !up);
+        let condition = match () {
+            () if !link.carrier => Condition::LinkDown,
+            () if !self.cached.contains_key(&key) => Condition::Unresolved,
+            () if is_down && self.sessions.values().any(|up| *up) => Condition::SessionDown,
+            () => Condition::Working,
+        };
+        Gateway {
+            condition,
+            peer: session.map(|(peer, _)| peer.1),
+            mac,
+            lengths: [None; 2],
+            blocks_route: false,
+        }
+    }
+
+    /// Chooses the gateways of a prefix, and adds all candidates to `gateways`.
+    fn through_gateways(
+        &self,
+        prefix: Prefix,
+        routes: &[RouteEntry],
+        previous: &Hops,
+        gateways: &mut BTreeMap<NeighbourKey, Gateway>,
+    ) -> Vec<Hop> {
+        let mut candidates = Vec::new();
+        for exit in self.exits(routes) {
+            let Some(ip) = exit.via.gateway else { break };
+            let (key, link) = ((exit.via.ifindex, ip), &self.links[usize::from(exit.port)]);
+            let gateway = gateways.entry(key).or_insert_with(|| self.gateway(key, link, previous));
+            let length = &mut gateway.lengths[usize::from(prefix.address().is_ipv6())];
+            *length = Some(length.unwrap_or(u8::MAX).min(prefix.length()));
+            candidates.push((key, *gateway, exit));
+        }
+        if !candidates.iter().any(|(_, gateway, _)| gateway.is_resolved()) {
+            for (key, ..) in &candidates {
+                gateways.entry(*key).and_modify(|gateway| gateway.blocks_route = true);
+            }
+        }
+        let known = || {
+            candidates
+                .iter()
+                .filter_map(|(_, g, exit)| Some(((g.condition, exit.rank), g.mac?, exit)))
+        };
+        let best = known().map(|(order, ..)| order).min();
+        let chosen = || known().filter(|(order, ..)| Some(*order) == best);
+        let mtu = chosen().map(|(.., exit)| exit.mtu).min().unwrap_or(0);
+        let are_equal =
+            chosen().all(|(.., a)| chosen().all(|(.., b)| a.via.weight == b.via.weight));
+        let copies = |exit: &Exit| if are_equal { 1 } else { exit.via.weight.into() };
+        chosen()
+            .flat_map(|(_, mac, e)| std::iter::repeat_n(Hop { mtu, ..e.hop(mac) }, copies(e)))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -1,0 +1,163 @@
+//! Decides from probes whether the routers can do without this director's routes. This module does no I/O.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::delivery::{Probe, Router, Test, family};
+
+/// The number of consecutive lost probes after which an address counts as undelivered. They take about a second, which
+/// is longer than routers need to detect that another director has failed.
+const LOSSES: u32 = 10;
+
+/// The number of unanswered probes after which the handover begins without evidence for an address.
+const FIRST_ATTEMPTS: u32 = 3;
+
+/// The progress of moving a director's traffic. Each text names an address and a router.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub enum Handover {
+    /// The routes must stay as they are, because it is not yet known which probes are answered.
+    Starting,
+    /// A VIP has reached only this director.
+    Vips(String),
+    /// A LIP has reached only this director.
+    Lips(String),
+    /// Every address whose probes are answered has reached another director.
+    #[default]
+    Complete,
+    /// An address that reached this director now reaches none.
+    Lost(String),
+}
+
+impl Handover {
+    /// Whether a router still depends on this director's routes.
+    pub fn is_pending(&self) -> bool {
+        matches!(self, Handover::Vips(_) | Handover::Lips(_))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Seen {
+    Nowhere,
+    /// With the number of probes that were lost since.
+    Here(u32),
+    Elsewhere,
+}
+
+/// The results for each pair of an address and a router.
+pub(super) struct Evidence {
+    pub probes: Vec<Probe>,
+    seen: Vec<Seen>,
+    /// The number of probes for VIPs, which come first.
+    vips: usize,
+    me: u16,
+    rounds: u32,
+}
+
+impl Evidence {
+    pub fn new(me: u16, routers: &[Router], vips: &[IpAddr], lips: &[IpAddr]) -> Evidence {
+        let probes = |ip: &IpAddr| {
+            let routers = routers.iter().filter(|router| family(router.source) == family(*ip));
+            Vec::from_iter(
+                routers.map(|router| Probe { test: Test::Address(*ip), router: router.clone() }),
+            )
+        };
+        let (vips, probes) = (
+            vips.iter().flat_map(probes).count(),
+            Vec::from_iter(vips.iter().chain(lips).flat_map(probes)),
+        );
+        Evidence { seen: vec![Seen::Nowhere; probes.len()], probes, vips, me, rounds: 0 }
+    }
+
+    /// For each router, a probe that has reached another director. A loss counts only if this control is answered.
+    fn controls(&self) -> BTreeMap<&Router, usize> {
+        let moved = (0..self.seen.len()).filter(|index| self.seen[*index] == Seen::Elsewhere);
+        moved.map(|index| (&self.probes[index].router, index)).collect()
+    }
+
+    /// The indexes of the next round's probes. The controls come last, where a rate limit drops them first.
+    pub fn due(&self) -> Vec<usize> {
+        let is_due = |index: &usize| self.seen[*index] != Seen::Elsewhere;
+        (0..self.seen.len()).filter(is_due).chain(self.controls().into_values()).collect()
+    }
+
+    /// Records the responder of each answered probe. `routers` are those that still work.
+    pub fn record(&mut self, answered: &BTreeMap<usize, u16>, routers: &[Router]) -> Handover {
+        let controls = self.controls();
+        let next = |(index, (probe, seen)): (usize, (&Probe, &Seen))| match (
+            *seen,
+            answered.get(&index),
+        ) {
+            _ if !routers.contains(&probe.router) => Seen::Nowhere,
+            (Seen::Elsewhere, _) => Seen::Elsewhere,
+            (_, Some(responder)) if *responder == self.me => Seen::Here(0),
+            (_, Some(_)) => Seen::Elsewhere,
+            (Seen::Here(losses), None) => {
+                let control = controls.get(&probe.router).is_some_and(|c| answered.contains_key(c));
+                Seen::Here(losses.saturating_add(control.into()))
+            }
+            (Seen::Nowhere, None) => Seen::Nowhere,
+        };
+        self.seen = self.probes.iter().zip(&self.seen).enumerate().map(next).collect();
+        self.rounds = self.rounds.saturating_add(1);
+        if self.rounds < FIRST_ATTEMPTS && self.seen.contains(&Seen::Nowhere) {
+            return Handover::Starting;
+        }
+        let first =
+            |min| self.seen.iter().position(|seen| matches!(seen, Seen::Here(n) if *n >= min));
+        let path = |index: usize| {
+            let (probe, noun) =
+                (&self.probes[index], if index < self.vips { "VIP" } else { "LIP" });
+            format!("{noun} {} through {}", probe.echo().dst, probe.router)
+        };
+        match (first(LOSSES), first(0)) {
+            (Some(index), _) => {
+                Handover::Lost(format!("{} reached no other director", path(index)))
+            }
+            (None, Some(index)) if index < self.vips => Handover::Vips(path(index)),
+            (None, Some(index)) => Handover::Lips(path(index)),
+            (None, None) => Handover::Complete,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::delivery::tests::targets;
+    use super::*;
+
+    /// Runs rounds on director 1. Each has the responders for a VIP and two LIPs, where 9 stands for a lost probe.
+    fn run(rounds: &[([u16; 3], u32)]) -> Handover {
+        let t = targets();
+        let (mut evidence, mut state) =
+            (Evidence::new(1, &t.routers[..1], &t.vips, &t.lips), Handover::Starting);
+        for (responders, _) in rounds.iter().flat_map(|round| (0..round.1).map(move |_| round)) {
+            let answers = evidence.due().into_iter().map(|index| (index, responders[index]));
+            state = evidence.record(&answers.filter(|(_, id)| *id != 9).collect(), &t.routers);
+        }
+        state
+    }
+
+    #[test]
+    fn handover_completes_when_other_directors_answer() {
+        let rounds = [([1, 1, 2], 50), ([2, 1, 2], 50), ([2, 0, 2], 1)];
+        assert!(matches!(
+            (run(&rounds[..1]), run(&rounds[..2])),
+            (Handover::Vips(_), Handover::Lips(_))
+        ));
+        assert_eq!(run(&rounds), Handover::Complete);
+        assert_eq!(run(&[([9; 3], 1)]), Handover::Starting);
+        assert_eq!(
+            run(&[([9; 3], FIRST_ATTEMPTS)]),
+            Handover::Complete,
+            "the network filters ICMP"
+        );
+    }
+
+    #[test]
+    fn loss_counts_only_beside_an_answered_control() {
+        let lost = "LIP 198.51.100.0 through router 192.0.2.1 on eth0 reached no other director";
+        assert_eq!(run(&[([1, 1, 2], 1), ([2, 9, 2], LOSSES)]), Handover::Lost(lost.into()));
+        assert!(run(&[([1, 1, 2], 1), ([2, 9, 2], LOSSES - 1)]).is_pending());
+        assert!(run(&[([1, 1, 2], 1), ([9; 3], 50)]).is_pending());
+    }
+}

@@ -1,0 +1,20 @@
+//! Chooses the addresses that test the *standby routes*, with which a director announces the LIPs of the others.
+//!
+//! Routers use such a route only after the LIP's owner has left, so a filter that rejects it would go unnoticed until
+//! then. All directors therefore announce an address without an owner in the same way, and probe it.
+
+use std::net::IpAddr;
+
+use holdfast_schema::cluster::ClusterState;
+use holdfast_schema::config::NodeSpec;
+
+/// The first unused address of each family in the LIP pool. Only a cluster of several directors with BGP has any.
+pub fn addresses(cluster: &ClusterState, node: &NodeSpec) -> Vec<IpAddr> {
+    let applies = node.announce.is_some() && !node.is_lan() && cluster.members.len() > 1;
+    let first_unused = |is_ipv6| {
+        let pool =
+            cluster.spec.lip_pool.iter().filter(|p| applies && p.address().is_ipv6() == is_ipv6);
+        pool.flat_map(|prefix| prefix.addresses(u64::MAX)).find(|ip| !cluster.lips.contains_key(ip))
+    };
+    [false, true].into_iter().filter_map(first_unused).collect()
+}

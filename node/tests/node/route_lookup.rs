@@ -1,0 +1,208 @@
+//! Compares the workers' next hops with the kernel's own lookup, while routes, links and addresses change at random.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use holdfast_director::tables::{NextHops, Route};
+use holdfast_node::os::netlink::network::Network;
+use holdfast_node::os::netlink::{Netlink, watch};
+use rand::prelude::*;
+use tokio::sync::watch::Receiver;
+
+use super::netlink::in_namespace;
+
+/// Nested prefixes of each family, and an address that is in each but not in the next.
+const PREFIXES: [[(&str, &str); 3]; 2] = [
+    [("0.0.0.0/0", "192.0.2.1"), ("172.16.0.0/12", "172.17.0.1"), ("172.16.0.1/32", "172.16.0.1")],
+    [("::/0", "3fff::1"), ("2001:db8::/32", "2001:db8::2"), ("2001:db8::1/128", "2001:db8::1")],
+];
+
+/// Runs `ip` commands, of which the kernel may refuse some.
+fn batch(commands: &str) -> String {
+    let script = ["-c", "echo \"$0\" | ip -oneline -force -batch -", commands];
+    String::from_utf8(Command::new("sh").args(script).output().unwrap().stdout).unwrap()
+}
+
+fn sysctl(name: &str, value: &str) {
+    std::fs::write(format!("/proc/sys/net/{name}"), value).unwrap();
+}
+
+/// Brings up a link with two gateways. The last byte of a gateway's MAC address is that of its IP addresses.
+fn repair(n: u8) -> String {
+    let mut commands =
+        format!("link set eth{n} up\nlink set far{n} up\naddress add 10.{n}.0.9/24 dev eth{n}");
+    for (host, network) in
+        [1, 2].into_iter().flat_map(|h| [(h, format!("10.{n}.0.")), (h, "fe80::".into())])
+    {
+        commands += &format!("\nneigh replace {network}{host} dev eth{n} lladdr 2:0:0:0:0:{host}");
+    }
+    commands
+}
+
+/// Creates three links, of which eth2 is no data interface.
+async fn start() -> Receiver<Arc<Network>> {
+    for family in ["ipv4", "ipv6"] {
+        sysctl(&format!("{family}/fib_multipath_hash_policy"), "1");
+        // Directors avoid a link without a carrier regardless of this setting.
+        sysctl(&format!("{family}/conf/default/ignore_routes_with_linkdown"), "1");
+    }
+    for n in 0..3 {
+        batch(&format!("link add eth{n} type veth peer name far{n}\n{}", repair(n)));
+    }
+    let interfaces = (vec!["eth0".into(), "eth1".into()], 0);
+    watch::start(Netlink::open().unwrap(), interfaces, false, Default::default()).await.unwrap()
+}
+
+/// The kernel overlooks a missing carrier when it adds an IPv4 route through an IPv6 gateway, and then uses a link that
+/// directors avoid. Links that are `down` therefore get no such route.
+fn change(random: &mut StdRng, down: &mut BTreeSet<u8>) -> String {
+    let (family, link) = (random.random_range(0..2), random.random_range(0..2));
+    let prefix = PREFIXES[family].choose(random).unwrap().0;
+    let [a, b] = [link, random.random_range(0..2)].map(|n| {
+        let network = if family == 1 || random.random_bool(0.3) && !down.contains(&n) {
+            "inet6 fe80::".into()
+        } else {
+            format!("10.{n}.0.")
+        };
+        format!("via {network}{} dev eth{n}", random.random_range(1..=2))
+    });
+    let verb = ["add", "replace", "append", "prepend"].choose(random).unwrap();
+    let (metric, id) = (10 * random.random_range(1..=2), random.random_range(1..=2));
+    let kind = random.random_range(0..20);
+    down.retain(|n| *n != link || kind < 15);
+    down.extend((kind == 14).then_some(link));
+    match kind {
+        0..3 => format!("route {verb} {prefix} metric {metric} {a}"),
+        3..5 => format!("route {verb} {prefix} metric {metric} nexthop {a} weight 2 nexthop {b}"),
+        5 => format!("route replace {prefix} metric {} mtu 1400 {b}", metric + 1),
+        6 => format!("route replace {prefix} metric {} dev eth{}", metric + 2, link + id - 1),
+        7 => {
+            let kind = ["blackhole", "unreachable", "prohibit", "throw"].choose(random).unwrap();
+            format!("route replace {kind} {prefix} metric {}", metric + 3)
+        }
+        8..10 => format!(
+            "nexthop replace id {id} via fe80::{id} dev eth{link}\nnexthop replace id 3 group 1/2\n\
+             route replace {prefix} metric 5 nhid {id}\nroute replace {prefix} metric 5 nhid 3"
+        ),
+        10 => format!("nexthop delete id {id}"),
+        11..13 => format!("route delete {prefix}"),
+        13 => format!("route delete {prefix} {a}"),
+        14 => format!("link set {}{link} down", ["eth", "far"].choose(random).unwrap()),
+        15 => format!("address delete 10.{link}.0.9/24 dev eth{link}\n{}", repair(link)),
+        _ => repair(link),
+    }
+}
+
+/// Each destination with an interface, a gateway's last byte, and an MTU. On-link destinations have only zeros.
+type Lookups = BTreeSet<(IpAddr, u8, u8, u16)>;
+
+fn kernel_lookups(first_port: u16) -> Lookups {
+    let flows = (first_port..first_port + 40).flat_map(|port| {
+        PREFIXES
+            .as_flattened()
+            .iter()
+            .map(move |(_, ip)| format!("route get {ip} ipproto tcp sport {port} dport 80\n"))
+    });
+    let parse = |line: &str| {
+        let words = || line.split_whitespace().filter(|word| *word != "inet6");
+        let after = |key| words().skip_while(|word| *word != key).nth(1);
+        let digit = |word: &str| word[word.len() - 1..].parse::<u8>().ok();
+        let (ip, port) = (words().next()?.parse().ok()?, digit(after("dev")?).filter(|n| *n < 2)?);
+        let mtu = after("mtu").map_or(1500, |mtu| mtu.parse().unwrap());
+        Some(after("via").and_then(digit).map_or((ip, 0, 0, 0), |host| (ip, port, host, mtu)))
+    };
+    batch(&flows.collect::<String>()).lines().filter_map(parse).collect()
+}
+
+fn own_lookups(network: &Network) -> Lookups {
+    let (table, mut found) =
+        (NextHops::from_routes(network.hops.table.clone(), None), Lookups::new());
+    for ip in PREFIXES.as_flattened().iter().map(|(_, ip)| ip.parse().unwrap()) {
+        match network.hops.route(ip) {
+            Route::OnLink(_) => found.extend([(ip, 0, 0, 0)]),
+            _ => found
+                .extend(table.get(&ip.into()).iter().map(|h| (ip, h.port(), h.dst_mac[5], h.mtu))),
+        }
+    }
+    found
+}
+
+#[test]
+fn next_hops_agree_with_the_kernel() {
+    for seed in 0..6 {
+        in_namespace(move || async move {
+            let (network, mut random) = (start().await, StdRng::seed_from_u64(seed));
+            let (mut distinct, mut down) = (BTreeSet::new(), BTreeSet::new());
+            for step in 0..80 {
+                let (commands, started) = (change(&mut random, &mut down), Instant::now());
+                batch(&commands);
+                for first_port in (1..60_000).step_by(40).cycle() {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                    let (kernel, own) =
+                        (kernel_lookups(first_port), own_lookups(&network.borrow()));
+                    if kernel == own {
+                        distinct.extend(own);
+                        break;
+                    }
+                    assert!(
+                        started.elapsed() < Duration::from_secs(20),
+                        "seed {seed}, step {step}: {commands}\nkernel: {kernel:?}\nown: {own:?}\n{}",
+                        batch("route show table all type unicast")
+                    );
+                }
+            }
+            assert!(distinct.len() > 6, "seed {seed} produced few routes: {distinct:?}");
+        });
+    }
+}
+
+async fn wait_for(network: &mut Receiver<Arc<Network>>, holds: impl Fn(&Network) -> bool) {
+    let waited =
+        tokio::time::timeout(Duration::from_secs(20), network.wait_for(|n| holds(n))).await.is_ok();
+    assert!(waited, "{:?}", network.borrow());
+}
+
+#[test]
+fn weighted_route_survives_lost_notifications() {
+    in_namespace(|| async {
+        let mut network = start().await;
+        let many =
+            (0..2_000).map(|n| format!("route add 10.9.{}.{} via 10.0.0.1\n", n >> 8, n & 255));
+        batch(
+            &(many.collect::<String>()
+                + "route add default nexthop via 10.0.0.1 weight 3 nexthop via 10.1.0.1"),
+        );
+        let ports = |n: &Network| {
+            Vec::from_iter(n.hops.route([192, 0, 2, 1].into()).hops().iter().map(|h| h.port()))
+        };
+        wait_for(&mut network, |network| ports(network) == [0, 0, 0, 1]).await;
+    });
+}
+
+#[test]
+fn routes_and_rules_that_cannot_be_followed_are_reported() {
+    in_namespace(|| async {
+        let mut network = start().await;
+        sysctl("ipv4/nexthop_compat_mode", "0");
+        for (commands, text) in [
+            ("route add 10.9.0.0/24 tos 0x10 via 10.0.0.1", "type of service"),
+            (
+                "nexthop add id 1 via 10.0.0.1 dev eth0\nroute add 10.8.0.0/24 nhid 1",
+                "nexthop_compat_mode",
+            ),
+            (
+                "rule add pref 6 from 10.2.0.9 table 7\nrule add pref 7 from 203.0.113.0/24 table 7",
+                "rule 7",
+            ),
+        ] {
+            batch(commands);
+            wait_for(&mut network, |n| {
+                n.warnings(&[[203, 0, 113, 10].into()]).concat().contains(text)
+            })
+            .await;
+        }
+    });
+}
