@@ -7,7 +7,7 @@ use holdfast_schema::config::limits::SINGLE_BUFFER_MTU;
 
 use super::Subject;
 use super::report::{Check, Report};
-use crate::machine::{ARP_INSPECTION, Facts, Link, list};
+use crate::machine::{ARP_INSPECTION, Facts, Link, Route, list};
 
 const OLDEST_KERNEL: (u32, u32) = (5, 9);
 /// The first kernel whose AF_XDP sockets receive frames of several buffers.
@@ -30,7 +30,12 @@ pub fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
             report.problem(Check::Interface, format!("interface {name} does not exist"), remedy);
             continue;
         };
-        if interface(link, subject, report) {
+        // The daemon reports a redundant uplink itself.
+        let replaced = format!("interface {name} has no link; another uplink");
+        if !link.has_carrier && subject.warnings.iter().any(|warning| warning.contains(&replaced)) {
+            continue;
+        }
+        if interface(facts, link, subject, report) {
             driver(link, subject, report);
             queues(facts, link, subject, report);
             offloads(facts, link, subject, report);
@@ -110,7 +115,7 @@ fn kernel(facts: &Facts, subject: &Subject, report: &mut Report) {
 }
 
 /// Returns whether the interface is usable enough for the other checks.
-fn interface(link: &Link, subject: &Subject, report: &mut Report) -> bool {
+fn interface(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report) -> bool {
     let name = &link.name;
     let fault = if let Some(master) = &link.master {
         Some((format!("is a member of {master}"), format!("use {master} as the data interface")))
@@ -120,7 +125,9 @@ fn interface(link: &Link, subject: &Subject, report: &mut Report) -> bool {
         Some(("is down".into(), format!("run `ip link set {name} up`")))
     } else if !link.has_carrier {
         Some(("has no carrier".into(), "check the cable and the switch port".into()))
-    } else if link.addresses.is_empty() {
+    } else if link.addresses.is_empty()
+        && (facts.loopbacks().is_empty() || subject.mode == Some(AnnounceMode::Lan))
+    {
         Some(("has no address".into(), "give it a static address".into()))
     } else if link.bond_mode.as_deref() == Some("balance-alb") {
         Some(("is a bond in mode balance-alb".into(), "use any other bonding mode".into()))
@@ -132,8 +139,9 @@ fn interface(link: &Link, subject: &Subject, report: &mut Report) -> bool {
         return false;
     }
     report.ok(Check::Interface, format!("{} is up", link.summary()));
-    let used = subject.peer_address.map_or(link.addresses[0].ip, |address| address.ip());
-    if link.addresses.iter().any(|address| address.ip == used && address.is_dynamic) {
+    let used = subject.peer_address.map(|a| a.ip()).or(link.addresses.first().map(|a| a.ip));
+    if let Some(used) = used.filter(|ip| link.addresses.iter().any(|a| a.ip == *ip && a.is_dynamic))
+    {
         report.warning(
             Check::Interface,
             format!("{used} on {name} comes from DHCP or a router advertisement, and may change"),
@@ -232,7 +240,12 @@ fn reverse_path(facts: &Facts, link: &Link, subject: &Subject, report: &mut Repo
         return report.warning(Check::ReversePath, message, loosen(name));
     }
     let name = &link.name;
-    match facts.default_route(false).filter(|route| route.interface != *name) {
+    let is_equal = |best: &Route| {
+        facts.routes.iter().any(|r| {
+            (r.destination, r.metric, &r.interface) == (best.destination, best.metric, name)
+        })
+    };
+    match facts.default_route(false).filter(|route| !is_equal(route)) {
         Some(route) if link.has_strict_rp_filter => report.warning(
             Check::ReversePath,
             format!(
@@ -247,6 +260,9 @@ fn reverse_path(facts: &Facts, link: &Link, subject: &Subject, report: &mut Repo
 }
 
 fn routes(facts: &Facts, subject: &Subject, report: &mut Report) {
+    if subject.awaits_routes && facts.default_route(false).is_none() {
+        return;
+    }
     let names = if subject.interfaces.len() > 2 {
         "a data interface".to_owned()
     } else {
@@ -256,7 +272,9 @@ fn routes(facts: &Facts, subject: &Subject, report: &mut Report) {
     let gateways: Vec<IpAddr> =
         subject.interfaces.iter().flat_map(|name| facts.gateways(name)).collect();
     let add_route = |family: &str| {
-        format!("run `ip {family}route add default via ROUTER`, and make that permanent")
+        format!(
+            "with declared peers, see `birdc show protocols`; otherwise run `ip {family}route add default via ROUTER`, and make that permanent"
+        )
     };
     let missing = if gateways.is_empty() {
         Some((format!("no route leads through a gateway on {names}"), add_route("")))
@@ -266,7 +284,9 @@ fn routes(facts: &Facts, subject: &Subject, report: &mut Report) {
         None
     };
     match (missing, facts.default_route(false)) {
-        (Some((message, remedy)), _) if subject.mode == Some(AnnounceMode::Bgp) => {
+        (Some((message, remedy)), _)
+            if subject.mode == Some(AnnounceMode::Bgp) && !subject.awaits_routes =>
+        {
             report.problem(Check::Routes, message, remedy);
         }
         (Some((message, remedy)), _) => {

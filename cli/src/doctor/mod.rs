@@ -60,6 +60,10 @@ pub struct Subject {
     pub backends: Vec<(String, IpAddr)>,
     /// Whether the cluster has an IPv6 VIP.
     pub uses_ipv6: bool,
+    /// Whether the default routes will come from BGP sessions that have yet to start.
+    pub awaits_routes: bool,
+    /// The daemon's warnings.
+    pub warnings: Vec<String>,
 }
 
 /// The directors in a token, for [`Subject::peers`].
@@ -211,6 +215,7 @@ fn subject(
     machines: Option<&MachineList>,
 ) -> Subject {
     let mut subject = Subject { daemon_runs: status.is_some(), ..Subject::default() };
+    subject.warnings.extend(status.iter().flat_map(|status| status.warnings.clone()));
     if let Some(node) = node {
         subject.interfaces = node.interfaces().map(str::to_owned).collect();
         subject.mode = node.announce.as_ref().map(|announce| announce.mode);

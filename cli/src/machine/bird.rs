@@ -3,7 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
+use holdfast_schema::config::{PeerSpec, is_reserved_as};
 use sha2::{Digest, Sha256};
+
+use crate::failure::Failure;
 
 /// The interval of BFD packets on directors and routers.
 pub const BFD_INTERVAL_MS: u32 = 100;
@@ -11,14 +14,27 @@ pub const BFD_INTERVAL_MS: u32 = 100;
 /// The BGP sessions of a director.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peering {
-    /// The routers' addresses, sorted.
-    pub routers: Vec<IpAddr>,
-    pub router_as: u32,
+    pub peers: Vec<PeerSpec>,
     /// The directors' AS.
     pub local_as: u32,
+    /// Whether the node file declares the peers. The director then learns its default routes from them.
+    pub is_declared: bool,
 }
 
 impl Peering {
+    /// The sessions with routers that only BIRD's configuration names.
+    pub fn undeclared(mut routers: Vec<IpAddr>, as_number: u32, local_as: u32) -> Peering {
+        routers.sort();
+        routers.dedup();
+        let peer = |ip| PeerSpec { address: Some(ip), as_number, bfd: true, ..PeerSpec::default() };
+        Peering { peers: routers.into_iter().map(peer).collect(), local_as, is_declared: false }
+    }
+
+    /// The addresses of the routers that have one.
+    pub fn routers(&self) -> Vec<IpAddr> {
+        self.peers.iter().filter_map(|peer| peer.address).collect()
+    }
+
     /// Reads the `local` and `neighbor` statements of a configuration. Returns `None` unless they give literal
     /// addresses, one local AS and one AS for all routers.
     pub fn parse(configuration: &str) -> Option<Peering> {
@@ -36,10 +52,8 @@ impl Peering {
                 _ => {}
             }
         }
-        routers.sort();
-        routers.dedup();
         let only = |all: Vec<u32>| all.first().copied().filter(|n| all.iter().all(|m| m == n));
-        Some(Peering { routers, router_as: only(router_numbers)?, local_as: only(local_numbers)? })
+        Some(Peering::undeclared(routers, only(router_numbers)?, only(local_numbers)?))
     }
 }
 
@@ -78,15 +92,45 @@ pub fn router_id(address: IpAddr) -> Ipv4Addr {
     }
 }
 
-/// Parses an AS number. The excluded numbers are reserved (RFC 6793, RFC 7300, RFC 7607).
+/// Parses an AS number.
 pub fn as_number(text: &str) -> Result<u32, String> {
-    match text.parse() {
-        Ok(0 | 23_456 | 65_535 | u32::MAX) | Err(_) => {
-            Err("it must be an AS number that is not reserved; 64512 to 65534 are for private use"
-                .to_owned())
-        }
-        Ok(number) => Ok(number),
+    let hint = "it must be an AS number that is not reserved; 64512 to 65534 are for private use";
+    text.parse().ok().filter(|number| !is_reserved_as(*number)).ok_or_else(|| hint.to_owned())
+}
+
+/// The beginning of the line with a session's password.
+pub const PASSWORD: &str = "  password ";
+
+/// Extracts a password from the text of its file. The excluded characters are syntax for BIRD or FRR.
+pub fn password(path: &Path, text: &str) -> Result<String, Failure> {
+    let text = text.trim_start_matches('\u{feff}').trim();
+    match (1..=80).contains(&text.len())
+        && text.chars().all(|c| c.is_ascii_graphic() && !"\"?\\".contains(c))
+    {
+        true => Ok(text.to_owned()),
+        false => Err(Failure::error(
+            format!("{} does not contain a usable password", path.display()),
+            "write 1 to 80 ASCII characters into it, without spaces, `\"`, `?` or `\\`",
+        )),
     }
+}
+
+/// The statements that replace `bfd on;` at either end of a session.
+pub fn session_options(peer: &PeerSpec, local_as: u32, password: Option<&str>) -> String {
+    let mut text = format!("  bfd {};\n", if peer.bfd { "on" } else { "off" });
+    match peer.multihop {
+        Some(hops) => text += &format!("  multihop {hops};\n"),
+        None if peer.as_number == local_as => text += "  direct;\n",
+        None => {}
+    }
+    text.extend(password.map(|password| format!("{PASSWORD}\"{password}\";\n")));
+    text
+}
+
+/// Adds the timers for multihop sessions to `protocol bfd`.
+pub fn with_multihop_bfd(text: &str) -> String {
+    let timers = format!("  multihop {{ interval {BFD_INTERVAL_MS} ms; multiplier 3; }};\n");
+    text.replace("protocol bfd {\n", &format!("protocol bfd {{\n{timers}"))
 }
 
 /// The path of BIRD's configuration on this machine, which differs between distributions.
@@ -106,7 +150,7 @@ mod tests {
                     protocol bgp b from t { neighbor 192.0.2.2 port 179 as 65000; } # x\r\n\
                     protocol bgp a from t {\r\n neighbor 192.0.2.1\r\n as 65000; }";
         let routers = vec![ip("192.0.2.1"), ip("192.0.2.2")];
-        let expected = Peering { routers, router_as: 65_000, local_as: 65_100 };
+        let expected = Peering::undeclared(routers, 65_000, 65_100);
         assert_eq!(Peering::parse(text), Some(expected));
         assert_eq!(Peering::parse(&text.replace("179 as 65000", "179 as 65001")), None);
         assert_eq!(Peering::parse(&text.replace("65100", "OUR_AS")), None);

@@ -114,6 +114,11 @@ impl Facts {
         self.links.iter().find(|link| link.name == name)
     }
 
+    /// The global addresses of the loopback interface, IPv4 first.
+    pub fn loopbacks(&self) -> Vec<IpAddr> {
+        self.link("lo").iter().flat_map(|link| &link.addresses).map(|address| address.ip).collect()
+    }
+
     /// The interface that has this address.
     pub fn owner_of(&self, ip: IpAddr) -> Option<&Link> {
         self.links.iter().find(|link| link.addresses.iter().any(|address| address.ip == ip))

@@ -3,6 +3,7 @@
 use std::fmt::Write;
 use std::net::IpAddr;
 
+use holdfast_schema::config::PeerSpec;
 use holdfast_schema::prefix::Prefix;
 
 use crate::machine::bird::{self, BFD_INTERVAL_MS};
@@ -14,14 +15,20 @@ const BIRD_TEMPLATE: &str = include_str!("../../../deploy/bird/router.conf");
 const PATHS: usize = 16;
 
 /// The cluster as its routers see it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Cluster {
     /// The directors' addresses on their data interfaces.
     pub directors: Vec<IpAddr>,
     /// The prefixes whose host routes the router accepts.
     pub accepted: Vec<Prefix>,
-    pub router: IpAddr,
-    pub router_as: u32,
+    /// The router's ends of unnumbered links to directors.
+    pub interfaces: Vec<String>,
+    pub router: PeerSpec,
+    pub password: Option<String>,
+    /// Whether the router passes its default routes to the directors.
+    pub sends_default: bool,
+    /// Whether it sends default routes even if it has none from BGP.
+    pub originates: bool,
     pub director_as: u32,
 }
 
@@ -46,7 +53,7 @@ impl Cluster {
     }
 
     fn paths(&self) -> usize {
-        self.directors.len().max(PATHS)
+        (self.directors.len() + self.interfaces.len()).max(PATHS)
     }
 
     /// The opening comment, in which each line begins with `sign`.
@@ -62,7 +69,7 @@ impl Cluster {
 
     /// A complete `bird.conf`.
     pub fn bird(&self) -> String {
-        let Cluster { router_as, director_as, .. } = self;
+        let (router_as, director_as) = (self.router.as_number, self.director_as);
         let session = |ip: &IpAddr| {
             let name = ip.to_string().replace(['.', ':'], "_");
             format!(
@@ -70,7 +77,7 @@ impl Cluster {
             )
         };
         let values = [
-            ("ROUTER_ID", bird::router_id(self.router).to_string()),
+            ("ROUTER_ID", list(self.router.address.map(bird::router_id))),
             ("AS", router_as.to_string()),
             ("NEIGHBORS", self.directors.iter().map(session).collect::<Vec<_>>().join("\n")),
         ];
@@ -90,9 +97,31 @@ impl Cluster {
             // Writing to a String cannot fail.
             let _ = writeln!(policy, "  if net.type = {family} then {{ {test}reject; }}");
         }
-        let body = bird::fill(BIRD_TEMPLATE, &values)
+        let mut body = bird::fill(BIRD_TEMPLATE, &values)
             .replace("filter from_directors {\n", &policy)
             .replace(&format!("limit {PATHS};"), &format!("limit {};", self.paths()));
+        let mut options =
+            bird::session_options(&self.router, director_as, self.password.as_deref());
+        if self.sends_default {
+            body = body.replace("export none;", "export where net.len = 0; next hop self;");
+        }
+        if router_as == director_as {
+            options += "  rr client;\n";
+        }
+        if let (Some(_), Some(address)) = (self.router.multihop, self.router.address) {
+            body =
+                bird::with_multihop_bfd(&body).replace("local as", &format!("local {address} as"));
+            // The kernel's routes resolve the directors' addresses.
+            body = body
+                .replace("  merge paths", "  learn;\n  merge paths")
+                .replace("import none", "import all");
+            body += "protocol direct { ipv4; ipv6; }\n";
+        }
+        if self.originates {
+            body += "\nprotocol static { ipv4 { preference 1; }; route 0.0.0.0/0 unreachable; }\n\
+                     protocol static { ipv6 { preference 1; }; route ::/0 unreachable; }\n";
+        }
+        let body = body.replace("  bfd on;\n", &options);
         let installation =
             "Install it as bird.conf or merge it into that file, and run `birdc configure`.";
         self.introduction('#', installation) + &body + &self.bird_blackholes()
@@ -122,14 +151,22 @@ impl Cluster {
 
     /// Commands for `vtysh -f`. They only add to the router's configuration, so they can be applied repeatedly.
     pub fn frr(&self) -> String {
-        let Cluster { router_as, director_as, .. } = self;
+        let (router_as, director_as) = (self.router.as_number, self.director_as);
         let installation =
             "Set bgpd=yes and bfdd=yes in /etc/frr/daemons. Run `vtysh -f FILE` and `vtysh -w`.";
         let mut out = self.introduction('!', installation);
+        // Only BGP may give a director its default route.
+        out.extend(
+            self.interfaces
+                .iter()
+                .map(|name| format!("interface {name}\n ipv6 nd ra-lifetime 0\nexit\n")),
+        );
+        // BIRD sends multihop BFD with the default TTL.
+        let ttl = if self.router.multihop.is_some() { "  minimum-ttl 1\n" } else { "" };
         let _ = write!(
             out,
             "bfd\n profile holdfast\n  receive-interval {BFD_INTERVAL_MS}\n  transmit-interval {BFD_INTERVAL_MS}\n  \
-             detect-multiplier 3\n exit\nexit\n!\n"
+             detect-multiplier 3\n{ttl} exit\nexit\n!\n"
         );
         let families = [(false, "ip", "ipv4"), (true, "ipv6", "ipv6")];
         let families = families.iter().filter(|(ipv6, ..)| !self.accepted(*ipv6).is_empty());
@@ -143,7 +180,19 @@ impl Cluster {
                 };
                 let _ = writeln!(out, "{ip} prefix-list holdfast permit {prefix}{hosts}");
             }
-            let next_hop = if *ipv6 { " set ipv6 next-hop prefer-global\n" } else { "" };
+            if self.sends_default {
+                let default = if *ipv6 { "::/0" } else { "0.0.0.0/0" };
+                let _ = write!(
+                    out,
+                    "{ip} prefix-list holdfast-default permit {default}\nroute-map holdfast-default-{family} permit 10\n \
+                     match {ip} address prefix-list holdfast-default\nexit\n"
+                );
+            }
+            let next_hop = if *ipv6 && self.interfaces.is_empty() {
+                " set ipv6 next-hop prefer-global\n"
+            } else {
+                ""
+            };
             let _ = write!(
                 out,
                 "route-map holdfast-{family} permit 10\n match {ip} address prefix-list holdfast\n{next_hop}exit\n!\n"
@@ -153,14 +202,27 @@ impl Cluster {
             out,
             "route-map holdfast-nothing deny 10\nexit\n!\nrouter bgp {router_as}\n neighbor holdfast peer-group\n \
              neighbor holdfast remote-as {director_as}\n neighbor holdfast timers 10 30\n \
-             neighbor holdfast timers connect 1\n neighbor holdfast bfd\n neighbor holdfast bfd profile holdfast\n"
+             neighbor holdfast timers connect 1\n"
         );
-        if self.router.is_ipv6() {
+        let is_internal = router_as == director_as;
+        if let (Some(hops), Some(address)) = (self.router.multihop, self.router.address) {
+            out.extend(
+                (!is_internal).then(|| format!(" neighbor holdfast ebgp-multihop {hops}\n")),
+            );
+            let _ = writeln!(out, " neighbor holdfast update-source {address}");
+        }
+        if self.router.bfd {
+            out += " neighbor holdfast bfd\n neighbor holdfast bfd profile holdfast\n";
+        }
+        out.extend(
+            self.password.iter().map(|text| format!(" neighbor holdfast password {text}\n")),
+        );
+        if let Some(address) = self.router.address.filter(IpAddr::is_ipv6) {
             // FRR derives its identifier from an IPv4 address, which such a router may lack.
             let _ = writeln!(
                 out,
                 " ! Without an IPv4 address, add: bgp router-id {}",
-                bird::router_id(self.router)
+                bird::router_id(address)
             );
         }
         // FRR rejects `graceful-restart-disable` when it is repeated, and its global form affects other neighbours.
@@ -168,21 +230,32 @@ impl Cluster {
         for ip in &self.directors {
             let _ = writeln!(out, " neighbor {ip} peer-group holdfast");
         }
+        for name in &self.interfaces {
+            let _ = writeln!(out, " neighbor {name} interface v6only peer-group holdfast");
+        }
         for (_, _, family) in families {
+            let sent =
+                if self.sends_default { format!("default-{family}") } else { "nothing".into() };
             let _ = write!(
                 out,
                 " address-family {family} unicast\n  neighbor holdfast route-map holdfast-{family} in\n  \
-                 neighbor holdfast route-map holdfast-nothing out\n  neighbor holdfast activate\n  \
-                 maximum-paths {}\n exit-address-family\n",
-                self.paths()
+                 neighbor holdfast route-map holdfast-{sent} out\n  neighbor holdfast activate\n"
             );
+            if self.originates {
+                out += "  neighbor holdfast default-originate\n";
+            }
+            if is_internal {
+                out += "  neighbor holdfast route-reflector-client\n  neighbor holdfast next-hop-self force\n";
+            }
+            let kind = if is_internal { "ibgp " } else { "" };
+            let _ = writeln!(out, "  maximum-paths {kind}{}\n exit-address-family", self.paths());
         }
         out + "exit\n"
     }
 }
 
 /// The kernel parameters of a Linux router. `interfaces` are its links to the directors; none means all links.
-pub fn linux(interfaces: &[String], ipv6: bool) -> String {
+pub fn linux(interfaces: &[String], ipv6: bool, is_unnumbered: bool) -> String {
     let mut names: Vec<String> = interfaces.iter().map(|name| name.replace('.', "/")).collect();
     if names.is_empty() {
         names.push("*".to_owned());
@@ -200,7 +273,13 @@ pub fn linux(interfaces: &[String], ipv6: bool) -> String {
          {}\
          # A redirect would pin a client or backend to one director.\n\
          net.ipv4.conf.all.send_redirects = 0\n{}",
-        each("rp_filter = 2"),
+        match is_unnumbered {
+            true => format!(
+                "# Without an IPv4 address, even a loose filter is strict.\nnet.ipv4.conf.all.rp_filter = 0\n{}",
+                each("rp_filter = 0")
+            ),
+            false => each("rp_filter = 2"),
+        },
         each("send_redirects = 0"),
     );
     if ipv6 {
@@ -245,9 +324,9 @@ mod tests {
         let cluster = Cluster {
             directors: (11..31).map(|n| IpAddr::from([192, 0, 2, n])).collect(),
             accepted: vec!["203.0.113.10".parse().unwrap()],
-            router: IpAddr::from([192, 0, 2, 1]),
-            router_as: 65_000,
+            router: PeerSpec::from_flag("address=192.0.2.1,as=65000").unwrap(),
             director_as: 65_100,
+            ..Cluster::default()
         };
         assert_eq!(cluster.bird().matches("merge paths on limit 20;").count(), 2);
         assert!(cluster.bird().contains("if net.type = NET_IP6 then { reject; }"));
@@ -257,7 +336,7 @@ mod tests {
     #[test]
     fn dot_in_interface_name_is_no_sysctl_separator() {
         assert!(
-            linux(&["eth0.10".to_owned()], false)
+            linux(&["eth0.10".to_owned()], false, false)
                 .contains("\nnet.ipv4.conf.eth0/10.rp_filter = 2\n")
         );
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use holdfast_schema::config::limits;
-use holdfast_schema::config::parse_socket;
+use holdfast_schema::config::{PeerSpec, parse_socket};
 
 use crate::machine::{bird, interface_name, unicast_address};
 use crate::values;
@@ -13,11 +13,15 @@ use crate::values;
 #[derive(Args, Clone, Debug, Default)]
 pub struct SetupArgs {
     /// Answer ARP and neighbour solicitations on a plain LAN, without BGP
-    #[arg(long, conflicts_with_all = ["routers", "router_as", "local_as", "bird_config"])]
+    #[arg(long, conflicts_with_all = ["routers", "peers", "router_as", "local_as", "bird_config"])]
     pub lan: bool,
     /// Announce routes to this router with BGP; repeat the option for each router
     #[arg(long = "router", value_name = "ADDRESS", value_parser = unicast_address)]
     pub routers: Vec<IpAddr>,
+    /// Declare a BGP peer and learn the default route from it, such as `name=r1,address=192.0.2.1,as=65001` or
+    /// `interface=eth0,as=65001`; further keys are `password-file`, `bfd` and `multihop`, which learns no route; repeatable
+    #[arg(long = "peer", value_name = "KEYS", value_parser = PeerSpec::from_flag, conflicts_with_all = ["routers", "router_as"])]
+    pub peers: Vec<PeerSpec>,
     /// The routers' AS number
     #[arg(long, value_name = "N", value_parser = bird::as_number)]
     pub router_as: Option<u32>,
@@ -81,6 +85,11 @@ pub struct SetupArgs {
 }
 
 impl SetupArgs {
+    /// Whether the options select LAN mode or name a router.
+    pub fn has_mode(&self) -> bool {
+        self.lan || !self.routers.is_empty() || !self.peers.is_empty()
+    }
+
     /// Whether only files are written.
     pub fn writes_only(&self) -> bool {
         self.no_start || self.root.is_some()

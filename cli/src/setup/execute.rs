@@ -16,6 +16,7 @@ use super::plan::{Plan, Replaces, Step};
 use crate::client::Client;
 use crate::doctor::printable;
 use crate::failure::Failure;
+use crate::machine::bird::PASSWORD;
 use crate::machine::read;
 
 /// The number of session groups, as in `holdfast cluster init`.
@@ -66,6 +67,17 @@ impl Executor {
                         progress(&format!("starting {}", arguments[1]));
                     }
                     self.systemctl(arguments).await?;
+                }
+                Step::AwaitRoute(director) => {
+                    progress("waiting for a default route from the routers");
+                    let any = if director.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+                    while std::net::UdpSocket::bind(any).and_then(|s| s.connect(director)).is_err()
+                    {
+                        self.pause(
+                            "no router has sent a default route; see `birdc show protocols`",
+                        )
+                        .await?;
+                    }
                 }
                 Step::CreateCluster => progress(&self.create_cluster().await?),
                 Step::JoinCluster(id) => {
@@ -201,7 +213,7 @@ impl Executor {
     }
 
     /// Waits until the director is ready, is drained, or lacks only its BGP sessions.
-    pub async fn wait_for_director(&self) -> Result<Status, Failure> {
+    pub async fn wait_for_director(&self, learns_routes: bool) -> Result<Status, Failure> {
         let mut waits_for_bgp_since = None;
         loop {
             let status = self.status().await?;
@@ -215,7 +227,9 @@ impl Executor {
             if reasons.contains("was removed") {
                 return Err(Failure::precondition(printable(&reasons), ""));
             }
-            if is_active && lacks_only_bgp(&status) {
+            let lacks_routes = learns_routes
+                && status.not_ready.iter().all(|r| r.contains("leads through a gateway"));
+            if is_active && lacks_only_bgp(&status) || lacks_routes {
                 if waits_for_bgp_since.get_or_insert_with(Instant::now).elapsed() >= BGP_WAIT {
                     return Ok(status);
                 }
@@ -262,7 +276,8 @@ fn back_up(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Replaces a file atomically, following a symbolic link. Without `mode`, an existing file keeps its owner and
-/// permissions. A new file is then world-readable regardless of the umask, because BIRD does not run as root.
+/// permissions. A new file is then world-readable regardless of the umask, because BIRD does not run as root. Only
+/// BIRD's group may read a file with a password.
 fn replace_file(path: &Path, bytes: &[u8], mode: Option<u32>) -> io::Result<()> {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let directory = path.parent().unwrap_or(Path::new("/"));
@@ -279,7 +294,14 @@ fn replace_file(path: &Path, bytes: &[u8], mode: Option<u32>) -> io::Result<()> 
         if let Some(old) = old.as_ref().filter(|_| mode.is_none()) {
             fchown(&*file, Some(old.uid()), Some(old.gid()))?;
         }
-        let mode = mode.or(old.as_ref().map(|old| old.mode() & 0o777)).unwrap_or(0o644);
+        let has_password = mode.is_none() && String::from_utf8_lossy(bytes).contains(PASSWORD);
+        let mut mode = mode.or(old.as_ref().map(|old| old.mode() & 0o777)).unwrap_or(0o644);
+        if has_password && mode & 0o007 != 0 {
+            let group =
+                nix::unistd::Group::from_name("bird")?.filter(|_| nix::unistd::geteuid().is_root());
+            fchown(&*file, None, group.map(|group| group.gid.as_raw()))?;
+            mode = 0o640;
+        }
         file.set_permissions(Permissions::from_mode(mode))
     })
 }

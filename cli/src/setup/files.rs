@@ -5,12 +5,11 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use holdfast_schema::config::{AnnounceSpec, DEFAULT_ADMIN_SOCKET};
+use holdfast_schema::config::DEFAULT_ADMIN_SOCKET;
 use sha2::{Digest, Sha256};
 
 use super::host::Host;
 use super::settings::{DEFAULT_SESSIONS, Settings};
-use crate::machine::bird::{self, Peering};
 
 /// The environment file of the daemon's unit, which passes the join token to the daemon.
 pub const ENVIRONMENT: &str = "/etc/holdfast/environment";
@@ -30,12 +29,8 @@ pub const UNITS: [(&str, &str); 2] = [
     ),
 ];
 
-const BIRD_TEMPLATE: &str = include_str!("../../../deploy/bird/director.conf");
 const BIRD_DROP_IN_TEMPLATE: &str =
     include_str!("../../../deploy/systemd/bird.service.d/priority.conf");
-
-/// The routing table that the template of BIRD's configuration imports.
-const DEFAULT_TABLE: u32 = 4_242;
 
 const TOKEN_VARIABLE: &str = "HOLDFAST_JOIN_TOKEN=";
 
@@ -48,7 +43,7 @@ fn header(body: &str) -> String {
 }
 
 /// Prefixes a file with a checksum, by which a later run detects edits.
-fn sealed(body: &str) -> String {
+pub fn sealed(body: &str) -> String {
     format!("{}\n{body}", header(body))
 }
 
@@ -71,6 +66,11 @@ pub fn node(settings: &Settings, host: &Host) -> String {
         link.name
     );
     // Writing to a String cannot fail.
+    let mut further = settings.interfaces().skip(1);
+    text.extend(further.next().map(|name| format!("second-interface = \"{name}\"\n")));
+    if settings.uplinks.len() > 1 {
+        let _ = writeln!(text, "extra-interfaces = {:?}", Vec::from_iter(further));
+    }
     if settings.max_sessions != DEFAULT_SESSIONS {
         let _ = writeln!(text, "max-sessions = {}", settings.max_sessions);
     }
@@ -90,34 +90,12 @@ pub fn node(settings: &Settings, host: &Host) -> String {
         let _ = writeln!(text, "{key} = {}", serde_json::Value::from(path.to_string_lossy()));
     }
     let mode = if settings.peering.is_some() { "bgp" } else { "lan" };
-    sealed(&format!("{text}\n[announce]\nmode = \"{mode}\"\n"))
-}
-
-/// The statement with which BIRD imports the director's routes.
-pub fn table_statement(announce: Option<&AnnounceSpec>) -> String {
-    format!("kernel table {};", announce.map_or(DEFAULT_TABLE, |announce| announce.table))
-}
-
-/// Generates BIRD's configuration, with one BGP session for each router. `announce` comes from the node file.
-pub fn bird(settings: &Settings, peering: &Peering, announce: Option<&AnnounceSpec>) -> String {
-    let link = &settings.link;
-    let values = [
-        ("ROUTER_ID", bird::router_id(link.addresses[0].ip).to_string()),
-        ("INTERFACE", link.name.clone()),
-        ("AS", peering.local_as.to_string()),
-        ("ROUTER_AS", peering.router_as.to_string()),
-    ];
-    let text = bird::fill(BIRD_TEMPLATE, &values)
-        .replace(&table_statement(None), &table_statement(announce));
-    let (common, session) = text.split_once("protocol bgp router1").unwrap_or((text.as_str(), ""));
-    let sessions = peering.routers.iter().zip(1..).map(|(router, number)| {
-        let local = link.address_towards(*router).unwrap_or(link.addresses[0].ip);
-        let session = session
-            .replace("@ADDRESS@", &local.to_string())
-            .replace("@ROUTER@", &router.to_string());
-        format!("protocol bgp router{number}{session}")
-    });
-    sealed(&format!("{common}{}", sessions.collect::<Vec<_>>().join("\n")))
+    let _ = writeln!(text, "\n[announce]\nmode = \"{mode}\"");
+    if let Some(peering) = settings.declared() {
+        let _ = writeln!(text, "local-as = {}", peering.local_as);
+        text.extend(peering.peers.iter().map(|peer| format!("\n{}", peer.table())));
+    }
+    sealed(&text)
 }
 
 /// Removes a shipped file's installation instructions.

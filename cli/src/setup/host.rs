@@ -143,6 +143,11 @@ impl Host {
             ..Host::default()
         };
         host.read_files(root)?;
+        let declared = host.node.iter().flat_map(|node| &node.announce).flat_map(|a| &a.peers);
+        for path in args.peers.iter().chain(declared).filter_map(|peer| peer.password_file.as_ref())
+        {
+            host.files.extend(root.read(path)?.map(|text| (path.clone(), text)));
+        }
         host.find_programs(root);
         host.admin_socket = match &host.node {
             Some(node) if socket == Path::new(DEFAULT_ADMIN_SOCKET) => node.admin_socket.clone(),

@@ -5,6 +5,7 @@
 //! nothing, and a run after a failure does only what remains.
 
 mod args;
+mod bird_file;
 mod dialogue;
 mod execute;
 mod files;
@@ -30,7 +31,7 @@ use crate::client::Client;
 use crate::commands::Context;
 use crate::doctor::{self, Check, Report, Severity, Subject};
 use crate::failure::Failure;
-use crate::machine::{Facts, list, probe, read, token};
+use crate::machine::{Facts, NODE_FILE, list, probe, read, token};
 use crate::output::Output;
 
 pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> {
@@ -51,7 +52,11 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
         .socket()
         .unwrap_or(std::path::Path::new(holdfast_schema::config::DEFAULT_ADMIN_SOCKET));
     let mut host = Host::read(&args, &root, socket).await?;
-    if args.invite.is_some() && !host.is_member && !args.lan && args.routers.is_empty() {
+    if let Some(text) = host.file(NODE_FILE).filter(|_| !args.has_mode()) {
+        holdfast_schema::config::parse_node(text, NODE_FILE)
+            .map_err(|errors| Failure::config(&errors))?;
+    }
+    if args.invite.is_some() && !host.is_member && !args.has_mode() {
         let hint = "run `holdfast setup --invite` on a director of the cluster";
         return Err(Failure::precondition("this machine belongs to no cluster", hint));
     }
@@ -125,7 +130,7 @@ fn find_token(
             .map(Some)
             .map_err(|failure| failure.with_context(files::ENVIRONMENT));
     }
-    if is_interactive && host.journal.is_none() && !args.lan && args.routers.is_empty() {
+    if is_interactive && host.journal.is_none() && !args.has_mode() {
         args.join = dialogue::join_token()?;
     }
     args.join.as_deref().map(token::parse).transpose()
@@ -143,11 +148,15 @@ async fn check_machine(
         return Report::default();
     }
     let subject = Subject {
-        interfaces: vec![settings.link.name.clone()],
+        interfaces: settings.interfaces().map(str::to_owned).collect(),
+        awaits_routes: settings.learns_routes(),
         mode: Some(settings.mode()),
         peer_address: Some(settings.peer_address),
         daemon_runs: host.daemon_runs,
-        peers: token.map(doctor::token_peers).unwrap_or_default(),
+        peers: token
+            .filter(|_| !settings.learns_routes())
+            .map(doctor::token_peers)
+            .unwrap_or_default(),
         ..Subject::default()
     };
     let mut report = doctor::examine_machine(facts, &subject).await;
@@ -221,7 +230,7 @@ async fn carry_out(
                    another"
             .to_owned());
     }
-    let status = executor.wait_for_director().await?;
+    let status = executor.wait_for_director(settings.learns_routes()).await?;
     executor.finish()?;
     let mut added = None;
     if args.invite.is_some() || plan.journal.goal.is_some() {

@@ -1,11 +1,13 @@
 //! Decides which changes turn a machine into a director with the given settings. This module does no I/O.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use holdfast_schema::config::{NodeSpec, parse_node};
 use holdfast_schema::join_token::TokenFields;
 
 use super::args::SetupArgs;
+use super::bird_file;
 use super::files::{self, BIRD_DROP_IN, DAEMON_DROP_IN, ENVIRONMENT, NETWORKD_DROP_IN, UNITS};
 use super::host::{Goal, Host, Journal};
 use super::settings::Settings;
@@ -39,6 +41,8 @@ pub enum Step {
     StoreToken(Option<String>),
     /// Runs systemctl with these arguments.
     Systemctl(Vec<&'static str>),
+    /// Waits until the kernel has a route to this director.
+    AwaitRoute(SocketAddr),
     CreateCluster,
     /// Waits for the daemon to join the cluster with this ID.
     JoinCluster(String),
@@ -110,6 +114,12 @@ pub fn plan(
     }
     if host.has_systemd {
         services(&mut plan, settings, host);
+        let start =
+            plan.steps.iter().position(|s| *s == Step::Systemctl(vec!["restart", "holdfastd"]));
+        let director = token.filter(|_| settings.learns_routes()).and_then(|t| t.addresses.first());
+        if let (Some(start), Some(director)) = (start, director) {
+            plan.steps.insert(start, Step::AwaitRoute(*director));
+        }
     }
     // Without systemd, the operator starts the daemon. A running daemon must be restarted if a file changes or a join
     // is pending, because it reads its files and the token only at startup.
@@ -207,7 +217,10 @@ fn has_same_network(node: &NodeSpec, settings: &Settings) -> bool {
 /// Plans the node file and BIRD's configuration. An edited file is kept if it matches the settings.
 fn configuration(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<(), Failure> {
     let kept = host.node.as_ref().filter(|node| {
+        let declared = node.announce.as_ref().and_then(|a| Some((a.local_as?, &a.peers)));
         has_same_network(node, settings)
+            && declared == settings.declared().map(|p| (p.local_as, &p.peers))
+            && settings.interfaces().all(|name| node.interfaces().any(|other| other == name))
             && (&node.id, node.workers) == (&settings.name, settings.workers)
             && (node.admin_address, node.metrics_address, &node.admin_socket)
                 == (settings.admin_address, settings.metrics_address, &host.admin_socket)
@@ -221,10 +234,10 @@ fn configuration(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<()
     let announce = kept.and_then(|node| node.announce.as_ref());
     let agrees = |old: &str| {
         Peering::parse(old).as_ref() == Some(peering)
-            && without_comments(old).contains(&files::table_statement(announce))
+            && without_comments(old).contains(&bird_file::table_statement(announce))
     };
     if !host.file(&host.bird_path).is_some_and(|old| !files::is_unedited(old) && agrees(old)) {
-        plan.write(host, &host.bird_path, files::bird(settings, peering, announce));
+        plan.write(host, &host.bird_path, bird_file::generate(settings, peering, announce, host)?);
     }
     Ok(())
 }

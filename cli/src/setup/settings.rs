@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use holdfast_schema::config::AnnounceMode;
+use holdfast_schema::config::{AnnounceMode, PeerSpec};
 use holdfast_schema::join_token::TokenFields;
 
 use super::args::SetupArgs;
@@ -29,6 +29,10 @@ pub struct Settings {
     pub name: String,
     /// The data interface.
     pub link: Link,
+    /// The further interfaces that lead to declared peers.
+    pub uplinks: Vec<Link>,
+    /// The addresses of the loopback interface that are announced, beginning with the peer address.
+    pub loopbacks: Vec<IpAddr>,
     pub peer_address: SocketAddr,
     pub workers: u16,
     pub max_sessions: u32,
@@ -84,13 +88,25 @@ impl Settings {
     ) -> Result<Settings, Missing> {
         let node = host.node.as_ref();
         let peering = peering(args, host)?;
-        let routers = peering.as_ref().map_or(&[][..], |peering| &peering.routers);
+        let routers = peering.as_ref().map(Peering::routers).unwrap_or_default();
         let directors = token.map_or(&[][..], |token| &token.addresses);
-        let link = link(args, facts, host, routers, directors)?;
-        if let Some(router) = routers.iter().find(|ip| link.address_towards(**ip).is_none()) {
+        let declared = peering.iter().filter(|p| p.is_declared).flat_map(|p| &p.peers);
+        let mut uplinks =
+            declared.map(|peer| uplink(facts, peer)).collect::<Result<Vec<_>, _>>()?;
+        let first = uplinks.first().copied();
+        let link = link(args, facts, host, (first, &routers), directors)?;
+        uplinks.retain(|other| other.name != link.name);
+        uplinks.sort_by_key(|link| &link.name);
+        uplinks.dedup_by_key(|link| &link.name);
+        // The address of a link is unreachable while that link is down.
+        let needs_loopback = first.is_some() && (!uplinks.is_empty() || link.addresses.is_empty());
+        let home = facts.link("lo").filter(|_| needs_loopback).unwrap_or(link);
+        if let Some(router) =
+            routers.iter().find(|ip| first.is_none() && link.address_towards(**ip).is_none())
+        {
             return Err(invalid(
                 format!("router {router} is not in a subnet of {}", link.summary()),
-                "pass the router's address on the data interface, or choose another --interface",
+                "pass the router's address on the data interface, choose another --interface, or use --peer for several uplinks",
             ));
         }
         if let Some(router) = routers.iter().find(|ip| facts.owner_of(**ip).is_some()) {
@@ -101,9 +117,19 @@ impl Settings {
         }
         let port = args.port.or(node.map(|node| node.peer_address.port()));
         let port = port.or(directors.first().map(SocketAddr::port)).unwrap_or(DEFAULT_PORT);
+        let (name, address) =
+            (name(args, token, host)?, address(args, facts, host, home, directors)?);
+        let mut loopbacks = if first.is_some() && facts.loopbacks().contains(&address) {
+            facts.loopbacks()
+        } else {
+            Vec::new()
+        };
+        loopbacks.sort_by_key(|ip| *ip != address);
         Ok(Settings {
-            name: name(args, token, host)?,
-            peer_address: SocketAddr::new(address(args, facts, host, link, directors)?, port),
+            name,
+            loopbacks,
+            uplinks: uplinks.into_iter().cloned().collect(),
+            peer_address: SocketAddr::new(address, port),
             workers: workers(args, facts, host, link),
             max_sessions: (args.max_sessions.or(node.map(|node| node.max_sessions)))
                 .unwrap_or_else(|| max_sessions(facts.memory_bytes, peering.is_none())),
@@ -114,6 +140,21 @@ impl Settings {
         })
     }
 
+    /// The names of the data interfaces.
+    pub fn interfaces(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(&self.link).chain(&self.uplinks).map(|link| link.name.as_str())
+    }
+
+    /// The peers for the node file.
+    pub fn declared(&self) -> Option<&Peering> {
+        self.peering.as_ref().filter(|peering| peering.is_declared)
+    }
+
+    /// Whether the default routes come from BGP.
+    pub fn learns_routes(&self) -> bool {
+        self.declared().is_some_and(|p| p.peers.iter().any(|peer| peer.multihop.is_none()))
+    }
+
     pub fn mode(&self) -> AnnounceMode {
         if self.peering.is_some() { AnnounceMode::Bgp } else { AnnounceMode::Lan }
     }
@@ -122,9 +163,15 @@ impl Settings {
     pub fn shared_options(&self) -> String {
         let mut options = match &self.peering {
             None => "--lan".to_owned(),
-            Some(Peering { routers, router_as, local_as }) => {
-                let routers: String = routers.iter().map(|ip| format!("--router {ip} ")).collect();
-                format!("{routers}--router-as {router_as} --local-as {local_as}")
+            Some(Peering { peers, local_as, is_declared: true }) => {
+                let peers: String =
+                    peers.iter().map(|peer| format!("--peer {} ", peer.flag())).collect();
+                format!("{peers}--local-as {local_as}")
+            }
+            Some(Peering { peers, local_as, .. }) => {
+                let routers: String =
+                    peers.iter().map(|p| format!("--router {} ", p.label())).collect();
+                format!("{routers}--router-as {} --local-as {local_as}", peers[0].as_number)
             }
         };
         // The peer address is on another interface, which the next machine would mistake for its data interface.
@@ -137,7 +184,7 @@ impl Settings {
 
 fn peering(args: &SetupArgs, host: &Host) -> Result<Option<Peering>, Missing> {
     let current = host.node.as_ref().and_then(|node| Some(node.announce.as_ref()?.mode));
-    let wants_bgp = !args.routers.is_empty() || args.router_as.or(args.local_as).is_some();
+    let wants_bgp = args.has_mode() || args.router_as.or(args.local_as).is_some();
     match current {
         _ if args.lan => return Ok(None),
         _ if wants_bgp => {}
@@ -147,36 +194,68 @@ fn peering(args: &SetupArgs, host: &Host) -> Result<Option<Peering>, Missing> {
     }
     let existing =
         host.file(&host.bird_path).filter(|_| current.is_some()).and_then(Peering::parse);
-    let mut routers = match (&existing, args.routers.is_empty()) {
+    let announce = host.node.as_ref().and_then(|node| node.announce.as_ref());
+    let local_as = args
+        .local_as
+        .or(announce.and_then(|a| a.local_as))
+        .or(existing.as_ref().map(|p| p.local_as));
+    let kept = announce.filter(|_| !args.has_mode() && args.router_as.is_none());
+    let peers = kept.map_or(&args.peers, |announce| &announce.peers).clone();
+    if !peers.is_empty() {
+        return Ok(Some(Peering {
+            peers,
+            local_as: local_as.ok_or(Missing::LocalAs)?,
+            is_declared: true,
+        }));
+    }
+    let routers = match (&existing, args.routers.is_empty()) {
         (_, false) => args.routers.clone(),
-        (Some(existing), true) => existing.routers.clone(),
+        (Some(existing), true) => existing.routers(),
         (None, true) => return Err(Missing::Router),
     };
-    routers.sort();
-    routers.dedup();
     let router_as =
-        args.router_as.or(existing.as_ref().map(|p| p.router_as)).ok_or(Missing::RouterAs)?;
-    let local_as = args.local_as.or(existing.map(|p| p.local_as)).ok_or(Missing::LocalAs)?;
+        args.router_as.or(existing.map(|p| p.peers[0].as_number)).ok_or(Missing::RouterAs)?;
+    let local_as = local_as.ok_or(Missing::LocalAs)?;
     if router_as == local_as {
         return Err(invalid(
             format!(
-                "the routers and the directors both have AS {local_as}, but directors need eBGP"
+                "the routers and the directors both have AS {local_as}, but directors need eBGP unless --peer declares the routers"
             ),
             "give the directors their own number with --local-as; 64512 to 65534 are for private use",
         ));
     }
-    Ok(Some(Peering { routers, router_as, local_as }))
+    Ok(Some(Peering::undeclared(routers, router_as, local_as)))
+}
+
+/// The interface that leads to a peer.
+fn uplink<'f>(facts: &'f Facts, peer: &PeerSpec) -> Result<&'f Link, Missing> {
+    let (link, hint) = match (peer.address, peer.multihop) {
+        (None, _) => (
+            peer.interface.as_ref().and_then(|name| facts.link(name)),
+            "name an interface that `ip -br link` lists",
+        ),
+        (Some(ip), None) => (
+            facts.links.iter().find(|link| link.address_towards(ip).is_some()),
+            "give the router's address on this machine's own link, or set `multihop`",
+        ),
+        (Some(ip), Some(_)) => {
+            (facts.route_to(ip).and_then(|route| facts.link(&route.interface)), "add a route to it")
+        }
+    };
+    let link = link.filter(|link| interface_name(&link.name).is_ok());
+    link.ok_or_else(|| invalid(format!("no interface leads to the peer {}", peer.flag()), hint))
 }
 
 fn link<'f>(
     args: &SetupArgs,
     facts: &'f Facts,
     host: &Host,
-    routers: &[IpAddr],
+    (uplink, routers): (Option<&Link>, &[IpAddr]),
     directors: &[SocketAddr],
 ) -> Result<&'f Link, Missing> {
     let directors: Vec<IpAddr> = directors.iter().map(SocketAddr::ip).collect();
-    let link = match args.interface.as_ref().or(host.node.as_ref().map(|node| &node.interface)) {
+    let named = args.interface.as_ref().or(host.node.as_ref().map(|node| &node.interface));
+    let link = match named.or(uplink.map(|link| &link.name)) {
         Some(name) => facts.link(name).ok_or_else(|| {
             invalid(
                 format!("interface {} does not exist", name.escape_debug()),
@@ -246,7 +325,10 @@ fn address(
         };
     }
     // A member always keeps its address. Any other machine keeps it unless the data interface changes.
-    let node = host.node.as_ref().filter(|node| host.is_member || node.interface == link.name);
+    let node = host
+        .node
+        .as_ref()
+        .filter(|node| host.is_member || [&node.interface, "lo"].contains(&&*link.name));
     let current = node.map(|node| node.peer_address.ip());
     let current =
         current.filter(|ip| host.is_member || facts.owner_of(*ip).is_some() && has_family(ip));
@@ -256,7 +338,11 @@ fn address(
     let first = link.addresses.iter().map(|address| address.ip).find(has_family);
     current.or(on_link).or(first).ok_or_else(|| {
         let family = if directors.is_empty() { "" } else { " of the directors' address family" };
-        invalid(format!("{} has no address{family}", link.name), "give it a static address")
+        let hint = match &*link.name {
+            "lo" => "several or unnumbered uplinks need one: run `ip address add ADDRESS/32 dev lo`, and make that permanent",
+            _ => "give it a static address",
+        };
+        invalid(format!("{} has no address{family}", link.name), hint)
     })
 }
 

@@ -11,7 +11,7 @@ use super::host::{Goal, Host, PROGRAM_DIR};
 use super::plan::{Plan, Replaces, Step};
 use super::settings::Settings;
 use crate::doctor::printable;
-use crate::machine::bird::Peering;
+use crate::machine::bird::{PASSWORD, Peering};
 use crate::machine::{ARP_INSPECTION, Facts, NODE_FILE, list};
 
 /// Describes the detected and chosen settings.
@@ -22,8 +22,15 @@ pub fn settings(settings: &Settings, facts: &Facts) -> String {
     let gateways = Some(list(facts.gateways(&link.name))).filter(|text| !text.is_empty());
     let mode = match &settings.peering {
         None => format!("LAN; on a managed switch, {ARP_INSPECTION}"),
-        Some(Peering { routers, router_as, local_as }) => {
-            format!("BGP from AS {local_as} to {} in AS {router_as}", list(routers))
+        Some(Peering { peers, local_as, .. }) => {
+            let groups = peers.chunk_by(|a, b| a.as_number == b.as_number).map(|peers| {
+                format!(
+                    "{} in AS {}",
+                    list(peers.iter().map(|peer| peer.label())),
+                    peers[0].as_number
+                )
+            });
+            format!("BGP from AS {local_as} to {}", list(groups))
         }
     };
     format!(
@@ -56,12 +63,20 @@ fn describe(step: &Step) -> (&'static str, String) {
         }
         Step::StoreToken(None) => ("remove", format!("the token from {ENVIRONMENT}")),
         Step::Systemctl(arguments) => ("run", format!("systemctl {}", arguments.join(" "))),
+        Step::AwaitRoute(_) => ("wait", "for a default route from the routers".to_owned()),
         Step::CreateCluster => {
             ("create", "a NEW cluster (to join an existing one, pass --join TOKEN)".to_owned())
         }
         Step::JoinCluster(id) => ("join", format!("cluster {id}")),
     };
     (action, printable(&object))
+}
+
+fn without_passwords(text: &str) -> String {
+    let lines = text.split_inclusive('\n');
+    lines
+        .map(|line| if line.starts_with(PASSWORD) { "  password \"[hidden]\";\n" } else { line })
+        .collect()
 }
 
 /// Lists the changes. Shows the contents of every file if `in_full`, and otherwise only of machine-specific files.
@@ -83,7 +98,7 @@ pub fn plan(plan: &Plan, host: &Host, in_full: bool) -> String {
         {
             let _ = writeln!(out, "           - {}", printable(line));
         }
-        for line in text.lines().filter(|line| in_full || is_setting(line)) {
+        for line in without_passwords(text).lines().filter(|line| in_full || is_setting(line)) {
             let _ = writeln!(out, "{}", format!("             {line}").trim_end());
         }
     }
@@ -97,7 +112,7 @@ pub fn plan_json(plan: &Plan) -> Value {
         let mut entry = json!({ "action": action, "description": object });
         if let Step::Write { path, text, .. } = step {
             entry["path"] = path.to_string_lossy().into();
-            entry["contents"] = text.as_str().into();
+            entry["contents"] = without_passwords(text).into();
         }
         entry
     };
@@ -155,6 +170,13 @@ pub fn conclusion(settings: &Settings, status: &Status, added: Option<&NodeAdded
     if listeners.next().is_none() {
         next.push("Configure the services:\n  holdfast apply -f cluster.toml".to_owned());
     }
+    if let Some(peering) = settings.declared() {
+        next.push(format!(
+            "Configure each router before further directors join, and adapt their --peer options to their own links \
+             (docs/topologies.md):\n  holdfast router-config frr --peer {}",
+            peering.peers[0].label()
+        ));
+    }
     if let Some(added) = added {
         next.push(format!(
             "To add director {}, run this on its machine within an hour. The token is as secret as a password.\n  {}",
@@ -162,7 +184,7 @@ pub fn conclusion(settings: &Settings, status: &Status, added: Option<&NodeAdded
             join_command(settings, added)
         ));
     }
-    if settings.peering.is_some() {
+    if settings.peering.is_some() && settings.declared().is_none() {
         next.push(
             "When all directors have joined, print the router's configuration for FRR or BIRD:\n  holdfast \
              router-config frr"

@@ -115,7 +115,7 @@ fn each_router_gets_a_session_from_its_subnet() {
             "router2 {\n  local 2001:db8::11 as 65100;\n  neighbor 2001:db8::1 as 65000;"
         )
     );
-    assert_eq!(Peering::parse(text).unwrap().routers.len(), 2);
+    assert_eq!(Peering::parse(text).unwrap().peers.len(), 2);
 }
 
 #[test]

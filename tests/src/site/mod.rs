@@ -30,7 +30,8 @@ pub struct Site {
 /// A machine. Dropping this value kills its processes and removes it.
 pub struct Machine {
     name: String,
-    netns: String,
+    /// The name of the network namespace.
+    pub netns: String,
     /// The process that keeps the mount namespace.
     holder: Option<Background>,
 }
@@ -67,16 +68,16 @@ impl Site {
         Ok(machine)
     }
 
+    /// Adds a machine without any link.
+    pub fn machine(&self, name: &str) -> Result<Machine> {
+        Machine::boot(&self.name, name, self.sysctls, &self.dir)
+    }
+
     fn connect(&self, name: &str, v4: &str, v6: &str, host: u8) -> Result<Machine> {
-        let machine = Machine::boot(&self.name, name, self.sysctls, &self.dir)?;
-        ip(&format!(
-            "-n {} link add name eth1 type veth peer name to-{name} netns {}",
-            machine.netns, self.router.netns
-        ))?;
-        self.router.ok(&format!("ip link set to-{name} up"))?;
+        let machine = self.machine(name)?;
+        machine.plug("eth1", &self.router, &format!("to-{name}"))?;
         machine.ok(&format!(
-            "ip link set eth1 up && \
-             ip address add {v4}{host}/24 dev eth1 && ip address add {v6}{host}/64 dev eth1 nodad && \
+            "ip address add {v4}{host}/24 dev eth1 && ip address add {v6}{host}/64 dev eth1 nodad && \
              ip route add default via {v4}1 && ip -6 route add default via {v6}1"
         ))?;
         Ok(machine)
@@ -100,6 +101,15 @@ impl Machine {
         let settings = sysctls.settings().join(" ") + " net.ipv6.conf.default.accept_dad=0";
         machine.ok(&format!("ip link set lo up && sysctl -qw {settings}"))?;
         Ok(machine)
+    }
+
+    /// Connects a new interface of this machine to a new interface of another, and brings up both.
+    pub fn plug(&self, name: &str, other: &Machine, other_name: &str) -> Result<()> {
+        let (here, there) = (&self.netns, &other.netns);
+        ip(&format!(
+            "-n {here} link add name {name} up type veth peer name {other_name} netns {there}"
+        ))?;
+        ip(&format!("-n {there} link set {other_name} up")).map(drop)
     }
 
     /// The command that runs a shell script on this machine.

@@ -130,7 +130,7 @@ fn join_after_a_failure(d1: &Machine, d2: &Machine, outdated: &str) -> Result<()
     Ok(())
 }
 
-fn start_frr(router: &Machine) -> Result<Vec<Background>> {
+pub fn start_frr(router: &Machine) -> Result<Vec<Background>> {
     router.ok("install -d -o frr -g frr /run/frr /var/lib/frr; touch /etc/frr/vtysh.conf")?;
     let start = |daemon: &&str| {
         let script = format!("exec /usr/lib/frr/{daemon} -P 0 -f /dev/null --log stdout");

@@ -4,6 +4,7 @@ mod bgp;
 mod lan;
 mod machine;
 mod readme;
+mod topologies;
 
 use std::time::Duration;
 

@@ -1,0 +1,146 @@
+//! Generates a director's configuration for BIRD. This module does no I/O.
+
+use std::net::IpAddr;
+
+use holdfast_schema::config::{AnnounceSpec, PeerSpec};
+use holdfast_schema::prefix::Prefix;
+
+use super::files::sealed;
+use super::host::Host;
+use super::settings::Settings;
+use crate::failure::Failure;
+use crate::machine::bird::{self, Peering};
+
+const TEMPLATE: &str = include_str!("../../../deploy/bird/director.conf");
+
+/// The routing table that the template imports.
+const DEFAULT_TABLE: u32 = 4_242;
+
+const INTERNAL_FILTER: &str = r#"# A router rejects a path that contains its own AS, so the local preference ranks the directors.
+filter announce_internal {
+  if proto !~ "served?" && proto !~ "loopback?" then reject;
+  if proto ~ "served?" then {
+    bgp_med = krt_metric;
+    if krt_metric >= 200 then bgp_local_pref = 50;
+    if krt_metric >= 900 then { bgp_local_pref = 0; bgp_community.add((65535, 0)); }
+  }
+  accept;
+}
+
+"#;
+
+/// The statement with which BIRD imports the director's routes.
+pub fn table_statement(announce: Option<&AnnounceSpec>) -> String {
+    format!("kernel table {};", announce.map_or(DEFAULT_TABLE, |announce| announce.table))
+}
+
+/// Generates the file, with one BGP session for each peer. `announce` comes from the node file.
+pub fn generate(
+    settings: &Settings,
+    peering: &Peering,
+    announce: Option<&AnnounceSpec>,
+    host: &Host,
+) -> Result<String, Failure> {
+    let own =
+        settings.link.addresses.first().map_or(settings.peer_address.ip(), |address| address.ip);
+    let values = [
+        ("ROUTER_ID", bird::router_id(own).to_string()),
+        ("INTERFACE", Vec::from_iter(settings.interfaces()).join("\", \"")),
+        ("AS", peering.local_as.to_string()),
+    ];
+    let filled =
+        bird::fill(TEMPLATE, &values).replace(&table_statement(None), &table_statement(announce));
+    let (common, template) = filled.split_once("protocol bgp router1").unwrap_or((&filled, ""));
+    let mut text = common.to_owned();
+    if peering.is_declared {
+        text = text.replace(
+            "filter announce {\n",
+            "filter announce {\n  if proto ~ \"loopback?\" then accept;\n",
+        );
+        text = bird::with_multihop_bfd(&text)
+            + &routes(4, &settings.loopbacks)
+            + &routes(6, &settings.loopbacks);
+    }
+    if peering.peers.iter().any(|peer| peer.as_number == peering.local_as) {
+        text += INTERNAL_FILTER;
+    }
+    let unnumbered =
+        Vec::from_iter(peering.peers.iter().filter_map(|peer| peer.interface.as_deref()));
+    if !unnumbered.is_empty() {
+        text += &format!(
+            "# An unnumbered router learns the director's address from these advertisements, and opens the session.\n\
+             protocol radv {{\n  interface \"{}\" {{\n    \
+             min ra interval 3; max ra interval 4; default lifetime 0; prefix ::/0 {{ skip; }};\n  }};\n}}\n\n",
+            unnumbered.join("\", \"")
+        );
+    }
+    for (peer, number) in peering.peers.iter().zip(1..) {
+        let password = |path| {
+            let missing = || {
+                Failure::error(
+                    format!("the password file of peer {} does not exist", peer.label()),
+                    "create it first",
+                )
+            };
+            bird::password(path, host.file(path).ok_or_else(missing)?)
+        };
+        let password = peer.password_file.as_deref().map(password).transpose()?;
+        let options = bird::session_options(peer, peering.local_as, password.as_deref());
+        text +=
+            &session(template, number, peer, peering, settings).replace("  bfd on;\n", &options);
+    }
+    text.pop();
+    Ok(sealed(&text))
+}
+
+/// The protocols that announce the loopback addresses of one IP version, and install its default route.
+fn routes(version: u8, loopbacks: &[IpAddr]) -> String {
+    let own = || loopbacks.iter().filter(|ip| ip.is_ipv6() == (version == 6));
+    let hosts: String =
+        own().map(|ip| format!(" route {} blackhole;", Prefix::host(*ip))).collect();
+    let source = own().next().map(|ip| format!("krt_prefsrc = {ip}; ")).unwrap_or_default();
+    format!(
+        "protocol static loopback{version} {{ ipv{version};{hosts} }}\n\
+         # Each kernel protocol needs a table of its own.\n\
+         ipv{version} table defaults{version};\n\
+         protocol pipe {{ table master{version}; peer table defaults{version}; import none; export where source = RTS_BGP; }}\n\
+         protocol kernel learned{version} {{\n  merge paths on;\n  \
+         ipv{version} {{ table defaults{version}; import none; export filter {{ {source}accept; }}; }};\n}}\n\n"
+    )
+}
+
+fn session(
+    template: &str,
+    number: u32,
+    peer: &PeerSpec,
+    peering: &Peering,
+    settings: &Settings,
+) -> String {
+    let links = || std::iter::once(&settings.link).chain(&settings.uplinks);
+    let local = peer.address.and_then(|router| {
+        let mut all = links().flat_map(|link| &link.addresses).map(|address| address.ip);
+        links()
+            .find_map(|link| link.address_towards(router))
+            .or(all.find(|ip| ip.is_ipv6() == router.is_ipv6()))
+    });
+    let mut text =
+        template.replace("@ADDRESS@ ", &local.map(|ip| format!("{ip} ")).unwrap_or_default());
+    if let Some(name) = &peer.interface {
+        let range = format!(
+            "interface \"{name}\";\n  dynamic name \"router{number}_\";\n  neighbor range fe80::/64"
+        );
+        text = text
+            .replace("neighbor @ROUTER@", &range)
+            .replace("ipv4 {", "ipv4 { extended next hop on;");
+    }
+    if peering.is_declared && peer.multihop.is_none() {
+        text = text.replace("import none", "import where net.len = 0");
+    }
+    if peer.as_number == peering.local_as {
+        text = text.replace("filter announce;", "filter announce_internal; next hop self;");
+    }
+    let router = peer.address.map(|ip| ip.to_string()).unwrap_or_default();
+    let text =
+        text.replace("@ROUTER@", &router).replace("@ROUTER_AS@", &peer.as_number.to_string());
+    format!("protocol bgp router{number}{text}\n")
+}
