@@ -44,7 +44,8 @@ const MESSAGES: &[(&str, Check, &str)] = &[
     (
         "sends no default route",
         Check::Bgp,
-        "repair the router's own uplinks, or use `holdfast router-config --originate`",
+        "repair the router's own uplinks; if it has no default route by design, use \
+         `holdfast router-config --originate`",
     ),
     (
         "standby routes",
