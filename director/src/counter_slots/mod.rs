@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use zerocopy::FromZeros;
 
 use crate::tables::ConfiguredIds;
-use totals::{EVENTS, OPENED, REPLICATED, SESSIONS, UNREPLICATED};
+use totals::{EVENTS, HANDSHAKES, OPENED, REPLICATED, SESSIONS, UNREPLICATED};
 pub use totals::{Failure, Path, Sender, Totals};
 use traffic::Traffic;
 
@@ -142,6 +142,11 @@ impl CounterSlots {
     /// Counts a session opened on this director.
     pub(crate) fn count_opened(&self, counter_slot: CounterSlot) {
         self.count(counter_slot, OPENED);
+    }
+
+    /// Counts a completed TCP handshake.
+    pub(crate) fn count_handshake(&self, counter_slot: CounterSlot) {
+        self.count(counter_slot, HANDSHAKES);
     }
 
     /// Increments or decrements the number of sessions that this director owns.

@@ -14,7 +14,9 @@ pub(super) const OPENED: usize = 1;
 pub(super) const REPLICATED: usize = 2;
 /// Index of the gauge of open sessions that this director owns and that are not in the store.
 pub(super) const UNREPLICATED: usize = 3;
-const RESETS: usize = 4;
+/// Index of the counter of TCP handshakes that were completed on this director.
+pub(super) const HANDSHAKES: usize = 4;
+const RESETS: usize = 5;
 const FAILURES: usize = RESETS + Sender::ALL.len();
 /// Number of event counters per slot.
 pub(super) const EVENTS: usize = (FAILURES + Failure::ALL.len()).next_multiple_of(8);
@@ -124,6 +126,11 @@ impl Totals {
     /// Returns the number of sessions opened on this director.
     pub fn opened(&self) -> u64 {
         self.events[OPENED]
+    }
+
+    /// Returns the number of TCP handshakes that were completed on this director.
+    pub fn handshakes(&self) -> u64 {
+        self.events[HANDSHAKES]
     }
 
     /// Returns the numbers of packets and bytes forwarded from clients, or from backends if `from_backend` is set.

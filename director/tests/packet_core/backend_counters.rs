@@ -68,6 +68,7 @@ fn connection_is_counted_for_listener_and_backend() {
         lab.sent(&packet.bytes());
     };
     send(&mut lab, Packet::tcp(backend, local, SYN | ACK, 500, 101));
+    assert_eq!(listener_sums(&lab, "web").handshakes(), 0);
     send(&mut lab, Packet::tcp(client, vip, ACK, 101, 501));
     // Send enough packets for the XDP program's in-kernel forwarding (the fast lane) to take over the session.
     for _ in 0..20 {
@@ -75,7 +76,7 @@ fn connection_is_counted_for_listener_and_backend() {
         send(&mut lab, Packet::tcp(backend, local, ACK, 501, 101).payload(b"more"));
     }
     for sums in [listener_sums(&lab, "web"), backend_sums(&lab, backend)] {
-        assert_eq!((sums.sessions(), sums.opened()), (1, 1));
+        assert_eq!((sums.sessions(), sums.opened(), sums.handshakes()), (1, 1, 1));
         assert_eq!([sums.forwarded(false), sums.forwarded(true)], expected);
     }
     assert_eq!(listener_sums(&lab, "quiet"), Totals::default());

@@ -227,6 +227,9 @@ impl Core {
             self.queue_registration(slot);
         }
         if newly_set(SessionFlags::ESTABLISHED) {
+            if tcp {
+                self.table.counter_slots().count_handshake(self.table.counter_slot(slot));
+            }
             // Update the witnesses, because a director that takes the session over will not see the handshake.
             self.queue_registration(slot);
             if tcp && ctx.tables.bindings().is_some() {

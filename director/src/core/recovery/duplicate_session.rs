@@ -193,6 +193,7 @@ impl Core {
         let undecided = session.has_duplicate();
         let answered = SessionFlags::BACKEND_ANSWERED;
         session.set_flags(session.flags().with(answered).with(SessionFlags::ESTABLISHED));
+        self.table.counter_slots().count_handshake(self.table.counter_slot(slot));
         self.queue_registration(slot);
         if undecided {
             self.table.note_won_over_duplicate(slot);

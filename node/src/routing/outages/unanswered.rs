@@ -9,7 +9,7 @@
 //! In the forwarding mode `dnat`, a backend's answer may pass through any director. Each director therefore publishes
 //! its suspects, and the other directors report when they last forwarded an answer for each suspect. A recent answer
 //! *refutes* the suspect, which is then forgotten. With full NAT, a router may prefer a nearer director to a LIP's owner.
-//! But the backend may also reject only this director's LIPs, so a refutation then also requires an established connection.
+//! But the backend may also reject only this director's LIPs, so a refutation then also requires a completed handshake.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -43,8 +43,8 @@ pub struct Counts {
     pub answers: u64,
     /// The number of resets from the backend.
     pub resets: u64,
-    /// The number of packets of established connections.
-    pub established: u64,
+    /// The number of completed handshakes.
+    pub handshakes: u64,
 }
 
 /// The parameters with which a pair is evaluated.
@@ -81,8 +81,8 @@ pub struct Tracker {
     counts: HashMap<Pair, Counts>,
     /// For each pair, the last round in which the backend answered.
     answered: HashMap<Pair, u32>,
-    /// For each pair, the last round with a packet of an established connection.
-    established: HashMap<Pair, u32>,
+    /// For each pair, the last round with a completed handshake.
+    connected: HashMap<Pair, u32>,
     /// Each suspect, with the round of its last attempt.
     suspects: BTreeMap<Pair, (Suspect, u32)>,
 }
@@ -99,7 +99,7 @@ impl Tracker {
     ) -> Vec<(Pair, Counts)> {
         self.round += 1;
         self.answered.retain(|pair, _| counts.contains_key(pair));
-        self.established.retain(|pair, _| counts.contains_key(pair));
+        self.connected.retain(|pair, _| counts.contains_key(pair));
         let (mut earlier, mut all) = (std::mem::take(&mut self.suspects), Vec::new());
         let mut room = MAX_SUSPECTS - earlier.len();
         for (pair, current) in &counts {
@@ -109,10 +109,10 @@ impl Tracker {
                 requests: current.requests.saturating_sub(before.requests),
                 answers: current.answers.saturating_sub(before.answers),
                 resets: current.resets.saturating_sub(before.resets),
-                established: current.established.saturating_sub(before.established),
+                handshakes: current.handshakes.saturating_sub(before.handshakes),
             };
             all.push((*pair, new));
-            self.established.extend((new.established > 0).then_some((*pair, self.round)));
+            self.connected.extend((new.handshakes > 0).then_some((*pair, self.round)));
             let is_refusing =
                 || new.resets >= new.answers && rule(pair).is_some_and(|rule| rule.ignores_resets);
             if new.answers > 0 && !is_refusing() {
@@ -129,7 +129,7 @@ impl Tracker {
                 None => continue,
             };
             let has_connected =
-                self.established.get(pair).is_some_and(|at| self.round - at <= suspect.rounds);
+                self.connected.get(pair).is_some_and(|at| self.round - at <= suspect.rounds);
             // Allow one extra round, because the rounds of different directors are not aligned.
             if (rule.shared || has_connected)
                 && remote_answer_ages.get(pair).is_some_and(|age| *age <= suspect.rounds + 1)
@@ -175,12 +175,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remote_answers_refute_only_connections_that_were_established() {
+    fn remote_answers_refute_only_after_a_handshake() {
         let pair = (ListenerId(1), BackendId(1));
         let rule = |_: &Pair| Some(Rule { shared: false, grace_rounds: 5, ignores_resets: false });
-        for (established, suspects) in [(0, 1), (2, 0)] {
+        for (handshakes, suspects) in [(0, 1), (2, 0)] {
             let (mut tracker, counts) =
-                (Tracker::default(), Counts { opened: 1, established, ..Counts::default() });
+                (Tracker::default(), Counts { opened: 1, handshakes, ..Counts::default() });
             tracker.record([(pair, counts)].into(), rule, &HashMap::new());
             tracker.record([(pair, counts)].into(), rule, &[(pair, 1)].into());
             assert_eq!(tracker.suspects().len(), suspects);
@@ -195,10 +195,10 @@ mod tests {
     /// Runs one round, and returns whether there is an outage. `new` holds the round's numbers of new sessions, client
     /// packets and backend packets.
     fn round(tracker: &mut Tracker, rule: Option<Rule>, new: [u64; 3], age: Option<u32>) -> bool {
-        let Counts { opened, requests, answers, resets, established } =
+        let Counts { opened, requests, answers, resets, handshakes } =
             tracker.counts.get(&PAIR).copied().unwrap_or_default();
         let current = Counts {
-            established,
+            handshakes,
             opened: opened + new[0],
             requests: requests + new[1],
             answers: answers + new[2],
@@ -225,7 +225,7 @@ mod tests {
         for (ignores_resets, answers, suspects) in [(true, 9, 1), (true, 10, 0), (false, 9, 0)] {
             let (mut tracker, counts) = (
                 Tracker::default(),
-                Counts { opened: 9, requests: 9, answers, resets: 9, established: 0 },
+                Counts { opened: 9, requests: 9, answers, resets: 9, handshakes: 0 },
             );
             let rule = FULL_NAT.map(|rule| Rule { ignores_resets, ..rule });
             tracker.record([(PAIR, counts)].into(), |_| rule, &HashMap::new());

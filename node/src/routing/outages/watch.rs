@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use holdfast_director::counter_slots::{PairTotals, Path, Sender, Totals};
+use holdfast_director::counter_slots::{PairTotals, Sender, Totals};
 use holdfast_schema::admin::{Announcement, LeadingDrop, Outage, OutageKind, SynDefence};
 use holdfast_schema::cluster::{
     BackendId, ClusterState, DirectorId, ListenerId, MemberState, is_owned,
@@ -478,10 +478,9 @@ impl Watch {
 fn counts(counted: &PairTotals) -> Option<(Pair, Counts)> {
     let sums = &counted.totals;
     let (requests, answers) = (sums.forwarded(false).0, sums.forwarded(true).0);
-    let established = sums.established(Path::FastLane) + sums.established(Path::Worker);
     let counts = Counts {
         opened: sums.opened(),
-        established,
+        handshakes: sums.handshakes(),
         requests,
         answers,
         resets: sums.resets(Sender::Backend),
