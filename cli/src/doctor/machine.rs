@@ -325,6 +325,15 @@ fn routes(facts: &Facts, subject: &Subject, report: &mut Report) {
 }
 
 fn bird(facts: &Facts, subject: &Subject, report: &mut Report) {
+    // Releases up to 0.4.0 wrote this line.
+    let prepends_once = facts.bird_config.contains("if krt_metric >= 200 then bgp_path.prepend(");
+    if prepends_once && subject.mode == Some(AnnounceMode::Bgp) {
+        report.warning(
+            Check::Bgp,
+            "bird.conf prepends the AS only once, so a router in another rack may not prefer a LIP's owner",
+            "run `holdfast setup` on all directors",
+        );
+    }
     match (subject.mode, facts.has_bird) {
         (Some(AnnounceMode::Lan), _) => {}
         (None, false) => report.skipped(Check::Bgp, "BIRD is not installed; only LAN mode works without it"),
@@ -421,6 +430,14 @@ mod tests {
             assert_eq!(remedies(offload, false, None), "");
         }
         assert!(remedies("large-receive-offload", true, None).contains("hypervisor"));
+    }
+
+    #[test]
+    fn short_as_paths_of_older_releases_cause_a_warning() {
+        let with = |text: &str| faults(|facts, _| facts.bird_config = text.into());
+        let old = "  if krt_metric >= 200 then bgp_path.prepend(65100);";
+        assert_eq!(with(old), [(Check::Bgp, Warning)]);
+        assert_eq!(with(include_str!("../../../deploy/bird/director.conf")), []);
     }
 
     #[test]

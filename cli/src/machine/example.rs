@@ -48,6 +48,7 @@ pub fn facts() -> Facts {
         has_af_xdp: true,
         has_tun: true,
         has_bird: true,
+        bird_config: String::new(),
         has_ethtool: true,
         disables_ipv6: false,
         first_ephemeral_port: 49_152,

@@ -39,6 +39,8 @@ pub struct Facts {
     pub has_tun: bool,
     /// Whether BIRD is installed.
     pub has_bird: bool,
+    /// BIRD's configuration file, or an empty string if it cannot be read.
+    pub bird_config: String,
     /// Whether ethtool is installed. Without it, drivers and offloads are unknown.
     pub has_ethtool: bool,
     /// Whether new interfaces, such as the guard's TUN device, have IPv6 disabled.

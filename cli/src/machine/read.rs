@@ -109,6 +109,7 @@ pub async fn facts() -> Result<Facts, Failure> {
         has_af_xdp: file("/proc/net/protocols").lines().any(|line| line.starts_with("XDP ")),
         has_tun: Path::new("/dev/net/tun").exists(),
         has_bird: find_program("bird").is_some(),
+        bird_config: std::fs::read_to_string(super::bird::default_path()).unwrap_or_default(),
         has_ethtool: find_program("ethtool").is_some(),
         disables_ipv6: file("/proc/sys/net/ipv6/conf/default/disable_ipv6") != "0",
         first_ephemeral_port: ports.split_whitespace().flat_map(str::parse).next().unwrap_or(0),
