@@ -16,7 +16,7 @@ impl ListenerEntry {
 }
 
 impl ForwardingTables {
-    /// The route towards an address. Unlike [`ForwardingTables::next_hop`], this requests no address resolution.
+    /// The route towards an address. Unlike [`ForwardingTables::next_hops`], this requests no address resolution.
     pub fn route_to(&self, dst: &Addr) -> Route {
         self.next_hops.route(dst).cloned().unwrap_or(Route::Unusable)
     }
