@@ -1,6 +1,6 @@
 //! Tests the client's handshake: which SYNs get a cookie, and which segments open a session.
 
-use holdfast_director::core::Count;
+use holdfast_director::core::{Count, Resolution};
 use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::config::ClientAddress;
 
@@ -257,8 +257,9 @@ pub(super) fn first_ack(rig: &mut Rig) -> Vec<u8> {
 fn fail_claim(rig: &mut Rig, ack: &[u8], ms: u64) -> Verdict {
     let lab = &mut rig.case.lab;
     lab.process_one(ack);
+    let claim = lab.take_queries()[0];
     lab.advance_ms(ms);
-    lab.time_out();
+    lab.answer(Resolution::unanswered(&claim));
     let id = lab.take_queries()[0].id;
     lab.answer(MissAnswer::Unknown { id })[0].0
 }
