@@ -60,6 +60,8 @@ struct Review {
     /// The number of reviews that have found the current flood.
     findings: u32,
     rate: u64,
+    /// Whether that rate would continue a flood.
+    is_suspect: bool,
     calm_since_ms: u64,
 }
 
@@ -188,6 +190,7 @@ impl FloodWatch {
         let is_throttled =
             limited > 0 && rate >= majority || syns >= start + real && repeated >= majority;
         (last.at_ms, last.begun, last.completed, last.rate) = (now_ms, begun, completed, rate);
+        last.is_suspect = rate >= CONTINUE_RATE.max(real / 4);
         self.tolerated.store((begun + real).wrapping_sub(completed).cast_signed(), Relaxed);
         if rate < HEAVY_THRESHOLD.cast_unsigned() / 2 {
             self.heavy.store(false, Relaxed);
@@ -196,7 +199,7 @@ impl FloodWatch {
             if last.findings < CONFIRMING_REVIEWS { UNCONFIRMED_CALM_MS } else { CALM_MS };
         if !self.is_flooded() && rate < start && !is_throttled {
             (last.findings, last.calm_since_ms) = (self.elsewhere.load(Relaxed).into(), now_ms);
-        } else if is_throttled || rate >= CONTINUE_RATE.max(real / 4) {
+        } else if is_throttled || last.is_suspect {
             self.flooded.store(true, Relaxed);
             last.findings = last.findings.saturating_add(1);
             last.calm_since_ms = now_ms;
@@ -207,11 +210,26 @@ impl FloodWatch {
             (last.findings, last.calm_since_ms) = (0, now_ms);
         }
         let is_confirmed = match self.is_flooded() {
-            true => last.findings >= CONFIRMING_REVIEWS && rate >= CONTINUE_RATE.max(real / 4),
+            true => last.findings >= CONFIRMING_REVIEWS && last.is_suspect,
             false => last.findings > 0,
         };
         self.confirmed.store(is_confirmed, Relaxed);
         self.overloading.fetch_and(is_confirmed, Relaxed);
+    }
+
+    /// Starts the defences against a flood that is spread over a director's listeners, or over the directors. Each part may
+    /// stay below the threshold, but all parts share the pool of half-open sessions and the witnesses.
+    pub(crate) fn review_together<'w>(all: impl Iterator<Item = &'w FloodWatch> + Clone) {
+        let suspects = all.filter(|watch| watch.review.lock().is_suspect);
+        let (count, total) = suspects
+            .clone()
+            .fold((0, 0), |(n, sum), watch| (n + 1, sum + watch.review.lock().rate));
+        let is_spread = count > 1 && total > START_THRESHOLD.cast_unsigned();
+        for watch in suspects.filter(|watch| is_spread || watch.elsewhere.load(Relaxed)) {
+            if !watch.flooded.swap(true, Relaxed) {
+                watch.review.lock().findings += 1;
+            }
+        }
     }
 
     /// The counts since the daemon started.
@@ -282,6 +300,25 @@ mod tests {
             (0..repeated).for_each(|_| watch.count_repeated());
             watch.review(2_000);
             assert_eq!(watch.is_flooded(), is_flooded);
+        }
+    }
+
+    #[test]
+    fn spread_flood_starts_the_defence_of_each_target() {
+        for (rates, is_elsewhere, expected) in [
+            ([300, 200, 50], false, [false; 3]),
+            ([300, 300, 50], false, [true, true, false]),
+            ([300, 0, 50], true, [true, false, false]),
+        ] {
+            let watches = rates.map(|rate| {
+                let watch = FloodWatch::default();
+                watch.set_elsewhere(is_elsewhere);
+                watch.count_begun(rate);
+                watch.review(1_000);
+                watch
+            });
+            FloodWatch::review_together(watches.iter());
+            assert_eq!(watches.map(|watch| watch.is_flooded()), expected, "{rates:?}");
         }
     }
 

@@ -8,6 +8,7 @@ use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 
 use super::{ForwardingTables, ListenerEntry};
+use crate::syn_cookie::FloodWatch;
 use crate::wire::ip::header_len_of;
 use crate::wire::{proxy, tcp};
 
@@ -54,8 +55,9 @@ impl ForwardingTables {
     /// [listeners](Self::defending_listeners) of the other directors, and `is_current` states whether this director receives
     /// all replicated sessions.
     pub fn review_defences(&self, now_ms: u64, elsewhere: &BTreeSet<ListenerId>, is_current: bool) {
+        self.listeners.iter().for_each(|l| l.flood.set_elsewhere(elsewhere.contains(&l.id)));
+        FloodWatch::review_together(self.listeners.iter().map(|listener| &*listener.flood));
         for listener in &self.listeners {
-            listener.flood.set_elsewhere(elsewhere.contains(&listener.id));
             if listener.has_stateless_syns() || elsewhere.contains(&listener.id) {
                 if let Some(schedule) = listener.schedule() {
                     listener.flood.offer.review(schedule.eligible().iter().map(|(id, _)| *id));

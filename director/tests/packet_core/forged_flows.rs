@@ -104,6 +104,21 @@ fn udp_flood_spares_table_witnesses_and_store() {
 }
 
 #[test]
+fn flooded_listeners_share_the_limit() {
+    let mut lab = replicating(ForwardingMode::DsrTunnel);
+    for n in 0..UNDETECTED as u32 * 2 / 3 {
+        lab.sent(&Packet::udp(forged(n), at(VIP, DNS)).bytes());
+        lab.sent(&Packet::tcp(forged(n), at(VIP, WEB), SYN, 1, 0).bytes());
+        lab.sent(&Packet::tcp(forged(n), at(VIP, WEB), ACK, 2, 1).bytes());
+    }
+    let flooded =
+        || lab.tables.listeners().iter().filter(|l| lab.table.has_flood_of_flows(l.id)).count();
+    assert_eq!(flooded(), 0, "each listener is below the limit until the sweep divides it");
+    proposed(&lab, &SweepPolicy::STEADY);
+    assert_eq!(flooded(), 2);
+}
+
+#[test]
 fn flood_of_unreplicated_flows_leaves_room() {
     let mut lab = director(ForwardingMode::FullNat, ReplicateAfter::Never);
     flood(&mut lab, 0..1_000);

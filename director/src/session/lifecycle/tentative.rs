@@ -18,6 +18,7 @@ use crate::session::storage::record::{Record, high, state, word};
 use crate::session::table::SessionTable;
 use crate::session::transition::Transition;
 use crate::session::{Session, Side, Slot};
+use crate::tables::ForwardingTables;
 
 /// The number of counters. Listeners whose IDs differ by a multiple of this number share a counter.
 const COUNTERS: usize = 1_024;
@@ -39,16 +40,14 @@ pub(in crate::session) struct ForgeableCounts {
     listeners: Box<[AtomicI32; COUNTERS]>,
     /// The number of directors, all of which replicate their sessions into this table.
     directors: AtomicU32,
+    /// The number of listeners above the lowest limit. They share the whole limit, because a flood may be spread over them.
+    busy: AtomicU32,
 }
 
 impl ForgeableCounts {
     pub(in crate::session) fn new() -> ForgeableCounts {
         let listeners = Box::new([const { AtomicI32::new(0) }; COUNTERS]);
-        ForgeableCounts { listeners, directors: AtomicU32::new(0) }
-    }
-
-    pub(super) fn set_directors(&self, directors: usize) {
-        self.directors.store(directors as u32, Ordering::Relaxed);
+        ForgeableCounts { listeners, directors: AtomicU32::new(0), busy: AtomicU32::new(0) }
     }
 
     fn of(&self, listener: ListenerId) -> &AtomicI32 {
@@ -81,6 +80,19 @@ pub(in crate::session) fn is_udp(record: Record<'_>) -> bool {
 }
 
 impl SessionTable {
+    /// Counts the directors and the listeners that share the limit.
+    pub(super) fn divide_young_limit(&self, tables: &ForwardingTables) {
+        self.forgeable.directors.store(tables.directors() as u32, Ordering::Relaxed);
+        let lowest = (self.young_limit() / SCARCITY_DIVISOR).cast_signed();
+        let busy = tables
+            .listeners()
+            .iter()
+            .filter(|l| self.forgeable.of(l.id).load(Ordering::Relaxed) > lowest);
+        self.forgeable
+            .busy
+            .store(busy.take(SCARCITY_DIVISOR as usize).count() as u32, Ordering::Relaxed);
+    }
+
     /// Whether the new session in `record`, with the state word `bits`, must be tentative.
     pub(in crate::session) fn must_be_tentative(&self, record: Record<'_>, bits: u64) -> bool {
         !SessionFlags(bits as u16).established()
@@ -139,9 +151,13 @@ impl SessionTable {
             <= u64::from(self.slab.capacity() / 2)
     }
 
-    fn exceeds_young_limit(&self, listener: ListenerId, divisor: u32) -> bool {
+    fn young_limit(&self) -> u32 {
         let directors = self.forgeable.directors.load(Ordering::Relaxed).max(2);
-        let limit = (self.slab.capacity() / 4 / directors).min(MAX_YOUNG) / divisor;
+        (self.slab.capacity() / 4 / directors).min(MAX_YOUNG)
+    }
+
+    fn exceeds_young_limit(&self, listener: ListenerId, divisor: u32) -> bool {
+        let limit = self.young_limit() / divisor.max(self.forgeable.busy.load(Ordering::Relaxed));
         self.forgeable.of(listener).load(Ordering::Relaxed) > limit.cast_signed()
     }
 }

@@ -184,7 +184,7 @@ impl Sweeper {
         let (key, shards) = forwarding.cluster_keys();
         table.set_cluster(key, shards);
         table.tick(now_ms);
-        table.forgeable.set_directors(forwarding.directors());
+        table.divide_young_limit(forwarding);
         self.handle.online();
         let now = now_ms + TIME_BASE_MS;
         for (shard, since) in (0u16..).zip(&mut self.quorum_since) {
