@@ -4,12 +4,14 @@ use holdfast_director::core::tuning::PATIENCE_NS;
 use holdfast_director::core::{MissAnswer, MissKind, MissQuery};
 use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState};
 use holdfast_schema::session::{Incarnation, SessionRecord};
+use holdfast_schema::witness::WITNESSES;
 use holdfast_state_store::codec::wire;
 use holdfast_state_store::witness::{
     AckTag, Answer, Recipients, awaited_ack, bucket_of, prefer_acknowledged,
 };
 
 use super::live;
+use super::peers::Peers;
 use crate::traffic::syn_cookies::claims::commits;
 
 /// One recipient's answer, without its record.
@@ -31,11 +33,20 @@ pub(super) struct Lookup {
 }
 
 impl Lookup {
-    pub(super) fn new(query: MissQuery, recipients: Recipients, cluster: &ClusterState) -> Lookup {
+    pub(super) fn new(
+        query: MissQuery,
+        recipients: Recipients,
+        cluster: &ClusterState,
+        peers: &Peers,
+    ) -> Lookup {
         let Recipients { witnesses, leader, others, .. } = &recipients;
+        // Without a quorum, failed witnesses are not replaced. Only its owner then has a young session.
+        let lacks_witnesses =
+            witnesses.iter().filter(|id| peers.is_silent(**id)).count() >= WITNESSES;
         // These lookups can end a connection, so they do not rely on registrations having arrived.
         let all = live(cluster).filter(|_| {
             matches!(query.kind, MissKind::Reset | MissKind::Expiry | MissKind::Challenge)
+                || lacks_witnesses && !query.is_bulk
         });
         let ids = witnesses.iter().chain(leader).chain(others).copied().chain(all);
         let mut states: Vec<_> = ids.map(|id| (id, State::Pending)).collect();

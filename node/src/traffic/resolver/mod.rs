@@ -267,7 +267,7 @@ impl Resolver {
         for mut query in std::mem::take(&mut self.batch) {
             // Each round has a new ID, so that an answer to the previous round does not count for it.
             self.last_id += 1;
-            let lookup = Lookup::new(query.miss, view.holders(&query.miss), cluster);
+            let lookup = Lookup::new(query.miss, view.holders(&query.miss), cluster, &self.peers);
             let message = lookup.message(self.last_id, cluster);
             lookup.pending().for_each(|to| batches.entry(to).or_default().push(message));
             (query.task, query.sent_ns) = (Task::Lookup(lookup), now_ns);

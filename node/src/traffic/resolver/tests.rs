@@ -518,3 +518,14 @@ fn challenge_is_denied_only_if_every_member_lacks_the_answer() {
     let denied = sites.map(|mut site| site.run(revalidation(MissKind::Challenge))[0].1 == DENIED);
     assert_eq!(denied, [true, false, false, false]);
 }
+
+#[test]
+fn owner_is_queried_while_both_witnesses_are_silent() {
+    let owner = Reply::Lookup(Answer::Found(Box::new(session(1))));
+    let mut site = site([(0, UNSURE), (NEVER, ABSENT), (NEVER, ABSENT), (1, owner)]);
+    let found = MissAnswer::Found { id: 0, record: session(1) }.into();
+    for (silent, expected) in [(vec![2], UNANSWERED), (vec![2, 3], found)] {
+        site.silent = silent;
+        assert_eq!(site.run(query(Tcp))[0].1, expected);
+    }
+}
