@@ -249,6 +249,19 @@ tests:
           - { labels: '{alertname="HoldfastFlood", severity="warning", instance="d1"}', value: 1 }
       - { expr: *firing, eval_time: 4m }
 
+  - name: HoldfastRouterDown
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_router_up{job="holdfast", instance="d1", router="r1"}', values: '1x8 0x12' }
+      - { series: 'holdfast_router_up{job="holdfast", instance="d1", router="r2"}', values: '1x14 0x6' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m30s }
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="HoldfastRouterDown", severity="warning", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 5m }
+
   - name: HoldfastBfdDown
     interval: 15s
     input_series:

@@ -298,6 +298,14 @@ groups:
         annotations:
           summary: "A BGP session of {{ $labels.instance }} is down; `holdfast status` quotes BIRD's reason. Compare the settings of both ends."
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastbgpsessiondown
+      - alert: HoldfastRouterDown
+        expr: holdfast_router_up == 0 and on (job, instance) holdfast_router_up == 1
+        for: 30s
+        labels:
+          severity: warning
+        annotations:
+          summary: "Router {{ $labels.router }} of {{ $labels.instance }} has failed, and another router works; `holdfast status` shows whether BGP, BFD or the delivery is affected."
+          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastrouterdown
       - alert: HoldfastListenerUnanswered
         expr: |
           max by (cluster_id, listener) (

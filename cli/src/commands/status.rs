@@ -199,7 +199,7 @@ pub fn router_cells(router: &RouterStatus) -> [String; 7] {
         state.map_or("-", |up| words[usize::from(up)]).to_owned()
     };
     [
-        router.address.to_string(),
+        router.name.clone().unwrap_or_else(|| router.address.to_string()),
         router.director.clone(),
         router.interface.clone(),
         word(Some(router.established), ["DOWN", "up"]),

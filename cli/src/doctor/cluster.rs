@@ -52,6 +52,11 @@ const MESSAGES: &[(&str, Check, &str)] = &[
         Check::Bgp,
         "let the routers accept the whole LIP pool, also with a prepended AS path",
     ),
+    (
+        "its FRR may not",
+        Check::Bgp,
+        "let the outbound policy of that FRR permit the prefix lists `holdfast`",
+    ),
     ("only default gateway", Check::Routes, "give the default route a next hop for each router"),
     (
         "cannot be followed",

@@ -135,7 +135,11 @@ fn interface(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report)
         None
     };
     if let Some((fault, remedy)) = fault {
-        report.problem(Check::Interface, format!("{name} {fault}"), remedy);
+        let replaced = format!("interface {name} has no link; another uplink");
+        match subject.warnings.iter().any(|warning| warning.contains(&replaced)) {
+            true => report.warning(Check::Interface, format!("{name} {fault}"), remedy),
+            false => report.problem(Check::Interface, format!("{name} {fault}"), remedy),
+        }
         return false;
     }
     report.ok(Check::Interface, format!("{} is up", link.summary()));
@@ -332,6 +336,16 @@ fn bird(facts: &Facts, subject: &Subject, report: &mut Report) {
             Check::Bgp,
             "bird.conf prepends the AS only once, so a router in another rack may not prefer a LIP's owner",
             "run `holdfast setup` on all directors",
+        );
+    }
+    let rules = facts.bird_config.lines().filter(|line| line.starts_with("  if proto = \"served"));
+    if facts.bird_config.contains("`holdfast setup`")
+        && subject.policy_rules.as_ref().is_some_and(|wanted| wanted.lines().ne(rules))
+    {
+        report.warning(
+            Check::Bgp,
+            "the policies in bird.conf differ from those in the node file",
+            "run `holdfast setup`",
         );
     }
     match (subject.mode, facts.has_bird) {

@@ -62,6 +62,8 @@ pub struct Subject {
     pub uses_ipv6: bool,
     /// Whether the default routes will come from BGP sessions that have yet to start.
     pub awaits_routes: bool,
+    /// The lines that the node file's policies need in BIRD's configuration.
+    pub policy_rules: Option<String>,
     /// The daemon's warnings.
     pub warnings: Vec<String>,
 }
@@ -129,6 +131,15 @@ async fn examine_with(client: &Client, options: &Options, token: Option<&TokenFi
         None => None,
     };
     let mut subject = subject(options, node.as_ref(), status.as_ref(), machines.as_ref());
+    subject.policy_rules = node.as_ref().and_then(|node| node.announce.as_ref()).map(|announce| {
+        let rules = |peer| {
+            announce
+                .policies
+                .iter()
+                .map(move |policy| crate::machine::bird::policy_rules(policy, peer))
+        };
+        announce.peers.iter().flat_map(rules).collect()
+    });
     if let Some(token) = token.filter(|_| subject.peers.is_empty()) {
         subject.peers = token_peers(token);
     }

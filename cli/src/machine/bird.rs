@@ -3,13 +3,20 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
-use holdfast_schema::config::{PeerSpec, is_reserved_as};
+use holdfast_schema::config::{PeerSpec, PolicySpec, is_reserved_as};
 use sha2::{Digest, Sha256};
 
+use super::list;
 use crate::failure::Failure;
 
 /// The interval of BFD packets on directors and routers.
 pub const BFD_INTERVAL_MS: u32 = 100;
+
+/// The address from which BIRD connects to FRR on the same machine.
+pub const LOCAL_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+
+/// The next hops in that session, which are dummy addresses (RFC 7600, RFC 6666). FRR rejects its own addresses.
+pub const LOCAL_NEXT_HOPS: [&str; 2] = ["192.0.0.8", "100::1"];
 
 /// The BGP sessions of a director.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -125,6 +132,31 @@ pub fn session_options(peer: &PeerSpec, local_as: u32, password: Option<&str>) -
     }
     text.extend(password.map(|password| format!("{PASSWORD}\"{password}\";\n")));
     text
+}
+
+/// The statements with which a peer's filter applies a policy.
+pub fn policy_rules(policy: &PolicySpec, peer: &PeerSpec) -> String {
+    let add = |numbers: &Vec<u32>| {
+        format!(
+            "bgp_{}community.add(({})); ",
+            if numbers.len() == 3 { "large_" } else { "" },
+            list(numbers)
+        )
+    };
+    let actions: String = if policy.excludes(peer) {
+        "reject; ".into()
+    } else {
+        policy.communities.iter().map(add).collect()
+    };
+    let rule = |version: u8| {
+        let prefixes =
+            policy.prefixes.iter().filter(|prefix| prefix.address().is_ipv6() == (version == 6));
+        let set = list(prefixes.map(|prefix| format!("{prefix}+")));
+        (!set.is_empty() && !actions.is_empty()).then(|| {
+            format!("  if proto = \"served{version}\" && net ~ [ {set} ] then {{ {actions}}}\n")
+        })
+    };
+    [4, 6].into_iter().filter_map(rule).collect()
 }
 
 /// Adds the timers for multihop sessions to `protocol bfd`.

@@ -42,7 +42,9 @@ fn declarations<'m>(
     args: &RouterConfigArgs,
     machines: &[&'m Machine],
 ) -> Result<Vec<(&'m Machine, &'m PeerSpec)>, Failure> {
-    let all = || machines.iter().flat_map(|m| m.peers.iter().map(|peer| (*m, peer)));
+    let every = || machines.iter().flat_map(|m| m.peers.iter().map(|peer| (*m, peer)));
+    // Each director has its own local FRR.
+    let all = || every().filter(|(machine, peer)| !peer.is_local() || *machine == machines[0]);
     let names: BTreeSet<_> = all().map(|(_, peer)| peer.label()).collect();
     let at_address = all().find(|(_, peer)| args.router.is_some() && peer.address == args.router);
     let name = match args.peer.clone().or(at_address.map(|(_, peer)| peer.label())) {
@@ -116,9 +118,15 @@ pub(super) fn cluster(
             )
         }
     };
-    if args.originate && peer.multihop.is_some() {
+    if peer.is_local() && (args.target == Target::Bird || !args.directors.is_empty()) {
         return Err(Failure::usage(
-            "directors learn no default route from a multihop peer",
+            "this peer is FRR on the director's own machine",
+            "run `holdfast router-config frr` on each director",
+        ));
+    }
+    if args.originate && !peer.sends_default() {
+        return Err(Failure::usage(
+            "directors learn no default route from a multihop or local peer",
             "omit --originate",
         ));
     }
@@ -128,7 +136,8 @@ pub(super) fn cluster(
     )?;
     let (mut directors, mut guessed, mut sessions) =
         (args.directors.clone(), Vec::new(), Vec::new());
-    for node in nodes {
+    directors.extend(peer.is_local().then_some(IpAddr::V4(bird::LOCAL_SOURCE)));
+    for node in nodes.iter().filter(|_| !peer.is_local()) {
         let machine = machines.iter().copied().find(|machine| machine.director == node.name);
         if first.is_none() {
             sessions.extend(peer.address.map(|router| (node, machine, router)));
@@ -182,7 +191,7 @@ pub(super) fn cluster(
         interfaces: args.interfaces.clone(),
         accepted: without_contained(accepted),
         password: password.transpose()?,
-        sends_default: first.is_some() && peer.multihop.is_none(),
+        sends_default: first.is_some() && peer.sends_default(),
         originates: args.originate,
         router: PeerSpec { address: router, ..peer },
         director_as,

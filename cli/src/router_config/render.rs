@@ -154,7 +154,11 @@ impl Cluster {
         let (router_as, director_as) = (self.router.as_number, self.director_as);
         let installation =
             "Set bgpd=yes and bfdd=yes in /etc/frr/daemons. Run `vtysh -f FILE` and `vtysh -w`.";
-        let mut out = self.introduction('!', installation);
+        let mut out = match self.router.is_local() {
+ true => "! Written by `holdfast router-config` for FRR on this director. Run `vtysh -f FILE` and `vtysh -w`.\n\
+                     ! Repeat this when a VIP or a prefix of the LIP pool is added.\n".to_owned(),
+ false => self.introduction('!', installation),
+};
         // Only BGP may give a director its default route.
         out.extend(
             self.interfaces
@@ -163,15 +167,15 @@ impl Cluster {
         );
         // BIRD sends multihop BFD with the default TTL.
         let ttl = if self.router.multihop.is_some() { "  minimum-ttl 1\n" } else { "" };
-        let _ = write!(
-            out,
+        let profile = format!(
             "bfd\n profile holdfast\n  receive-interval {BFD_INTERVAL_MS}\n  transmit-interval {BFD_INTERVAL_MS}\n  \
              detect-multiplier 3\n{ttl} exit\nexit\n!\n"
         );
+        out.extend((!self.router.is_local()).then_some(profile));
         let families = [(false, "ip", "ipv4"), (true, "ipv6", "ipv6")];
         let families = families.iter().filter(|(ipv6, ..)| !self.accepted(*ipv6).is_empty());
         for (ipv6, ip, family) in families.clone() {
-            let _ = writeln!(out, "{ip} forwarding");
+            out.extend((!self.router.is_local()).then(|| format!("{ip} forwarding\n")));
             for prefix in self.accepted(*ipv6) {
                 let hosts = if is_host(&prefix) {
                     String::new()
@@ -188,7 +192,11 @@ impl Cluster {
                      match {ip} address prefix-list holdfast-default\nexit\n"
                 );
             }
-            let next_hop = if *ipv6 && self.interfaces.is_empty() {
+            let next_hop = if self.router.is_local() {
+                let hop = bird::LOCAL_NEXT_HOPS[usize::from(*ipv6)];
+                let _ = writeln!(out, "{ip} route {hop}/{} blackhole", host_length(*ipv6));
+                " ! FRR passes these routes on, but must not install them.\n set distance 255\n"
+            } else if *ipv6 && self.interfaces.is_empty() {
                 " set ipv6 next-hop prefer-global\n"
             } else {
                 ""
@@ -210,6 +218,9 @@ impl Cluster {
                 (!is_internal).then(|| format!(" neighbor holdfast ebgp-multihop {hops}\n")),
             );
             let _ = writeln!(out, " neighbor holdfast update-source {address}");
+        }
+        if self.router.is_local() {
+            out += " neighbor holdfast passive\n neighbor holdfast ebgp-multihop 2\n neighbor holdfast update-source lo\n";
         }
         if self.router.bfd {
             out += " neighbor holdfast bfd\n neighbor holdfast bfd profile holdfast\n";
@@ -248,7 +259,11 @@ impl Cluster {
                 out += "  neighbor holdfast route-reflector-client\n  neighbor holdfast next-hop-self force\n";
             }
             let kind = if is_internal { "ibgp " } else { "" };
-            let _ = writeln!(out, "  maximum-paths {kind}{}\n exit-address-family", self.paths());
+            out.extend(
+                (!self.router.is_local())
+                    .then(|| format!("  maximum-paths {kind}{}\n", self.paths())),
+            );
+            out += " exit-address-family\n";
         }
         out + "exit\n"
     }

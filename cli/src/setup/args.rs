@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use holdfast_schema::config::limits;
-use holdfast_schema::config::{PeerSpec, parse_socket};
+use holdfast_schema::config::{PeerSpec, PolicySpec, parse_socket};
 
 use crate::machine::{bird, interface_name, unicast_address};
 use crate::values;
@@ -22,6 +22,10 @@ pub struct SetupArgs {
     /// `interface=eth0,as=65001`; further keys are `password-file`, `bfd` and `multihop`, which learns no route; repeatable
     #[arg(long = "peer", value_name = "KEYS", value_parser = PeerSpec::from_flag, conflicts_with_all = ["routers", "router_as"])]
     pub peers: Vec<PeerSpec>,
+    /// Give addresses communities, or limit them to some declared peers, such as
+    /// `prefixes=203.0.113.0/28,communities=65000:1+no-export,peers=r1`; repeatable [default: the node file's policies]
+    #[arg(long = "policy", value_name = "KEYS", value_parser = PolicySpec::from_flag)]
+    pub policies: Vec<PolicySpec>,
     /// The routers' AS number
     #[arg(long, value_name = "N", value_parser = bird::as_number)]
     pub router_as: Option<u32>,

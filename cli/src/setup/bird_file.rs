@@ -9,7 +9,7 @@ use super::files::sealed;
 use super::host::Host;
 use super::settings::Settings;
 use crate::failure::Failure;
-use crate::machine::bird::{self, Peering};
+use crate::machine::bird::{self, LOCAL_NEXT_HOPS, LOCAL_SOURCE, Peering};
 
 const TEMPLATE: &str = include_str!("../../../deploy/bird/director.conf");
 
@@ -43,8 +43,9 @@ pub fn generate(
 ) -> Result<String, Failure> {
     let own =
         settings.link.addresses.first().map_or(settings.peer_address.ip(), |address| address.ip);
+    let is_local = peering.peers.iter().any(PeerSpec::is_local);
     let values = [
-        ("ROUTER_ID", bird::router_id(own).to_string()),
+        ("ROUTER_ID", if is_local { LOCAL_SOURCE } else { bird::router_id(own) }.to_string()),
         ("INTERFACE", Vec::from_iter(settings.interfaces()).join("\", \"")),
         ("AS", peering.local_as.to_string()),
     ];
@@ -52,7 +53,10 @@ pub fn generate(
         bird::fill(TEMPLATE, &values).replace(&table_statement(None), &table_statement(announce));
     let (common, template) = filled.split_once("protocol bgp router1").unwrap_or((&filled, ""));
     let mut text = common.to_owned();
-    if peering.is_declared {
+    if is_local {
+        // FRR has BFD's ports, and manages the machine's own routes.
+        text = text.replace(block(&text, "# BIRD sends BFD"), "");
+    } else if peering.is_declared {
         text = text.replace(
             "filter announce {\n",
             "filter announce {\n  if proto ~ \"loopback?\" then accept;\n",
@@ -86,11 +90,29 @@ pub fn generate(
         };
         let password = peer.password_file.as_deref().map(password).transpose()?;
         let options = bird::session_options(peer, peering.local_as, password.as_deref());
-        text +=
-            &session(template, number, peer, peering, settings).replace("  bfd on;\n", &options);
+        let mut filter =
+            if peer.as_number == peering.local_as { "announce_internal" } else { "announce" }
+                .to_owned();
+        let rules: String =
+            settings.policies.iter().map(|policy| bird::policy_rules(policy, peer)).collect();
+        if !rules.is_empty() {
+            // A filter cannot call another one.
+            let header = format!("filter {filter} {{\n");
+            filter = format!("to_router{number}");
+            text +=
+                &block(&text, &header).replace(&header, &format!("filter {filter} {{\n{rules}"));
+        }
+        text += &session(template, number, peer, peering, settings)
+            .replace("filter announce;", &format!("filter {filter};"))
+            .replace("  bfd on;\n", &options);
     }
     text.pop();
     Ok(sealed(&text))
+}
+
+/// The part of a configuration from `start` to the next empty line.
+fn block<'t>(text: &'t str, start: &str) -> &'t str {
+    text.find(start).and_then(|at| text[at..].split_inclusive("\n\n").next()).unwrap_or_default()
 }
 
 /// The protocols that announce the loopback addresses of one IP version, and install its default route.
@@ -133,11 +155,19 @@ fn session(
             .replace("neighbor @ROUTER@", &range)
             .replace("ipv4 {", "ipv4 { extended next hop on;");
     }
-    if peering.is_declared && peer.multihop.is_none() {
+    if peer.is_local() {
+        text = template.replace(
+            "local @ADDRESS@",
+            &format!("multihop;\n  strict bind;\n  local {LOCAL_SOURCE} port 1179"),
+        );
+        for (channel, hop) in ["ipv4 {", "ipv6 {"].into_iter().zip(LOCAL_NEXT_HOPS) {
+            text = text.replace(channel, &format!("{channel} next hop address {hop};"));
+        }
+    } else if peering.is_declared && peer.sends_default() {
         text = text.replace("import none", "import where net.len = 0");
     }
     if peer.as_number == peering.local_as {
-        text = text.replace("filter announce;", "filter announce_internal; next hop self;");
+        text = text.replace("filter announce;", "filter announce; next hop self;");
     }
     let router = peer.address.map(|ip| ip.to_string()).unwrap_or_default();
     let text =

@@ -95,6 +95,7 @@ pub fn node(settings: &Settings, host: &Host) -> String {
         let _ = writeln!(text, "local-as = {}", peering.local_as);
         text.extend(peering.peers.iter().map(|peer| format!("\n{}", peer.table())));
     }
+    text.extend(settings.policies.iter().map(|policy| format!("\n{}", policy.table())));
     sealed(&text)
 }
 

@@ -220,6 +220,7 @@ fn configuration(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<()
         let declared = node.announce.as_ref().and_then(|a| Some((a.local_as?, &a.peers)));
         has_same_network(node, settings)
             && declared == settings.declared().map(|p| (p.local_as, &p.peers))
+            && node.announce.iter().flat_map(|a| &a.policies).eq(&settings.policies)
             && settings.interfaces().all(|name| node.interfaces().any(|other| other == name))
             && (&node.id, node.workers) == (&settings.name, settings.workers)
             && (node.admin_address, node.metrics_address, &node.admin_socket)
@@ -232,12 +233,15 @@ fn configuration(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<()
     }
     let Some(peering) = &settings.peering else { return Ok(()) };
     let announce = kept.and_then(|node| node.announce.as_ref());
+    let generated = bird_file::generate(settings, peering, announce, host)?;
     let agrees = |old: &str| {
-        Peering::parse(old).as_ref() == Some(peering)
-            && without_comments(old).contains(&bird_file::table_statement(announce))
+        // The first line has the checksum of the text from which the edits began.
+        old.lines().next() == generated.lines().next() && peering.is_declared
+            || Peering::parse(old).as_ref() == Some(peering)
+                && without_comments(old).contains(&bird_file::table_statement(announce))
     };
     if !host.file(&host.bird_path).is_some_and(|old| !files::is_unedited(old) && agrees(old)) {
-        plan.write(host, &host.bird_path, bird_file::generate(settings, peering, announce, host)?);
+        plan.write(host, &host.bird_path, generated);
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use holdfast_schema::config::{AnnounceMode, PeerSpec};
+use holdfast_schema::config::{AnnounceMode, PeerSpec, PolicySpec};
 use holdfast_schema::join_token::TokenFields;
 
 use super::args::SetupArgs;
@@ -40,6 +40,7 @@ pub struct Settings {
     pub admin_address: Option<SocketAddr>,
     /// The BGP settings; `None` in LAN mode.
     pub peering: Option<Peering>,
+    pub policies: Vec<PolicySpec>,
 }
 
 /// The reason why the settings cannot be derived. An interactive run prompts for each variant except `Invalid`.
@@ -92,7 +93,7 @@ impl Settings {
         let directors = token.map_or(&[][..], |token| &token.addresses);
         let declared = peering.iter().filter(|p| p.is_declared).flat_map(|p| &p.peers);
         let mut uplinks =
-            declared.map(|peer| uplink(facts, peer)).collect::<Result<Vec<_>, _>>()?;
+            declared.map(|peer| uplinks(facts, peer)).collect::<Result<Vec<_>, _>>()?.concat();
         let first = uplinks.first().copied();
         let link = link(args, facts, host, (first, &routers), directors)?;
         uplinks.retain(|other| other.name != link.name);
@@ -125,6 +126,8 @@ impl Settings {
             Vec::new()
         };
         loopbacks.sort_by_key(|ip| *ip != address);
+        let kept =
+            node.and_then(|node| node.announce.as_ref()).filter(|_| args.policies.is_empty());
         Ok(Settings {
             name,
             loopbacks,
@@ -137,6 +140,7 @@ impl Settings {
             metrics_address: args.metrics_address.or(node.and_then(|node| node.metrics_address)),
             link: link.clone(),
             peering,
+            policies: kept.map_or(&args.policies, |announce| &announce.policies).clone(),
         })
     }
 
@@ -152,7 +156,7 @@ impl Settings {
 
     /// Whether the default routes come from BGP.
     pub fn learns_routes(&self) -> bool {
-        self.declared().is_some_and(|p| p.peers.iter().any(|peer| peer.multihop.is_none()))
+        self.declared().is_some_and(|p| p.peers.iter().any(PeerSpec::sends_default))
     }
 
     pub fn mode(&self) -> AnnounceMode {
@@ -174,6 +178,7 @@ impl Settings {
                 format!("{routers}--router-as {} --local-as {local_as}", peers[0].as_number)
             }
         };
+        options.extend(self.policies.iter().map(|policy| format!(" --policy {}", policy.flag())));
         // The peer address is on another interface, which the next machine would mistake for its data interface.
         if self.peering.is_none() && self.link.address_towards(self.peer_address.ip()).is_none() {
             options += &format!(" --interface {}", self.link.name);
@@ -225,6 +230,25 @@ fn peering(args: &SetupArgs, host: &Host) -> Result<Option<Peering>, Missing> {
         ));
     }
     Ok(Some(Peering::undeclared(routers, router_as, local_as)))
+}
+
+/// The data interfaces for a peer. Those for FRR on this machine are the interfaces of the default route.
+fn uplinks<'f>(facts: &'f Facts, peer: &PeerSpec) -> Result<Vec<&'f Link>, Missing> {
+    if !peer.is_local() {
+        return Ok(vec![uplink(facts, peer)?]);
+    }
+    let best = facts.default_route(false).or(facts.default_route(true));
+    let best = best.ok_or_else(|| {
+        invalid("this machine has no default route", "start FRR's sessions with the routers first")
+    })?;
+    let equal = facts
+        .routes
+        .iter()
+        .filter(|r| (r.destination, r.metric) == (best.destination, best.metric));
+    Ok(equal
+        .filter_map(|route| facts.link(&route.interface))
+        .filter(|link| interface_name(&link.name).is_ok())
+        .collect())
 }
 
 /// The interface that leads to a peer.

@@ -167,10 +167,15 @@ pub fn conclusion(settings: &Settings, status: &Status, added: Option<&NodeAdded
     let mut listeners =
         status.cluster.iter().flat_map(|cluster| cluster.listeners.iter().flatten());
     let mut next = Vec::new();
+    if settings.declared().is_some() && added.is_none() {
+        next.push("If you have edited the node file:\n  systemctl restart holdfastd".to_owned());
+    }
     if listeners.next().is_none() {
         next.push("Configure the services:\n  holdfast apply -f cluster.toml".to_owned());
     }
-    if let Some(peering) = settings.declared() {
+    if settings.declared().is_some_and(|peering| peering.peers[0].is_local()) {
+        next.push("Connect this machine's FRR, and give further directors the AS of their own FRR in --peer (docs/topologies.md):\n  holdfast router-config frr >holdfast.frr && vtysh -f holdfast.frr && vtysh -w".to_owned());
+    } else if let Some(peering) = settings.declared() {
         next.push(format!(
             "Configure each router before further directors join, and adapt their --peer options to their own links \
              (docs/topologies.md):\n  holdfast router-config frr --peer {}",

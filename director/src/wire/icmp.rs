@@ -11,6 +11,9 @@ pub const ECHO_REPLY: u8 = 0;
 pub const UNREACHABLE: u8 = 3;
 /// Code of "fragmentation needed and DF set" (RFC 1191).
 pub const CODE_FRAGMENTATION_NEEDED: u8 = 4;
+/// Type and code of "no route", in ICMP and in ICMPv6.
+pub const NO_ROUTE: [[u8; 2]; 2] = [[UNREACHABLE, 0], [1, 0]];
+
 /// Type and code of "port unreachable".
 pub const PORT_UNREACHABLE: [u8; 2] = [UNREACHABLE, 3];
 /// Type and code of "port unreachable" in ICMPv6 (RFC 4443 section 3.1).

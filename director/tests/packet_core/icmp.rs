@@ -340,3 +340,18 @@ fn expired_ttl_gets_rate_limited_icmp_error() {
     lab.sent(&packet.bytes());
     assert_eq!(lab.counters().count(Count::AnsweredTtl), 3);
 }
+
+#[test]
+fn missing_route_does_not_abort_a_handshake() {
+    let mut lab = Lab::new();
+    let syn = lab.sent(&Packet::tcp(at(CLIENT, 40_000), at(VIP, WEB), SYN, 1, 0).bytes());
+    let (local, backend) = verified_endpoints(&syn);
+    let error = |code| {
+        icmp(*backend.ip(), *local.ip(), Icmpv4Type::DestinationUnreachable(code), &syn[14..42])
+    };
+    assert_eq!(
+        lab.process_one(&error(DestUnreachableHeader::Network)).0,
+        Verdict::Drop(DropReason::IcmpNoRoute)
+    );
+    lab.sent(&error(DestUnreachableHeader::Host));
+}

@@ -60,8 +60,9 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
     // A director with several uplinks has its address on the loopback interface.
     let is_multihomed =
         crate::api::admin::machines::addresses("lo").contains(&spec.peer_address.ip());
-    let peers =
-        spec.announce.as_ref().filter(|_| is_multihomed).map_or(0, |announce| announce.peers.len());
+    let peers = spec.announce.as_ref().filter(|_| is_multihomed).map_or(0, |announce| {
+        if announce.has_local_peer() { usize::MAX } else { announce.peers.len() }
+    });
     let interfaces =
         (spec.interfaces().map(str::to_owned).collect(), peers.min(spec.required_interfaces()));
     let network =

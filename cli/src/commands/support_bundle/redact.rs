@@ -1,7 +1,7 @@
 //! Removes secrets from the files of a support bundle, by the rules of [`holdfast_schema::redact`]. This module does no
 //! I/O.
 
-use holdfast_schema::config::keys::{ANNOUNCE, NODE, PEER};
+use holdfast_schema::config::keys::{ANNOUNCE, NODE, PEER, POLICY};
 pub use holdfast_schema::redact::text;
 use holdfast_schema::redact::{self, REDACTED, value};
 use serde_json::Value;
@@ -50,13 +50,15 @@ pub fn node_file(file: &str) -> String {
         out += &match code.split_once('=').map(|(key, _)| key.trim()) {
             Some(key)
                 if key != "notify-url"
-                    && NODE.key(key).or(ANNOUNCE.key(key)).or(PEER.key(key)).is_some() =>
+                    && [&NODE, &ANNOUNCE, &PEER, &POLICY]
+                        .iter()
+                        .any(|section| section.key(key).is_some()) =>
             {
                 text(code)
             }
             Some(key) if is_word(key) => format!("{key} = {REDACTED}"),
             None if code.is_empty()
-                || code == PEER.title
+                || [PEER.title, POLICY.title].contains(&code)
                 || code.starts_with('[') && is_word(code) =>
             {
                 code.to_owned()

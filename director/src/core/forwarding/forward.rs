@@ -11,7 +11,7 @@ use crate::core::{BatchContext, Core};
 use crate::counter_slots::{CounterSlot, Sender};
 use crate::drop_reason::DropReason;
 use crate::session::{Side, Slot};
-use crate::wire::TcpFlags;
+use crate::wire::{TcpFlags, icmp};
 
 /// The reason why a packet cannot be forwarded as it is.
 pub(in crate::core) enum Obstacle {
@@ -210,12 +210,19 @@ impl Core {
             {
                 return Err(Obstacle::Refused);
             }
+            // A router that has lost its uplink sends this error until the routes have converged. Clients give up at once
+            // (RFC 5461), although their next SYN would pass another router.
+            if meta.reports(frame.packet(), icmp::NO_ROUTE)
+                && !self.table.session(slot).flags().established()
+            {
+                return Err(Obstacle::Drop(DropReason::IcmpNoRoute));
+            }
             let edited = self.edit_icmp_error(ctx, frame, meta, slot);
             edited.ok_or(Obstacle::Drop(DropReason::QuoteMalformed))?;
         }
         let is_refusal = side == Side::Backend
             && key.protocol == Protocol::Udp
-            && meta.is_port_unreachable(frame.packet());
+            && meta.reports(frame.packet(), [icmp::PORT_UNREACHABLE, icmp::PORT_UNREACHABLE_V6]);
         let rewrite = self.compile(ctx, (slot, side))?;
         rewrite.translate_error(frame, &meta.packet(key.protocol)).map_err(Obstacle::Drop)?;
         if is_refusal {

@@ -69,10 +69,10 @@ impl Meta {
         matches!(&self.content, Content::Transport(segment) if segment.flags.has(TcpFlags::RST))
     }
 
-    /// Whether `frame`, the ICMP error that this value describes, reports that a port is unreachable.
-    pub(in crate::core) fn is_port_unreachable(&self, frame: &[u8]) -> bool {
+    /// Whether `frame`, the ICMP error that this value describes, has this type and code for IPv4 or IPv6.
+    pub(in crate::core) fn reports(&self, frame: &[u8], [v4, v6]: [[u8; 2]; 2]) -> bool {
         let start = ethernet::HEADER_LEN + usize::from(self.ip_header_len);
-        let expected = if self.is_v6 { icmp::PORT_UNREACHABLE_V6 } else { icmp::PORT_UNREACHABLE };
+        let expected = if self.is_v6 { v6 } else { v4 };
         frame.get(start..).is_some_and(|message| message.starts_with(&expected))
     }
 

@@ -93,9 +93,13 @@ fn outages(api: &Api, out: &mut Scrape) {
         out.count("holdfast_outages", &[kind], found.outages.iter().filter(own).count() as u64);
     }
     for router in found.routers.iter().filter(|router| router.director == api.node.spec.id) {
-        let labels = [&*router.address.to_string(), &router.interface];
+        let labels = [
+            &*router.name.clone().unwrap_or_else(|| router.address.to_string()),
+            &router.interface,
+        ];
         let is_up = router.established && ![router.bfd_up, router.delivers].contains(&Some(false));
         out.flag("holdfast_router_up", &labels, is_up);
+        out.put("holdfast_router_sent_ratio", &labels, f64::from(router.sent_percent) / 100.0);
     }
     for (name, listener) in &cluster.listeners {
         out.flag("holdfast_listener_unanswered", &[name], found.unanswered.contains(&listener.id));

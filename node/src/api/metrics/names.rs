@@ -35,6 +35,7 @@ definitions! {
     gauge "holdfast_bgp_sessions" [state] "BIRD's BGP sessions by state: established, down.";
     gauge "holdfast_bfd_sessions" [state] "BIRD's BFD sessions by state: up, down.";
     gauge "holdfast_router_up" [router, interface] "0 if the router's BGP or BFD session is down, or if it loses probes.";
+    gauge "holdfast_router_sent_ratio" [router, interface] "The router's share of the next hops of the default route.";
     gauge "holdfast_outages" [kind]
         "Outages that concern this director now: bgp_down, vip_undelivered, lip_undelivered, mtu, drops, \
          listener_unanswered, bfd_down, source_filter, flood, lan, address_conflict, peer_address, storage. \

@@ -268,12 +268,14 @@ impl Watcher {
         if self.computed.replace(self.inputs.clone()).as_ref() != Some(&self.inputs) {
             self.network.hops = Arc::new(self.inputs.compute(&previous));
         }
+        // FRR on this machine has the sessions with the gateways.
+        let has_frr = self.sessions.borrow().keys().any(|(router, _)| router.is_loopback());
         let Network { hops, links, uplinks, .. } = &mut self.network;
         for (key, gateway) in &hops.gateways {
             for (names, _) in uplinks
                 .iter_mut()
                 .zip(gateway.lengths)
-                .filter(|(_, n)| *n == Some(0) && gateway.peer.is_some())
+                .filter(|(_, n)| *n == Some(0) && (has_frr || gateway.peer.is_some()))
             {
                 let own = links.iter().filter(|(_, link)| link.index == key.0);
                 names.extend(

@@ -87,12 +87,15 @@ fn exported_levels(
     cluster: &ClusterState,
     me: DirectorId,
     desired: DesiredLevels,
-    withheld: &BTreeSet<IpAddr>,
+    is_expected: impl Fn(&IpAddr) -> bool,
     lacks_interface: bool,
 ) -> DesiredLevels {
-    let vips: Vec<IpAddr> = cluster.vips().into_iter().filter(|v| !withheld.contains(v)).collect();
-    let (own_lips, others): (Vec<_>, Vec<_>) =
-        cluster.lips.iter().partition(|(_, a)| a.owner == Some(me));
+    let vips: Vec<IpAddr> = cluster.vips().into_iter().filter(&is_expected).collect();
+    let (own_lips, others): (Vec<_>, Vec<_>) = cluster
+        .lips
+        .iter()
+        .filter(|(ip, _)| is_expected(ip))
+        .partition(|(_, a)| a.owner == Some(me));
     let ips = |list: &[(&IpAddr, _)]| list.iter().map(|(ip, _)| **ip).collect::<Vec<_>>();
     let (own_lips, others) = (ips(&own_lips), ips(&others));
     let all: Vec<IpAddr> = own_lips.iter().chain(&others).copied().collect();
@@ -317,6 +320,8 @@ impl Shell {
         let me = node.me().filter(is_current_member);
         let mut local_problems = self.readiness.local_problems();
         local_problems.extend(self.guard_error.clone());
+        // The other addresses must not wait for the few sessions to which a policy limits an address.
+        let is_limited = |ip| node.spec.announce.as_ref().is_some_and(|a| a.excluded_peers(ip) > 0);
         let levels = match (&self.shared.bird, cluster, node.me()) {
             (Some(bird), Some(cluster), Some(me)) => match &*bird.latest() {
                 Ok(exported) => Some(exported_levels(
@@ -324,7 +329,10 @@ impl Shell {
                     cluster,
                     me,
                     self.last_desired,
-                    withheld,
+                    |ip| {
+                        !withheld.contains(ip)
+                            && (exported.routes.contains_key(ip) || !is_limited(*ip))
+                    },
                     self.lacking > 0,
                 )),
                 Err(_) => None,

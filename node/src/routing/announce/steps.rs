@@ -17,13 +17,13 @@ const VOTER_REPLACEMENT_TIMEOUT_MS: u64 = 5_000;
 
 /// The time that the routers have to react to the lowered preference, once probes show that they have other routes. If
 /// client traffic continues after this time, the VIPs are withdrawn.
-const ROUTER_REACTION_TIMEOUT_MS: u64 = 2_000;
+pub(super) const ROUTER_REACTION_TIMEOUT_MS: u64 = 2_000;
 
 /// The `VipsWorse` step can end once no new session has been opened for this long and all sessions are replicated.
 const NO_NEW_SESSIONS_MS: u64 = 1_000;
 
 /// Traffic counts as stopped when no packet has arrived for this long.
-const QUIET_MS: u64 = 300;
+pub(super) const QUIET_MS: u64 = 300;
 
 /// The time limit for each of the steps `VipsWorse`, `LipsWorse` and `Quiet`.
 const STEP_TIMEOUT_MS: u64 = 8_000;
@@ -313,12 +313,15 @@ impl Drain {
     ) -> bool {
         let traffic_continues = inputs.quiet_clients_ms < QUIET_MS;
         let signal_timed_out = exported_for_ms.is_some_and(|ms| ms >= ROUTER_REACTION_TIMEOUT_MS);
-        if signal_timed_out && traffic_continues && replicated && !self.withdrawn {
+        // The LIPs stay until the probes show the effect of the withdrawal, because they are the probes' controls.
+        let is_unverified = self.convergence_ms > 0 && matches!(inputs.handover, Handover::Vips(_));
+        if signal_timed_out && (traffic_continues || is_unverified) && replicated && !self.withdrawn
+        {
             self.note(PREFERENCE_IGNORED);
             self.withdrawn = true;
         }
         let idle = inputs.quiet_new_ms >= NO_NEW_SESSIONS_MS && !traffic_continues;
-        let moved = exported_for_ms.is_some_and(|ms| ms >= QUIET_MS) && idle;
+        let moved = exported_for_ms.is_some_and(|ms| ms >= QUIET_MS) && idle && !is_unverified;
         !self.initial.any() || moved || elapsed_ms >= STEP_TIMEOUT_MS
     }
 

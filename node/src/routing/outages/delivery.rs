@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use holdfast_schema::admin::OutageKind;
+use holdfast_schema::prefix::Prefix;
 
 use super::packet::Echo;
 use super::report::Finding;
@@ -25,7 +26,7 @@ const RETRIES_PER_ROUND: usize = 50;
 
 /// The number of consecutive lost probes that count as an outage. A newly announced route reaches the routers in fewer
 /// rounds, so it causes no false alarm.
-const OUTAGE_LOSSES: u32 = 6;
+pub(super) const OUTAGE_LOSSES: u32 = 6;
 
 /// Real traffic counts as proof of delivery only after this many probes have been lost. Traffic that is observed
 /// earlier may have arrived before the first loss.
@@ -55,6 +56,16 @@ pub struct Router {
     pub mtu: u16,
     /// Whether the router is a BGP peer and a default gateway, and so must deliver every address.
     pub is_uplink: bool,
+    /// The prefixes that a policy withholds from the router.
+    pub withheld: Vec<Prefix>,
+}
+
+impl Router {
+    /// Whether the director announces an address to the router.
+    pub fn receives(&self, address: &IpAddr) -> bool {
+        family(self.source) == family(*address)
+            && !self.withheld.iter().any(|prefix| prefix.contains(*address))
+    }
 }
 
 impl std::fmt::Display for Router {
@@ -335,7 +346,7 @@ impl Delivery {
                     kind,
                     format!("the routers do not deliver {noun} {lost}: probes sent through them reach no director"),
                     format!(
-                        "check that the routers accept and install the directors' routes (FRR needs an inbound \
+                        "check that no policy withholds the address, that the routers accept and install the directors' routes (FRR needs an inbound \
                          policy), and that no filter drops traffic or ICMP echo to the {noun}s"
                     ),
                 ));
@@ -420,6 +431,7 @@ pub(super) mod tests {
             gateway,
             mtu: 1500,
             is_uplink: true,
+            withheld: Vec::new(),
         }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::delivery::{Probe, Router, Test, family};
+use super::delivery::{Probe, Router, Test};
 
 /// The number of consecutive lost probes after which an address counts as undelivered. They take about a second, which
 /// is longer than routers need to detect that another director has failed.
@@ -56,7 +56,7 @@ pub(super) struct Evidence {
 impl Evidence {
     pub fn new(me: u16, routers: &[Router], vips: &[IpAddr], lips: &[IpAddr]) -> Evidence {
         let probes = |ip: &IpAddr| {
-            let routers = routers.iter().filter(|router| family(router.source) == family(*ip));
+            let routers = routers.iter().filter(|router| router.receives(ip));
             Vec::from_iter(
                 routers.map(|router| Probe { test: Test::Address(*ip), router: router.clone() }),
             )
@@ -68,7 +68,7 @@ impl Evidence {
         Evidence { seen: vec![Seen::Nowhere; probes.len()], probes, vips, me, rounds: 0 }
     }
 
-    /// For each router, a probe that has reached another director. A loss counts only if this control is answered.
+    /// For each router, a probe that has reached another director. A loss counts only if this control, or a later probe, is answered.
     fn controls(&self) -> BTreeMap<&Router, usize> {
         let moved = (0..self.seen.len()).filter(|index| self.seen[*index] == Seen::Elsewhere);
         moved.map(|index| (&self.probes[index].router, index)).collect()
@@ -92,7 +92,11 @@ impl Evidence {
             (_, Some(responder)) if *responder == self.me => Seen::Here(0),
             (_, Some(_)) => Seen::Elsewhere,
             (Seen::Here(losses), None) => {
-                let control = controls.get(&probe.router).is_some_and(|c| answered.contains_key(c));
+                // If no other director has routes, only this director's remaining addresses answer.
+                let mut later =
+                    answered.range(index..).map(|(later, _)| &self.probes[*later].router);
+                let control = controls.get(&probe.router).is_some_and(|c| answered.contains_key(c))
+                    || later.any(|router| *router == probe.router);
                 Seen::Here(losses.saturating_add(control.into()))
             }
             (Seen::Nowhere, None) => Seen::Nowhere,
@@ -158,6 +162,7 @@ mod tests {
         let lost = "LIP 198.51.100.0 through router 192.0.2.1 on eth0 reached no other director";
         assert_eq!(run(&[([1, 1, 2], 1), ([2, 9, 2], LOSSES)]), Handover::Lost(lost.into()));
         assert!(run(&[([1, 1, 2], 1), ([2, 9, 2], LOSSES - 1)]).is_pending());
+        assert!(matches!(run(&[([1; 3], 1), ([9, 1, 1], LOSSES)]), Handover::Lost(_)));
         assert!(run(&[([1, 1, 2], 1), ([9; 3], 50)]).is_pending());
     }
 }

@@ -39,7 +39,7 @@ fn probe(node: &Node, sender: &watch::Sender<Handover>) -> io::Result<()> {
     let (mut prober, mut probed) = (Prober::open()?, None::<(_, Evidence, u64)>);
     while let (Some(cluster), Some(me), false) = (node.cluster(), node.me(), sender.is_closed()) {
         let network = node.network.borrow().clone();
-        let routers = prober.routers(&network)?;
+        let routers = prober.routers(&network, node.spec.announce.as_ref())?;
         let addresses = (cluster.vips(), Vec::from_iter(cluster.lips.keys().copied()));
         // The probes for a removed address would be lost.
         probed.take_if(|(earlier, ..)| *earlier != addresses);

@@ -111,6 +111,7 @@ pub fn merge(cluster: &ClusterState, reports: &[(&str, &Report)]) -> Merged {
     for (name, report) in reports {
         let named = |r: &RouterStatus| RouterStatus {
             director: (*name).to_owned(),
+            name: r.name.as_deref().map(printable),
             interface: printable(&r.interface),
             ..*r
         };

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use holdfast_schema::admin::{OutageKind, RouterStatus};
+use holdfast_schema::config::{AnnounceSpec, PeerSpec};
 
 use super::delivery::{Delivery, Probe, Router, Targets, Traffic, family};
 use super::report::{Finding, Report};
@@ -39,7 +40,21 @@ impl Paths {
                 |r: &&Router| !r.is_uplink && (n == 0 || uplink(family(r.source), n).is_some());
             let routers =
                 uplinks.iter().chain(targets.routers.iter().filter(is_other)).cloned().collect();
-            let targets = Targets { routers, ..targets.clone() };
+            // An address that no working router receives is probed through all, because another director must announce it.
+            let is_unannounced =
+                |ip: &IpAddr| !targets.routers.iter().any(|r| r.is_uplink && r.receives(ip));
+            let mut targets = Targets { routers, ..targets.clone() };
+            for addresses in [
+                &mut targets.vips,
+                &mut targets.lips,
+                &mut targets.other_lips,
+                &mut targets.standby,
+            ] {
+                addresses.retain(|ip| {
+                    uplinks.iter().all(|r| family(r.source) != family(*ip) || r.receives(ip))
+                        || is_unannounced(ip)
+                });
+            }
             self.0.insert(
                 uplinks.clone(),
                 Path { targets, ..before.remove(&uplinks).unwrap_or_default() },
@@ -80,9 +95,10 @@ impl Paths {
                     (OutageKind::VipUndelivered, "VIP", &targets.vips),
                     (OutageKind::LipUndelivered, "LIP", &targets.lips),
                 ] {
-                    let lost = all.iter().filter(is_lost).filter(|ip| {
-                        family(**ip) == family(router.source) && self.any_delivers(ip)
-                    });
+                    let lost = all
+                        .iter()
+                        .filter(is_lost)
+                        .filter(|ip| router.receives(ip) && self.any_delivers(ip));
                     let lost = Vec::from_iter(lost);
                     findings.extend((!lost.is_empty()).then(|| {
                         let message = format!(
@@ -122,7 +138,7 @@ impl Paths {
         own.flat_map(|(router, Path { delivery, targets, .. })| {
             let addresses = targets.vips.iter().chain(&targets.lips);
             addresses
-                .filter(|ip| family(**ip) == family(router.source))
+                .filter(|ip| router.receives(ip))
                 .filter(|ip| !delivery.is_filtered(ip) || self.any_delivers(ip))
                 .filter_map(|ip| delivery.delivers(ip))
         })
@@ -134,9 +150,10 @@ impl Paths {
         &self,
         network: &Network,
         bird: &Exported,
-        learns_routes: bool,
+        announce: &AnnounceSpec,
         report: &mut Report,
     ) {
+        let learns_routes = announce.peers.iter().map(PeerSpec::sends_default).min() == Some(true);
         let defaults = || network.hops.gateways.iter().filter(|(_, gateway)| gateway.is_default());
         let routes = network.hops.table.iter().rev().take_while(|(prefix, _)| prefix.length() == 0);
         let first = routes
@@ -162,6 +179,7 @@ impl Paths {
             }
             report.routers.push(RouterStatus {
                 director: String::new(),
+                name: announce.peer_at(*address, &name).and_then(|peer| peer.name.clone()),
                 address: *address,
                 established: *established,
                 bfd_up: bfd.map(|session| session.is_up()),
@@ -211,9 +229,20 @@ mod tests {
 
     /// The report after ten rounds with two IPv4 routers, while clients' traffic arrives.
     fn report(loses: impl Fn(String, u8) -> bool) -> Report {
+        report_with_policy(&[], loses)
+    }
+
+    /// The same if the VIPs are withheld from some routers.
+    fn report_with_policy(excluded: &[u8], loses: impl Fn(String, u8) -> bool) -> Report {
         let mut targets = Targets { standby: vec![[198, 51, 100, 9].into()], ..targets() };
         targets.routers.push(router(6, "192.0.2.2", "192.0.2.3"));
-        let traffic = Traffic { vips: targets.vips.iter().copied().collect(), replies: [false; 2] };
+        for router in targets.routers.iter_mut().filter(|r| excluded.contains(&r.mac[0])) {
+            router.withheld.push("203.0.113.0/24".parse().unwrap());
+        }
+        let traffic = Traffic {
+            vips: targets.vips.iter().copied().filter(|_| excluded.len() < 2).collect(),
+            replies: [false; 2],
+        };
         let (mut paths, mut report) = (Paths::default(), Report::default());
         for _ in 0..10 {
             let is_lost = |p: &Probe| matches!(p.test, Test::Address(ip) if loses(ip.to_string(), p.router.mac[0]));
@@ -233,6 +262,18 @@ mod tests {
             let expected = format!("router {router} on eth0 does not deliver VIP 203.0.113.10,");
             assert!(found.len() == 1 && found[0].message.starts_with(&expected), "{found:?}");
         }
+    }
+
+    #[test]
+    fn limited_vip_is_an_outage_only_if_no_router_delivers_it() {
+        let findings = |excluded: &[u8]| {
+            report_with_policy(excluded, |ip, through| {
+                ip == "203.0.113.10" && excluded.contains(&through)
+            })
+            .findings
+        };
+        assert_eq!(findings(&[6]), []);
+        assert!(findings(&[4, 6])[0].message.contains("do not deliver VIP 203.0.113.10"));
     }
 
     #[test]

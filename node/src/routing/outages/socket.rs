@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_director::core::DELIVERY_PROBE_MAGIC;
 use holdfast_director::wire::{ethernet, icmp, ipv4};
+use holdfast_schema::config::AnnounceSpec;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrStorage, sendto};
 use socket2::{Domain, SockFilter, Socket, Type};
@@ -105,7 +106,11 @@ impl Prober {
 
     /// Lists the gateways on the data interfaces that the director would use. The gateways are ordered by the
     /// prefix length of their routes, shortest first.
-    pub fn routers(&mut self, network: &Network) -> io::Result<Vec<Router>> {
+    pub fn routers(
+        &mut self,
+        network: &Network,
+        announce: Option<&AnnounceSpec>,
+    ) -> io::Result<Vec<Router>> {
         let mut addresses = Vec::new();
         self.links.clear();
         for entry in getifaddrs()? {
@@ -141,14 +146,19 @@ impl Prober {
                 });
                 let (_, source) =
                     own.max_by_key(|(on, own)| (on == name, common_bits(*own, *ip)))?;
+                let withheld =
+                    announce.and_then(|a| Some(a.withheld_from(a.peer_at(gateway.peer?, name)?)));
                 Some(Router {
+                    withheld: withheld.into_iter().flatten().copied().collect(),
                     interface: name.clone(),
                     own_mac: link.mac,
                     mac: gateway.mac?,
                     source: *source,
                     gateway: *ip,
                     mtu: u16::try_from(link.mtu).unwrap_or(u16::MAX),
-                    is_uplink: length == 0 && gateway.peer.is_some(),
+                    is_uplink: length == 0
+                        && (gateway.peer.is_some()
+                            || announce.is_some_and(AnnounceSpec::has_local_peer)),
                 })
             };
             routers.extend(router());

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::cookie_failures::{self, CookieFailures};
-use super::delivery::{Probe, Targets, Traffic, family};
+use super::delivery::{OUTAGE_LOSSES, Probe, Targets, Test, Traffic, family};
 use super::drops::{Drops, Sample};
 use super::redirects::Redirects;
 use super::report::{self, Finding, Merged, MtuAge, Report};
@@ -117,7 +117,7 @@ pub fn run(outages: &Outages) {
             let merged = outages.merged(&cluster);
             watch.log_floods(syn_floods::flooded(&cluster, &merged.syns));
             watch.log(merged.outages);
-            watch.probe(deadline);
+            watch.probe(me, deadline);
         }
         std::thread::sleep(deadline.saturating_duration_since(Instant::now()));
     }
@@ -130,6 +130,8 @@ struct Watch {
     /// The targets of the last probes, or `None` while no probes are sent.
     targets: Option<Targets>,
     results: Vec<(Probe, bool)>,
+    /// The number of consecutive rounds in which only other directors have received the probes for this director's LIPs.
+    bypassed_rounds: u32,
     redirects: Redirects,
     mtu_age: MtuAge,
     drops: Drops,
@@ -261,19 +263,34 @@ impl Watch {
         }
         let network = context.node.network.borrow().clone();
         let has_router = |vip| network.condition(family(vip)) == Some(Condition::Working);
-        let is_connected = context.cluster.vips().into_iter().all(has_router)
-            && bird.as_ref().as_ref().is_ok_and(|bird| !bird.established.is_empty());
+        let (Ok(bird), Some(announce)) = (&*bird, &context.node.spec.announce) else {
+            return report.findings.extend(self.sessions.findings());
+        };
+        // A VIP that is limited to some peers depends on their sessions.
+        let has_session = |vip| {
+            bird.routes.contains_key(&vip)
+                || !(1..announce.peers.len()).contains(&announce.excluded_peers(vip))
+        };
+        let is_connected = !bird.established.is_empty()
+            && context.cluster.vips().into_iter().all(|vip| has_router(vip) && has_session(vip));
         for finding in self.sessions.findings() {
-            match is_connected && finding.kind == OutageKind::BgpDown.label() {
+            let has_other =
+                finding.kind == OutageKind::BgpDown.label() || bird.bfd.iter().any(|s| s.is_up());
+            match is_connected && has_other {
                 true => report.warnings.push(format!("{}; another session is up", finding.message)),
                 false => report.findings.push(finding),
             }
         }
-        if let Ok(bird) = &*bird {
-            let peers = context.node.spec.announce.iter().flat_map(|announce| &announce.peers);
-            let learns_routes = peers.map(|peer| peer.multihop.is_none()).min() == Some(true);
-            self.paths.describe(&network, bird, learns_routes, report);
+        if announce.has_local_peer()
+            && self.targets.is_some()
+            && self.bypassed_rounds >= OUTAGE_LOSSES
+        {
+            report.warnings.push(
+                "other directors receive this director's LIPs: its FRR may not pass on its routes"
+                    .into(),
+            );
         }
+        self.paths.describe(&network, bird, announce, report);
     }
 
     /// Returns the listeners that are flooded or have used a defence, and looks for failures after their cookies.
@@ -421,7 +438,7 @@ impl Watch {
             return None;
         }
         let network = node.network.borrow().clone();
-        let routers = self.prober.as_mut()?.routers(&network);
+        let routers = self.prober.as_mut()?.routers(&network, node.spec.announce.as_ref());
         let routers = routers.inspect_err(|error| tracing::warn!(%error, "cannot list addresses"));
         let in_service = context.others.iter().filter(|(_, report)| report.mtu.is_some());
         let health = outages.health.current();
@@ -440,12 +457,18 @@ impl Watch {
     }
 
     /// Sends this round's probes and waits for their replies.
-    fn probe(&mut self, deadline: Instant) {
+    fn probe(&mut self, me: DirectorId, deadline: Instant) {
         let (Some(prober), Some(targets)) = (&self.prober, &self.targets) else { return };
         let probes = self.paths.plan(targets);
         let (answered, redirects) =
             prober.exchange((&probes, rand::random()), 0..probes.len(), deadline);
         self.redirects.record(targets, &redirects);
+        let is_lip = |index: usize| matches!(probes[index].test, Test::Address(ip) if targets.lips.contains(&ip));
+        let responders = answered.iter().filter(|(index, _)| is_lip(**index));
+        if let Some(reaches_owner) = responders.map(|(_, id)| *id == me.0 as u16).max() {
+            self.bypassed_rounds =
+                if reaches_owner { 0 } else { self.bypassed_rounds.saturating_add(1) };
+        }
         let result = |(index, probe)| (probe, answered.contains_key(&index));
         self.results = probes.into_iter().enumerate().map(result).collect();
     }

@@ -66,6 +66,8 @@ pub struct LeadingDrop {
 pub struct RouterStatus {
     /// The director's name.
     pub director: String,
+    /// The router's name in the director's node file.
+    pub name: Option<String>,
     /// The router's address.
     pub address: std::net::IpAddr,
     /// The data interface towards the router. It is empty if there is none.

@@ -114,6 +114,8 @@ pub struct AnnounceSpec {
     pub local_as: Option<u32>,
     /// The declared BGP peers.
     pub peers: Vec<super::PeerSpec>,
+    /// The policies for announced addresses.
+    pub policies: Vec<super::PolicySpec>,
 }
 
 /// The protocol with which a director attracts traffic.

@@ -165,6 +165,7 @@ fn announce(table: &Table<'_, '_>, interfaces: &[&String]) -> Option<AnnounceSpe
     }
     let convergence_ms = table.millis("convergence-time");
     let (local_as, peers) = super::peer::read(table, mode == Some(AnnounceMode::Lan));
+    let policies = super::policy::read(table, &peers);
     table.finish();
     Some(AnnounceSpec {
         mode: mode?,
@@ -175,6 +176,7 @@ fn announce(table: &Table<'_, '_>, interfaces: &[&String]) -> Option<AnnounceSpe
         convergence_ms: convergence_ms?,
         local_as,
         peers,
+        policies,
     })
 }
 

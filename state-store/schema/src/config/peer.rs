@@ -1,6 +1,6 @@
 //! Defines and reads the BGP peers that a node file declares.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -10,6 +10,8 @@ use super::read::{Table, read_inline};
 
 /// The maximum number of a director's peers.
 const MAX_PEERS: usize = 16;
+
+const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// A BGP peer of a director.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -38,6 +40,16 @@ impl PeerSpec {
         self.name.clone().or_else(unnamed).unwrap_or_default()
     }
 
+    /// Whether the peer is FRR on the director's own machine.
+    pub fn is_local(&self) -> bool {
+        self.address == Some(LOCAL)
+    }
+
+    /// Whether the director learns its default routes from the peer.
+    pub fn sends_default(&self) -> bool {
+        self.multihop.is_none() && !self.is_local()
+    }
+
     /// The keys that differ from their defaults, with their values.
     fn keys(&self) -> impl Iterator<Item = (&'static str, String)> {
         let all = [
@@ -46,7 +58,7 @@ impl PeerSpec {
             ("interface", self.interface.clone()),
             ("as", Some(self.as_number.to_string())),
             ("password-file", self.password_file.as_ref().map(|path| path.display().to_string())),
-            ("bfd", (!self.bfd).then(|| "false".to_owned())),
+            ("bfd", (!self.bfd && !self.is_local()).then(|| "false".to_owned())),
             ("multihop", self.multihop.map(|hops| hops.to_string())),
         ];
         all.into_iter().filter_map(|(key, value)| Some((key, value?)))
@@ -108,9 +120,16 @@ fn peer(table: &Table<'_, '_>) -> Option<PeerSpec> {
     } else if multihop.is_some() && interface.is_some() {
         table.invalid("multihop", "needs `address`", "an unnumbered peer is always on-link");
     }
+    for key in
+        ["bfd", "multihop"].into_iter().filter(|key| table.has(key) && address == Some(LOCAL))
+    {
+        table.invalid(key, "does not apply to FRR on this machine", "remove it");
+    }
     let is_link_local = matches!(address, Some(IpAddr::V6(ip)) if ip.is_unicast_link_local());
     if is_link_local
-        || address.is_some_and(|ip| ip.is_unspecified() || ip.is_multicast() || ip.is_loopback())
+        || address.is_some_and(|ip| {
+            ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() && ip != LOCAL
+        })
     {
         table.invalid(
             "address",
@@ -137,13 +156,14 @@ fn peer(table: &Table<'_, '_>) -> Option<PeerSpec> {
         interface,
         as_number: as_number?,
         password_file,
-        bfd: bfd?,
+        bfd: bfd? && address != Some(LOCAL),
         multihop,
     })
 }
 
 /// Reads `local-as` and the peers of `[announce]`.
 pub(super) fn read(announce: &Table<'_, '_>, is_lan: bool) -> (Option<u32>, Vec<PeerSpec>) {
+    let local_as = as_number(announce, "local-as");
     let (tables, mut peers) = (announce.tables("peer"), Vec::<PeerSpec>::new());
     if tables.len() > MAX_PEERS {
         announce.invalid("peer", &format!("has more than {MAX_PEERS} tables"), "remove some");
@@ -166,9 +186,22 @@ pub(super) fn read(announce: &Table<'_, '_>, is_lan: bool) -> (Option<u32>, Vec<
             let key = if new.address.is_some() { "address" } else { "interface" };
             table.invalid(key, "repeats an earlier peer", "declare each session once");
         }
+        if new.is_local() && tables.len() > 1 {
+            table.invalid(
+                "address",
+                "names FRR on this machine, which must be the only peer",
+                "configure the routers in FRR",
+            );
+        } else if new.is_local() && Some(new.as_number) == local_as {
+            table.invalid(
+                "as",
+                "equals `local-as`, but FRR on this machine needs eBGP",
+                "choose a `local-as` that no router has",
+            );
+        }
         peers.push(new);
     }
-    (as_number(announce, "local-as"), peers)
+    (local_as, peers)
 }
 
 #[cfg(test)]
@@ -191,6 +224,7 @@ mod tests {
             ("interface=eth0,as=23456", "reserved"),
             ("interface=eth0,as=1,multihop=2", "needs `address`"),
             ("interface=a\";b,as=1", "unsupported character"),
+            ("address=127.0.0.1,as=1,bfd=true", "does not apply"),
             ("address=fe80::1,as=1", "link-local"),
             ("adress=192.0.2.1,as=1", "adress"),
         ] {

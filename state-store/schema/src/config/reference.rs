@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use super::keys::{ANNOUNCE, CLUSTER, Key, Kind, NODE, Only, PEER, Presence, Section};
+use super::keys::{ANNOUNCE, CLUSTER, Key, Kind, NODE, Only, PEER, POLICY, Presence, Section};
 use super::{
     BackendSpec, DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, RuleSpec, Settings, SplitSpec,
     Value, format_millis,
@@ -30,7 +30,7 @@ pub fn markdown() -> String {
     out.push_str("\n## The node file\n\n```toml\n");
     out.push_str(EXAMPLE_NODE);
     out.push_str("```\n");
-    for section in [&NODE, &ANNOUNCE, &PEER] {
+    for section in [&NODE, &ANNOUNCE, &PEER, &POLICY] {
         print(&mut out, section, &|_| None);
     }
     out.push_str("\n## The cluster file\n\n```toml\n");

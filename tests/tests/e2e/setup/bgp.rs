@@ -140,7 +140,7 @@ pub fn start_frr(router: &Machine) -> Result<Vec<Background>> {
         })?;
         Ok(process)
     };
-    ["zebra", "bfdd", "bgpd"].iter().map(start).collect()
+    ["zebra", "staticd", "bfdd", "bgpd"].iter().map(start).collect()
 }
 
 /// Checks BFD, the routes of both families, and requests. `count_bfd` prints the number of BFD sessions that are up.

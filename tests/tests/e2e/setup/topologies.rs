@@ -53,19 +53,25 @@ fn fabric_session(local_as: usize, neighbour: &str, remote_as: usize) -> String 
     )
 }
 
+fn configure_kernel(router: &Machine, director: &Machine) -> Result<()> {
+    router.write("/run/sysctl.conf", &director.ok("holdfast router-config linux")?)?;
+    router.write("/run/rules.nft", &director.ok("holdfast router-config nftables")?)?;
+    router.ok("sysctl -qp /run/sysctl.conf; nft -f /run/rules.nft").map(drop)
+}
+
 fn start_bird(router: &Machine, configuration: &str) -> Result<()> {
     router.write("/etc/bird/bird.conf", configuration)?;
     router.ok("bird -p; systemctl restart bird").map(drop)
 }
 
 impl Fabric {
-    /// `keys` are further keys of each peer.
-    fn start(topology: Topology, speakers: [&str; 2], keys: &str) -> Result<Fabric> {
-        let site = Site::new(&format!("{topology:?}").to_lowercase(), Sysctls::Debian)?;
+    /// Creates and connects the machines.
+    fn new(name: &str, topology: Topology) -> Result<Fabric> {
+        let site = Site::new(name, Sysctls::Debian)?;
         let (backend, client) =
             (site.behind_router("backend", 1)?, site.behind_router("client", 2)?);
         Echo::start(&backend.netns, "10.0.1.2:7".parse()?)?;
-        let mut fabric = Fabric {
+        let fabric = Fabric {
             routers: [site.machine("r1")?, site.machine("r2")?],
             directors: [site.machine("d1")?, site.machine("d2")?],
             client,
@@ -73,6 +79,13 @@ impl Fabric {
             servers: (Vec::new(), backend),
         };
         fabric.connect(topology)?;
+        Ok(fabric)
+    }
+
+    /// `keys` follows each `--peer` option.
+    fn start(topology: Topology, speakers: [&str; 2], keys: &str) -> Result<Fabric> {
+        let mut fabric =
+            Fabric::new(&format!("{topology:?}-{}", speakers[1]).to_lowercase(), topology)?;
         let peer = |r, d| {
             let at = match topology {
                 Topology::Unnumbered => format!("interface=eth{r}"),
@@ -88,11 +101,8 @@ impl Fabric {
         let printed = d1.expect(0, &format!("holdfast setup {}", options(1)))?;
         d1.write("/run/cluster.toml", &cluster_file())?;
         d1.ok("holdfast apply -f /run/cluster.toml")?;
-        let kernel = d1.ok("holdfast router-config linux")?;
         for router in fabric.routers.iter().chain([&fabric.site.router]) {
-            router.write("/run/sysctl.conf", &kernel)?;
-            router.write("/run/rules.nft", &d1.ok("holdfast router-config nftables")?)?;
-            router.ok("sysctl -qp /run/sysctl.conf; nft -f /run/rules.nft")?;
+            configure_kernel(router, d1)?;
         }
         for ((r, router), speaker) in (1..).zip(&fabric.routers).zip(speakers) {
             let ends = match topology {
@@ -178,7 +188,7 @@ impl Fabric {
     /// Makes r1 silent, and then drains and stops a director.
     fn lose_first_router(&self) -> Result<()> {
         let exchanges = self.exchanges()?;
-        self.wait_for_status(&["d1 eth1 up up ok 50 %", "d2 eth1 up up ok 50 %"])?;
+        self.wait_for_status(&["r1 d1 eth1 up up ok 50 %", "r1 d2 eth1 up up ok 50 %"])?;
         let drop_all =
             |hook| format!("chain {hook}s {{ type filter hook {hook} priority 0; policy drop; }};");
         self.routers[0].ok(&format!(
@@ -283,6 +293,77 @@ fn static_route_on_a_lan_leaves_a_silent_router() -> Result<()> {
         director.ok("ip route add 10.0.2.0/24 nexthop via 10.100.0.1 nexthop via 10.100.0.2")?;
     }
     fabric.lose_first_router()
+}
+
+#[test]
+fn policy_adds_communities_and_limits_a_vip_to_one_router() -> Result<()> {
+    let policies = " --policy prefixes=203.0.113.0/24+2001:db8:113::/64,communities=65000:7+4200000000:1:2 \
+                    --policy prefixes=2001:db8:113::10,peers=r2";
+    let fabric = Fabric::start(Topology::DualHomed, ["bird"; 2], policies)?;
+    let ([r1, r2], [d1, _]) = (&fabric.routers, &fabric.directors);
+    let route = |router: &Machine, vip| router.ok(&format!("birdc show route all for {vip}"));
+    ensure_contains(&route(r1, VIPS[0])?, &["to-d1", "(65000,7)", "(4200000000, 1, 2)"])?;
+    ensure_contains(&route(r2, VIPS[1])?, &["to-d1", "(65000,7)"])?;
+    ensure!(!route(r1, VIPS[1])?.contains("to-d"));
+    fabric.exchanges()?.into_iter().try_for_each(Exchange::finish)?;
+    assert_contains(
+        &d1.ok("echo '# a note' >>/etc/bird/bird.conf; holdfast setup")?,
+        "nothing to change",
+    );
+    // The other router does not make up for the limited VIP's session, and is not blamed for it.
+    r2.ok("systemctl stop bird")?;
+    fabric.wait_for_status(&[
+        "OUTAGE",
+        "BGP session router2 is down",
+        "r1 d1 eth1 up up ok",
+        "deliver VIP 2001:db8:113::10",
+    ])?;
+    assert_contains(
+        &d1.run("sed -i s/65000:7/65000:8/ /etc/holdfast/node.toml; holdfast doctor")?.stdout,
+        "policies in bird.conf differ",
+    );
+    Ok(())
+}
+
+#[test]
+fn machines_that_run_frr_become_directors() -> Result<()> {
+    let fabric = Fabric::new("frr-hosts", Topology::Racks)?;
+    let (spine, mut daemons) = (&fabric.site.router, Vec::new());
+    let mut setup = "holdfast setup".to_owned();
+    for (r, host) in (1..).zip(&fabric.routers) {
+        daemons.extend(start_router(host, r, "frr", "")?);
+        wait_for_text(&["default"], DEADLINE, || host.ok("ip -6 route"))?;
+        let printed = host.expect(
+            0,
+            &format!("{setup} --yes --local-as 65100 --peer address=127.0.0.1,as=6500{r}"),
+        )?;
+        setup = next_command(&printed)?.split(" --peer").next().unwrap_or_default().to_owned();
+        host.write("/run/cluster.toml", &cluster_file())?;
+        host.ok("holdfast apply -f /run/cluster.toml")?;
+        configure_kernel(spine, host)?;
+        host.ok("holdfast router-config frr >/run/holdfast.frr && vtysh -f /run/holdfast.frr")?;
+    }
+    let [d1, d2] = &fabric.routers;
+    let wait_for_paths = |count| {
+        eventually("the spine has the paths", DEADLINE, || {
+            let routes =
+                spine.ok(&format!("ip route show {}; ip -6 route show {}", VIPS[0], VIPS[1]))?;
+            ensure!(routes.matches("via ").count() == count, "{}", fabric.routes());
+            Ok(())
+        })
+    };
+    wait_for_paths(4)?;
+    wait_until_faultless(d1)?;
+    let exchanges = fabric.exchanges()?;
+    d1.ok("holdfast node drain d2")?;
+    wait_for_paths(2)?;
+    wait_for_rounds(&exchanges, 20)?;
+    d2.ok("holdfast node undrain d2")?;
+    wait_for_paths(4)?;
+    d1.ok("systemctl stop holdfastd")?;
+    wait_for_paths(2)?;
+    wait_for_rounds(&exchanges, 20)?;
+    exchanges.into_iter().try_for_each(Exchange::finish)
 }
 
 #[test]

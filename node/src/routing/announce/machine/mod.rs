@@ -14,7 +14,7 @@ use contact::Contact;
 use holdfast_schema::cluster::{MemberState, PlannedChange, PlannedKind};
 
 use super::desired::{DesiredLevels, Level};
-use super::steps::{Drain, DrainStep};
+use super::steps::{Drain, DrainStep, QUIET_MS, ROUTER_REACTION_TIMEOUT_MS};
 use crate::routing::outages::handover::Handover;
 
 /// The delay between the last change of an announcement and the end of the planned change.
@@ -161,6 +161,8 @@ pub struct Machine {
     kind: PlannedKind,
     /// The time at which an announcement last changed.
     changed_ms: u64,
+    /// The time until which a stop waits for its traffic to end, once probes reach other directors.
+    stop_deadline_ms: u64,
     quorum: Contact,
     majority: Contact,
     leader_wait_ms: u64,
@@ -184,6 +186,7 @@ impl Machine {
             interrupted: false,
             kind: PlannedKind::Join,
             changed_ms: now_ms,
+            stop_deadline_ms: 0,
             quorum: Contact::lost_at(now_ms),
             majority: Contact::lost_at(now_ms),
             leader_wait_ms: LEADER_WAIT_MS,
@@ -454,6 +457,9 @@ impl Machine {
             }
         }
         if inputs.is_stopping && inputs.handover.is_pending() {
+            self.stop_deadline_ms = inputs.now_ms + ROUTER_REACTION_TIMEOUT_MS;
+        }
+        if inputs.now_ms < self.stop_deadline_ms {
             return DesiredLevels { vips: Level::Draining, lips: Level::Draining };
         }
         // A director that is cut off still forwards, but routers should prefer any other director.
@@ -478,7 +484,9 @@ impl Machine {
         let awaits_routers = matches!(self.stage, Stage::Serving | Stage::Draining(_))
             && desired.any()
             && inputs.others_serve.is_ok()
-            && (inputs.handover == Handover::Starting || inputs.handover.is_pending());
+            && (inputs.handover == Handover::Starting
+                || inputs.handover.is_pending()
+                || now_ms < self.stop_deadline_ms && inputs.quiet_all_ms < QUIET_MS);
         out.may_stop = inputs.is_stopping && !awaits_routers;
         if out.may_stop {
             desired = self.last_desired;

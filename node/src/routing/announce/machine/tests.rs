@@ -660,12 +660,23 @@ fn stop_lowers_routes_until_probes_reach_others() {
     for (handover, expected) in [
         (Handover::Starting, (FULL, false)),
         (Handover::Lips("a LIP".into()), (LOWEST, false)),
-        (Handover::Complete, (LOWEST, true)),
+        (Handover::Complete, (LOWEST, false)),
     ] {
         world.inputs.handover = handover;
         let out = world.tick();
         assert_eq!((out.desired, out.may_stop), expected);
     }
+    world.run(QUIET_MS);
+    assert!(world.tick().may_stop, "the traffic has ended");
     (world.inputs.handover, world.inputs.others_serve) = (Handover::Starting, Err("down".into()));
     assert!(world.tick().may_stop);
+}
+
+#[test]
+fn lips_stay_while_withdrawn_vips_reach_no_other_director() {
+    let mut world = World::serving();
+    (world.machine.convergence_ms, world.inputs.state) = (1_000, Some(MemberState::Draining));
+    world.inputs.handover = Handover::Vips("a VIP".into());
+    world.run(7_000);
+    assert_eq!(world.tick().desired, DesiredLevels { vips: Level::Nothing, ..FULL });
 }

@@ -10,7 +10,7 @@ mod node;
 use std::ops::RangeInclusive;
 
 pub use cluster::CLUSTER;
-pub use node::{ANNOUNCE, NODE, PEER};
+pub use node::{ANNOUNCE, NODE, PEER, POLICY};
 
 pub use super::backend::BACKEND;
 pub use super::discovery::DISCOVERY;

@@ -231,6 +231,11 @@ pub static ANNOUNCE: Section = Section {
             Kind::Tables(&PEER),
             "The BGP peers, at most 16.",
         ).absent("only BIRD's configuration names the routers"),
+        Key::new(
+            "policy",
+            Kind::Tables(&POLICY),
+            "Communities and limits for announced addresses, at most 64.",
+        ).absent("all peers receive all addresses"),
     ]],
     unsupported: &[],
 };
@@ -246,7 +251,11 @@ pub static PEER: Section = Section {
             Kind::Name,
             "The router's name. Peers of different directors that have the same name are one router.",
         ).absent("the value of `address` or `interface`"),
-        Key::new("address", Kind::Address, "The router's address.").absent("`interface` is required"),
+        Key::new(
+            "address",
+            Kind::Address,
+            "The router's address, or `127.0.0.1` for [FRR on this machine](topologies.md#a-machine-that-runs-frr).",
+        ).absent("`interface` is required"),
         Key::new(
             "interface",
             Kind::Interface,
@@ -268,6 +277,27 @@ pub static PEER: Section = Section {
             Kind::Integer(2..=255),
             "The maximum number of hops to the router. No default route is learned from such a peer.",
         ).absent("the router is on-link"),
+    ]],
+    unsupported: &[],
+};
+
+/// The keys of `[[announce.policy]]` in a node file.
+pub static POLICY: Section = Section {
+    title: "[[announce.policy]]",
+    intro: "A policy for the VIPs and LIPs in some prefixes. Every matching policy applies. `holdfast setup` writes \
+            the policies into BIRD's configuration. See [policies](topologies.md#communities-and-limited-vips).",
+    parts: &[&[
+        Key::new("prefixes", Kind::Prefixes, "The addresses or prefixes, at most 64.").required(),
+        Key::new(
+            "communities",
+            Kind::Texts,
+            "The BGP communities to add, at most 64: `A:B`, the large `A:B:C`, `no-export` or `no-advertise`.",
+        ).absent("none are added"),
+        Key::new(
+            "peers",
+            Kind::Texts,
+            "The names of the only peers that receive the addresses. With `[]`, this director does not announce them.",
+        ).absent("all peers receive them"),
     ]],
     unsupported: &[],
 };
