@@ -43,11 +43,16 @@ CONSOLE ?= 1
 PROMETHEUS ?=
 # make lab-up, make demo, make chaos: LAN=1 selects a plain LAN without BGP
 LAN ?=
-lan = $(if $(filter-out 0 no,$(LAN)),--lan)
+# make lab-up, make demo, make chaos: the network of routers
+TOPOLOGY ?=
+network = $(if $(filter-out 0 no,$(LAN)),--lan) $(if $(TOPOLOGY),--topology $(TOPOLOGY))
 # make lab-up, make demo, make chaos: the cluster's session-copies. Demo and chaos use DIRECTORS only if it is set.
 COPIES ?=
 copies = $(if $(COPIES),--session-copies $(COPIES))
 size = $(if $(call named,DIRECTORS),--directors $(DIRECTORS)) $(copies)
+# make chaos: enlarged labs run the optimised programs, because two cores cannot flood six daemons of the profile `lab`.
+enlarged = $(findstring --directors,$(size) $(ARGS))
+CHAOS_BIN = $(if $(enlarged),$(BIN),$(LAB_BIN))
 watched = $(filter-out 0 no,$(PROMETHEUS))
 # make test-kernels: the runs, the Debian suites that provide the kernels, the network cards, and the time limit per run
 # in seconds
@@ -69,6 +74,7 @@ help: ## Show this list
 	@echo "    soak    SEEDS=$(SOAK_SEEDS) FROM=$(FROM)"
 	@echo "    lab-up  DIRECTORS=$(DIRECTORS) BACKENDS=$(BACKENDS) CLIENTS=$(CLIENTS) PROXIES=$(PROXIES) CONSOLE=$(CONSOLE) LAB=$(LAB) (lab-down: LAB)"
 	@echo "    demo, chaos, lab-up  PROMETHEUS=$(or $(PROMETHEUS),(1: with dashboards)) LAN=$(or $(LAN),(1: a plain LAN without BGP))"
+	@echo "            TOPOLOGY=$(or $(TOPOLOGY),(one-router, two-routers, dual-homed, unnumbered, leaf-spine or two-sites))"
 	@echo "            COPIES=$(or $(COPIES),(session-copies: 3, 5 or all)) DIRECTORS=N (chaos: enlarges the labs, up to 6)"
 	@echo "    test-kernels  RUNS=\"$(RUNS)\" LIMIT=$(LIMIT) (seconds per run)"
 	@echo "            KERNELS=\"$(KERNELS)\""
@@ -86,7 +92,7 @@ packages: cargo ## Install the Debian packages that are missing (starts and enab
 
 .PHONY: lab-packages
 lab-packages: cargo
-	@$(SUDO) deploy/packages.sh lab
+	@$(SUDO) deploy/packages.sh $(if $(filter dual-homed unnumbered leaf-spine,$(TOPOLOGY) $(ARGS)),fabric,lab)
 
 .PHONY: build
 build: build-kubernetes ## Build all programs with full optimisation, in target/release
@@ -126,18 +132,18 @@ image: cargo $(if $(HOLDFAST_BIN_DIR),,build-kubernetes) ## Build the Kubernetes
 demo: lab-packages $(if $(HOLDFAST_BIN_DIR),,$(if $(ARGS)$(watched),build-lab,build-demo)) ## Start the lab, inject faults under real traffic and report which connections survived
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(REPORT)))
-	$(SUDO) $(LAB_BIN)/holdfast-chaos demo --bin-dir $(LAB_BIN) --seed $(SEED) $(lan) $(size) $(if $(watched),--prometheus) $(ARGS) --commit $(COMMIT) --report $(abspath $(REPORT))
+	$(SUDO) $(LAB_BIN)/holdfast-chaos demo --bin-dir $(LAB_BIN) --seed $(SEED) $(network) $(size) $(if $(watched),--prometheus) $(ARGS) --commit $(COMMIT) --report $(abspath $(REPORT))
 
 .PHONY: chaos
-chaos: lab-packages $(if $(HOLDFAST_BIN_DIR),,build-lab) ## Run a matrix of faults in labs of up to six directors (SEEDS=5 or SEED=3, FAULTS=kill-all,cut-off, MATRIX=FILE)
+chaos: lab-packages $(if $(HOLDFAST_BIN_DIR),,$(if $(enlarged),build,build-lab)) ## Run a matrix of faults in labs of up to six directors (SEEDS=5 or SEED=3, FAULTS=kill-all,cut-off, MATRIX=FILE)
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(MATRIX)))
-	$(SUDO) $(LAB_BIN)/holdfast-chaos chaos --bin-dir $(LAB_BIN) $(CHAOS_SEEDS) $(lan) $(size) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
+	$(SUDO) $(CHAOS_BIN)/holdfast-chaos chaos --bin-dir $(CHAOS_BIN) $(CHAOS_SEEDS) $(network) $(size) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
 
 .PHONY: lab-up
 lab-up: $(if $(HOLDFAST_BIN_DIR),,lab-packages build-lab) ## Start the lab with traffic and the web console (DIRECTORS, BACKENDS, CLIENTS, PROXIES=0, CONSOLE=0, LAB=lab.json, PROMETHEUS=1)
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
-	$(SUDO) $(LAB_BIN)/holdfast-chaos lab up --bin-dir $(LAB_BIN) --directors $(DIRECTORS) --backends $(BACKENDS) --clients $(CLIENTS) --lab $(abspath $(LAB)) $(if $(filter-out 0 no,$(PROXIES)),--proxies) $(if $(filter-out 0 no,$(CONSOLE)),--console) $(lan) $(copies) $(if $(watched),--prometheus)
+	$(SUDO) $(LAB_BIN)/holdfast-chaos lab up --bin-dir $(LAB_BIN) --directors $(DIRECTORS) --backends $(BACKENDS) --clients $(CLIENTS) --lab $(abspath $(LAB)) $(if $(filter-out 0 no,$(PROXIES)),--proxies) $(if $(filter-out 0 no,$(CONSOLE)),--console) $(network) $(copies) $(if $(watched),--prometheus)
 
 .PHONY: lab-down
 lab-down: ## Remove the lab that LAB=lab.json describes

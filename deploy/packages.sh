@@ -3,6 +3,7 @@
 #
 #   build    compile Holdfast
 #   lab      compile Holdfast and run a lab
+#   fabric   the same for a lab with FRR
 #   deb      build the Debian packages from existing binaries
 #   watch    show a lab in dashboards
 #   test     run the tests (the default)
@@ -44,7 +45,7 @@ test|mariadb-server|mariadbd|is a backend in the tests of health checks
 test|python3-aiosmtpd|/usr/lib/python3/dist-packages/aiosmtpd|is the mail server in the tests of health checks
 test|python3-grpcio|/usr/lib/python3/dist-packages/grpc|is the gRPC server in the tests of health checks
 test|vsftpd|vsftpd|is the FTP server in the tests
-test|frr|/usr/lib/frr/bgpd|runs the configuration that `holdfast router-config` prints
+fabric|frr|/usr/lib/frr/bgpd|runs the configuration that `holdfast router-config` prints
 test|curl|curl|fetches through the load balancer in the tests
 test|nghttp2-client|h2load|sends HTTP/2 requests through the proxies in the tests
 test|git|git|checks out the first release for the upgrade tests
@@ -71,18 +72,18 @@ bench|ipvsadm|ipvsadm|configures IPVS, a baseline in the benchmarks
 kernels|qemu-system-x86|qemu-system-x86_64|boots the guests
 kernels|mmdebstrap|mmdebstrap|builds the disk images of the guests
 kernels|cpio|cpio|packs the initial RAM disk of the guests
-kernels|frr|/usr/lib/frr/bgpd|is the router of the quick start
 kernels|curl|curl|is the client of the quick start
 '
 case "${1:-test}" in
     build) wanted=' build ' ;;
     lab) wanted=' build lab ' ;;
+    fabric) wanted=' build lab fabric ' ;;
     deb) wanted=' deb ' ;;
     watch) wanted=' watch ' ;;
-    test) wanted=' build lab deb test ' ;;
-    bench) wanted=' build lab deb test bench kernels ' ;;
-    kernels) wanted=' build lab deb kernels ' ;;
-    *) echo "usage: $0 [build | lab | deb | watch | test | bench | kernels]" >&2; exit 2 ;;
+    test) wanted=' build lab fabric deb test ' ;;
+    bench) wanted=' build lab fabric deb test bench kernels ' ;;
+    kernels) wanted=' build lab fabric deb kernels ' ;;
+    *) echo "usage: $0 [build | lab | fabric | deb | watch | test | bench | kernels]" >&2; exit 2 ;;
 esac
 
 present() {

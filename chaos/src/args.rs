@@ -111,6 +111,9 @@ pub enum Action {
         #[command(flatten)]
         impairment: Impairment,
     },
+    /// Copy frames between two sites with a delay; run this in the namespace between them
+    #[command(hide = true)]
+    Delay,
     /// Send a probe packet for each connection listed on standard input, so that the router records its path
     #[command(hide = true)]
     Probe,
@@ -148,7 +151,7 @@ pub enum LabAction {
     /// The directory of the Holdfast binaries is first on PATH. HOLDFAST_SOCKET is set to the machine's own admin
     /// socket on a director, and to that of the first director on other machines. The exit code is the command's.
     Shell {
-        /// The machine: a director (d1, d2, ...), a backend (b1, ...), a client (c1, ...) or the router (r1)
+        /// The machine: a director (d1, d2, ...), a backend (b1, ...), a client (c1, ...) or a router (r1, ...)
         machine: String,
         /// The lab's description file
         #[arg(long, default_value = "lab.json")]
@@ -256,6 +259,9 @@ pub struct LabOptions {
     /// Build a plain LAN without BGP: one bridge and subnet, a gateway, and one more client behind the gateway
     #[arg(long, conflicts_with = "bridge")]
     pub lan: bool,
+    /// The network of routers [default: one-router; two-routers for a demo's default steps]
+    #[arg(long, value_enum, conflicts_with_all = ["bridge", "lan"])]
+    pub topology: Option<Topology>,
     /// MTU of all links
     #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u16).range(1500..=9216))]
     pub mtu: u16,
@@ -275,7 +281,7 @@ impl LabOptions {
         match (self.lan, self.bridge) {
             (true, _) => Topology::Lan,
             (false, true) => Topology::Bridge,
-            (false, false) => Topology::Routed,
+            (false, false) => self.topology.unwrap_or_default(),
         }
     }
 }
@@ -417,6 +423,9 @@ pub struct Chaos {
     /// Run the matrix on a plain LAN without BGP
     #[arg(long)]
     pub lan: bool,
+    /// The network of routers; with several, one lab runs the faults that depend on the network [default: one-router]
+    #[arg(long, value_enum, conflicts_with = "lan")]
+    pub topology: Option<Topology>,
     /// The address families that the labs' traffic uses
     #[arg(long, value_enum, default_value_t = Families::Both)]
     pub families: Families,
@@ -447,6 +456,7 @@ impl Chaos {
             modes: true,
             proxies: true,
             lan: self.lan,
+            topology: self.topology,
             ..LabOptions::default()
         }
     }

@@ -105,6 +105,7 @@ async fn dispatch(action: Action) -> Result<ExitCode> {
         }
         Action::Relay { directors, impairment } => lab::relay::main(directors, impairment).await?,
         Action::StepFlood { run, step } => scenario::run::flood::send(&run, step).await?,
+        Action::Delay => lab::fabric::delay::main()?,
         Action::Probe => router::probes::send(std::io::stdin().lines())?,
         Action::Solicit { addresses } => {
             println!("{}", serde_json::to_string(&router::holders::solicit(&addresses)?)?);

@@ -49,7 +49,7 @@ table! {
     OpeningFailed: KnownFault, "Connection attempts around a crash, which end with an error instead of being retransmitted",
         "the router still sent them to a failed director";
     Undetected: Inherent("Detecting a failure takes time, and only the sender can repeat a datagram."),
-        "Datagrams between a director's failure and the move of its routes", "the router still used the failed director";
+        "Datagrams between the failure of a director, router or link and the move of its routes", "the routes still led to the failure";
     Unserved: Inherent("No machine is left to forward the packets."),
         "Datagrams, connection attempts, and connections that time out", "no director was serving",
         rates: &[(TimedOut, 40, 12)];

@@ -49,7 +49,7 @@ pub const GROUPS: [&str; 4] = ["echo", "drip", "bulk", "udp"];
 
 /// The names of all backend groups. Every backend belongs to all of them.
 pub fn groups(plan: &Plan) -> Vec<String> {
-    let others = modes::services().filter(|_| plan.modes).map(|service| service.name);
+    let others = modes::services(plan.topology).filter(|_| plan.modes).map(|service| service.name);
     GROUPS.into_iter().map(str::to_owned).chain(others).collect()
 }
 
@@ -170,7 +170,7 @@ pub fn cluster_file(plan: &Plan) -> String {
         let address = |machine| SocketAddr::new(plan.backend_address(machine), backend_port);
         text += &group(plan, name, protocol, address);
     }
-    for service in modes::services().filter(|_| plan.modes) {
+    for service in modes::services(plan.topology).filter(|_| plan.modes) {
         let (name, at) =
             (&service.name, SocketAddr::new(plan.topology.vip(service.variant.vip), service.port));
         let protocol = if service.protocol == Protocol::Udp { "udp" } else { "tcp" };

@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 
 use super::dnat_return;
-use super::plan::{DATA_INTERFACE, DIRECTOR_AS, Machine, Plan, ROUTER_AS};
+use super::fabric::speakers;
+use super::plan::{DATA_INTERFACE, DIRECTOR_AS, Machine, Plan, ROUTER_AS, router};
 use super::spawn::{Priority, spawn};
 use crate::command::run;
 use crate::scenario::wait::until;
@@ -17,14 +18,22 @@ const BFD_INTERVAL: &str = "100 ms";
 
 /// Starts the router's BIRD with a BGP session for each director in the plan.
 pub async fn start_router(plan: &Plan) -> Result<()> {
-    write_router(plan)?;
-    start(plan, "r1", &plan.router()).await
+    let text = if plan.topology.is_fabric() { speakers::spine(plan) } else { router_file(plan)? };
+    start(plan, router(1), &text).await
 }
 
-/// Reconfigures the router's BIRD for the plan's current directors.
+/// Reconfigures the routers for the plan's current directors.
 pub async fn reconfigure_router(plan: &Plan) -> Result<()> {
-    write_router(plan)?;
-    let output = birdc(plan, "r1", &["configure"]).await?;
+    if plan.topology.is_fabric() {
+        return speakers::configure_leaves(plan).await;
+    }
+    std::fs::write(plan.file("r1", "bird.conf"), router_file(plan)?)?;
+    reload(plan, router(1)).await
+}
+
+/// Makes a router's BIRD read its configuration again.
+pub(super) async fn reload(plan: &Plan, router: Machine) -> Result<()> {
+    let output = birdc(plan, &router.name(), &["configure"]).await?;
     if !output.contains("Reconfigured") && !output.contains("Reconfiguration in progress") {
         bail!("the router's BIRD rejected its configuration: {output}");
     }
@@ -33,6 +42,9 @@ pub async fn reconfigure_router(plan: &Plan) -> Result<()> {
 
 /// Starts a director's BIRD.
 pub async fn start_director(plan: &Plan, machine: Machine) -> Result<()> {
+    if plan.topology.is_fabric() {
+        return start(plan, machine, &speakers::set_up(plan, machine).await?).await;
+    }
     let name = machine.name();
     let text = fill(
         DIRECTOR_TEMPLATE,
@@ -47,9 +59,7 @@ pub async fn start_director(plan: &Plan, machine: Machine) -> Result<()> {
             ("LOG", format!("\"{}\"", log_file(plan, &name).display())),
         ],
     )?;
-    std::fs::create_dir_all(plan.dir().join(&name))?;
-    std::fs::write(plan.file(&name, "bird.conf"), text)?;
-    start(plan, &name, &plan.netns(machine)).await
+    start(plan, machine, &text).await
 }
 
 /// Runs a `birdc` command against a machine's BIRD.
@@ -65,7 +75,7 @@ pub fn log_file(plan: &Plan, machine: &str) -> PathBuf {
     plan.file(machine, "bird.log")
 }
 
-fn write_router(plan: &Plan) -> Result<()> {
+fn router_file(plan: &Plan) -> Result<String> {
     let neighbors: String = plan
         .directors()
         .map(|d| {
@@ -84,13 +94,15 @@ fn write_router(plan: &Plan) -> Result<()> {
             ("NEIGHBORS", neighbors),
         ],
     )?;
-    std::fs::create_dir_all(plan.dir().join("r1"))?;
     let reply_routes = std::fs::read_to_string(dnat_return::config_file(plan)).unwrap_or_default();
-    std::fs::write(plan.file("r1", "bird.conf"), text + &reply_routes)?;
-    Ok(())
+    Ok(text + &reply_routes)
 }
 
-async fn start(plan: &Plan, machine: &str, netns: &str) -> Result<()> {
+/// Starts a machine's BIRD with a configuration.
+pub(super) async fn start(plan: &Plan, machine: Machine, text: &str) -> Result<()> {
+    let (netns, machine) = (&plan.netns(machine), &machine.name());
+    std::fs::create_dir_all(plan.dir().join(machine))?;
+    std::fs::write(plan.file(machine, "bird.conf"), text)?;
     let path = |name: &str| plan.file(machine, name).display().to_string();
     // Remove any socket left by a killed BIRD, so that it is not mistaken for the new process's socket.
     std::fs::remove_file(path("bird.ctl")).ok();

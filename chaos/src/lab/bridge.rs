@@ -3,7 +3,10 @@
 //! The bridge has a namespace of its own. The router keeps one interface for each machine, all of them on that
 //! bridge, so that the name of an interface still shows which director a route leads to.
 
+use std::os::fd::{AsRawFd, OwnedFd};
+
 use anyhow::{Context, Result};
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, bind, socket};
 
 use super::lan;
 use super::plan::{Machine, MachineKind, Plan};
@@ -16,7 +19,7 @@ pub const PREFIX_LENGTHS: (u8, u8) = (12, 28);
 pub const BRIDGE: &str = "lan";
 
 /// Creates the bridge.
-pub async fn create(plan: &Plan) -> Result<()> {
+pub async fn create_switch(plan: &Plan) -> Result<()> {
     let switch = plan.switch();
     run(&["ip", "netns", "add", &switch]).await?;
     // Disable IPv6, so that the bridge's namespace sends no packets of its own.
@@ -29,6 +32,24 @@ pub async fn create(plan: &Plan) -> Result<()> {
     ip_batch(Some(&switch), &create).await.context(
         "creating a bridge: use a kernel with CONFIG_BRIDGE, or load the module `bridge`",
     )?;
+    Ok(())
+}
+
+/// Opens a packet socket on an interface of the current namespace. Also returns the interface's MAC address.
+pub fn packet_socket(interface: &str) -> Result<(OwnedFd, [u8; 6])> {
+    let mut entries = nix::ifaddrs::getifaddrs()?.filter(|entry| entry.interface_name == interface);
+    let link = entries.find_map(|entry| entry.address?.as_link_addr().copied());
+    let link = link.with_context(|| format!("this namespace has no interface {interface}"))?;
+    let raw =
+        socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::EthAll)
+            .context("cannot open a packet socket")?;
+    bind(raw.as_raw_fd(), &link)?;
+    Ok((raw, link.addr().context("the interface has no MAC address")?))
+}
+
+/// Creates the bridge of all machines, and prepares the router for it.
+pub async fn create(plan: &Plan) -> Result<()> {
+    create_switch(plan).await?;
     if plan.topology.is_lan() {
         return lan::connect_gateway(plan).await;
     }
@@ -53,7 +74,7 @@ pub async fn connect(plan: &Plan, machine: Machine) -> Result<()> {
 /// traffic, because it diverts the backends' replies to the directors in the forwarding mode `dnat`.
 pub fn routes(machine: Machine) -> String {
     let [four, six] = match machine.kind {
-        MachineKind::Director => return String::new(),
+        MachineKind::Director | MachineKind::Router => return String::new(),
         MachineKind::Client => MachineKind::Backend.prefixes(),
         MachineKind::Backend => MachineKind::Client.prefixes(),
     };

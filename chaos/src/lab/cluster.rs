@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::plan::{BACKENDS_PORT, DATA_INTERFACE, METRICS_PORT, Machine, PEER_PORT, Plan};
 use super::spawn::{Priority, alive, spawn};
-use super::{backends, clocks, describe, dnat_return, fd_store, second_lan};
+use super::{backends, clocks, describe, dnat_return, fabric, fd_store, second_lan};
 use crate::admin;
 use crate::command::{DEFAULT_TIMEOUT, run_in, run_within};
 use crate::router::holders::{self, Holders};
@@ -52,6 +52,7 @@ pub async fn form_serving(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     let file = plan.dir().join("cluster.toml");
     std::fs::write(&file, backends::cluster_file(plan))?;
     holdfast(plan, first, &["apply", "-f", &file.display().to_string()]).await?;
+    fabric::speakers::configure_leaves(plan).await?;
     for machine in directors {
         progress(&format!("{} joins", machine.name()));
         let token = token(plan, first, machine).await?;
@@ -61,7 +62,7 @@ pub async fn form_serving(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     if plan.topology.is_lan() {
         wait_for_holders(plan).await?;
     }
-    if plan.modes {
+    if plan.modes && !plan.topology.is_fabric() {
         dnat_return::route_replies(plan).await?;
     }
     Ok(())
@@ -240,7 +241,7 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
     let (name, addr) = (machine.name(), machine.addr());
     let path = |file: &str| plan.file(&name, file).display().to_string();
     // Early releases do not support these keys.
-    let mut newer_keys = String::new();
+    let (mut newer_keys, peers) = fabric::node_keys(plan.topology, machine);
     if plan.hooks.is_native(machine) {
         newer_keys += "xdp-mode = \"native\"\n";
     }
@@ -277,7 +278,7 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
          max-sessions = 65536\n\
          {guard_timeout}{newer_keys}\n\
          [announce]\n\
-         {announce}\n",
+         {announce}\n{peers}",
         path("data"),
         path("admin.sock"),
     )

@@ -185,7 +185,10 @@ pub async fn describe(plan: &Plan) -> Result<Description> {
             .clients()
             .map(|c| MachineDescription { name: c.name(), netns: plan.netns(c) })
             .collect(),
-        routers: vec![MachineDescription { name: "r1".into(), netns: plan.router() }],
+        routers: plan
+            .routers()
+            .map(|r| MachineDescription { name: r.name(), netns: plan.netns(r) })
+            .collect(),
         backends: plan
             .backends()
             .map(|b| BackendDescription {

@@ -33,7 +33,9 @@ pub(super) async fn prepare_port(plan: &Plan, machine: Machine, port: &str) -> R
     if machine.kind == MachineKind::Director
         && (plan.hooks.is_native(machine) || plan.older_bin_dir.is_some())
     {
-        run_in(&plan.switch(), &["ethtool", "-K", port, "tx", "off", "gro", "on"]).await?;
+        for netns in plan.far_ends(machine) {
+            run_in(&netns, &["ethtool", "-K", port, "tx", "off", "gro", "on"]).await?;
+        }
     }
     Ok(())
 }

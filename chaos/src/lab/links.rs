@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::families::{LIP_POOL6, VIP_PREFIX6};
 use super::plan::{DATA_INTERFACE, Machine, MachineKind, Plan};
-use super::{bridge, hooks, lan, shared_subnet};
+use super::{Topology, bridge, fabric, hooks, lan, shared_subnet};
 use crate::command::{ip_batch, run, run_in};
 use crate::router::probes;
 
@@ -25,7 +25,8 @@ const NO_SOURCE_FILTER: [&str; 2] =
 ///
 /// Hash policy 1 is unsuitable. On veth links it ignores the 4-tuple and uses the sending socket's random hash, which
 /// changes at each retransmission timeout. Policy 3 hashes the packet's headers.
-const ROUTER_SYSCTLS: [&str; 6] = [
+const ROUTER_SYSCTLS: [&str; 7] = [
+    "net.ipv6.conf.all.keep_addr_on_down=1",
     "net.ipv4.ip_forward=1",
     "net.ipv6.conf.all.forwarding=1",
     "net.ipv4.fib_multipath_hash_policy=3",
@@ -43,23 +44,22 @@ const NO_REDIRECTS: &str = "table ip6 redirects {\nchain output {\n\
 /// connection blocks its port for a while.
 const CLIENT_SYSCTLS: [&str; 1] = ["net.ipv4.ip_local_port_range=10000 65000"];
 
-/// Makes the router's namespace.
-pub async fn create_router(plan: &Plan) -> Result<()> {
-    let router = plan.router();
-    run(&["ip", "netns", "add", &router]).await?;
-    sysctl(&router, COMMON_SYSCTLS.iter().chain(&NO_SOURCE_FILTER)).await?;
+/// Makes a router's namespace. `fields` are the bits of `fib_multipath_hash_fields`.
+pub async fn create_router(plan: &Plan, router: &str, fields: u8) -> Result<()> {
+    run(&["ip", "netns", "add", router]).await?;
+    sysctl(router, COMMON_SYSCTLS.iter().chain(&NO_SOURCE_FILTER)).await?;
     if plan.topology.is_lan() {
         return Ok(());
     }
-    sysctl(&router, ROUTER_SYSCTLS.iter()).await?;
-    set_hash_fields(plan, HashFields::All).await?;
-    run_in(&router, &["nft", probes::RULES]).await?;
-    run_in(&router, &["nft", NO_REDIRECTS]).await?;
+    sysctl(router, ROUTER_SYSCTLS.iter()).await?;
+    hash_by(router, fields).await?;
+    run_in(router, &["nft", probes::RULES]).await?;
+    run_in(router, &["nft", NO_REDIRECTS]).await?;
     // BIRD replaces an IPv6 route by deleting it first. The blackhole routes silently drop packets during that gap.
     // Without these routes, the sender would get a "no route" error. A router that replaces routes atomically would
     // never send that error.
     ip_batch(
-        Some(&router),
+        Some(router),
         &format!(
             "link set lo up\nroute add blackhole {VIP_PREFIX6}\nroute add blackhole {LIP_POOL6}\n"
         ),
@@ -70,7 +70,8 @@ pub async fn create_router(plan: &Plan) -> Result<()> {
 
 /// Makes a machine's namespace and its link to the router or the bridge.
 pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
-    let (router, netns, name) = (plan.router(), plan.netns(machine), machine.name());
+    let router = if plan.topology.is_fabric() { plan.far_end(machine) } else { plan.router() };
+    let (netns, name) = (plan.netns(machine), machine.name());
     let (addr, gateway, data) = (machine.addr(), machine.gateway(), DATA_INTERFACE);
     let (addr6, gateway6, mtu) = (machine.addr6(), machine.gateway6(), plan.mtu);
     run(&["ip", "netns", "add", &netns]).await?;
@@ -79,6 +80,9 @@ pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
     settings.extend(distribution.iter().map(String::as_str).chain(COMMON_SYSCTLS));
     settings.extend(CLIENT_SYSCTLS.iter().filter(|_| machine.kind == MachineKind::Client));
     sysctl(&netns, settings.iter()).await?;
+    if plan.topology.is_fabric() && machine.kind == MachineKind::Director {
+        return fabric::connect(plan, machine).await;
+    }
     let (mac, switch) = (machine.mac(), plan.far_end(machine));
     ip_batch(
         None,
@@ -135,11 +139,14 @@ pub async fn sysctl<'a>(netns: &str, settings: impl Iterator<Item = &'a &'a str>
 
 /// Drops every frame to and from a director, while the links stay up.
 pub async fn cut(plan: &Plan, machine: Machine) -> Result<()> {
-    cut_port(plan, &machine.name(), &["ingress", "egress"]).await
+    for netns in plan.far_ends(machine) {
+        cut_port(&netns, &machine.name(), &["ingress", "egress"]).await?;
+    }
+    Ok(())
 }
 
 /// Drops the frames that pass these netfilter hooks of a link's far end. `ingress` sees the machine's own frames.
-pub async fn cut_port(plan: &Plan, port: &str, hooks: &[&str]) -> Result<()> {
+pub async fn cut_port(netns: &str, port: &str, hooks: &[&str]) -> Result<()> {
     let chain = |hook: &&str| {
         format!(
             "add chain netdev cut-{port} drop-{hook} {{ type filter hook {hook} \
@@ -148,18 +155,32 @@ pub async fn cut_port(plan: &Plan, port: &str, hooks: &[&str]) -> Result<()> {
     };
     let rules =
         format!("add table netdev cut-{port}\n{}", String::from_iter(hooks.iter().map(chain)));
-    run_in(&plan.switch(), &["nft", &rules]).await.map(|_| ())
+    run_in(netns, &["nft", &rules]).await.map(|_| ())
 }
 
 /// Undoes [`cut`].
 pub async fn restore(plan: &Plan, machine: Machine) -> Result<()> {
-    restore_port(plan, &machine.name()).await
+    for netns in plan.far_ends(machine) {
+        restore_port(&netns, &machine.name()).await?;
+    }
+    Ok(())
 }
 
 /// Undoes [`cut_port`].
-pub async fn restore_port(plan: &Plan, port: &str) -> Result<()> {
+pub async fn restore_port(netns: &str, port: &str) -> Result<()> {
     let table = format!("cut-{port}");
-    run_in(&plan.switch(), &["nft", "delete", "table", "netdev", &table]).await.map(|_| ())
+    run_in(netns, &["nft", "delete", "table", "netdev", &table]).await.map(|_| ())
+}
+
+/// Makes a router drop all IP packets, or ends that. Its links stay up, and it still answers ARP.
+pub async fn silence(plan: &Plan, router: Machine, is_silent: bool) -> Result<()> {
+    let chain =
+        |hook| format!("chain {hook}s {{ type filter hook {hook} priority 0; policy drop; }};");
+    let rules = match is_silent {
+        true => format!("table inet silent {{ {} {} }}", chain("prerouting"), chain("output")),
+        false => "delete table inet silent".to_owned(),
+    };
+    run_in(&plan.netns(router), &["nft", &rules]).await.map(drop)
 }
 
 /// Fails if the lab has a bridge. Traffic between directors then bypasses the router, so the router cannot inject
@@ -175,20 +196,24 @@ pub fn ensure_peers_routed(plan: &Plan) -> Result<()> {
 /// The table that [`block`] makes in the router, or in the bridge's namespace of a LAN.
 const BLOCK_TABLE: &str = "blocked";
 
-fn block_family(plan: &Plan) -> &'static str {
-    if plan.topology.is_lan() { "netdev" } else { "inet" }
+/// The table's family, and the namespaces that the traffic between directors passes.
+fn block_places(plan: &Plan) -> (&'static str, Vec<String>) {
+    match plan.topology {
+        Topology::Lan | Topology::TwoRouters => ("netdev", vec![plan.switch()]),
+        _ => ("inet", plan.routers().map(|router| plan.netns(router)).collect()),
+    }
 }
 
 /// Makes the router drop and count forwarded packets that match any of `rules`, which are nft expressions.
 pub async fn block(plan: &Plan, rules: &[String]) -> Result<()> {
-    let hook = if plan.topology.is_lan() {
+    let (family, places) = block_places(plan);
+    let hook = if family == "netdev" {
         let ports: Vec<String> = plan.directors().map(Machine::name).collect();
         format!("ingress devices = {{ {} }}", ports.join(", "))
     } else {
         ensure_peers_routed(plan)?;
         "forward".to_owned()
     };
-    let family = block_family(plan);
     let rules: String = rules
         .iter()
         .map(|rule| format!("add rule {family} {BLOCK_TABLE} forward {rule} counter drop\n"))
@@ -197,21 +222,31 @@ pub async fn block(plan: &Plan, rules: &[String]) -> Result<()> {
         "add table {family} {BLOCK_TABLE}\n\
          add chain {family} {BLOCK_TABLE} forward {{ type filter hook {hook} priority 0; }}\n{rules}"
     );
-    run_in(&plan.switch(), &["nft", &table]).await.map(|_| ())
+    for netns in places {
+        run_in(&netns, &["nft", &table]).await?;
+    }
+    Ok(())
 }
 
 /// Returns the number of packets that each rule of [`block`] has dropped so far.
 pub async fn blocked_counts(plan: &Plan) -> Result<Vec<u64>> {
-    let output =
-        run_in(&plan.switch(), &["nft", "list", "table", block_family(plan), BLOCK_TABLE]).await?;
-    Ok(counters(&output))
+    let ((family, places), mut totals) = (block_places(plan), Vec::new());
+    for netns in places {
+        let counts =
+            counters(&run_in(&netns, &["nft", "list", "table", family, BLOCK_TABLE]).await?);
+        totals.resize(counts.len(), 0);
+        totals.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
+    }
+    Ok(totals)
 }
 
 /// Undoes [`block`].
 pub async fn unblock(plan: &Plan) -> Result<()> {
-    run_in(&plan.switch(), &["nft", "delete", "table", block_family(plan), BLOCK_TABLE])
-        .await
-        .map(|_| ())
+    let (family, places) = block_places(plan);
+    for netns in places {
+        run_in(&netns, &["nft", "delete", "table", family, BLOCK_TABLE]).await?;
+    }
+    Ok(())
 }
 
 /// Parses the packet count of each counter from the output of `nft list table`.
@@ -224,22 +259,19 @@ pub fn counters(table: &str) -> Vec<u64> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HashFields {
     /// Addresses, protocol, ports.
-    All,
+    All = 0x37,
     /// Addresses and ports only. Switching to these fields changes the hash of every flow.
-    WithoutProtocol,
+    WithoutProtocol = 0x33,
 }
 
 /// Sets the router's hash fields.
 pub async fn set_hash_fields(plan: &Plan, fields: HashFields) -> Result<()> {
-    let settings = match fields {
-        HashFields::All => {
-            ["net.ipv4.fib_multipath_hash_fields=0x37", "net.ipv6.fib_multipath_hash_fields=0x37"]
-        }
-        HashFields::WithoutProtocol => {
-            ["net.ipv4.fib_multipath_hash_fields=0x33", "net.ipv6.fib_multipath_hash_fields=0x33"]
-        }
-    };
-    sysctl(&plan.router(), settings.iter()).await
+    hash_by(&plan.router(), fields as u8).await
+}
+
+async fn hash_by(router: &str, fields: u8) -> Result<()> {
+    let [v4, v6] = [4, 6].map(|n| format!("net.ipv{n}.fib_multipath_hash_fields={fields}"));
+    sysctl(router, [v4.as_str(), &v6].iter()).await
 }
 
 #[cfg(test)]

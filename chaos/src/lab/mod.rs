@@ -11,6 +11,7 @@ pub mod describe;
 pub mod disks;
 pub mod dnat_return;
 pub mod down;
+pub mod fabric;
 pub mod families;
 pub mod fd_store;
 pub mod forward;
@@ -88,6 +89,10 @@ pub struct LabSpec {
 impl LabSpec {
     /// Validates the request and creates a plan with a new run ID.
     pub fn plan(self) -> Result<Plan> {
+        ensure!(
+            !self.topology.is_fabric() || self.cluster && self.older_bin_dir.is_none(),
+            "several routers are configured by a cluster of this release: leave out --no-cluster and --older-bin-dir"
+        );
         let recent = [
             (self.modes, "--modes"),
             (self.proxies, "--proxies"),
@@ -163,7 +168,10 @@ pub async fn create_infrastructure(plan: &Plan, progress: &dyn Fn(&str)) -> Resu
         .with_context(|| format!("creating the directory {}", plan.dir().display()))?;
     plan.save()?;
     progress("namespaces and links");
-    links::create_router(plan).await?;
+    links::create_router(plan, &plan.router(), links::HashFields::All as u8).await?;
+    if plan.topology.is_fabric() {
+        fabric::create(plan).await?;
+    }
     if plan.topology.has_bridge() {
         bridge::create(plan).await?;
     }

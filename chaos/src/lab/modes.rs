@@ -69,6 +69,12 @@ pub const MODE_VARIANTS: [ModeVariant; 7] = [
     },
 ];
 
+/// The variants that a topology serves. `dsr-l2` and the replies of `dnat` need one hop between backends and directors.
+pub fn variants(topology: Topology) -> impl Iterator<Item = &'static ModeVariant> {
+    let is_routable = |mode| !matches!(mode, ForwardingMode::Dnat | ForwardingMode::DsrL2);
+    MODE_VARIANTS.iter().filter(move |variant| is_routable(variant.mode) || !topology.is_fabric())
+}
+
 /// The mode whose servers must expect a PROXY header.
 const PROXY: &str = "proxy-v2";
 
@@ -106,8 +112,8 @@ impl Service {
 }
 
 /// The services of all modes.
-pub fn services() -> impl Iterator<Item = Service> {
-    MODE_VARIANTS.iter().flat_map(|variant| {
+pub fn services(topology: Topology) -> impl Iterator<Item = Service> {
+    variants(topology).flat_map(|variant| {
         let backend_port = if variant.name == PROXY { PROXIED_PORT } else { ECHO_PORT };
         let (name, protocol, port) = (variant.name.to_owned(), Protocol::Tcp, ECHO_PORT);
         let tcp = Service { name, variant, protocol, port, backend_port };
@@ -120,7 +126,7 @@ pub fn services() -> impl Iterator<Item = Service> {
 /// Returns the additional addresses on which a backend listens. These are the backend's address in the subnet that it
 /// shares with the directors, and the VIPs of the modes that do not rewrite the destination address.
 pub fn addresses(topology: Topology, machine: Machine) -> Vec<IpAddr> {
-    let direct = MODE_VARIANTS.iter().filter(|variant| variant.mode.is_direct());
+    let direct = variants(topology).filter(|variant| variant.mode.is_direct());
     let [lan, _] = shared_subnet::addresses(machine);
     std::iter::once(lan).chain(direct.map(|variant| topology.vip(variant.vip))).collect()
 }
@@ -168,7 +174,7 @@ fn cluster_facts(plan: &Plan) -> Value {
         "revision": 1,
         "lips": [plan.lip_pools()[0]],
         "directors": plan.directors().map(|d| d.addr()).collect::<Vec<_>>(),
-        "vips": services().map(vip).collect::<Vec<_>>(),
+        "vips": services(plan.topology).map(vip).collect::<Vec<_>>(),
     })
 }
 
@@ -200,7 +206,7 @@ mod tests {
 
     #[test]
     fn backend_listens_on_every_destination_address() {
-        for service in services() {
+        for service in services(Topology::Routed) {
             let machine = backend(2);
             let at = match service.variant.mode.is_direct() {
                 true => service.variant.vip.into(),

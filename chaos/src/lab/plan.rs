@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::families::Families;
 use super::hooks::Hooks;
-use super::modes::MODE_VARIANTS;
+use super::modes;
 use super::second_lan;
 use super::sysctls::Sysctls;
 use super::topology::Topology;
@@ -21,6 +21,8 @@ pub const RUN_PARENT_DIR: &str = "/tmp";
 pub const PLAN_FILE: &str = "holdfast-lab.json";
 /// VIPs of the lab's own listeners.
 pub const VIPS: [Ipv4Addr; 2] = [Ipv4Addr::new(203, 0, 113, 10), Ipv4Addr::new(203, 0, 113, 11)];
+/// The prefix that contains all IPv4 VIPs behind a router.
+pub const VIP_PREFIX: &str = "203.0.113.0/24";
 /// Unused VIPs, for listeners that users add.
 pub const SPARE_VIPS: [Ipv4Addr; 4] = [
     Ipv4Addr::new(203, 0, 113, 100),
@@ -46,7 +48,7 @@ pub const ROUTER_AS: u32 = 65000;
 /// The name of the interface that carries traffic on every director, client and backend.
 pub const DATA_INTERFACE: &str = "data0";
 
-/// The kinds of machine behind the router.
+/// The kinds of machine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineKind {
@@ -56,6 +58,8 @@ pub enum MachineKind {
     Client,
     /// A backend, which accepts connections.
     Backend,
+    /// A router.
+    Router,
 }
 
 impl MachineKind {
@@ -90,6 +94,11 @@ pub fn backend(number: u8) -> Machine {
     Machine { kind: MachineKind::Backend, number }
 }
 
+/// A router. The clients are behind the first.
+pub fn router(number: u8) -> Machine {
+    Machine { kind: MachineKind::Router, number }
+}
+
 impl Machine {
     /// The machine's name, such as `d1`, `c1` or `b1`. The router's interface towards the machine has the same name.
     pub fn name(self) -> String {
@@ -97,6 +106,7 @@ impl Machine {
             MachineKind::Director => 'd',
             MachineKind::Client => 'c',
             MachineKind::Backend => 'b',
+            MachineKind::Router => 'r',
         };
         format!("{letter}{}", self.number)
     }
@@ -106,6 +116,7 @@ impl Machine {
             MachineKind::Director => 71,
             MachineKind::Client => 72,
             MachineKind::Backend => 73,
+            MachineKind::Router => 70,
         }
     }
 
@@ -259,15 +270,24 @@ impl Plan {
         self.dir().join(machine).join(name)
     }
 
-    /// The router's namespace.
+    /// The first router's namespace.
     pub fn router(&self) -> String {
-        format!("hf-{}-r1", self.run)
+        self.netns(router(1))
     }
 
-    /// The namespace that holds the far end of each machine's link. This is the bridge's namespace if the lab has a
-    /// bridge, and the router's otherwise.
+    /// The namespace of the bridge, or of the link between two sites. Without either, it is the first router's.
     pub fn switch(&self) -> String {
-        if self.topology.has_bridge() { format!("hf-{}-s1", self.run) } else { self.router() }
+        match self.topology {
+            Topology::Bridge | Topology::Lan | Topology::TwoRouters | Topology::TwoSites => {
+                format!("hf-{}-s1", self.run)
+            }
+            _ => self.router(),
+        }
+    }
+
+    /// The routers.
+    pub fn routers(&self) -> impl Iterator<Item = Machine> + use<> {
+        std::iter::once(router(1)).chain(self.topology.leaves())
     }
 
     /// A machine's namespace.
@@ -303,7 +323,8 @@ impl Plan {
 
     /// The VIPs of the lab's own listeners.
     pub fn vips(&self) -> Vec<IpAddr> {
-        let others = MODE_VARIANTS.iter().filter(|_| self.modes).map(|variant| variant.vip.into());
+        let others =
+            modes::variants(self.topology).filter(|_| self.modes).map(|variant| variant.vip.into());
         self.topology.vips(self.families.vips().into_iter().chain(others))
     }
 
@@ -344,9 +365,22 @@ impl Plan {
         self.topology.is_lan().then(|| client(self.clients + 1))
     }
 
-    /// The namespace that holds the far end of a machine's link.
+    /// The namespaces that hold the far ends of a machine's links. Each end has the machine's name.
+    pub fn far_ends(&self, machine: Machine) -> Vec<String> {
+        match &self.topology.leaves_of(machine)[..] {
+            [] if !self.topology.has_bridge() || self.remote_client() == Some(machine) => {
+                vec![self.router()]
+            }
+            leaves if leaves.is_empty() || self.topology == Topology::TwoRouters => {
+                vec![self.switch()]
+            }
+            leaves => leaves.iter().map(|leaf| self.netns(*leaf)).collect(),
+        }
+    }
+
+    /// The first of [`Plan::far_ends`].
     pub fn far_end(&self, machine: Machine) -> String {
-        if self.remote_client() == Some(machine) { self.router() } else { self.switch() }
+        self.far_ends(machine).remove(0)
     }
 
     /// The backends.

@@ -23,19 +23,15 @@ pub fn default_socket(plan: &Plan) -> PathBuf {
 
 /// Returns the namespace of the machine `name`, and the admin socket that commands on that machine should use.
 fn find_machine(plan: &Plan, name: &str) -> Result<(String, PathBuf)> {
-    const ROUTER: &str = "r1";
-    if name == ROUTER {
-        return Ok((plan.router(), default_socket(plan)));
-    }
-    let machines = || plan.directors().chain(plan.backends()).chain(plan.clients());
+    let machines =
+        || plan.directors().chain(plan.backends()).chain(plan.clients()).chain(plan.routers());
     let Some(machine) = machines().find(|machine| machine.name() == name) else {
-        let names: Vec<String> =
-            machines().map(|machine| machine.name()).chain([ROUTER.into()]).collect();
+        let names: Vec<String> = machines().map(|machine| machine.name()).collect();
         bail!("the lab has no machine \"{name}\"; its machines are {}", names.join(", "));
     };
     let socket = match machine.kind {
         MachineKind::Director => plan.admin_socket(machine),
-        MachineKind::Client | MachineKind::Backend => default_socket(plan),
+        _ => default_socket(plan),
     };
     Ok((plan.netns(machine), socket))
 }

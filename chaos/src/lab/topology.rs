@@ -2,28 +2,90 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use super::families::LIP_POOL6;
-use super::plan::LIP_POOL;
+use super::plan::{LIP_POOL, Machine, MachineKind, director, router};
 
 /// How a lab's machines are connected.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Topology {
-    /// Each machine has its own link to a BGP router.
+    /// Each machine has its own link to one BGP router
     #[default]
+    #[value(name = "one-router")]
     Routed,
     /// All machines share one bridge and subnet with a BGP router.
+    #[value(skip)]
     Bridge,
     /// All machines share one bridge and subnet, which also contains the VIPs and LIPs. The gateway has no BGP.
+    #[value(skip)]
     Lan,
+    /// The directors share a LAN with two routers
+    TwoRouters,
+    /// Each director has a link to each of two routers
+    DualHomed,
+    /// The same with unnumbered links
+    Unnumbered,
+    /// The directors are in three racks, two of which also have the backends
+    LeafSpine,
+    /// Every second director is at a site that is 30 ms from the clients and backends
+    TwoSites,
 }
 
 impl Topology {
-    /// Whether the machines share a bridge.
+    /// Whether all machines share a bridge.
     pub fn has_bridge(self) -> bool {
-        self != Topology::Routed
+        matches!(self, Topology::Bridge | Topology::Lan)
+    }
+
+    /// Whether the lab has [several routers](super::fabric).
+    pub fn is_fabric(self) -> bool {
+        self != Topology::Routed && !self.has_bridge()
+    }
+
+    /// Whether each director has two uplinks.
+    pub fn is_dual_homed(self) -> bool {
+        matches!(self, Topology::DualHomed | Topology::Unnumbered)
+    }
+
+    /// Whether each director depends on one of several leaves.
+    pub fn has_racks(self) -> bool {
+        matches!(self, Topology::LeafSpine | Topology::TwoSites)
+    }
+
+    /// The routers between the spine and the directors.
+    pub fn leaves(self) -> impl Iterator<Item = Machine> + Clone {
+        let count = if self == Topology::LeafSpine { 3 } else { 2 * u8::from(self.is_fabric()) };
+        (2..2 + count).map(router)
+    }
+
+    /// The leaves to which a machine is connected.
+    pub fn leaves_of(self, machine: Machine) -> Vec<Machine> {
+        let turn = usize::from(machine.number) - 1;
+        match (machine.kind, self.has_racks()) {
+            (MachineKind::Director, false) => self.leaves().collect(),
+            (MachineKind::Director, true) => Vec::from_iter(self.leaves().cycle().nth(turn)),
+            (MachineKind::Backend, true) => Vec::from_iter(
+                self.leaves()
+                    .filter(|leaf| Some(*leaf) != self.expendable_rack())
+                    .cycle()
+                    .nth(turn),
+            ),
+            _ => Vec::new(),
+        }
+    }
+
+    /// The leaf of the rack or site that `lose-rack` hits. It has no backend, and two of the first four directors.
+    pub fn expendable_rack(self) -> Option<Machine> {
+        self.leaves_of(director(4)).pop().filter(|_| self.has_racks())
+    }
+
+    /// Whether a leaf runs FRR instead of BIRD.
+    pub fn runs_frr(self, leaf: Machine) -> bool {
+        self == Topology::Unnumbered
+            || matches!(self, Topology::DualHomed | Topology::LeafSpine) && leaf.number == 3
     }
 
     /// Whether directors answer ARP for their addresses instead of announcing routes.

@@ -6,15 +6,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use nix::poll::{PollFd, PollFlags, poll};
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, bind, recv, send, socket,
-};
+use nix::sys::socket::{MsgFlags, recv, send};
 
 use crate::command::run_in;
 use crate::lab::Plan;
-use crate::lab::bridge::BRIDGE;
+use crate::lab::bridge::{BRIDGE, packet_socket};
 use crate::lab::plan::Machine;
 
 /// The machines that answered for each address. A MAC address stands for a machine that the lab does not know.
@@ -38,14 +36,7 @@ pub async fn query(plan: &Plan, addresses: &[IpAddr]) -> Result<Holders> {
 
 /// Runs in the bridge's namespace. Sends one request for each address and collects the answers.
 pub fn solicit(addresses: &[IpAddr]) -> Result<Holders> {
-    let mut bridge = nix::ifaddrs::getifaddrs()?.filter(|entry| entry.interface_name == BRIDGE);
-    let link = bridge.find_map(|entry| entry.address?.as_link_addr().copied());
-    let link = link.context("this namespace has no bridge")?;
-    let mac = link.addr().context("the bridge has no MAC address")?;
-    let raw =
-        socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::EthAll)
-            .context("cannot open a packet socket")?;
-    bind(raw.as_raw_fd(), &link)?;
+    let (raw, mac) = packet_socket(BRIDGE)?;
     for address in addresses {
         send(raw.as_raw_fd(), &request(mac, *address), MsgFlags::empty())?;
     }

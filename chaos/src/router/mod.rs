@@ -7,4 +7,5 @@ pub mod monitor;
 pub mod neighbours;
 pub mod paths;
 pub mod probes;
+mod tables;
 pub mod trace;

@@ -2,6 +2,7 @@
 //! LAN, the gateway's [`neighbours`] take the place of the routes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 
@@ -11,12 +12,12 @@ use tokio::process::Child;
 use tokio::sync::watch;
 
 use super::neighbours;
-use super::paths::{Router, word_after};
+use super::paths::{Router, next_hop, word_after};
+pub use super::tables::Interfaces;
+use super::tables::Tables;
 use crate::clock::{parse_utc, unix_to_monotonic};
 use crate::command::{command, in_netns, run};
-
-/// The egress interfaces of a route.
-pub type Interfaces = BTreeSet<String>;
+use crate::lab::plan::MachineKind;
 
 /// A change of a destination's egress interfaces.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,7 +47,8 @@ impl History {
     /// The changes, excluding deletions that are only the first half of a replacement.
     fn effective_changes(&self) -> impl Iterator<Item = &Change> {
         let replaced = |gone: &Change, later: &[Change]| {
-            let successor = later.iter().find(|c| c.destination == gone.destination);
+            let successor =
+                later.iter().find(|c| c.destination == gone.destination && !c.devices.is_empty());
             gone.devices.is_empty()
                 && successor.is_some_and(|c| c.at_ms < gone.at_ms + REPLACED_WITHIN_MS)
         };
@@ -131,16 +133,16 @@ impl History {
 /// Reads a line of `ip -o route show`: destination and interfaces.
 fn parse_route(line: &str) -> Option<(String, Interfaces)> {
     // Skip routes outside the main table, because they lead to no VIP. `ip` prints a table name only for such routes.
-    if word_after(line, "proto") != Some("bird") || word_after(line, "table").is_some() {
+    if !matches!(word_after(line, "proto"), Some("bird" | "bgp"))
+        || word_after(line, "table").is_some()
+    {
         return None;
     }
-    let destination = line.split_whitespace().next()?.to_owned();
-    let mut devices = Interfaces::new();
-    let mut words = line.split_whitespace();
-    while words.any(|w| w == "dev") {
-        devices.extend(words.next().map(str::to_owned));
-    }
-    Some((destination, devices))
+    let destination: IpAddr = line.split_whitespace().next()?.parse().ok()?;
+    let is_loopback =
+        MachineKind::Director.prefixes().iter().any(|prefix| prefix.contains(destination));
+    (!is_loopback)
+        .then(|| (destination.to_string(), line.split("nexthop").filter_map(next_hop).collect()))
 }
 
 /// Parses a line of `ip -ts -o monitor route` into the time in Unix milliseconds, the destination and the interfaces.
@@ -191,62 +193,78 @@ impl Watcher {
 pub struct Monitor {
     history: Arc<Mutex<History>>,
     change_rx: watch::Receiver<()>,
-    // Dropping this handle kills the `ip monitor` process.
-    _child: Child,
+    // Dropping these handles kills the `ip monitor` processes.
+    _children: Vec<Child>,
 }
 
-impl Monitor {
-    /// Starts recording the routes of `router`.
-    pub async fn start(router: &Router) -> Result<Monitor> {
-        let (is_gateway, router) = (router.is_gateway, router.netns.as_str());
-        let object = if is_gateway { "neigh" } else { "route" };
-        // `ip` takes the time when it reads a change, so it must not wait for a processor.
-        let real_time = "chrt -f -p 50 $$ 2>/dev/null; exec ip \"$@\"";
-        let mut child = command(&in_netns(
-            router,
-            &["sh", "-c", real_time, "ip", "-ts", "-o", "monitor", object],
-        ))
+/// Starts `ip monitor`.
+fn spawn_monitor(netns: &str, object: &str) -> Result<Child> {
+    // `ip` takes the time when it reads a change, so it must not wait for a processor.
+    let real_time = "chrt -f -p 50 $$ 2>/dev/null; exec ip \"$@\"";
+    command(&in_netns(netns, &["sh", "-c", real_time, "ip", "-ts", "-o", "monitor", object]))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
-        .context("cannot start `ip monitor`")?;
-        let out = child.stdout.take().context("the output of `ip monitor` is not piped")?;
-        let history = Arc::new(Mutex::new(History::default()));
-        let to = history.clone();
-        let (change_tx, change_rx) = watch::channel(());
-        tokio::spawn(async move {
-            let mut lines = BufReader::new(out).lines();
-            let mut last = BTreeMap::new();
-            while let Ok(Some(line)) = lines.next_line().await {
-                if let Some((unix, destination, devices)) = parse_event(&line) {
+        .context("cannot start `ip monitor`")
+}
+
+impl Monitor {
+    /// Starts recording the routes of `router` and its leaves.
+    pub async fn start(router: &Router) -> Result<Monitor> {
+        let (mut children, mut outputs) = (Vec::new(), Vec::new());
+        let (mut tables, mut first, is_gateway) =
+            (Tables::default(), BTreeMap::new(), router.is_gateway);
+        for name in &router.names {
+            let netns = router.netns(name);
+            let mut child = spawn_monitor(&netns, if is_gateway { "neigh" } else { "route" })?;
+            outputs.push((
+                name.clone(),
+                child.stdout.take().context("the output of `ip monitor` is not piped")?,
+            ));
+            children.push(child);
+            for family in ["-4", "-6"] {
+                let output = run(&["ip", "-n", &netns, family, "-o", "route", "show"]).await?;
+                for (destination, hops) in output.lines().filter_map(parse_route) {
+                    first.insert(destination.clone(), tables.set(name, &destination, hops));
+                }
+            }
+            if is_gateway {
+                first = neighbours::table(&netns).await?;
+            }
+        }
+        let history = Arc::new(Mutex::new(History { first, changes: Vec::new() }));
+        let (tables, (change_tx, change_rx)) = (Arc::new(Mutex::new(tables)), watch::channel(()));
+        for (name, output) in outputs {
+            let (history, tables, change_tx) = (history.clone(), tables.clone(), change_tx.clone());
+            tokio::spawn(async move {
+                let (mut lines, mut last) = (BufReader::new(output).lines(), BTreeMap::new());
+                while let Ok(Some(line)) = lines.next_line().await {
+                    let Some((unix, destination, hops)) = parse_event(&line) else { continue };
                     // Most events of a neighbour entry change only its state.
-                    let previous = last.insert(destination.clone(), devices.clone());
-                    if is_gateway && previous.as_ref() == Some(&devices) {
+                    if last.insert(destination.clone(), hops.clone()).as_ref() == Some(&hops)
+                        && is_gateway
+                    {
                         continue;
                     }
-                    let at_ms = unix_to_monotonic(unix);
-                    to.lock().expect("the lock is not poisoned").changes.push(Change {
-                        at_ms,
+                    let mut history = history.lock().expect("the lock is not poisoned");
+                    let devices = tables.lock().expect("the lock is not poisoned").set(
+                        &name,
+                        &destination,
+                        hops,
+                    );
+                    history.changes.push(Change {
+                        at_ms: unix_to_monotonic(unix),
                         destination,
                         devices,
                     });
                     change_tx.send(()).ok();
                 }
-            }
-        });
-        let mut first = BTreeMap::new();
-        for family in ["-4", "-6"] {
-            let output = run(&["ip", "-n", router, family, "-o", "route", "show"]).await?;
-            first.extend(output.lines().filter_map(parse_route));
+            });
         }
-        if is_gateway {
-            first = neighbours::table(router).await?;
-        }
-        history.lock().expect("the lock is not poisoned").first = first;
-        Ok(Monitor { history, change_rx, _child: child })
+        Ok(Monitor { history, change_rx, _children: children })
     }
 
     /// Creates a watcher for future changes.

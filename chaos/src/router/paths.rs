@@ -2,12 +2,14 @@
 //! interface, addresses, protocol and ports). IPv6 paths are determined by sending test packets; see [`probes`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
 
 use super::{neighbours, probes};
 use crate::command::{DEFAULT_TIMEOUT, run_unchecked};
-use crate::lab::Plan;
+use crate::lab::fabric::LAN_INTERFACE;
+use crate::lab::plan::{DATA_INTERFACE, Machine, Plan, director};
 use crate::workload::messages::Flow;
 use crate::workload::record::Transport;
 
@@ -18,8 +20,10 @@ pub type Paths = BTreeMap<u64, String>;
 /// The router, or the gateway of a LAN.
 #[derive(Clone, Debug, Default)]
 pub struct Router {
-    /// Its namespace.
-    pub netns: String,
+    /// The prefix of the lab's namespaces.
+    prefix: String,
+    /// Its own name, followed by the names of its leaves.
+    pub names: Vec<String>,
     /// Whether it finds directors by ARP and neighbour discovery instead of by routes.
     pub is_gateway: bool,
 }
@@ -27,7 +31,13 @@ pub struct Router {
 impl Router {
     /// The router of a lab.
     pub fn of(plan: &Plan) -> Router {
-        Router { netns: plan.router(), is_gateway: plan.topology.is_lan() }
+        let names = plan.routers().map(Machine::name).collect();
+        Router { prefix: format!("hf-{}-", plan.run), names, is_gateway: plan.topology.is_lan() }
+    }
+
+    /// The namespace of a machine of the same lab.
+    pub fn netns(&self, machine: &str) -> String {
+        format!("{}{machine}", self.prefix)
     }
 }
 
@@ -35,14 +45,19 @@ impl Router {
 /// neighbour table also stands for those of the on-link clients, which receive the same announcements.
 pub async fn query(router: &Router, interface: &str, flows: &[Flow]) -> Result<Paths> {
     if router.is_gateway {
-        let table = neighbours::table(&router.netns).await?;
+        let table = neighbours::table(&router.netns("r1")).await?;
         let path = |f: &Flow| Some((f.id, table.get(&f.remote.ip().to_string())?.first()?.clone()));
         return Ok(flows.iter().filter_map(path).collect());
     }
-    let router = &router.netns;
     let (v4, v6): (Vec<Flow>, Vec<Flow>) = flows.iter().partition(|f| f.remote.is_ipv4());
-    let mut paths = query_kernel(router, interface, &v4).await?;
+    let mut paths = query_kernel(&router.netns("r1"), interface, &v4).await?;
+    for leaf in router.names.iter().skip(1) {
+        let through = Vec::from_iter(v4.iter().filter(|f| paths.get(&f.id) == Some(leaf)).copied());
+        paths.extend(query_kernel(&router.netns(leaf), DATA_INTERFACE, &through).await?);
+    }
     paths.extend(probes::query(router, interface, &v6).await?);
+    // A leaf without a route to a director drops the packet, or returns it to the spine.
+    paths.retain(|_, hop| hop != DATA_INTERFACE && !router.names.contains(hop));
     Ok(paths)
 }
 
@@ -88,10 +103,23 @@ fn parse(stdout: &str, stderr: &str, query_count: usize) -> Result<Vec<Option<St
             continue;
         }
         let answer = answers.next().context("fewer answers than queries")?;
-        out.push(word_after(answer, "dev").map(str::to_owned));
+        out.push(next_hop(answer));
     }
     ensure!(answers.next().is_none(), "more answers than queries");
     Ok(out)
+}
+
+/// The machine to which a next hop such as `via 10.71.1.2 dev d1` leads.
+pub fn next_hop(text: &str) -> Option<String> {
+    let interface = word_after(text, "dev")?;
+    if interface != LAN_INTERFACE {
+        return Some(interface.to_owned());
+    }
+    let number = match word_after(text, "via")?.parse().ok()? {
+        IpAddr::V4(ip) => ip.octets()[2],
+        IpAddr::V6(ip) => ip.octets()[5],
+    };
+    Some(director(number).name())
 }
 
 /// Returns the word that follows `word` in `line`.

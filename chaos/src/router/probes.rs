@@ -2,11 +2,12 @@
 //!
 //! For IPv6, the kernel computes a different hash for a route query than for the connection's packets. The client
 //! therefore sends a probe with the connection's addresses, protocol and ports. The router records the probe's egress
-//! interface and then drops the probe.
+//! interface and then drops the probe, unless that interface leads to a leaf.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr, SocketAddrV6};
+use std::net::{SocketAddr, SocketAddrV6};
 use std::os::fd::AsRawFd;
+use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::socket::{
@@ -15,8 +16,9 @@ use nix::sys::socket::{
 use serde_json::Value;
 use tokio::sync::Mutex;
 
-use super::paths::Paths;
+use super::paths::{Paths, Router, next_hop};
 use crate::command::{DEFAULT_TIMEOUT, in_netns, run_in, run_within};
+use crate::lab::fabric::delay::ROUND_TRIP;
 use crate::lab::plan::backend;
 use crate::scenario::wait::until;
 use crate::workload::messages::Flow;
@@ -24,21 +26,21 @@ use crate::workload::record::Transport;
 
 /// The router's rules for probes, which are identified by a DSCP value that no other traffic uses.
 pub const RULES: &str = "add table ip6 probes\n\
-    add set ip6 probes seen { type inet_proto . inet_service . inet_service . ipv6_addr . ifname; \
+    add set ip6 probes seen { type inet_proto . inet_service . inet_service . ifname . ipv6_addr; \
     flags dynamic; size 65536; }\n\
     add chain ip6 probes forward { type filter hook forward priority -50; }\n\
     add rule ip6 probes forward ip6 dscp 63 \
-    add @seen { meta l4proto . th sport . th dport . ip6 saddr . oifname } drop\n";
+    add @seen { meta l4proto . th sport . th dport . oifname . rt ip6 nexthop } oifname != \"r*\" drop\n";
 
 /// Serializes queries, because the router records all probes in one set.
 static QUERY_LOCK: Mutex<()> = Mutex::const_new(());
 
-/// Identifies a probe by protocol, ports and client address.
-type Key = (String, u16, u16, IpAddr);
+/// Identifies a probe by protocol and ports. A query has only one client.
+type Key = (String, u16, u16);
 
 /// Makes the client behind `interface` send a probe for each of its `flows`, and returns the director that the router
 /// chose for each probe.
-pub async fn query(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths> {
+pub async fn query(router: &Router, interface: &str, flows: &[Flow]) -> Result<Paths> {
     let _lock = QUERY_LOCK.lock().await;
     let Some(client) = flows.first().map(|f| f.local.ip()) else { return Ok(Paths::new()) };
     // The last probe is addressed to a backend, so it has a route even if no director is up. Once the router has
@@ -54,25 +56,41 @@ pub async fn query(router: &str, interface: &str, flows: &[Flow]) -> Result<Path
         .chain([&last])
         .map(|f| format!("{} {} {}\n", name(f.transport), f.local, f.remote))
         .collect();
-    run_in(router, &["nft", "flush", "set", "ip6", "probes", "seen"]).await?;
-    let netns_prefix = router.strip_suffix("r1").context("the router of a lab is r1")?;
+    for name in &router.names {
+        run_in(&router.netns(name), &["nft", "flush", "set", "ip6", "probes", "seen"]).await?;
+    }
     let exe = std::env::current_exe()
         .context("cannot determine the path of this program")?
         .display()
         .to_string();
     run_within(
-        &in_netns(&format!("{netns_prefix}{interface}"), &[&exe, "probe"]),
+        &in_netns(&router.netns(interface), &[&exe, "probe"]),
         Some(&lines),
         DEFAULT_TIMEOUT,
     )
     .await?;
-    until("the router records the probes", DEFAULT_TIMEOUT, async || {
-        let output = run_in(router, &["nft", "-j", "list", "set", "ip6", "probes", "seen"]).await?;
-        let seen = parse(&output)?;
+    let recorded = async |name| {
+        parse(
+            &run_in(&router.netns(name), &["nft", "-j", "list", "set", "ip6", "probes", "seen"])
+                .await?,
+        )
+    };
+    let mut seen = until("the router records the probes", DEFAULT_TIMEOUT, async || {
+        let seen = recorded("r1").await?;
         ensure!(seen.contains_key(&key(&last)), "the last probe is missing");
-        Ok(flows.iter().filter_map(|f| Some((f.id, seen.get(&key(f))?.clone()))).collect())
+        Ok(seen)
     })
-    .await
+    .await?;
+    for leaf in router.names.iter().skip(1) {
+        // A distant leaf records its probes later, and a dead leaf never does.
+        let deadline = Instant::now() + 2 * ROUND_TRIP;
+        let mut is_overdue = false;
+        while !is_overdue && seen.values().any(|hop| hop == leaf) {
+            is_overdue = Instant::now() > deadline;
+            seen.extend(recorded(leaf).await?);
+        }
+    }
+    Ok(flows.iter().filter_map(|f| Some((f.id, seen.get(&key(f))?.clone()))).collect())
 }
 
 fn name(transport: Transport) -> &'static str {
@@ -83,7 +101,7 @@ fn name(transport: Transport) -> &'static str {
 }
 
 fn key(flow: &Flow) -> Key {
-    (name(flow.transport).into(), flow.local.port(), flow.remote.port(), flow.local.ip())
+    (name(flow.transport).into(), flow.local.port(), flow.remote.port())
 }
 
 /// Parses the output of `nft -j list set` into the egress interface of each probe.
@@ -93,14 +111,12 @@ fn parse(output: &str) -> Result<BTreeMap<Key, String>> {
         output["nftables"].as_array().context("the output of nft has no list of objects")?.iter();
     let elements = sets.filter_map(|object| object["set"]["elem"].as_array()).flatten();
     let read = |element: &Value| {
-        let [protocol, from, to, client, interface] = element["concat"].as_array()?.as_slice()
-        else {
+        let [protocol, from, to, interface, via] = element["concat"].as_array()?.as_slice() else {
             return None;
         };
         let port = |value: &Value| u16::try_from(value.as_u64()?).ok();
-        let client = client.as_str()?.parse().ok()?;
-        let key = (protocol.as_str()?.to_owned(), port(from)?, port(to)?, client);
-        Some((key, interface.as_str()?.to_owned()))
+        let key = (protocol.as_str()?.to_owned(), port(from)?, port(to)?);
+        Some((key, next_hop(&format!("via {} dev {}", via.as_str()?, interface.as_str()?))?))
     };
     elements.map(|e| read(e).with_context(|| format!("{e} is not a probe"))).collect()
 }
@@ -143,8 +159,8 @@ mod tests {
     #[test]
     fn nft_probe_set_is_parsed() {
         let output = r#"{"nftables": [{"metainfo": {"version": "1.0.6"}}, {"set": {"family": "ip6",
-            "name": "seen", "elem": [{"concat": ["tcp", 40000, 7001, "fd00:48:1::2", "d1"]},
-            {"concat": ["udp", 40000, 7004, "fd00:48:1::2", "d3"]}]}}]}"#;
+            "name": "seen", "elem": [{"concat": ["tcp", 40000, 7001, "d1", "fe80::1"]},
+            {"concat": ["udp", 40000, 7004, "lan0", "fd00:47:3::2"]}]}}]}"#;
         let seen = parse(output).unwrap();
         let flow = Flow {
             id: 1,

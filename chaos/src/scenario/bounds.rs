@@ -52,7 +52,8 @@ impl Timers {
             StepName::HangDaemon | StepName::FreezeFollower => self.guard_timeout_ms * 5 / 4,
             // Peers wait for 350 ms, plus any increase of the timeout.
             StepName::LoseMachine if self.is_lan => self.guard_timeout_ms.max(200) + 150,
-            StepName::LoseMachine => BFD_MS,
+            StepName::LoseMachine | StepName::LoseRack => BFD_MS,
+            _ if step.breaks_path() => BFD_MS,
             _ => return None,
         };
         Some(detection + REACTION_MS)

@@ -12,7 +12,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout};
 use crate::command::{command, in_netns};
 use crate::lab::backends::{BULK_PORT, DRIP_PORT, ECHO_PORT, UDP_PORT};
 use crate::lab::describe::MachineDescription;
-use crate::lab::modes::MODE_VARIANTS;
+use crate::lab::modes;
 use crate::lab::spawn::LAUNCH_PREFIX;
 use crate::lab::{Families, Plan, Topology};
 use crate::router::paths::{self, Paths, Router};
@@ -47,8 +47,7 @@ fn targets(selection: VipSelection, cohort: Cohort) -> Vec<SocketAddr> {
     let rotation = match cohort {
         // Every second connection uses a mode other than full NAT.
         Cohort::Echo | Cohort::Udp if selection.modes => {
-            let others = MODE_VARIANTS
-                .iter()
+            let others = modes::variants(selection.topology)
                 .filter(|variant| cohort == Cohort::Echo || !variant.passes_client_address);
             let others: Vec<IpAddr> = others.map(|variant| variant.vip.into()).collect();
             let full_nat = rotation.iter().copied().cycle().take(rotation.len() * others.len());
@@ -362,7 +361,7 @@ mod tests {
             for cohort in [Cohort::Echo, Cohort::Udp] {
                 let all = targets(true, cohort);
                 let to = |vip: IpAddr| all.iter().filter(|target| target.ip() == vip).count();
-                let served = MODE_VARIANTS
+                let served = modes::MODE_VARIANTS
                     .iter()
                     .filter(|variant| cohort == Cohort::Echo || !variant.passes_client_address);
                 for variant in served.clone() {

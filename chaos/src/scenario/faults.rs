@@ -61,6 +61,14 @@ pub fn description(step: StepName) -> &'static str {
         StepName::LoseMachine => {
             "all frames of a machine are dropped, and all its processes are stopped"
         }
+        StepName::LoseRouter => {
+            "one of the directors' two routers drops all packets, while its links stay up"
+        }
+        StepName::LoseUplink => "an uplink loses its carrier",
+        StepName::SilenceUplink => "an uplink drops all frames, but keeps its carrier",
+        StepName::LoseRack => {
+            "a rack's or site's router drops all packets, and its directors are stopped"
+        }
         StepName::AddThree => "three directors join at the same moment",
         StepName::DrainTwo => "two directors are drained at the same moment, and then undrained",
         StepName::RollingRestart => {
@@ -133,7 +141,7 @@ pub fn rule(step: StepName, age: Age) -> LossRule {
     let at_risk = |cause| LossRule::AtRisk(PermittedLoss::of(cause));
     match (step, age) {
         // No director fails, so no session state is lost.
-        (_, _) if step.is_planned() => LossRule::NoLoss,
+        (_, _) if step.is_planned() || step.breaks_path() => LossRule::NoLoss,
         (
             StepName::OneWay
             | StepName::Reshuffle

@@ -42,11 +42,10 @@ pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
         Some(seed) => seed..=seed,
         None => 1..=chaos.seeds,
     };
+    let topology = chaos.lab_options().topology();
     let jobs = match chaos.one_lab {
-        true => {
-            seeds.map(|seed| one_lab(chaos.lan, chaos.directors, &chaos.faults, seed)).collect()
-        }
-        false => jobs(chaos.lan, chaos.directors, &chaos.faults, seeds),
+        true => seeds.map(|seed| one_lab(topology, chaos.directors, &chaos.faults, seed)).collect(),
+        false => jobs(topology, chaos.directors, &chaos.faults, seeds),
     }?;
     let repro = ReproCommand::from_args("chaos", std::env::args());
     let command = command(&chaos, &repro);

@@ -75,10 +75,20 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
         young: YoungLoad::for_demo(demo.young),
     };
     options.hooks.get_or_insert(crate::lab::Hooks::Mixed);
+    // Older releases and two of the modes need the topology with one router.
+    let is_default = demo.steps.is_empty() && !options.modes && options.older_bin_dir.is_none();
+    if is_default || demo.steps.iter().any(|step| step.breaks_path()) {
+        options.topology.get_or_insert(lab::Topology::TwoRouters);
+    }
     let plan = crate::program::lab_spec(&options, true)?.plan()?;
     let mut steps = demo.steps.clone();
     if steps.is_empty() {
-        steps.extend(StepName::DEMO.into_iter().chain(options.lan.then_some(StepName::Partition)));
+        steps.extend(StepName::DEMO.into_iter().chain([
+            StepName::Partition,
+            StepName::LoseRouter,
+            StepName::LoseRack,
+        ]));
+        steps.retain(|step| step.check_topology("", plan.topology).is_ok());
     }
     if let Some(step) = steps.iter().find(|s| s.needs_matrix_lab()) {
         bail!(
@@ -98,7 +108,7 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
     if settings.kill_proxies && !steps.contains(&StepName::UpgradeProxies) {
         bail!("--control kill-proxies affects only one step: use --steps upgrade-proxies");
     }
-    steps.iter().try_for_each(|step| step.check_topology("--steps", options.lan))?;
+    steps.iter().try_for_each(|step| step.check_topology("--steps", plan.topology))?;
     steps::check("--steps", &steps, plan.directors.len())?;
     let planned = plan.clone();
     let repro = ReproCommand::from_args("demo", std::env::args());

@@ -21,8 +21,9 @@ pub const MARGIN_MS: u64 = 100;
 /// Returns a step's outage, including margins, as a range of send times in milliseconds. Queries sent in this range may
 /// go unanswered, because the router may have sent them to a failed director.
 fn outage(facts: &StepFacts) -> Range<u64> {
-    let crashed =
-        facts.name.is_crash() || (facts.name == StepName::DiskFull && !facts.failed.is_empty());
+    let crashed = facts.name.is_crash()
+        || facts.name.breaks_path()
+        || (facts.name == StepName::DiskFull && !facts.failed.is_empty());
     if !Cause::Undetected.applies_if(crashed) {
         return 0..0;
     }

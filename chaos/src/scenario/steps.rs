@@ -4,6 +4,7 @@ use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
+use crate::lab::Topology;
 use crate::workload::flood::FloodKind;
 
 /// A fault or a planned change.
@@ -82,6 +83,14 @@ pub enum StepName {
     KillInUdpFlood,
     /// A director is drained during all kinds of flood, and then undrained.
     DrainInFloods,
+    /// One of two routers drops all packets, while its links stay up.
+    LoseRouter,
+    /// One of two uplinks loses its carrier.
+    LoseUplink,
+    /// One of two uplinks drops all frames, but keeps its carrier.
+    SilenceUplink,
+    /// A rack or site is lost, with its router and its directors.
+    LoseRack,
 }
 
 /// Checks that the steps can run in this order with this many directors. `option` is the flag to name in errors.
@@ -177,6 +186,10 @@ impl StepName {
             StepName::KillInSynFlood => "kill-in-syn-flood",
             StepName::KillInUdpFlood => "kill-in-udp-flood",
             StepName::DrainInFloods => "drain-in-floods",
+            StepName::LoseRouter => "lose-router",
+            StepName::LoseUplink => "lose-uplink",
+            StepName::SilenceUplink => "silence-uplink",
+            StepName::LoseRack => "lose-rack",
         }
     }
 
@@ -246,6 +259,7 @@ impl StepName {
             self,
             StepName::HangDaemon
                 | StepName::LoseMachine
+                | StepName::LoseRack
                 | StepName::KillWithLeader
                 | StepName::KillAll
                 | StepName::FreezeFollower
@@ -254,9 +268,14 @@ impl StepName {
         ) || self.is_kill_daemon()
     }
 
+    /// Whether a redundant router or link fails, and no director.
+    pub fn breaks_path(self) -> bool {
+        matches!(self, StepName::LoseRouter | StepName::LoseUplink | StepName::SilenceUplink)
+    }
+
     /// Whether the step makes a whole machine unreachable, including its proxy.
     pub fn isolates_machine(self) -> bool {
-        matches!(self, StepName::LoseMachine | StepName::Partition)
+        matches!(self, StepName::LoseMachine | StepName::LoseRack | StepName::Partition)
     }
 
     /// Whether the step restarts the daemons of its targets.
@@ -264,6 +283,7 @@ impl StepName {
         matches!(
             self,
             StepName::LoseMachine
+                | StepName::LoseRack
                 | StepName::KillWithLeader
                 | StepName::KillAll
                 | StepName::DamageLog
@@ -288,13 +308,26 @@ impl StepName {
             // The target is chosen by its Raft role, and may hold no busy VIP.
             StepName::FreezeFollower => !is_lan,
             StepName::Reshuffle | StepName::BadLinks | StepName::DiskStall => !is_lan,
-            _ => self.is_crash(),
+            _ => self.is_crash() || self.breaks_path(),
         }
     }
 
     /// Checks that the step has a meaning in the lab's topology. `option` is the flag to name in errors.
-    pub fn check_topology(self, option: &str, is_lan: bool) -> Result<()> {
+    pub(crate) fn check_topology(self, option: &str, topology: Topology) -> Result<()> {
+        let is_lan = topology.is_lan();
         match self {
+            _ if self.breaks_path() && (!topology.is_fabric() || topology.has_racks()) => {
+                bail!(
+                    "{option}: {} needs --topology two-routers, dual-homed or unnumbered",
+                    self.name()
+                )
+            }
+            StepName::LoseRack if !topology.has_racks() => {
+                bail!("{option}: lose-rack needs --topology leaf-spine or two-sites")
+            }
+            StepName::BadLinks if topology.is_fabric() => {
+                bail!("{option}: bad-links needs --topology one-router")
+            }
             StepName::Partition if !is_lan => {
                 bail!("{option}: partition splits a plain LAN: add --lan")
             }
@@ -339,6 +372,7 @@ impl StepName {
             StepName::KillWithLeader => 5,
             StepName::DrainTwo => 3,
             StepName::OneWay
+            | StepName::LoseRack
             | StepName::CutOff
             | StepName::CutOffHolder
             | StepName::Partition

@@ -3,6 +3,7 @@
 use anyhow::{Result, bail};
 
 use super::steps::{self, StepName};
+use crate::lab::Topology;
 
 /// A lab, and the faults that are injected in it, one after another.
 pub(super) struct Testbed {
@@ -97,6 +98,24 @@ const FLOODS: Testbed = Testbed {
     ..THREE
 };
 
+/// The lab of a topology with several routers. It has the faults whose outcome depends on the network.
+const FABRIC: Testbed = Testbed {
+    name: "fabric",
+    faults: &[
+        StepName::AddNode,
+        StepName::LoseRouter,
+        StepName::LoseUplink,
+        StepName::SilenceUplink,
+        StepName::KillDaemon,
+        StepName::CutOff,
+        StepName::LoseRack,
+        StepName::RollingRestart,
+        StepName::EndDaemon,
+        StepName::LoseMachine,
+    ],
+    ..THREE
+};
+
 /// The labs of the matrix on a plain LAN. Two directors are the usual installation there, and only one of them votes.
 const LAN_TESTBEDS: [Testbed; 6] = [
     Testbed {
@@ -147,16 +166,22 @@ pub(super) struct Job {
 
 /// Returns the jobs that inject `faults` with each of the `seeds`. An empty `faults` selects all faults.
 pub(super) fn jobs(
-    is_lan: bool,
+    topology: Topology,
     size: Option<u8>,
     faults: &[StepName],
     seeds: impl Iterator<Item = u64> + Clone,
 ) -> Result<Vec<Job>> {
     let mut all = Vec::new();
-    faults.iter().try_for_each(|fault| fault.check_topology("--faults", is_lan))?;
-    let testbeds: &'static [Testbed] = if is_lan { &LAN_TESTBEDS } else { &TESTBEDS };
+    faults.iter().try_for_each(|fault| fault.check_topology("--faults", topology))?;
+    let testbeds: &'static [Testbed] = match topology {
+        Topology::Lan => &LAN_TESTBEDS,
+        _ if topology.is_fabric() => &[FABRIC],
+        _ => &TESTBEDS,
+    };
     for testbed in testbeds {
-        let wanted = |f: &&StepName| faults.is_empty() || faults.contains(f);
+        let wanted = |f: &&StepName| {
+            (faults.is_empty() || faults.contains(f)) && f.check_topology("", topology).is_ok()
+        };
         let chosen: Vec<StepName> = testbed.faults.iter().filter(wanted).copied().collect();
         let left_out = testbed.faults.iter().take_while(|f| !wanted(f));
         // Directors that the skipped steps would have added are present from the start. A fault then chooses its
@@ -174,6 +199,10 @@ pub(super) fn jobs(
             "--faults: {name} is a step of `holdfast-chaos demo --older-bin-dir DIR --steps {name}`"
         );
     }
+    if let Some(fault) = faults.iter().find(|f| all.iter().all(|(.., chosen)| !chosen.contains(f)))
+    {
+        bail!("--faults: {} is not in this topology's matrix: add --one-lab", fault.name());
+    }
     let jobs = seeds.flat_map(|seed| {
         all.iter().map(move |(testbed, directors, faults)| Job {
             seed,
@@ -187,7 +216,7 @@ pub(super) fn jobs(
 
 /// Returns a job that injects `faults` in their order in one lab.
 pub(super) fn one_lab(
-    is_lan: bool,
+    topology: Topology,
     size: Option<u8>,
     faults: &[StepName],
     seed: u64,
@@ -195,7 +224,7 @@ pub(super) fn one_lab(
     if let Some(fault) = faults.iter().find(|f| f.needs_matrix_lab() || f.changes_release()) {
         bail!("--one-lab: {} needs a lab of its own", fault.name());
     }
-    faults.iter().try_for_each(|fault| fault.check_topology("--faults", is_lan))?;
+    faults.iter().try_for_each(|fault| fault.check_topology("--faults", topology))?;
     let directors = THREE.initial_directors(size);
     steps::check("--faults", faults, directors.into())?;
     Ok(Job { seed, testbed: &THREE, directors, faults: faults.to_vec() })
@@ -212,13 +241,21 @@ mod tests {
         for fault in StepName::value_variants() {
             let found = TESTBEDS.iter().filter(|b| b.faults.contains(fault)).count();
             let applies =
-                |is_lan| !fault.changes_release() && fault.check_topology("", is_lan).is_ok();
-            assert_eq!(found, usize::from(applies(false)), "{}", fault.name());
-            let on_lan =
-                jobs(true, None, &[], 1..=1).unwrap().iter().any(|job| job.faults.contains(fault));
-            assert_eq!(on_lan, applies(true), "{}", fault.name());
+                |topology| !fault.changes_release() && fault.check_topology("", topology).is_ok();
+            assert_eq!(found, usize::from(applies(Topology::Routed)), "{}", fault.name());
+            assert!(
+                found > 0
+                    || applies(Topology::Lan)
+                    || fault.changes_release()
+                    || FABRIC.faults.contains(fault)
+            );
+            let on_lan = jobs(Topology::Lan, None, &[], 1..=1)
+                .unwrap()
+                .iter()
+                .any(|job| job.faults.contains(fault));
+            assert_eq!(on_lan, applies(Topology::Lan), "{}", fault.name());
         }
-        let all = jobs(false, None, &[], 1..=2).unwrap();
+        let all = jobs(Topology::Routed, None, &[], 1..=2).unwrap();
         assert_eq!(all.len(), 2 * TESTBEDS.len());
         let most = TESTBEDS.iter().map(|b| {
             usize::from(b.directors) + b.faults.iter().map(|f| f.added_directors()).sum::<usize>()
@@ -230,7 +267,10 @@ mod tests {
     fn labs_are_enlarged_but_never_shrunk() {
         let sizes = |size| {
             Vec::from_iter(
-                jobs(false, Some(size), &[], 1..=1).unwrap().iter().map(|job| job.directors),
+                jobs(Topology::Routed, Some(size), &[], 1..=1)
+                    .unwrap()
+                    .iter()
+                    .map(|job| job.directors),
             )
         };
         assert_eq!(sizes(6), [6, 4, 6, 6, 6]);
@@ -239,20 +279,27 @@ mod tests {
 
     #[test]
     fn only_labs_for_requested_faults_are_created() {
-        let some = jobs(false, None, &[StepName::OneWay, StepName::KillDaemon], std::iter::once(7))
-            .unwrap();
+        let some = jobs(
+            Topology::Routed,
+            None,
+            &[StepName::OneWay, StepName::KillDaemon],
+            std::iter::once(7),
+        )
+        .unwrap();
         assert_eq!(some.len(), 1);
         assert_eq!(
             some[0].faults,
             [StepName::KillDaemon, StepName::OneWay],
             "the faults run in the lab's order"
         );
-        let two = jobs(false, None, &[StepName::DrainTwo], std::iter::once(7)).unwrap();
+        let two = jobs(Topology::Routed, None, &[StepName::DrainTwo], std::iter::once(7)).unwrap();
         assert_eq!(
             two[0].directors, 6,
             "in the full matrix, four more directors have joined before this fault"
         );
-        let error = jobs(false, None, &[StepName::UndrainNode], std::iter::once(7)).err().unwrap();
+        let error = jobs(Topology::Routed, None, &[StepName::UndrainNode], std::iter::once(7))
+            .err()
+            .unwrap();
         assert!(error.to_string().contains("--faults: at step 1"), "{error}");
     }
 
@@ -265,7 +312,8 @@ mod tests {
             for fault in testbed.faults {
                 // An undrain cannot run alone, because it needs the preceding drain step.
                 if *fault != StepName::UndrainNode {
-                    let alone = jobs(false, None, &[*fault], std::iter::once(7)).unwrap();
+                    let alone =
+                        jobs(Topology::Routed, None, &[*fault], std::iter::once(7)).unwrap();
                     assert_eq!(alone.len(), 1);
                     assert_eq!(alone[0].directors, directors, "{}", fault.name());
                 }

@@ -49,6 +49,25 @@ fn connections_survive_crash_in_syn_flood() -> Result<()> {
     Ok(())
 }
 
+/// The two labs have little traffic, and run at the same time.
+#[test]
+fn connections_survive_the_loss_of_a_router_and_of_a_rack() -> Result<()> {
+    let demo = |arguments: &[&str]| {
+        let report = expect(Verdict::Pass, "demo --families both --young 420 --steps", arguments)?;
+        assert!(report.steps[0].eligible_taken_over >= 40 && report.steps[0].stall_bound.is_some());
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        // The thread's name identifies the test if the machine pauses.
+        let name = std::thread::current().name().unwrap_or_default().to_owned();
+        let router = std::thread::Builder::new()
+            .name(name)
+            .spawn_scoped(scope, || demo(&["lose-router"]))?;
+        demo(&["lose-rack", "--topology", "leaf-spine"])
+            .and(router.join().expect("the demo's check failed"))
+    })
+}
+
 fn check_step(step: &StepReport) {
     println!("checking {}", step.name.name());
     let [long, young] = [Age::Long, Age::Young].map(|age| &step.ages[age as usize]);
@@ -81,6 +100,8 @@ fn invalid_arguments_are_refused_before_test_cluster_starts() -> Result<()> {
         (&["--seed", "1", "--seeds", "2"], "cannot be used with"),
         (&["--one-lab", "--faults", "disk-full"], "a lab of its own"),
         (&["--seeds", "0"], "--seeds"),
+        (&["--faults", "lose-rack"], "needs --topology"),
+        (&["--topology", "two-sites", "--faults", "kill-all"], "add --one-lab"),
         (&["--young", "9000"], "9000"),
     ] {
         let mut chaos = Command::new(binary("holdfast-chaos"));

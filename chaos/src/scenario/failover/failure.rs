@@ -132,10 +132,14 @@ impl Failure {
         match self {
             LinkDown | SecondDown => set_port(plan, &port, "down").await,
             LinkSilent | SecondSilent | Gateway => {
-                links::cut_port(plan, &port, &["ingress", "egress"]).await
+                links::cut_port(&plan.switch(), &port, &["ingress", "egress"]).await
             }
-            LinkSendOnly | SecondSendOnly => links::cut_port(plan, &port, &["egress"]).await,
-            LinkReceiveOnly | SecondReceiveOnly => links::cut_port(plan, &port, &["ingress"]).await,
+            LinkSendOnly | SecondSendOnly => {
+                links::cut_port(&plan.switch(), &port, &["egress"]).await
+            }
+            LinkReceiveOnly | SecondReceiveOnly => {
+                links::cut_port(&plan.switch(), &port, &["ingress"]).await
+            }
             NewMac => set_macs(plan, target, "06").await,
             NewAddress | NewAddresses => swap_addresses(plan, &machines).await,
             NewSubnet => {
@@ -170,7 +174,7 @@ impl Failure {
         match self {
             LinkDown | SecondDown => set_port(plan, &port, "up").await,
             LinkSilent | LinkSendOnly | LinkReceiveOnly | SecondSilent | SecondSendOnly
-            | SecondReceiveOnly | Gateway => links::restore_port(plan, &port).await,
+            | SecondReceiveOnly | Gateway => links::restore_port(&plan.switch(), &port).await,
             NewMac => set_macs(plan, target, "02").await,
             NewAddress | NewAddresses if !site.is_holdfast => swap_addresses(plan, &machines).await,
             NewAddress | NewAddresses => {

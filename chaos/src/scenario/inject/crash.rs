@@ -9,8 +9,8 @@ use nix::sys::signal::Signal;
 use super::{EFFECT_TIMEOUT, Effect, OngoingFault, Recovery, cluster_status};
 use crate::admin;
 use crate::clock::{now_ms, unix_ms, unix_to_monotonic};
-use crate::lab::plan::Machine;
-use crate::lab::{bird, cluster, disks, fd_store, links, proxies, spawn};
+use crate::lab::plan::{Machine, router};
+use crate::lab::{bird, cluster, disks, fabric, fd_store, links, proxies, spawn};
 use crate::router::bfd;
 use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
@@ -138,13 +138,17 @@ pub async fn lose_machine(run: &mut Run, target: Machine) -> Result<Effect> {
         spawn::signal(*pid, Signal::SIGSTOP)?;
     }
     wait_for_withdrawal(run, &[target], &mut effect).await;
-    if run.plan.topology.is_lan() {
+    let uplink = fabric::uplinks(run.plan.topology, target).into_iter().next();
+    let router = uplink.as_ref().map_or(router(1), |uplink| uplink.leaf);
+    if run.plan.topology.is_lan() || run.plan.topology.runs_frr(router) {
         return Ok(effect);
     }
-    let log = bird::log_file(&run.plan, "r1");
+    let address =
+        uplink.and_then(|uplink| uplink.addresses).map_or(target.addr().into(), |[own, _]| own[0]);
+    let log = bird::log_file(&run.plan, &router.name());
     let lost = until("BFD detects the failure", Duration::from_secs(2), async || {
         let text = std::fs::read_to_string(&log)?;
-        bfd::session_down_time(&text, target.addr(), begin_unix_ms)
+        bfd::session_down_time(&text, address, begin_unix_ms)
             .context("no BFD loss in the router's log")
     });
     match lost.await {
@@ -154,18 +158,37 @@ pub async fn lose_machine(run: &mut Run, target: Machine) -> Result<Effect> {
     Ok(effect)
 }
 
-/// Restarts a lost machine as after a power loss: the disk is kept, but everything in memory is gone.
-pub async fn replace_machine(run: &mut Run, target: Machine) -> Result<()> {
-    run.progress.println(&format!("{} is restarted with the same disk", target.name()));
-    spawn::kill_all(&run.plan.netns(target)).await?;
-    fd_store::clear(&run.plan.notify_socket(target));
-    links::restore(&run.plan, target).await?;
-    if !run.plan.topology.is_lan() {
-        bird::start_director(&run.plan, target).await?;
+/// Silences a rack's router, and stops all processes of its directors.
+pub async fn lose_rack(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
+    let leaf = run.plan.topology.expendable_rack().context("the lab has no racks")?;
+    let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
+    links::silence(&run.plan, leaf, true).await?;
+    effect.cutting_ms = now_ms() - effect.begin_ms;
+    run.victims.all.iter().try_for_each(|pid| spawn::signal(*pid, Signal::SIGSTOP))?;
+    wait_for_withdrawal(run, targets, &mut effect).await;
+    Ok(effect)
+}
+
+/// Restarts lost machines as after a power loss: the disks are kept, but everything in memory is gone.
+pub async fn replace_machines(run: &Run, step: StepName, targets: &[Machine]) -> Result<()> {
+    let plan = &run.plan;
+    for &target in targets {
+        run.progress.println(&format!("{} is restarted with the same disk", target.name()));
+        spawn::kill_all(&plan.netns(target)).await?;
+        fd_store::clear(&plan.notify_socket(target));
     }
-    cluster::start(&run.plan, target, None).await?;
-    if run.plan.proxies {
-        proxies::start(&run.plan, target).await?;
+    match plan.topology.expendable_rack().filter(|_| step == StepName::LoseRack) {
+        Some(leaf) => links::silence(plan, leaf, false).await?,
+        None => links::restore(plan, super::first(targets)?).await?,
+    }
+    for &target in targets {
+        if !plan.topology.is_lan() {
+            bird::start_director(plan, target).await?;
+        }
+        cluster::start(plan, target, None).await?;
+    }
+    for &target in targets.iter().filter(|_| plan.proxies) {
+        proxies::start(plan, target).await?;
     }
     Ok(())
 }

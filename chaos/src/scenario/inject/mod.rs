@@ -2,6 +2,7 @@
 
 mod backend;
 mod crash;
+mod fabric;
 pub mod follower;
 pub mod lan;
 mod machine;
@@ -103,7 +104,7 @@ pub async fn prepare(run: &mut Run, step: StepName, targets: &[Machine]) -> Resu
 
 /// Chooses the directors that a step targets.
 pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Machine>> {
-    let serving: Vec<Machine> = run.serving().collect();
+    let (serving, topology) = (Vec::from_iter(run.serving()), run.plan.topology);
     let count = match step {
         StepName::AddNode | StepName::AddThree => {
             let last = run.plan.directors.iter().max().copied().unwrap_or(0);
@@ -118,6 +119,15 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Machine>> {
         }
         StepName::UpgradeOne => return Ok(vec![first(&serving)?]),
         StepName::UpgradeProxies => return Ok(serving),
+        StepName::LoseRack => {
+            let is_in_rack =
+                |d: &Machine| topology.leaves_of(*d).pop() == topology.expendable_rack();
+            return Ok(run.plan.directors().filter(is_in_rack).collect());
+        }
+        // On a LAN, the routers have the redundant uplinks.
+        _ if step == StepName::LoseRouter || step.breaks_path() && !topology.is_dual_homed() => {
+            return Ok(vec![first(&run.draw(step, topology.leaves().collect()))?]);
+        }
         // The first of two directors is the only voter, and keeps its quorum.
         StepName::CutOffHolder if serving.len() == 2 => return Ok(serving[1..].to_vec()),
         StepName::Reshuffle
@@ -173,6 +183,10 @@ pub async fn inject(run: &mut Run, step: StepName, targets: &[Machine]) -> Resul
         StepName::HangDaemon => crash::freeze(run, first(targets)?, 10_000).await,
         StepName::FreezeFollower => follower::freeze(run, first(targets)?).await,
         StepName::LoseMachine => crash::lose_machine(run, first(targets)?).await,
+        StepName::LoseRack => crash::lose_rack(run, targets).await,
+        StepName::LoseRouter | StepName::LoseUplink | StepName::SilenceUplink => {
+            fabric::fail(run, step, first(targets)?).await
+        }
         StepName::OneWay => network::one_way(run, targets).await,
         StepName::CutOff => network::cut_off(run, first(targets)?).await,
         StepName::CutOffHolder => network::cut_off_holder(run, first(targets)?).await,
@@ -253,7 +267,12 @@ pub async fn repair(
             run.progress.println(&format!("{} being restarted", names_with_verb(targets)));
             start_all(&run.plan, targets).await?;
         }
-        StepName::LoseMachine => crash::replace_machine(run, first(targets)?).await?,
+        StepName::LoseMachine | StepName::LoseRack => {
+            crash::replace_machines(run, step, targets).await?
+        }
+        _ if step.breaks_path() => {
+            fabric::repair(run, step, first(targets)?, effect.begin_ms).await?
+        }
         StepName::RestartProxy => lab::proxies::start(&run.plan, first(targets)?).await?,
         StepName::DrainInFloods | StepName::DrainTwo => {
             planned::undrain(run, targets).await.map(|_| ())?
@@ -309,7 +328,8 @@ async fn wait_for_expected_routes(run: &Run) -> Result<()> {
         let now = run.monitor.history().now();
         for vip in run.plan.vips() {
             let devices = now.get(&vip.to_string()).context("the router has no route to a VIP")?;
-            for machine in run.plan.directors() {
+            let leaves = run.serving().flat_map(|d| run.plan.topology.leaves_of(d));
+            for machine in run.plan.directors().chain(leaves) {
                 let should_serve = !run.drained.contains(&machine);
                 ensure!(
                     devices.contains(&machine.name()) == should_serve,

@@ -10,7 +10,7 @@ use super::Run;
 use crate::command::command;
 use crate::lab::Plan;
 use crate::lab::backends::{ECHO_PORT, UDP_PORT};
-use crate::lab::modes::MODE_VARIANTS;
+use crate::lab::modes;
 use crate::lab::plan::VIPS;
 use crate::lab::spawn::LAUNCH_PREFIX;
 use crate::scenario::inject::Effect;
@@ -31,7 +31,8 @@ fn targets(plan: &Plan, kind: FloodKind) -> Vec<Target> {
     let is_udp = matches!(kind, FloodKind::Udp | FloodKind::Fragment);
     let (index, port) = if is_udp { (1, UDP_PORT) } else { (0, ECHO_PORT) };
     let full_nat = plan.families.vips().into_iter().skip(index).step_by(VIPS.len());
-    let others = MODE_VARIANTS.iter().filter(|mode| plan.modes && MODES.contains(&mode.name));
+    let others =
+        modes::variants(plan.topology).filter(|mode| plan.modes && MODES.contains(&mode.name));
     let vips = full_nat.chain(others.map(|mode| mode.vip.into()));
     vips.map(|vip| (kind, SocketAddr::new(plan.topology.vip(vip), port))).collect()
 }

@@ -352,7 +352,7 @@ impl Run {
         if !no_survivor {
             self.wait_for_exchanges(open_at_ms, facts.done_ms, true).await?;
             // Only a lost machine makes clients reconnect. Waiting for them would prolong the other faults.
-            if step == StepName::LoseMachine {
+            if matches!(step, StepName::LoseMachine | StepName::LoseRack) {
                 facts.stuck_web_clients = self.wait_for_web(facts.done_ms).await?;
             }
         }

@@ -1,0 +1,43 @@
+//! Combines the routes of the spine and the leaves into the routes of one router.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The routers and directors to which a route leads.
+pub type Interfaces = BTreeSet<String>;
+
+/// The next hops for each destination, by router.
+#[derive(Default)]
+pub struct Tables(BTreeMap<String, BTreeMap<String, Interfaces>>);
+
+impl Tables {
+    /// Records a router's route. Returns the spine's next hops, together with the directors behind them.
+    pub fn set(&mut self, router: &str, destination: &str, mut hops: Interfaces) -> Interfaces {
+        let routes = self.0.entry(destination.to_owned()).or_default();
+        hops.retain(|hop| hop != crate::DATA_INTERFACE);
+        // A leaf's last director attracts traffic until the spine stops using that leaf.
+        if router == "r1" || !hops.is_empty() {
+            routes.insert(router.to_owned(), hops);
+        }
+        let first = routes.get("r1").into_iter().flatten();
+        first.clone().chain(first.filter_map(|leaf| routes.get(leaf)).flatten()).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn director_counts_while_the_spine_uses_its_leaf() {
+        let mut tables = Tables::default();
+        let mut set = |router, hops: &str| {
+            Vec::from_iter(tables.set(router, "vip", hops.split(' ').map(String::from).collect()))
+                .join(" ")
+        };
+        assert_eq!([set("r2", "d1 d4"), set("r3", "d2")], ["", ""]);
+        assert_eq!(set("r1", "r2 r3"), "d1 d2 d4 r2 r3");
+        assert_eq!(set("r2", "d1"), "d1 d2 r2 r3");
+        assert_eq!(set("r2", "data0"), "d1 d2 r2 r3");
+        assert_eq!(set("r1", "r3"), "d2 r3");
+    }
+}
