@@ -94,8 +94,16 @@ fn alerts_use_only_exported_metrics() {
                 assert!(labels.contains(label), "{path}: {name} has no label {label}");
                 let value = value.trim_matches(['~', '"']);
                 // The values of these labels depend on the installation, so docs/metrics.md does not list them.
-                let installation_specific_labels =
-                    ["cluster_id", "certificate", "listener", "group", "backend", "peer", "proxy"];
+                let installation_specific_labels = [
+                    "cluster_id",
+                    "certificate",
+                    "listener",
+                    "group",
+                    "backend",
+                    "peer",
+                    "proxy",
+                    "router",
+                ];
                 assert!(
                     installation_specific_labels.contains(&label) || reference.contains(value),
                     "{path}: {name} never has {label}={value}"
