@@ -16,6 +16,8 @@ const BATCH_PAUSE: Duration = Duration::from_millis(10);
 
 /// Metric of the VIPs and of this director's own LIPs in normal service.
 pub const METRIC_BEST: u32 = 100;
+/// Metric of the VIPs just before and after [`METRIC_BEST`].
+pub const METRIC_YIELDING: u32 = 150;
 /// Metric of other directors' LIPs. It is higher than the owner's metric, so routers prefer the owner while it is up.
 pub const METRIC_OTHERS: u32 = 200;
 /// Metric of the VIPs on a director that has lost contact with the cluster. Routers use the route only if no director

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use holdfast_schema::admin::Announcement;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 
-use crate::os::netlink::routes::DesiredRoutes;
+use crate::os::netlink::routes::{DesiredRoutes, METRIC_YIELDING};
 pub use crate::os::netlink::routes::{METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE};
 
 /// The preference with which VIPs or LIPs are announced.
@@ -21,6 +21,8 @@ pub enum Level {
     Draining,
     /// The routes are announced, but routers use them only if no director announces a better route.
     Worse,
+    /// The path is one AS longer. Distant routers prefer other racks, and the first router still prefers this director.
+    Yielding,
     /// The routes are announced with normal preference.
     Normal,
 }
@@ -30,7 +32,7 @@ impl Level {
     pub fn announcement(self) -> Announcement {
         match self {
             Level::Nothing => Announcement::Withdrawn,
-            Level::Draining | Level::Worse => Announcement::Worse,
+            Level::Draining | Level::Worse | Level::Yielding => Announcement::Worse,
             Level::Normal => Announcement::Announced,
         }
     }
@@ -65,7 +67,7 @@ impl DesiredLevels {
                 Level::Nothing => continue,
                 Level::Draining => METRIC_DRAINING,
                 Level::Normal if own => METRIC_BEST,
-                Level::Normal | Level::Worse => METRIC_OTHERS,
+                Level::Normal | Level::Yielding | Level::Worse => METRIC_OTHERS,
             };
             desired.insert(*lip, metric);
         }
@@ -74,6 +76,7 @@ impl DesiredLevels {
                 Level::Nothing => continue,
                 Level::Draining => METRIC_DRAINING,
                 Level::Worse => METRIC_WORSE,
+                Level::Yielding => METRIC_YIELDING,
                 Level::Normal => METRIC_BEST,
             };
             if !withheld.contains(&vip) {

@@ -16,8 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use super::desired::{
-    DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE,
-    demote_standby, demoted,
+    DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, demote_standby, demoted,
 };
 use super::flush_job::FlushJob;
 use super::machine::{ClusterRequest, Inputs, Machine, Stage};
@@ -107,12 +106,12 @@ fn exported_levels(
         match () {
             () if !announced => Level::Nothing,
             () if exported.none_better(set.iter().copied(), METRIC_DRAINING) => Level::Draining,
-            () if normal => Level::Normal,
+            () if normal && desired_level != Level::Yielding => Level::Normal,
             () if lacks_interface && desired_level == Level::Normal => Level::Normal,
             () => Level::Worse,
         }
     };
-    let vips_normal = exported.has_all(vips.iter().copied(), METRIC_WORSE - 1);
+    let vips_normal = exported.has_all(vips.iter().copied(), METRIC_BEST);
     let lips_normal =
         exported.has_all(own_lips, METRIC_BEST) && exported.has_all(others, METRIC_OTHERS);
     DesiredLevels {
@@ -133,6 +132,7 @@ pub async fn run(
     let announcements = with_bgp.map(|a| Netlink::open().map(|n| Announcements::new(n, a.table)));
     let mut machine = Machine::new(mono_ms());
     machine.convergence_ms = node.spec.announce.as_ref().map_or(0, |a| a.convergence_ms.into());
+    machine.is_routed = with_bgp.is_some();
     if node.store.offline_cause().is_some() {
         machine.expect_no_leader();
     }

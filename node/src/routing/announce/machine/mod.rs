@@ -150,6 +150,8 @@ impl Stage {
 pub struct Machine {
     /// The longest time for which a drain waits for the routers.
     pub convergence_ms: u64,
+    /// Whether the routes are announced with BGP.
+    pub is_routed: bool,
     /// The reason why this director cancelled its last drain.
     pub drain_failure: Option<String>,
     stage: Stage,
@@ -179,6 +181,7 @@ impl Machine {
     pub fn new(now_ms: u64) -> Machine {
         Machine {
             convergence_ms: 0,
+            is_routed: false,
             drain_failure: None,
             stage: Stage::Down,
             since_ms: now_ms,
@@ -440,6 +443,12 @@ impl Machine {
         }
         let desired = DesiredLevels { vips: Level::Normal, lips: Level::Normal };
         self.not_ready_reasons = vec!["waiting until the VIPs are announced".to_owned()];
+        // A leaf may advertise a route before it has installed it, and return the spine's packets meanwhile.
+        let may_yield =
+            self.is_routed && self.base.vips < Level::Normal && inputs.others_serve.is_ok();
+        if may_yield && inputs.now_ms < self.since_ms + QUIET_MS {
+            return DesiredLevels { vips: Level::Yielding, ..desired };
+        }
         if inputs.exported == Some(desired) {
             self.not_ready_reasons.clear();
             self.base = desired;
@@ -479,6 +488,21 @@ impl Machine {
         desired
     }
 
+    /// Whether the VIPs must be at [`Level::Yielding`] before they are lowered further. A leaf that turns to the spine
+    /// while the spine still uses that leaf forms a loop, whose ICMP errors abort new connections.
+    fn must_yield(&self, inputs: &Inputs) -> bool {
+        let within = |ms| self.changed_within(inputs.now_ms, ms);
+        matches!(inputs.handover, Handover::Vips(_))
+            && match self.last_desired.vips {
+                Level::Normal => true,
+                Level::Yielding if inputs.quiet_clients_ms < QUIET_MS => {
+                    within(ROUTER_REACTION_TIMEOUT_MS)
+                }
+                Level::Yielding => within(QUIET_MS),
+                _ => false,
+            }
+    }
+
     fn finish(&mut self, inputs: &Inputs, mut out: Outputs, mut desired: DesiredLevels) -> Outputs {
         let now_ms = inputs.now_ms;
         let awaits_routers = matches!(self.stage, Stage::Serving | Stage::Draining(_))
@@ -490,6 +514,8 @@ impl Machine {
         out.may_stop = inputs.is_stopping && !awaits_routers;
         if out.may_stop {
             desired = self.last_desired;
+        } else if desired.vips == Level::Draining && self.must_yield(inputs) {
+            desired.vips = Level::Yielding;
         }
         if desired != self.last_desired {
             self.changed_ms = now_ms;

@@ -680,3 +680,29 @@ fn lips_stay_while_withdrawn_vips_reach_no_other_director() {
     world.run(7_000);
     assert_eq!(world.tick().desired, DesiredLevels { vips: Level::Nothing, ..FULL });
 }
+
+#[test]
+fn vips_yield_before_they_become_the_last_resort() {
+    for is_stopping in [false, true] {
+        let mut world = World::serving();
+        (world.inputs.is_stopping, world.inputs.handover) =
+            (is_stopping, Handover::Vips("a VIP".into()));
+        if !is_stopping {
+            world.inputs.state = Some(MemberState::Draining);
+        }
+        world.run(ROUTER_REACTION_TIMEOUT_MS / 2);
+        assert_eq!(world.tick().desired.vips, Level::Yielding);
+        world.run(ROUTER_REACTION_TIMEOUT_MS);
+        assert_eq!(world.tick().desired.vips, Level::Draining);
+    }
+}
+
+#[test]
+fn vips_yield_before_they_enter_service() {
+    let mut world = World::new(MemberState::Active);
+    world.machine.is_routed = true;
+    world.run(1_000);
+    assert!(
+        world.level_history.ends_with(&[DesiredLevels { vips: Level::Yielding, ..FULL }, FULL])
+    );
+}
