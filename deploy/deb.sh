@@ -55,7 +55,7 @@ for program in "${programs[@]}"; do
 done
 sed -i -e 's|^ExecStart=/usr/local/sbin/|ExecStart=/usr/sbin/|' -e '/^#.*Install to \/etc/d' \
     deploy/systemd/*.service deploy/systemd/bird.service.d/* deploy/sysusers/*
-sed -i '/^Description=/a Documentation=man:holdfastd(8)' deploy/systemd/{holdfastd,holdfast-rules}.service
+sed -i '/^Description=/a Documentation=man:holdfastd(8)' deploy/systemd/{holdfastd,holdfast-rules,holdfast-tie-breaker}.service
 for unit in holdfast-proxy holdfast-backend holdfast-kubernetes@; do
     sed -i "/^Description=/a Documentation=man:${unit%@}(8)" "deploy/systemd/$unit.service"
 done

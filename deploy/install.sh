@@ -17,7 +17,7 @@ done
 if [ $# = 0 ]; then
     install -D -m 755 -t "$root/usr/local/sbin" "$bin"/{holdfastd,holdfast-guard}
     install -D -m 755 -t "$root/usr/local/bin" "$bin/holdfast"
-    install -D -m 644 -t "$root/etc/systemd/system" "$deploy"/systemd/{holdfastd,holdfast-rules}.service
+    install -D -m 644 -t "$root/etc/systemd/system" "$deploy"/systemd/{holdfastd,holdfast-rules,holdfast-tie-breaker}.service
     install -D -m 644 -t "$root/etc/systemd/system/bird.service.d" "$deploy/systemd/bird.service.d/priority.conf"
     if grep -qs '^bird:' "$root/etc/group"; then
         install -D -m 644 -t "$root/etc/systemd/system/holdfastd.service.d" "$deploy/systemd/holdfastd.service.d/bird.conf"

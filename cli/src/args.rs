@@ -248,6 +248,9 @@ pub enum NodeCommand {
         /// How long the token is valid
         #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = values::expiry)]
         expires: u64,
+        /// Add a tie-breaker to two directors: a member that votes but forwards nothing
+        #[arg(long)]
+        tie_breaker: bool,
     },
     /// Move a director's traffic to the other directors; takes seconds and does not interrupt connections
     ///

@@ -171,12 +171,13 @@ async fn run(sessions: u32) -> Result<()> {
     fill(&sender, &table, &cluster, sessions).await?;
     report(&format!("{sessions} sessions stored"), started)?;
 
-    // The expiry walk still has to read the last sessions.
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    let (started, before) = (Instant::now(), driver_cpu_time()?);
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    let share = (driver_cpu_time()? - before).div_duration_f64(started.elapsed());
-    println!("the idle session groups use {:.2} % of a core", 100.0 * share);
+    // The first intervals include the expiry walk and the checkpoints of the last sessions.
+    for second in (3..=30).step_by(3) {
+        let (started, before) = (Instant::now(), driver_cpu_time()?);
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let share = (driver_cpu_time()? - before).div_duration_f64(started.elapsed());
+        println!("until {second} s, the idle session groups use {:.2} % of a core", 100.0 * share);
+    }
 
     let recipient = open(dir.path(), "d2").await?;
     let table = attach_table(&recipient, 2, &cluster, sessions);

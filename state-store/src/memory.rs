@@ -83,12 +83,18 @@ impl MemoryNetwork {
 
     /// Restores all links and stops dropping messages.
     pub fn heal(&self) {
+        self.inner.reconnect();
         self.inner.cut.lock().clear();
         self.set_loss(0);
     }
 }
 
 impl Inner {
+    fn reconnect(&self) {
+        let nodes: Vec<Arc<Node>> = self.nodes.lock().values().cloned().collect();
+        nodes.iter().for_each(|node| node.receiver.connected());
+    }
+
     /// The destination node, if it is reachable.
     fn reach(&self, from: &Node, to: DirectorId) -> Option<Arc<Node>> {
         if from.closed.load(Ordering::Relaxed) || self.cut.lock().contains(&(from.id, to)) {
@@ -253,6 +259,9 @@ impl Transport for MemoryTransport {
 
     fn set_members(&self, members: &[PeerInfo]) {
         let node = &self.node;
+        if node.members.lock().is_empty() {
+            self.inner.reconnect();
+        }
         *node.members.lock() = members.iter().map(|m| m.id).filter(|id| *id != node.id).collect();
         let now_ms = node.now_ms();
         node.liveness.lock().set_members(now_ms, members.iter().map(CommittedMember::from));

@@ -37,6 +37,12 @@ pub trait Transport: Send + Sync {
     }
     /// Sets whether periodic messages may be delayed. Initially they may not.
     fn allow_deferral(&self, _allowed: bool) {}
+    /// Begins to use detours around broken links.
+    fn allow_relays(&self) {}
+    /// See [`crate::liveness::links::Links::failing`].
+    fn failing_links(&self) -> Vec<(DirectorId, DirectorId)> {
+        Vec::new()
+    }
     /// Whether the send queue to a peer is congested. If so, non-urgent messages should be held back, because a full
     /// queue drops its oldest messages, including urgent ones.
     fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool;
@@ -100,6 +106,10 @@ pub trait Receiver: Send + Sync {
     fn request(&self, from: DirectorId, body: Bytes) -> BoxFuture<'static, Bytes>;
     /// Handles a complete Raft snapshot. `image` holds the snapshot's data.
     fn snapshot(&self, from: DirectorId, header: Bytes, image: Bytes) -> Result<(), String>;
+    /// Called before the first message of each new connection.
+    fn connected(&self) {}
+    /// Handles a peer's report that another machine is running with this director's identity. This method may block.
+    fn duplicated(&self, _cause: String) {}
     /// Handles a peer's report that this director was removed from the cluster.
     fn removed(&self, by: DirectorId);
     /// Handles a join request from an unauthenticated peer with a token.

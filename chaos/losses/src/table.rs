@@ -61,7 +61,7 @@ table! {
     // Partitions
     Stranded: KnownFault, "Connections that a director accepts in its first 4 s of isolation, or just before it hangs",
         "only the isolated director has the sessions that it opened, and the directors that take over its traffic cannot \
-         query it", one_in: 3, rates: &[(TimedOut, 150, 5), (Reset, 40, 3)];
+         query it", one_in: 3, rates: &[(TimedOut, 150, 5), (Reset, 120, 5)];
     StrandedOnHolder: KnownFault, "On a LAN, all connections that an isolated holder accepts",
         "only the isolated holder has the sessions that it opened before its VIPs moved";
     LinksBlocked: KnownFault, "Unreplicated connections, while all links between directors are down",

@@ -232,6 +232,8 @@ mod tests {
 
     fn sample(leader: &str, term: u64, hash: u64) -> Option<DirectorStatus> {
         Some(DirectorStatus {
+            has_problem: false,
+            outages: Vec::new(),
             state: Some("active".into()),
             ready: true,
             announcement: Some("announced".into()),

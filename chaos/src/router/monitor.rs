@@ -126,7 +126,8 @@ impl History {
                 (had != change.devices.contains(device)).then_some(change.at_ms)
             });
         let first = times.next()?;
-        Some((first, times.last().unwrap_or(first)))
+        // The changes of different routers are not ordered.
+        Some(times.fold((first, first), |(first, last), at| (first.min(at), last.max(at))))
     }
 }
 

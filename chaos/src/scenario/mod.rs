@@ -22,6 +22,7 @@ pub mod reproduce;
 pub mod run;
 pub mod sampler;
 pub mod series;
+mod status_check;
 pub mod steps;
 pub mod summary;
 pub mod table;

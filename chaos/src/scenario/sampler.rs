@@ -115,6 +115,10 @@ fn director_status(status: &Status) -> DirectorStatus {
         ..DirectorStatus::default()
     };
     let Some(cluster) = cluster else { return sample };
+    sample.outages = cluster.outages.iter().flatten().map(|outage| outage.kind.clone()).collect();
+    sample.has_problem = !cluster.settled
+        || !sample.outages.is_empty()
+        || cluster.listeners.iter().flatten().any(|l| l.problem.is_some());
     for group in &cluster.groups {
         if group.name == "control" {
             sample.term = Some(group.term);
@@ -279,6 +283,8 @@ mod tests {
             health_version: Some(3),
             table_hash: Some(99),
             planned: vec!["drain d2".into()],
+            has_problem: true,
+            outages: Vec::new(),
         };
         assert_eq!(director_status(&status), expected);
     }

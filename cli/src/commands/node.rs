@@ -19,7 +19,10 @@ const DRAIN_TIMEOUT_MS: u32 = 120_000;
 pub async fn run(context: &Context, command: NodeCommand) -> Result<(), Failure> {
     match command {
         NodeCommand::List => list(context).await,
-        NodeCommand::Add { name, expires } => add(context, name, expires).await,
+        NodeCommand::Add { name, expires, tie_breaker: true } => {
+            add_tie_breaker(context, name, expires).await
+        }
+        NodeCommand::Add { name, expires, .. } => add(context, name, expires).await,
         NodeCommand::Drain { name, timeout, proxy_deadline, no_wait, force } => {
             let default_ms = DRAIN_TIMEOUT_MS.saturating_add(proxy_deadline.unwrap_or(0));
             let wait = drain::Wait { timeout_ms: timeout.unwrap_or(default_ms), no_wait };
@@ -59,7 +62,10 @@ async fn list(context: &Context) -> Result<(), Failure> {
     let Some(cluster) = response.value.cluster else {
         return Err(no_cluster(&response.value.director));
     };
-    let json = json!({ "nodes": response.json["cluster"]["nodes"] });
+    let mut json = json!({ "nodes": response.json["cluster"]["nodes"] });
+    if let Some(tie_breaker) = &cluster.tie_breaker {
+        json["tie_breaker"] = json!(tie_breaker);
+    }
     context.output.result(&json, || table(&cluster, &response.value.director))
 }
 
@@ -86,13 +92,17 @@ pub fn table(cluster: &ClusterStatus, local_name: &str) -> String {
         "DOMAIN",
         "LIPS",
     ]);
-    for node in &cluster.nodes {
+    for node in cluster.nodes.iter().chain(&cluster.tie_breaker) {
         let placed = cluster.placement_of(&node.name);
         let marker = if node.name == local_name { "*" } else { "" };
         table.row([
             format!("{}{marker}", node.name),
             node.address.to_string(),
-            variant_name(&node.state),
+            if cluster.nodes.contains(node) {
+                variant_name(&node.state)
+            } else {
+                "tie-breaker".to_owned()
+            },
             yes_no(Some(node.up)),
             yes_no(node.ready),
             node.announcement.map_or("", |state| state.label()).to_owned(),
@@ -115,6 +125,38 @@ pub fn yes_no(value: Option<bool>) -> String {
         Some(false) => "no".to_owned(),
         None => String::new(),
     }
+}
+
+async fn add_tie_breaker(
+    context: &Context,
+    name: String,
+    expires_in_s: u64,
+) -> Result<(), Failure> {
+    let status = context.client.get::<Status>("/v1/status").await?.value;
+    let cluster = status.cluster.ok_or_else(|| no_cluster(&status.director))?;
+    // An older release would admit the machine as a director.
+    let is_supported = cluster
+        .format
+        .is_some_and(|format| format.in_use >= holdfast_schema::format::Format::TENTH);
+    if !is_supported || cluster.nodes.len() != 2 || cluster.tie_breaker.is_some() {
+        return Err(Failure::unhealthy(
+            "a tie-breaker needs a cluster at format 10 with exactly two directors and no other tie-breaker",
+            "`holdfast status` shows the members and the format",
+        ));
+    }
+    let request = NodeAddRequest { name, expires_in_s };
+    let mut added =
+        context.client.send::<NodeAdded>(Method::POST, "/v1/nodes", &request).await?.value;
+    added.command =
+        format!("holdfastd --tie-breaker ~/holdfast-tie-breaker --join {}", added.token);
+    context.output.result(&json!(added), || {
+        format!(
+            "Tie-breaker {} can now join. On a third machine, run as any user:\n\n  {}\n\nor, as a service:\n\n  \
+             echo HOLDFAST_JOIN_TOKEN={} | sudo install -m 600 /dev/stdin /etc/holdfast-tie-breaker.env\n  \
+             sudo systemctl enable --now holdfast-tie-breaker",
+            added.name, added.command, added.token
+        )
+    })
 }
 
 async fn add(context: &Context, name: String, expires_in_s: u64) -> Result<(), Failure> {

@@ -133,7 +133,9 @@ pub fn drain_activity(step: &str) -> &str {
 /// Returns a sentence that states whether a drained director may be switched off.
 pub fn switch_off_advice(cluster: &ClusterStatus, name: &str) -> String {
     let others = |n: &&NodeStatus| n.up && n.name != name;
-    let up = |voter: &&String| cluster.nodes.iter().filter(others).any(|n| n.name == **voter);
+    let up = |voter: &&String| {
+        cluster.nodes.iter().chain(&cluster.tie_breaker).filter(others).any(|n| n.name == **voter)
+    };
     if !cluster
         .nodes
         .iter()

@@ -18,6 +18,7 @@ const CERTIFICATE_REMEDY: &str =
 /// For each part of a daemon's message: the check to which the message belongs, and the remedy.
 const MESSAGES: &[(&str, Check, &str)] = &[
     ("cannot be changed", Check::Cluster, PAIR_REMEDY),
+    ("the tie-breaker ", Check::Cluster, "start it, and allow UDP between it and the directors"),
     (
         "the disk ",
         Check::Daemon,
@@ -159,7 +160,7 @@ pub fn check(status: &Status, mode: Option<AnnounceMode>, report: &mut Report) {
                 problem,
                 "wait; it ends 10 s after the announcements last change",
             ),
-            false => add_message(report, cluster.nodes.len() == 2, Severity::Problem, &problem),
+            false => add_message(report, cluster.is_bare_pair(), Severity::Problem, &problem),
         }
     }
     for problem in problems::domain_problems(cluster) {
@@ -167,7 +168,7 @@ pub fn check(status: &Status, mode: Option<AnnounceMode>, report: &mut Report) {
     }
     for warning in &status.warnings {
         if outages.iter().all(|outage| outage.to_string() != *warning) {
-            add_message(report, cluster.nodes.len() == 2, Severity::Warning, warning);
+            add_message(report, cluster.is_bare_pair(), Severity::Warning, warning);
         }
     }
     if let Some(reason) = status.fast_lane.as_ref().and_then(|lane| lane.closed.as_ref()) {
@@ -227,7 +228,7 @@ fn services(cluster: &ClusterStatus, is_lan: bool, report: &mut Report) {
         match warning == problems::STALE_HEALTH_MESSAGE {
             // In LAN mode, a director without a leader follows its own health checks.
             true if is_lan => {}
-            true => add_message(report, cluster.nodes.len() == 2, Severity::Warning, &warning),
+            true => add_message(report, cluster.is_bare_pair(), Severity::Warning, &warning),
             false => report.warning(Check::Services, warning, remedy),
         }
     }

@@ -23,12 +23,19 @@ use tracing_subscriber::EnvFilter;
     version = holdfast_version::version!(),
     about,
     after_help = "Logging: HOLDFAST_LOG=debug (or as in RUST_LOG).\nExit codes: 0 ok, 1 error, 2 usage, \
-                  3 the data directory is lost."
+                  3 the data directory is lost or is a copy."
 )]
 struct Arguments {
     /// The node file (`kind = "node"`).
-    #[arg(long, value_name = "FILE", required_unless_present = "print_metrics_reference")]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["print_metrics_reference", "tie_breaker"])]
     config: Option<PathBuf>,
+    /// Run as the tie-breaker of two directors, with this data directory. A tie-breaker needs no node file and no
+    /// privileges.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["config", "check", "install_rules", "clean_up"])]
+    tie_breaker: Option<PathBuf>,
+    /// The tie-breaker's UDP address. The default is the address from which it reaches the directors, with their port.
+    #[arg(long, value_name = "ADDRESS:PORT", requires = "tie_breaker", conflicts_with = "config")]
+    peer_address: Option<std::net::SocketAddr>,
     /// Join a cluster with a token from `holdfast node add`. The environment variable
     /// HOLDFAST_JOIN_TOKEN does the same and keeps the token out of `ps`.
     #[arg(long, value_name = "TOKEN")]
@@ -85,6 +92,12 @@ fn run(args: Arguments) -> anyhow::Result<()> {
         print!("{}", metrics::reference::markdown());
         return Ok(());
     }
+    let token =
+        args.join.or_else(|| std::env::var("HOLDFAST_JOIN_TOKEN").ok()).filter(|t| !t.is_empty());
+    if let Some(data_dir) = args.tie_breaker {
+        start_logging(args.log_format);
+        return daemon::tie_breaker::run(data_dir, args.peer_address, token);
+    }
     let path = args.config.unwrap_or_default();
     let spec = read_config(&path)?;
     if args.check {
@@ -116,8 +129,7 @@ fn run(args: Arguments) -> anyhow::Result<()> {
     if let Err(error) = sys::raise_file_limit() {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
-    let token = args.join.or_else(|| std::env::var("HOLDFAST_JOIN_TOKEN").ok());
-    let result = runtime.block_on(daemon::run(spec, token.filter(|t| !t.is_empty()), fd_store));
+    let result = runtime.block_on(daemon::run(spec, token, fd_store));
     // A hung blocking task must not prevent the process from exiting.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     result

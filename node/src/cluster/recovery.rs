@@ -41,10 +41,10 @@ impl Call for Request {
 
 /// Answers another director's request.
 pub async fn respond(
-    node: &Node,
+    store: &holdfast_state_store::Store,
     Request::Standing { recovers }: Request,
 ) -> Result<Response, String> {
-    node.store.recovery_report(recovers).await.map(Response::Standing).map_err(|e| e.to_string())
+    store.recovery_report(recovers).await.map(Response::Standing).map_err(|e| e.to_string())
 }
 
 /// The responses of the members to a request for their state. Members that are declared down are asked too.
@@ -58,7 +58,7 @@ struct Responses {
 async fn query_all(node: &Node, recovers: Option<DirectorId>) -> Responses {
     let (cluster, me) = (node.cluster(), node.me());
     let request = serde_json::to_vec(&Request::Standing { recovers }).unwrap_or_default();
-    let members = cluster.iter().flat_map(|c| c.members.keys().copied());
+    let members = cluster.iter().flat_map(|c| c.control_members().map(|m| m.id));
     let calls = members.filter(|id| Some(*id) != me).map(async |id| {
         let answer = node.store.call(id, request.clone(), RESPONSE_TIMEOUT).await.ok()?;
         Some((id, parse_response(&answer)))
@@ -102,7 +102,7 @@ pub async fn plan(node: &Arc<Node>) -> Result<RecoveryPlan, StoreError> {
     let Responses { standings: others, failed } = query_all(node, None).await;
     let survey = Survey { cluster: &cluster, me, local_report: &own_report, others: &others };
     let (mut answering, mut silent) = (Vec::new(), Vec::new());
-    for member in cluster.members.values() {
+    for member in cluster.control_members() {
         let answers = failed.iter().any(|(id, _)| *id == member.id);
         match answers || survey.seen_alive_by(member.id).is_some() {
             true => answering.push(member.name.clone()),
@@ -122,7 +122,10 @@ pub async fn plan(node: &Arc<Node>) -> Result<RecoveryPlan, StoreError> {
         );
         return Ok(RecoveryPlan { answering, silent, run_on: None, command: None, message });
     }
-    let newest = others.iter().filter(|(_, s)| s.log > own_report.log).max_by_key(|(_, s)| s.log);
+    let newest = others
+        .iter()
+        .filter(|(id, s)| s.log > own_report.log && cluster.members.contains_key(id))
+        .max_by_key(|(_, s)| s.log);
     let run_on = newest.map_or(me, |(id, _)| *id);
     let run_on = cluster.members.get(&run_on).map(|m| m.name.clone());
     let lost: String = silent.iter().map(|name| format!(" --lost {name}")).collect();

@@ -1,4 +1,4 @@
-//! Passes the revisions that a take-over has superseded to the director that took over, which adds them to the history.
+//! Passes the changes that a take-over has superseded to the director that took over, which merges them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// Adds these revisions to the history.
+    /// Merges these changes.
     Archive(Vec<Superseded>),
 }
 
@@ -32,39 +32,66 @@ pub async fn respond(node: &Node, Request::Archive(lost): Request) -> Result<(),
 pub async fn run(node: Arc<Node>) {
     let mut changes = node.changes();
     loop {
-        let is_pair = node.cluster().is_some_and(|cluster| cluster.members.len() == 2);
+        let is_pair = node.cluster().is_some_and(|cluster| cluster.is_bare_pair());
         let lost = if is_pair { node.store.superseded() } else { Vec::new() };
         let leader = node.store.groups().first().and_then(|control| control.leader);
         let Some(leader) = leader.filter(|_| !lost.is_empty()) else {
             changes.wait(None).await;
             continue;
         };
-        let revisions: Vec<u64> = lost.iter().map(|lost| lost.info.revision).collect();
         match node.request(leader, &Request::Archive(lost.clone()), TIMEOUT).await {
             Ok(()) => {
                 tracing::warn!(
-                    ?revisions,
-                    "a take-over has superseded these revisions; the history keeps them"
+                    count = lost.len(),
+                    "the leader has merged the changes that only this director had"
                 );
                 node.store.forget_superseded(&lost);
             }
             Err(error) => {
-                tracing::warn!(?revisions, %error, "cannot add superseded revisions to the history; retrying");
+                tracing::warn!(%error, "cannot merge the changes that only this director has; retrying");
                 tokio::time::sleep(TIMEOUT).await;
             }
         }
     }
 }
 
-/// The warning about superseded revisions, which lasts until the next change of the configuration.
-pub fn warning(node: &Node) -> Option<String> {
+/// The warnings about a merge, which last until the next change of the configuration.
+pub fn warnings(node: &Node) -> Vec<String> {
+    let Some(cluster) = node.cluster() else { return Vec::new() };
+    let merging = &cluster.extensions.merging;
+    let describe = |(taken, result): (bool, &str)| {
+        let items = merging.differences.iter().filter(|(_, is_taken)| **is_taken == taken);
+        let items: Vec<&str> = items.map(|(item, _)| item.as_str()).collect();
+        (!items.is_empty() && merging.revision == cluster.revision).then(|| {
+            format!(
+                "after a take-over, these changes of the returning director {result}: {}",
+                items.join(", ")
+            )
+        })
+    };
+    let waiting = node.store.superseded().len();
+    let waiting = (waiting > 0).then(|| match cluster.is_bare_pair() {
+true => format!("{waiting} changes from before a take-over are not in force until the leader has merged them"),
+false => format!("{waiting} changes from before a take-over were not merged, because the cluster is no longer a pair: \
+             repeat those in superseded.json in the data directory, delete that file and restart"),
+});
+    let results = [(true, "replaced the leader's state"), (false, "conflicted and were discarded")];
+    results
+        .into_iter()
+        .filter_map(describe)
+        .chain(waiting)
+        .chain(superseded_revisions(node))
+        .collect()
+}
+
+fn superseded_revisions(node: &Node) -> Option<String> {
     let (first, last) = superseded::last_archived(&node.store.history())?.into_inner();
     let revisions = match first == last {
         true => format!("revision {last} is"),
         false => format!("revisions {first} to {last} are"),
     };
     Some(format!(
-        "both directors were changed while they were apart, and the later take-over won: {revisions} not in force; \
+        "both directors were changed while they were apart, and the leader's configuration was kept: {revisions} not in force; \
          see `holdfast config history`, and `holdfast config rollback {last}` to prefer the other configuration"
     ))
 }

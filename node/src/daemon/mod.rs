@@ -6,6 +6,7 @@ mod forwarder;
 mod inbox;
 pub mod install;
 mod shutdown;
+pub mod tie_breaker;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -55,6 +55,7 @@ impl Framed for Request {
     fn layout(&self) -> u16 {
         match self {
             Request::Control(proposal) => proposal.command.min_encoding_format().0,
+            Request::Log => 10,
             _ => 1,
         }
     }
@@ -67,6 +68,7 @@ impl Framed for Response {
     fn layout(&self) -> u16 {
         match self {
             Response::Join(answer) => answer.layout(),
+            Response::Log { .. } => 10,
             _ => 1,
         }
     }
@@ -233,6 +235,8 @@ pub enum Request {
         /// Opaque payload of the node layer.
         body: Vec<u8>,
     },
+    /// Requests the state of the control log, from format 10.
+    Log,
 }
 
 /// An answer to a [`Request`].
@@ -269,6 +273,34 @@ pub enum Response {
     },
     /// The request failed.
     Failed(String),
+    /// The response to [`Request::Log`].
+    Log {
+        /// The control log.
+        log: LogState,
+        /// The responder's boot count.
+        incarnation: u64,
+        /// The responder's records of the control group's members.
+        members: Vec<holdfast_schema::cluster::Member>,
+    },
+}
+
+/// The state of a replica's log.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct LogState {
+    /// The replica's ID.
+    pub replica: u64,
+    /// The generation of the replica's group.
+    pub generation: u32,
+    /// Term of the last entry.
+    pub term: u64,
+    /// The index of the last entry.
+    pub index: u64,
+    /// The index of the last applied entry.
+    pub applied: u64,
+    /// The voters, including those of a joint configuration.
+    pub voters: Vec<u64>,
+    /// The last requests that were applied, oldest first.
+    pub requests: Vec<RequestId>,
 }
 
 /// A group's configuration as last applied by one replica.

@@ -1,4 +1,4 @@
-//! Stores the groups' choices of backends, and the time left for drains.
+//! Stores the groups' choices of backends, the time left for drains, and the orderly stops of directors.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +14,11 @@ pub(super) fn apply(cluster: &mut ClusterState, command: &ExtensionCommand) -> C
                 return refuse(RefusalCode::Precondition, "the choices have changed", "");
             }
             stored.choices = Choices { version: new.version + 1, ..new.clone() };
+        }
+        ExtensionCommand::Stop(director, incarnation) => {
+            if cluster.members.get(director).is_some_and(|m| m.incarnation == *incarnation) {
+                stored.stopped.insert(*director);
+            }
         }
         ExtensionCommand::CountDown(times) => {
             for drain in stored.drains.backends.values_mut() {

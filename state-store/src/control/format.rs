@@ -56,7 +56,7 @@ impl FormatSwitch {
     /// The format to switch to now, if all members have been able to read it for long enough.
     pub fn due(&self, cluster: &ClusterState, now_ms: u64) -> Option<Format> {
         let mut oldest = Format::NEWEST;
-        for id in cluster.members.keys() {
+        for id in cluster.control_members().map(|member| &member.id) {
             let (format, since_ms) = self.announced.get(id)?;
             if now_ms < since_ms + self.delay_ms {
                 return None;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use holdfast_schema::cluster::{
     ClusterState, DirectorId, Member, MemberState, Refusal, RefusalCode, ReplicaId,
+    tie_breaker_marker,
 };
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
@@ -32,7 +33,7 @@ pub(super) struct Start<'a> {
 }
 
 pub(super) fn find(cluster: &ClusterState, director: DirectorId) -> Result<&Member, Refusal> {
-    cluster.members.get(&director).ok_or_else(|| Refusal {
+    cluster.control_member(director).ok_or_else(|| Refusal {
         code: RefusalCode::NotFound,
         message: format!("there is no director with ID {director}"),
         hint: "it may have been removed".to_owned(),
@@ -41,7 +42,11 @@ pub(super) fn find(cluster: &ClusterState, director: DirectorId) -> Result<&Memb
 
 fn find_mut(cluster: &mut ClusterState, director: DirectorId) -> Result<&mut Member, Refusal> {
     find(cluster, director)?;
-    Ok(cluster.members.get_mut(&director).expect("the member was just found"))
+    Ok(cluster
+        .members
+        .get_mut(&director)
+        .or(cluster.extensions.tie_breaker.as_mut())
+        .expect("the member was just found"))
 }
 
 /// A director's name, or its ID if it is unknown.
@@ -54,7 +59,7 @@ fn address_free(
     address: SocketAddr,
     except: Option<DirectorId>,
 ) -> Result<(), Refusal> {
-    match cluster.members.values().find(|m| m.address == address && Some(m.id) != except) {
+    match cluster.control_members().find(|m| m.address == address && Some(m.id) != except) {
         None => Ok(()),
         Some(other) => refuse(
             RefusalCode::Exists,
@@ -70,6 +75,36 @@ fn new_replica(cluster: &mut ClusterState) -> ReplicaId {
     replica
 }
 
+/// Refuses a join after which a tie-breaker would not be the third of three members.
+pub fn check_tie_breaker(cluster: &ClusterState, is_tie_breaker: bool) -> Result<(), Refusal> {
+    let (message, hint) = match (&cluster.extensions.tie_breaker, cluster.members.len()) {
+        (Some(Member { name, .. }), directors) if is_tie_breaker || directors == 2 => (
+            format!(
+                "the cluster has the tie-breaker {name}, which permits only two directors beside it"
+            ),
+            format!("run `holdfast node remove {name}` first"),
+        ),
+        (None, directors) if is_tie_breaker && directors != 2 => (
+            format!("a tie-breaker needs a cluster of two directors, not {directors}"),
+            "three or more directors form a majority by themselves".to_owned(),
+        ),
+        _ if is_tie_breaker && cluster.format < Format::TENTH => (
+            format!(
+                "a tie-breaker needs format 10, and the cluster uses format {}",
+                cluster.format
+            ),
+            "`holdfast status` shows which directors delay the format switch".to_owned(),
+        ),
+        // An absent director may have an unlimited lease, or changes to merge.
+        _ if is_tie_breaker && cluster.members.values().any(|member| member.down) => (
+            "a tie-breaker can join only while both directors are up".to_owned(),
+            "start or replace the other director".to_owned(),
+        ),
+        _ => return Ok(()),
+    };
+    refuse(RefusalCode::Precondition, message, hint)
+}
+
 /// Adds a new member. The caller has already validated the director's join token, which this function consumes.
 pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandResult {
     if cluster.member_named(new.name).is_some() {
@@ -80,7 +115,7 @@ pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandRes
         );
     }
     address_free(cluster, new.address, None)?;
-    if let Some(m) = cluster.members.values().find(|m| m.key_fingerprint == new.key_fingerprint) {
+    if let Some(m) = cluster.control_members().find(|m| m.key_fingerprint == new.key_fingerprint) {
         return refuse(
             RefusalCode::NotAllowed,
             format!("director {} has the same key", m.name),
@@ -96,8 +131,10 @@ pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandRes
         let message = format!("the cluster has {MAX_MEMBERS} directors already");
         return refuse(RefusalCode::Precondition, message, "remove one first");
     }
+    let is_tie_breaker = new.connected == [tie_breaker_marker()];
+    check_tie_breaker(cluster, is_tie_breaker)?;
     let shortage = lips::shortage(cluster, &cluster.spec, cluster.members.len() + 1);
-    if let Some(message) = shortage {
+    if let Some(message) = shortage.filter(|_| !is_tie_breaker) {
         return refuse(
             RefusalCode::Precondition,
             message,
@@ -108,21 +145,25 @@ pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandRes
     cluster.next.director += 1;
     let replica = new_replica(cluster);
     cluster.tokens.remove(new.name);
-    cluster.members.insert(
+    let member = Member {
         id,
-        Member {
-            id,
-            name: new.name.to_owned(),
-            address: new.address,
-            replica,
-            incarnation: 1,
-            state: MemberState::Joining,
-            down: false,
-            unclean: false,
-            key_fingerprint: new.key_fingerprint,
-            connected: new.connected.to_vec(),
-        },
-    );
+        name: new.name.to_owned(),
+        address: new.address,
+        replica,
+        incarnation: 1,
+        state: MemberState::Joining,
+        down: false,
+        unclean: false,
+        key_fingerprint: new.key_fingerprint,
+        connected: new.connected.to_vec(),
+    };
+    match is_tie_breaker {
+        // A drained member passes the leadership on, and can be removed.
+        true => {
+            cluster.extensions.tie_breaker = Some(Member { state: MemberState::Drained, ..member })
+        }
+        false => drop(cluster.members.insert(id, member)),
+    }
     cluster.membership_epoch += 1;
     lips::assign(cluster);
     Ok(Some(u64::from(id.0)))
@@ -157,6 +198,8 @@ pub(super) fn started(
     member.unclean = start.unclean;
     member.connected = start.connected.to_vec();
     member.down = false;
+    // The other director may have taken over while this one was off.
+    cluster.extensions.stopped.clear();
     cluster.membership_epoch += 1;
     Ok(Some(replica.0))
 }
@@ -192,6 +235,7 @@ pub(super) fn set_down(
         return Ok(None);
     }
     member.down = down;
+    cluster.extensions.stopped.retain(|stopped| down || *stopped != director);
     cluster.membership_epoch += 1;
     Ok(None)
 }
@@ -208,6 +252,13 @@ pub(super) fn set_state(
     let (name, from) = (member.name.clone(), member.state);
     if from == to {
         return Ok(false);
+    }
+    if !cluster.members.contains_key(&director) {
+        return refuse(
+            RefusalCode::Precondition,
+            format!("{name} is a tie-breaker, and forwards nothing"),
+            "",
+        );
     }
     let usual = matches!(
         (from, to),
@@ -299,7 +350,7 @@ pub(super) fn remove(
     force: bool,
 ) -> Result<bool, Refusal> {
     let member = find(cluster, director)?;
-    if cluster.members.len() == 1 {
+    if cluster.members.keys().eq([&director]) {
         return refuse(
             RefusalCode::Precondition,
             format!(
@@ -322,6 +373,8 @@ pub(super) fn remove(
         objection => {
             lips::quarantine(cluster, director);
             cluster.members.remove(&director);
+            cluster.extensions.tie_breaker.take_if(|m| m.id == director);
+            cluster.extensions.stopped.remove(&director);
             cluster.control.seats.remove(&director);
             cluster.planned.retain(|p| p.director != director);
             cluster.membership_epoch += 1;

@@ -12,6 +12,7 @@
 mod access;
 mod certificates;
 mod configure;
+pub mod continuity;
 mod discovery;
 pub mod edits;
 mod extensions;
@@ -19,6 +20,7 @@ pub mod format;
 mod lan;
 mod lips;
 mod members;
+pub mod merge;
 mod placement;
 pub mod proxies;
 pub mod recovery;
@@ -46,7 +48,7 @@ use crate::codec::wire::{ControlEntry, Proposal};
 pub use certificates::{MAX_CERTIFICATE_BYTES, MAX_CERTIFICATES};
 pub use configure::require_revision;
 pub use discovery::provisional;
-pub use members::MAX_MEMBERS;
+pub use members::{MAX_MEMBERS, check_tie_breaker};
 pub use tokens::{Admission, MAX_SLOTS, admit};
 pub use validate::{check as check_spec, objection};
 
@@ -159,6 +161,7 @@ pub fn apply(record: &mut ControlRecord, entry: &ControlEntry) -> Applied {
             let result = command(record, proposal);
             if result.is_ok() && record.cluster.format >= Format::TENTH {
                 extensions::update_drains(&mut record.cluster);
+                merge::stamp(&mut record.cluster, &proposal.command);
             }
             let outcome = outcome(&record.cluster, result);
             remember(&mut record.cluster, proposal.request, outcome.clone());

@@ -151,7 +151,7 @@ impl Survey<'_> {
             m.id != self.me && !self.others.contains_key(&m.id) && !ids.contains(&m.id)
         };
         let silent: Vec<&str> =
-            self.cluster.members.values().filter(silent).map(|m| m.name.as_str()).collect();
+            self.cluster.control_members().filter(silent).map(|m| m.name.as_str()).collect();
         if !silent.is_empty() {
             return refuse(
                 RefusalCode::Precondition,
@@ -159,7 +159,9 @@ impl Survey<'_> {
                 "start its daemon, or name it with --lost if it is permanently lost",
             );
         }
-        let newest = self.others.iter().max_by_key(|(_, s)| s.log);
+        // A tie-breaker accepts no commands.
+        let directors = self.others.iter().filter(|(id, _)| self.cluster.members.contains_key(id));
+        let newest = directors.max_by_key(|(_, s)| s.log);
         if let Some((id, newest)) = newest.filter(|(_, s)| s.log > self.local_report.log) {
             let entry = |(_, term, index): (u32, u64, u64)| format!("entry {index} of term {term}");
             return refuse(
@@ -199,7 +201,7 @@ impl Survey<'_> {
         for name in lost {
             let Some(member) = self.cluster.member_named(name) else {
                 let all: Vec<&str> =
-                    self.cluster.members.values().map(|m| m.name.as_str()).collect();
+                    self.cluster.control_members().map(|m| m.name.as_str()).collect();
                 let message = format!("there is no director `{name}`");
                 return refuse(
                     RefusalCode::NotFound,
@@ -237,7 +239,7 @@ pub fn recover(
     let names: Vec<String> = lost.iter().map(|id| members::name(&record.cluster, *id)).collect();
     for director in lost.iter().filter(|id| **id != me) {
         // One of the entries just applied may already have removed this director.
-        if record.cluster.members.contains_key(director) {
+        if record.cluster.control_member(*director).is_some() {
             members::remove(&mut record.cluster, *director, true)?;
         }
     }
@@ -274,6 +276,8 @@ pub fn remove_all_members(record: &mut ControlRecord) -> Vec<String> {
     let cluster = &mut record.cluster;
     let removed = cluster.members.values().map(|m| m.name.clone()).collect();
     cluster.members.clear();
+    cluster.extensions.tie_breaker = None;
+    cluster.extensions.stopped.clear();
     cluster.lips.clear();
     cluster.planned.clear();
     cluster.tokens.clear();

@@ -37,7 +37,7 @@ pub fn check_removal(
     director: DirectorId,
     reachable: &dyn Fn(DirectorId) -> bool,
 ) -> Option<Objection> {
-    let is_alive = |d: DirectorId| cluster.members.contains_key(&d) && reachable(d);
+    let is_alive = |d: DirectorId| cluster.control_member(d).is_some() && reachable(d);
     let lacking = |half: &&Vec<Option<DirectorId>>| {
         let left = half.iter().flatten().filter(|d| **d != director && is_alive(**d)).count();
         half.contains(&Some(director)) && left < majority(half.len())
@@ -46,7 +46,7 @@ pub fn check_removal(
         groups.iter().filter_map(|g| Some((g, g.halves.iter().find(lacking)?))).collect();
     let (group, half) = *affected.first()?;
     let name = |d: &Option<DirectorId>| {
-        let member = d.and_then(|d| cluster.members.get(&d));
+        let member = d.and_then(|d| cluster.control_member(d));
         member.map_or_else(|| "a removed director".to_owned(), |m| m.name.clone())
     };
     let director_name = name(&Some(director));
@@ -96,7 +96,7 @@ fn remedy(
             .to_owned();
     }
     let director_name = cluster.members.get(&director).map_or("it", |m| m.name.as_str());
-    let others = || cluster.members.values().filter(|m| m.id != director);
+    let others = || cluster.control_members().filter(|m| m.id != director);
     let dead: Vec<&str> = others()
         .filter(|m| half.contains(&Some(m.id)) && !is_alive(m.id))
         .map(|m| m.name.as_str())

@@ -1,8 +1,8 @@
 //! Lets either director of a pair lead the cluster while the other is down. This module does no I/O.
 //!
 //! A *take-over* re-creates all Raft groups on one director, and keeps the other director as a member. Both directors
-//! may take over while they are apart. The new generation is therefore derived from the time, and the director in the
-//! earlier generation discards its state when they meet. The revisions that only it had are *superseded*.
+//! may take over while they are apart. When they meet, the director in the lower generation follows the other, which
+//! [merges](super::merge) the two states.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, Member, Refusal, RefusalCode};
 use holdfast_schema::format::Format;
@@ -11,8 +11,9 @@ use super::recovery::skip_ids;
 use super::{members, record_forced, refuse};
 use crate::codec::disk::{ControlRecord, ShardGeneration};
 
-/// The Unix time from which generations count seconds: the beginning of 2026.
-const ORIGIN_S: u64 = 1_767_225_600;
+/// A take-over skips at least this many generations. That exceeds the generations and terms which the other director
+/// can use up meanwhile, at one for each restart.
+const STRIDE: u32 = 1 << 13;
 
 /// The other member of a cluster that has exactly two members.
 pub fn partner(cluster: &ClusterState, me: DirectorId) -> Option<&Member> {
@@ -29,6 +30,15 @@ pub fn check(cluster: &ClusterState, me: DirectorId) -> Result<&Member, Refusal>
             "`holdfast cluster recover` shows whether this cluster has a majority, and how to regain it",
         );
     };
+    if let Some(Member { name, .. }) = &cluster.extensions.tie_breaker {
+        return refuse(
+            RefusalCode::Precondition,
+            format!(
+                "a cluster with a tie-breaker has no take-over: a director continues by itself if it reaches {name}"
+            ),
+            format!("if both {name} and {} are lost, run `holdfast cluster recover`", other.name),
+        );
+    }
     match cluster.format >= Format::SIXTH {
         true => Ok(other),
         false => refuse(
@@ -56,20 +66,14 @@ pub fn alive(other: &Member, evidence: &str) -> Refusal {
 
 /// Turns the state into that of a new generation, in which `me` is the only voter of every group. Returns the other
 /// director.
-pub fn take_over(
-    record: &mut ControlRecord,
-    me: DirectorId,
-    now_s: u64,
-) -> Result<DirectorId, Refusal> {
+pub fn take_over(record: &mut ControlRecord, me: DirectorId) -> Result<DirectorId, Refusal> {
     let other = check(&record.cluster, me)?.id;
     let (cluster, is_second) = (&mut record.cluster, me > other);
-    // The limit leaves room for later generations, even after a take-over with a wrong clock.
-    let by_time = now_s.saturating_sub(ORIGIN_S).min(u64::from(u32::MAX / 2)) as u32;
     let used =
         record.shards.iter().map(|shard| shard.generation).chain([cluster.control.generation]);
-    let least = by_time.max(used.max().unwrap_or(0) + 1);
-    // One director uses even generations and the other odd ones, so that two take-overs never tie.
-    let generation = least + u32::from(least.is_multiple_of(2) == is_second);
+    // The directors use different offsets, so that two take-overs never tie.
+    let generation =
+        (used.max().unwrap_or(0) / STRIDE + 2) * STRIDE + u32::from(is_second) * STRIDE / 2;
     (cluster.control.generation, cluster.control.first) = (generation, cluster.control.replica(me));
     let first_voter = members::find(cluster, me)?.replica;
     record.shards.fill(ShardGeneration { generation, first_voter });
@@ -110,31 +114,23 @@ mod tests {
         record
     }
 
-    fn after(mut record: ControlRecord, me: u32, now_s: u64) -> ControlRecord {
-        take_over(&mut record, DirectorId(me), now_s).unwrap();
+    fn after(mut record: ControlRecord, me: u32) -> ControlRecord {
+        take_over(&mut record, DirectorId(me)).unwrap();
         record
     }
 
     #[test]
-    fn later_take_over_wins_and_simultaneous_ones_differ() {
-        for (first, second) in [(1, 2), (2, 1)] {
-            for now_s in ORIGIN_S + 100..ORIGIN_S + 104 {
-                let generation = |me, now_s| after(pair(), me, now_s).cluster.control.generation;
-                assert_ne!(generation(first, now_s), generation(second, now_s));
-                assert!(generation(first, now_s) < generation(second, now_s + 2));
-            }
-        }
-        assert_ne!(after(pair(), 1, 0).cluster.next, after(pair(), 2, 0).cluster.next);
-    }
-
-    #[test]
-    fn generation_increases_with_any_clock() {
+    fn generations_increase_and_simultaneous_ones_differ() {
         let mut record = pair();
-        for (me, now_s) in [(2, 0), (1, u64::MAX), (2, ORIGIN_S), (2, u64::MAX), (1, 0)] {
-            let before = record.cluster.control.generation;
-            record = after(record, me, now_s);
-            assert!(record.cluster.control.generation > before);
-            assert!(record.shards.iter().all(|shard| shard.generation > before));
+        for me in [2, 1, 1, 2, 2] {
+            let (before, rival) =
+                (record.cluster.control.generation, after(record.clone(), 3 - me).cluster);
+            record = after(record, me);
+            assert!(
+                record.cluster.control.generation.abs_diff(rival.control.generation) >= STRIDE / 2
+            );
+            assert!(record.shards.iter().all(|shard| shard.generation > before + STRIDE));
+            assert_ne!(record.cluster.next, rival.next);
         }
     }
 
@@ -142,7 +138,7 @@ mod tests {
     fn take_over_needs_two_members() {
         let mut record = pair();
         record.cluster.members.remove(&DirectorId(2));
-        let refusal = take_over(&mut record, DirectorId(1), 0).unwrap_err();
+        let refusal = take_over(&mut record, DirectorId(1)).unwrap_err();
         assert_eq!(refusal.message, "a take-over needs a cluster of two directors, not 1");
     }
 }

@@ -108,6 +108,9 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
         ControlCommand::Certificates(change) => certificates::objection(cluster, change)
             .or_else(|| revisions::certificate_objection(cluster, change)),
         ControlCommand::Join { name, connected, .. } if cluster.member_named(name).is_none() => {
+            if *connected == [holdfast_schema::cluster::tie_breaker_marker()] {
+                return super::members::check_tie_breaker(cluster, true).err();
+            }
             if let Some((message, hint)) = lan::join_problem(cluster, name, connected) {
                 let hint = hint.to_owned();
                 return Some(Refusal { code: RefusalCode::Precondition, message, hint });

@@ -1,15 +1,28 @@
-//! Keeps the revisions that only the losing director of a [take-over](crate::control::take_over) had.
+//! Keeps the changes that only the losing director of a [take-over](crate::control::take_over) had.
 
-use holdfast_schema::cluster::{Cause, RevisionInfo};
+use holdfast_schema::cluster::{Cause, ClusterState, RevisionInfo};
 use holdfast_schema::config::ClusterSpec;
 use serde::{Deserialize, Serialize};
 
 use super::History;
-use crate::codec::disk::ControlRecord;
+use crate::control::merge::{self, Change};
 
-/// A revision that a take-over has superseded.
+/// The amount by which a merge raises the generation.
+pub const MERGE_STEP: u32 = 2;
+
+/// A change that a take-over has superseded.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Superseded {
+#[serde(untagged)]
+pub enum Superseded {
+    /// A revision of the configuration.
+    Revision(Box<Revision>),
+    /// Any other change, from format 10.
+    Item(Box<Change>),
+}
+
+/// A revision with its configuration.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Revision {
     /// The revision's description on the director that created it.
     pub info: RevisionInfo,
     /// The revision's configuration.
@@ -29,40 +42,70 @@ pub fn superseded(old: &History, new: &History) -> Vec<Superseded> {
             && !new.infos().any(|kept| is_same(kept, info))
     };
     let with_spec = |info: &RevisionInfo| {
-        Some(Superseded { info: info.clone(), spec: old.spec(info.revision).ok()?? })
+        Some(Superseded::Revision(Box::new(Revision {
+            info: info.clone(),
+            spec: old.spec(info.revision).ok()??,
+        })))
     };
     old.infos().rev().filter(is_lost).filter_map(with_spec).collect()
 }
 
-/// Appends superseded revisions to the history, followed by a rollback to the current configuration, so that they are
-/// never in force. The state becomes that of a new generation. Revisions that the history already has are skipped.
-pub fn archive(record: &mut ControlRecord, history: &mut History, lost: &[Superseded]) {
-    record.cluster.control.generation += 2;
-    let message = |info: &RevisionInfo| {
-        format!("superseded (was revision {}): {}", info.revision, info.message)
-    };
-    let is_new = |lost: &&Superseded| {
+/// Merges superseded changes into the state, which becomes that of a new generation. A repetition changes nothing else.
+pub fn archive(cluster: &mut ClusterState, history: &mut History, lost: &[Superseded]) {
+    cluster.control.generation += MERGE_STEP;
+    let (mut revisions, mut items) = (Vec::new(), Vec::new());
+    for lost in lost {
+        match lost {
+            Superseded::Revision(revision) => revisions.push(revision.as_ref()),
+            Superseded::Item(item) => items.push(item.as_ref().clone()),
+        }
+    }
+    merge::merge(cluster, &items, |cluster| append(cluster, history, revisions));
+}
+
+/// Appends revisions to the history. They take effect if this side has made none of its own. Otherwise a rollback to the
+/// current configuration follows them. Revisions that the history already has are skipped.
+fn append(cluster: &mut ClusterState, history: &mut History, mut lost: Vec<&Revision>) {
+    let origin =
+        |info: &RevisionInfo| format!("(was revision {}): {}", info.revision, info.message);
+    lost.retain(|Revision { info, .. }| {
         !history
             .infos()
-            .any(|kept| kept.author == lost.info.author && kept.message == message(&lost.info))
+            .any(|kept| kept.author == info.author && kept.message.ends_with(&origin(info)))
+    });
+    let is_confirmed = |lost: &&Revision| {
+        lost.info.confirm_within_ms.is_none() || lost.info.confirmed_by.is_some()
     };
-    let lost: Vec<&Superseded> = lost.iter().filter(is_new).collect();
-    if lost.is_empty() {
-        return;
-    }
-    let (current, cluster) = (record.cluster.revision, &mut record.cluster);
-    let spec = cluster.spec.clone();
-    let mut append = |info: RevisionInfo, spec: &ClusterSpec| {
+    let continues = lost.first().is_some_and(|first| first.info.revision > cluster.revision);
+    let last = lost
+        .iter()
+        .rposition(is_confirmed)
+        .filter(|last| continues && merge::adopt(cluster, &lost[*last].spec));
+    let adopted = last.map_or(0, |last| last + 1);
+    let (current, spec) = (cluster.revision + adopted as u64, cluster.spec.clone());
+    let mut push = |info: RevisionInfo, spec: &ClusterSpec| {
         cluster.revision += 1;
         history.push(RevisionInfo { revision: cluster.revision, ..info }, spec);
     };
-    for Superseded { info, spec } in lost {
+    for (index, Revision { info, spec }) in lost.iter().enumerate() {
+        let message =
+            format!("{} {}", if index < adopted { "merged" } else { "superseded" }, origin(info));
         // The revision numbers in a rollback's cause do not refer to this history.
-        let (cause, message) = (Cause::Change, message(info));
-        append(RevisionInfo { cause, message, confirm_within_ms: None, ..info.clone() }, spec);
+        push(
+            RevisionInfo { cause: Cause::Change, message, confirm_within_ms: None, ..info.clone() },
+            spec,
+        );
     }
-    let message = "keep the configuration of the later take-over".to_owned();
-    append(RevisionInfo { message, ..super::anonymous(0, Cause::Rollback { to: current }) }, &spec);
+    if adopted < lost.len() {
+        let message = "keep the configuration of the director that took over".to_owned();
+        push(
+            RevisionInfo { message, ..super::anonymous(0, Cause::Rollback { to: current }) },
+            &spec,
+        );
+    }
+    if adopted > 0 && cluster.format >= holdfast_schema::format::Format::TENTH {
+        cluster.extensions.merging.differences.insert("the configuration".to_owned(), true);
+    }
 }
 
 /// The archived revisions, as long as no operator has changed the configuration since.

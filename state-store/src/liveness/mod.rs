@@ -26,6 +26,7 @@ use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::DirectorId;
 
+pub mod links;
 #[cfg(test)]
 mod tests;
 
@@ -200,7 +201,13 @@ impl Liveness {
     ) -> bool {
         self.advance(now_ms);
         let Some(member) = self.members.get_mut(&from) else { return false };
-        let newest = member.last_heartbeat.as_ref().map_or(0, |last| last.incarnation);
+        // A clone's higher boot count must not outlast the clone.
+        let is_valid = |last: &&LastHeartbeat| {
+            last.incarnation <= member.incarnation
+                || now_ms < last.at_ms + self.timing.down_after_ms
+        };
+        let newest =
+            member.last_heartbeat.as_ref().filter(is_valid).map_or(0, |last| last.incarnation);
         if incarnation < newest {
             return true;
         }
@@ -396,6 +403,12 @@ impl Liveness {
             self.last_heartbeat(now_ms, *id).is_some_and(|(age_ms, _)| age_ms > SILENT_MS)
         };
         self.members.keys().copied().filter(is_silent).collect()
+    }
+
+    /// Whether a member's last heartbeat is within [`Timing::up_within_ms`].
+    pub fn is_running(&self, now_ms: u64, director: DirectorId) -> bool {
+        self.last_heartbeat(now_ms, director)
+            .is_some_and(|(age_ms, _)| age_ms <= self.timing.up_within_ms)
     }
 
     /// The age in milliseconds and the incarnation of a member's last heartbeat, or `None` if no heartbeat has arrived.

@@ -109,6 +109,7 @@ fn refuse_unlisted(shared: &Shared, connection: &Connection, peer: DirectorId) -
 fn refuse(connection: &Connection, reason: HandshakeFailure, text: &str) -> Failure {
     let code = match reason {
         HandshakeFailure::Protocol => close::PROTOCOL,
+        HandshakeFailure::Duplicate => close::DUPLICATE,
         _ => close::NOT_ALLOWED,
     };
     connection.close(code, text.as_bytes());
@@ -135,6 +136,13 @@ async fn admit(shared: &Shared, incoming: Incoming) -> Result<Admitted, Failure>
         }
     }
     let (peer, key) = identify(shared, &connection)?;
+    if let Some(origin) =
+        shared.registry.origin(peer).filter(|at| *at != connection.remote_address())
+        && shared.liveness.lock().is_running(shared.now_ms(), peer)
+    {
+        let text = format!("the same director is already running at {origin}");
+        return Err(refuse(&connection, HandshakeFailure::Duplicate, &text));
+    }
     let hello = timeout(HANDSHAKE_TIMEOUT, exchange_hello(shared, &connection, peer));
     let purpose = hello.await.map_err(|_| {
         connection.close(close::PROTOCOL, b"timed out waiting for the hello");
@@ -216,6 +224,9 @@ async fn serve(shared: Arc<Shared>, entry: Entry) {
     let (peer, purpose, connection) = (entry.peer, entry.purpose, &entry.connection);
     add(&shared.metrics.accepted, 1);
     tracing::debug!(%peer, class = purpose.name(), "accepted a peer");
+    if purpose != Purpose::Snapshot {
+        shared.handler.connected();
+    }
     if purpose == Purpose::Control {
         shared.liveness.lock().reconnected(peer);
         if let Ok(peer) = shared.peer(peer) {

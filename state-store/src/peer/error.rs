@@ -96,6 +96,8 @@ pub(super) mod close {
     pub(in crate::peer) const DONE: VarInt = VarInt::from_u32(7);
     /// The peer was removed from the cluster and should not reconnect.
     pub(in crate::peer) const GONE: VarInt = VarInt::from_u32(8);
+    /// Another machine is connected with the same identity.
+    pub(in crate::peer) const DUPLICATE: VarInt = VarInt::from_u32(9);
 }
 
 /// Describes why a connection ended.

@@ -48,12 +48,15 @@ pub(super) async fn run(shared: Arc<Shared>) {
                 "this director was stalled; failure detection ignores that period"
             );
         }
+        let addresses =
+            shared.peers.read().iter().map(|(id, peer)| (*id, peer.address())).collect();
+        let broken = shared.relay.upgrade().map(|relay| relay.step(addresses)).unwrap_or_default();
         let incarnation = shared.incarnation.load(Ordering::Relaxed);
         if incarnation == 0 {
             continue;
         }
         sequence += 1;
-        let heartbeat = Heartbeat { incarnation, sequence, views }.encode();
+        let heartbeat = Heartbeat { incarnation, sequence, views, broken }.encode();
         let connections: Vec<Connection> = {
             let peers = shared.peers.read();
             peers
@@ -106,6 +109,7 @@ pub(super) async fn receive(shared: &Shared, entry: &Entry, mut stream: RecvStre
             &heartbeat.views,
         )
     };
+    shared.relay.upgrade().inspect(|relay| relay.on_report(entry.peer, heartbeat.broken));
     if known {
         add(&shared.metrics.heartbeats_in, 1);
     }

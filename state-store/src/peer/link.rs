@@ -90,6 +90,11 @@ impl Peer {
         &self.links[class as usize]
     }
 
+    /// The address at which the member is dialled.
+    pub(super) fn address(&self) -> SocketAddr {
+        self.suggested.lock().unwrap_or(self.info.address)
+    }
+
     /// Dials at once. Called when the peer has connected to us, which shows that it is reachable.
     pub(super) fn redial_now(&self) {
         self.links.iter().for_each(|link| link.redial.notify_one());
@@ -183,6 +188,7 @@ impl Failure {
             _ => match close_code(error) {
                 Some(close::SHUTDOWN) | None => HandshakeFailure::Other,
                 Some(close::BUSY) => HandshakeFailure::Busy,
+                Some(close::DUPLICATE) => HandshakeFailure::Duplicate,
                 Some(close::GONE) => HandshakeFailure::Removed,
                 Some(_) => HandshakeFailure::Refused,
             },
@@ -257,6 +263,7 @@ pub(super) async fn dial(
 async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
     let (peer, class) = (info.name.as_str(), Purpose::from(link.class).name());
     let (mut backoff, mut connected_before) = (BACKOFF_MIN, false);
+    let mut duplicate_since = None;
     loop {
         match attempt(&shared, &link, &info).await {
             None => continue,
@@ -269,6 +276,17 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
                 {
                     shared.report_removal(successor);
                 }
+                // After a quick move to another address, the peer needs a moment to notice that the old run has ended.
+                if failure.reason != HandshakeFailure::Duplicate
+                    || link.class != TrafficClass::Control
+                {
+                    duplicate_since = None;
+                } else if duplicate_since.get_or_insert_with(Instant::now).elapsed() > STABLE_AFTER
+                {
+                    let (handler, cause) =
+                        (shared.handler.clone(), format!("{peer}: {}", failure.text));
+                    shared.handler_runtime.spawn_blocking(move || handler.duplicated(cause));
+                }
                 // Log each new failure once, not on every attempt.
                 if link.error().as_ref() != Some(&failure.text) {
                     tracing::warn!(peer, class, address = %info.address, reason = failure.text,
@@ -279,7 +297,7 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
             Some(Ok(connection)) => {
                 add(&shared.metrics.connects, 1);
                 add(&shared.metrics.reconnects, u64::from(connected_before));
-                connected_before = true;
+                (connected_before, duplicate_since) = (true, None);
                 let stale = link.queue.drop_stale(STALE_AFTER);
                 add(&shared.metrics.class(link.class.into()).dropped_stale, stale);
                 tracing::info!(peer, class, address = %info.address, "connected to peer");

@@ -20,6 +20,7 @@ holdfast_schema::labels! {
         Protocol "protocol" "The other side violated the protocol or uses a different protocol version.";
         Refused "refused" "The other side refused us.";
         Removed "removed" "The other side reports that we were removed from the cluster.";
+        Duplicate "duplicate" "Another machine is connected with the same identity.";
         Busy "busy" "A rate or concurrency limit was exceeded.";
         Other "other" "Any other failure, such as an unreachable network.";
     }
@@ -80,6 +81,10 @@ counters! {
         snapshots_in,
         /// Connections closed at once because their peer was removed or its key changed.
         revoked,
+        /// Datagrams sent or forwarded around a broken link.
+        relayed,
+        /// Relayed datagrams and probes that were malformed, had no path or found the socket full.
+        relay_drops,
     }
 }
 

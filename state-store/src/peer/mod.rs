@@ -61,6 +61,7 @@ mod network;
 mod pacer;
 mod queue;
 mod registry;
+mod relay;
 mod request;
 mod snapshot;
 mod successor;
@@ -242,6 +243,10 @@ pub trait Inbound: Send + Sync + 'static {
     fn join(&self, from: SocketAddr, request: Bytes) -> BoxFuture<'static, Bytes>;
     /// Receives [`crate::liveness::Liveness::is_steady`] with every heartbeat, on the thread `hf-peers`.
     fn steady(&self, _steady: bool) {}
+    /// Called on the thread `hf-peers` before the first message of each persistent connection.
+    fn connected(&self) {}
+    /// Handles a peer's report that another machine is running with this director's identity.
+    fn duplicated(&self, _cause: String) {}
     /// Handles a peer's report that this director was removed from the cluster. Called only for the first report.
     fn removed(&self, by: DirectorId) {
         let _ = by;

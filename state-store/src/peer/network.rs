@@ -11,7 +11,7 @@ use futures_util::Stream;
 use holdfast_schema::cluster::DirectorId;
 use parking_lot::{Mutex, RwLock};
 use quinn::udp::UdpSocketState;
-use quinn::{AsyncUdpSocket, Endpoint, Runtime, TokioRuntime};
+use quinn::{Endpoint, Runtime, TokioRuntime};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, watch};
 
@@ -21,6 +21,7 @@ use super::metrics::{NetMetrics, add};
 use super::pacer::Pacer;
 use super::queue::SendQueue;
 use super::registry::Registry;
+use super::relay::Relay;
 use super::tls::Tls;
 use super::{
     Inbound, Limits, NetworkConfig, PeerInfo, PeerLiveness, TrafficClass, accept, heartbeat,
@@ -51,6 +52,8 @@ pub(super) struct Shared {
     /// The other members, with their pinned keys and the tasks that send to them.
     pub(super) peers: RwLock<HashMap<DirectorId, Arc<Peer>>>,
     pub(super) registry: Registry,
+    /// The socket, which only the endpoint keeps open.
+    pub(super) relay: Weak<Relay>,
     pub(super) liveness: Mutex<Liveness>,
     pub(super) incarnation: AtomicU64,
     /// Director IDs below this value have been allocated.
@@ -162,7 +165,6 @@ impl std::fmt::Debug for Network {
 struct StopOnDrop {
     shared: Arc<Shared>,
     address: Option<SocketAddr>,
-    socket: Weak<dyn AsyncUdpSocket>,
 }
 
 impl StopOnDrop {
@@ -207,19 +209,20 @@ impl Network {
             .enable_all()
             .build()
             .map_err(|e| failed(&e))?;
-        let weak_socket;
+        let (me, metrics) = (config.identity.director(), Arc::<NetMetrics>::default());
+        let relay;
         let endpoint = {
             // The socket is read on the runtime in which the endpoint is created.
             let _guard = runtime.enter();
             let server = Some(tls.server.clone());
             let settings = tls::endpoint(&config.identity);
             let socket = TokioRuntime.wrap_udp_socket(socket).map_err(|e| failed(&e))?;
-            weak_socket = Arc::downgrade(&socket);
+            let socket = Arc::new(Relay::new(me, socket, metrics.clone()));
+            relay = Arc::downgrade(&socket);
             Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime))
                 .map_err(|e| failed(&e))?
         };
         let limits = config.limits;
-        let me = config.identity.director();
         let shared = Arc::new(Shared {
             me,
             cluster: config.identity.cluster(),
@@ -227,7 +230,8 @@ impl Network {
             endpoint: RwLock::new(Some(endpoint.clone())),
             tls: RwLock::new(Arc::new(tls)),
             handler,
-            metrics: Arc::default(),
+            metrics,
+            relay,
             peers: RwLock::default(),
             registry: Registry::default(),
             liveness: Mutex::new(Liveness::new(me, config.timing, 0)),
@@ -269,7 +273,7 @@ impl Network {
                 });
             })
             .map_err(|e| failed(&e))?;
-        let stop = Arc::new(StopOnDrop { shared: shared.clone(), address, socket: weak_socket });
+        let stop = Arc::new(StopOnDrop { shared: shared.clone(), address });
         Ok(Network { shared, stop })
     }
 
@@ -391,6 +395,16 @@ impl Network {
         self.shared.flush.notify_one();
     }
 
+    /// Begins to use detours around broken links. All members must support them.
+    pub fn allow_relays(&self) {
+        self.shared.relay.upgrade().inspect(|relay| relay.enable());
+    }
+
+    /// See [`crate::liveness::links::Links::failing`].
+    pub fn failing_links(&self) -> Vec<(DirectorId, DirectorId)> {
+        self.shared.relay.upgrade().map(|relay| relay.failing()).unwrap_or_default()
+    }
+
     /// Sets whether periodic messages may wait.
     pub fn allow_deferral(&self, allowed: bool) {
         self.shared.defers.store(allowed, Ordering::Relaxed);
@@ -497,7 +511,7 @@ impl Network {
     pub async fn shutdown(&self) {
         self.stop.stop();
         let closed = async {
-            while self.stop.socket.strong_count() > 0 {
+            while self.shared.relay.strong_count() > 0 {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };

@@ -44,6 +44,14 @@ impl Registry {
         true
     }
 
+    /// The address from which a peer's heartbeats arrive.
+    pub(super) fn origin(&self, peer: DirectorId) -> Option<std::net::SocketAddr> {
+        let entries = self.entries.lock();
+        let control =
+            entries.iter().find(|e| e.accepted && e.peer == peer && e.purpose == Purpose::Control);
+        control.map(|entry| entry.connection.remote_address())
+    }
+
     pub(super) fn remove(&self, connection: &Connection) {
         // Stable IDs are unique among live connections, and the list keeps its connections alive.
         self.entries.lock().retain(|e| e.connection.stable_id() != connection.stable_id());

@@ -107,6 +107,13 @@ fn idle(after: Duration) -> Option<quinn::IdleTimeout> {
     after.try_into().ok()
 }
 
+/// Leaves room for a relay's header within an IPv6 packet of 1,500 bytes.
+fn mtu_discovery() -> quinn::MtuDiscoveryConfig {
+    let mut config = quinn::MtuDiscoveryConfig::default();
+    config.upper_bound(1_452 - super::relay::OVERHEAD);
+    config
+}
+
 fn dialer(purpose: Purpose) -> TransportConfig {
     let mut config = TransportConfig::default();
     let (keep_alive, idle_after, window) = match purpose {
@@ -121,6 +128,7 @@ fn dialer(purpose: Purpose) -> TransportConfig {
         .keep_alive_interval(Some(keep_alive))
         .max_idle_timeout(idle(idle_after))
         .initial_rtt(INITIAL_RTT)
+        .mtu_discovery_config(Some(mtu_discovery()))
         .send_window(window)
         // The side that accepts the connection opens no streams.
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
@@ -139,6 +147,7 @@ fn acceptor() -> TransportConfig {
     config
         .max_idle_timeout(idle(IDLE_OTHER))
         .initial_rtt(INITIAL_RTT)
+        .mtu_discovery_config(Some(mtu_discovery()))
         .max_concurrent_bidi_streams(VarInt::from_u32(1_024))
         .max_concurrent_uni_streams(VarInt::from_u32(64))
         .stream_receive_window(VarInt::from_u32(4 << 20))

@@ -4,6 +4,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use holdfast_schema::cluster::DirectorId;
 
+use crate::liveness::links::Broken;
 use crate::liveness::{Observation, View};
 
 /// ALPN of connections between members.
@@ -128,6 +129,8 @@ pub(super) struct Heartbeat {
     pub(super) incarnation: u64,
     pub(super) sequence: u64,
     pub(super) views: Vec<View>,
+    /// Follows the views, unless it is empty.
+    pub(super) broken: Broken,
 }
 
 /// The maximum size of a heartbeat, in bytes.
@@ -137,6 +140,9 @@ pub(super) const MAX_HEARTBEAT: usize = 64 << 10;
 const MAX_VIEWS: usize = 1_024;
 
 const VIEW_LEN: usize = 17;
+
+/// The tag of each broken link in a heartbeat.
+const BROKEN_LINK: u8 = 0xb1;
 
 impl Heartbeat {
     pub(super) fn encode(&self) -> Bytes {
@@ -157,6 +163,11 @@ impl Heartbeat {
             };
             to.put_u8(seen);
             to.put_u32(age);
+        }
+        for (peer, is_silent) in &self.broken {
+            to.put_u8(BROKEN_LINK);
+            to.put_u32(peer.0);
+            to.put_u8((*is_silent).into());
         }
         to.freeze()
     }
@@ -186,8 +197,12 @@ impl Heartbeat {
             };
             views.push(View { subject, incarnation, observation });
         }
+        let mut broken = Broken::new();
+        while bytes.try_get_u8() == Ok(BROKEN_LINK) {
+            broken.insert(DirectorId(bytes.try_get_u32()?), bytes.try_get_u8()? != 0);
+        }
         // Further bytes are reserved for later releases.
-        Ok(Heartbeat { incarnation, sequence, views })
+        Ok(Heartbeat { incarnation, sequence, views, broken })
     }
 }
 
@@ -249,7 +264,7 @@ mod tests {
         fn heartbeats_round_trip(
             incarnation: u64, sequence: u64, views in views(), reserved: Vec<u8>,
         ) {
-            let heartbeat = Heartbeat { incarnation, sequence, views };
+            let heartbeat = Heartbeat { incarnation, sequence, views, broken: Broken::new() };
             let bytes = Bytes::from([&heartbeat.encode()[..], &reserved].concat());
             prop_assert_eq!(bytes[0], kind::HEARTBEAT);
             prop_assert_eq!(Heartbeat::decode(bytes.slice(1..)), Ok(heartbeat));
@@ -320,7 +335,7 @@ mod tests {
             view(7, Observation::Missed),
             view(8, Observation::Unknown),
         ];
-        let heartbeat = Heartbeat { incarnation: 2, sequence: 3, views };
+        let heartbeat = Heartbeat { incarnation: 2, sequence: 3, views, broken: Broken::new() };
         let bytes = [
             &[3, 0, 1][..],
             &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 3],
@@ -336,7 +351,12 @@ mod tests {
     fn largest_heartbeat_fits_size_limit() {
         let view =
             View { subject: DirectorId(1), incarnation: 1, observation: Observation::Missed };
-        let heartbeat = Heartbeat { incarnation: 1, sequence: 1, views: vec![view; MAX_VIEWS + 5] };
+        let heartbeat = Heartbeat {
+            incarnation: 1,
+            sequence: 1,
+            views: vec![view; MAX_VIEWS + 5],
+            broken: Broken::new(),
+        };
         assert!(heartbeat.encode().len() <= MAX_HEARTBEAT);
     }
 

@@ -24,7 +24,7 @@ use super::machine::Machine;
 use super::outbox::{Outbox, is_periodic};
 use super::pacing::Pacing;
 use super::quiesce::WAKE_UP;
-use super::recover::{LogEnd, Rebuild};
+use super::recover::Rebuild;
 use super::status::GroupState;
 use crate::codec::subscription::Subscriptions;
 use crate::codec::wire::{Address, RaftEnvelope};
@@ -92,7 +92,7 @@ pub enum Input {
     /// From now on, move this director's votes to other directors, as during a drain.
     HandOver,
     /// Report the end of this replica's log in the given group.
-    LogEnd(u16, oneshot::Sender<LogEnd>),
+    LogEnd(u16, oneshot::Sender<crate::codec::wire::LogState>),
     /// Re-create a group that has permanently lost its majority. The new group starts from this replica's state and has
     /// this replica as its only voter.
     Recover(u16, Rebuild, oneshot::Sender<Result<(), String>>),

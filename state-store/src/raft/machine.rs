@@ -124,4 +124,8 @@ pub trait Machine: Send + 'static {
 
     /// The cluster's members, each identified by its replica ID in this group.
     fn members(&self) -> Vec<MemberView>;
+    /// The IDs of the last requests that were applied, oldest first.
+    fn requests(&self) -> Vec<holdfast_schema::cluster::RequestId> {
+        Vec::new()
+    }
 }

@@ -42,7 +42,7 @@ pub use feed::Feed;
 pub(crate) use group::mix;
 pub use group::{Group, ReplicaKey, bootstrap, create_empty, stored_replica};
 pub use image::MAX_IMAGE_BYTES;
-pub use recover::{LogEnd, Rebuild, Rebuilt};
+pub use recover::{Rebuild, Rebuilt};
 pub use router::{Router, driver_of};
 pub use shell::{DriverThread, Environment, Handle, inputs, start};
 pub use status::{GroupState, Progress};

@@ -11,18 +11,7 @@ use super::driver::Driver;
 use super::generation::recreate;
 use super::group::{Group, ReplicaKey, bootstrap_in_term};
 use super::machine::{Machine, Records};
-use crate::codec::wire::Address;
-
-/// The position of the end of a replica's log.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct LogEnd {
-    /// The generation of the replica's group.
-    pub generation: u32,
-    /// Term of the last entry.
-    pub term: u64,
-    /// The index of the last entry.
-    pub index: u64,
-}
+use crate::codec::wire::{Address, LogState};
 
 /// The initial state of a group's next generation.
 pub struct Rebuilt {
@@ -39,12 +28,21 @@ pub struct Rebuilt {
 pub type Rebuild = Box<dyn FnOnce(Records, Vec<Vec<u8>>) -> Result<Rebuilt, String> + Send>;
 
 impl<M: Machine> Driver<M> {
-    pub(super) fn report_log_end(&mut self, number: u16, reply: oneshot::Sender<LogEnd>) {
+    pub(super) fn report_log_end(&mut self, number: u16, reply: oneshot::Sender<LogState>) {
         if let Some(group) = self.group(number) {
             let log = &group.raw.raft.raft_log;
-            let (generation, index) = (group.replica_key.generation, log.last_index());
+            let (ReplicaKey { generation, replica, .. }, conf) =
+                (group.replica_key, group.raw.store().conf());
             // The caller may have stopped waiting.
-            let _ = reply.send(LogEnd { generation, term: log.last_term(), index });
+            let _ = reply.send(LogState {
+                replica,
+                generation,
+                term: log.last_term(),
+                index: log.last_index(),
+                applied: group.raw.store().applied(),
+                voters: [&conf.voters[..], &conf.voters_outgoing].concat(),
+                requests: group.machine.requests(),
+            });
         }
     }
 

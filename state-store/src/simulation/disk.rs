@@ -170,6 +170,13 @@ impl SimulatedDisk {
         inner.fault = None;
     }
 
+    /// Replaces the content with the synced content of another disk.
+    pub fn copy_from(&self, other: &SimulatedDisk) {
+        let (mut inner, content) = (self.inner.lock(), other.inner.lock().synced.clone());
+        inner.unsynced.clear();
+        (inner.written, inner.synced) = (content.clone(), content);
+    }
+
     /// The number of times that the driver blocked until all its jobs were written, which it does for a snapshot or a
     /// configuration change. Such writes complete at once, so a caller that simulates a stalled disk must delay the
     /// driver by other means.

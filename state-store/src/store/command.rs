@@ -254,7 +254,7 @@ impl Store {
         address: SocketAddr,
     ) -> Option<Refusal> {
         let view = self.shared.published.view()?;
-        let known = view.cluster.members.get(&director)?;
+        let known = view.cluster.control_member(director)?;
         if known.address == address || director == member.me {
             return None;
         }

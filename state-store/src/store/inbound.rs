@@ -10,7 +10,7 @@ use holdfast_schema::cluster::{ControlCommand, DirectorId};
 use super::command::Attempt;
 use super::inputs;
 use super::member::Member;
-use super::{Shared, Store};
+use super::{Shared, Store, stale};
 use crate::codec;
 use crate::codec::compact::CompactRegister;
 use crate::codec::subscription::Subscriptions;
@@ -74,6 +74,23 @@ impl Receiver for Inbox {
         }
     }
 
+    fn connected(&self) {
+        let Some(store) = self.store() else { return };
+        if let Some((member, view)) = store.shared.member().zip(store.shared.published.view())
+            && stale::compared_partner(&view.cluster, member.me).is_some()
+        {
+            member.unverified.send_modify(|count| *count += 1);
+        }
+    }
+
+    fn duplicated(&self, cause: String) {
+        if let Some(member) = self.store().and_then(|store| store.shared.member()) {
+            stale::mark_copy(&member.deps.config.data_dir, &cause);
+            member
+                .require_restart("this machine has a copy of a running director's data directory");
+        }
+    }
+
     fn try_request(&self, from: DirectorId, request: &[u8]) -> Option<Bytes> {
         let Request::Node { body } = codec::decode(request).ok()? else { return None };
         let body = self.store()?.shared.config.on_call.try_call(from, &body)?;
@@ -94,6 +111,9 @@ impl Receiver for Inbox {
     fn snapshot(&self, from: DirectorId, header: Bytes, image: Bytes) -> Result<(), String> {
         let store = self.store().ok_or("the director is stopping")?;
         let member = store.shared.member().ok_or("the director is starting")?;
+        if *member.unverified.borrow() > 0 {
+            return Err("the control logs have not been compared yet".to_owned());
+        }
         let (group, input) = inputs::snapshot(from, &header, image)?;
         let groups = match group {
             Address::CONTROL => Some(&member.control),
@@ -109,7 +129,7 @@ impl Receiver for Inbox {
         let view = store.shared.published.view();
         let by = view
             .as_ref()
-            .and_then(|v| v.cluster.members.get(&by))
+            .and_then(|v| v.cluster.control_member(by))
             .map_or_else(|| format!("with ID {by}"), |known| known.name.clone());
         member.evict(format!(
             "this director was removed from the cluster (reported by director {by}), either with \
@@ -143,6 +163,10 @@ impl Store {
         message: &[u8],
     ) -> Result<(), codec::CodecError> {
         if let Some(inputs) = inputs::message(from, message)? {
+            if *member.unverified.borrow() > 0 {
+                count(&self.shared.metrics.messages_dropped);
+                return Ok(());
+            }
             if let Some(control) = inputs.control {
                 member.control.handle.send(control);
             }
@@ -197,6 +221,15 @@ impl Store {
             }
             Request::Barrier { shards } => {
                 Response::Barrier(self.barrier_local(&member, &shards).await)
+            }
+            Request::Log => {
+                let view = self.shared.published.view();
+                let members =
+                    view.iter().flat_map(|view| view.cluster.control_members()).cloned().collect();
+                match member.control_log().await {
+                    Ok(log) => Response::Log { log, incarnation: member.incarnation, members },
+                    Err(error) => Response::Failed(error.to_string()),
+                }
             }
             Request::Applied => Response::Applied(member.applied()),
             Request::Forms => Response::Forms(shard_configs(&member)),

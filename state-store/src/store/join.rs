@@ -79,7 +79,7 @@ impl Store {
             }
         };
         pki::Identity::new(&key, &chain_pem).map_err(|e| StoreError::Join(e.to_string()))?;
-        let replica = match cluster.members.get(&director) {
+        let replica = match cluster.control_member(director) {
             Some(member) => member.replica,
             None => {
                 return Err(StoreError::Join(

@@ -215,6 +215,10 @@ impl Machine for ControlMachine {
     fn members(&self) -> Vec<MemberView> {
         self.published.view().map(|v| v.control_members()).unwrap_or_default()
     }
+
+    fn requests(&self) -> Vec<holdfast_schema::cluster::RequestId> {
+        self.record.iter().flat_map(|record| &record.cluster.requests).map(|(id, _)| *id).collect()
+    }
 }
 
 /// Holds the sink, once one is attached.

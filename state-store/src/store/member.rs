@@ -85,6 +85,11 @@ pub struct Member {
     pub tasks: Mutex<Vec<JoinHandle<()>>>,
     /// This director's revisions that a take-over has superseded, until the leader has archived them.
     pub superseded: Mutex<Vec<Superseded>>,
+    /// The number of connections that the other director of a pair has opened since its log was last compared. Its Raft
+    /// messages are dropped meanwhile.
+    pub unverified: tokio::sync::watch::Sender<u64>,
+    /// A peer's member list, if it was newer than the local one.
+    pub reported_members: tokio::sync::watch::Sender<Vec<PeerInfo>>,
     /// The generation of the local control replica when this start was recorded.
     announced_in: AtomicU32,
     restart_reason: OnceLock<&'static str>,
@@ -183,6 +188,8 @@ impl Member {
             last_change: Mutex::new(Instant::now()),
             tasks: Mutex::new(Vec::new()),
             superseded: super::pair::read_superseded(&deps.config.data_dir).into(),
+            unverified: Default::default(),
+            reported_members: Default::default(),
             announced_in: AtomicU32::new(0),
             restart_reason: OnceLock::new(),
             certificate_expiry_s: AtomicI64::new(expiry_s(&identity)),
@@ -194,7 +201,7 @@ impl Member {
 
     /// Starts the session groups with the replica ID stored in the identity.
     pub fn start_sessions(&self) -> Result<(), StoreError> {
-        if self.sessions.get().is_none() {
+        if self.sessions.get().is_none() && !self.deps.config.is_tie_breaker() {
             self.publish_sessions(self.open_sessions()?);
         }
         Ok(())
@@ -346,7 +353,7 @@ impl Member {
         let known = identity.cluster.as_ref();
         let same = known.is_some_and(|c| {
             let now = &view.cluster;
-            c.members == now.members
+            c.control_members().eq(now.control_members())
                 && c.format == now.format
                 && c.control == now.control
                 && c.placement == now.placement
@@ -364,8 +371,10 @@ impl Member {
 
     /// Passes the member list to the transport and the drivers. `leaving` members stay connected a little longer.
     pub fn apply_members(&self, view: &View, leaving: impl Iterator<Item = PeerInfo>) {
-        let members = view.cluster.members.values().map(PeerInfo::from);
-        let members: Vec<PeerInfo> = members.chain(leaving).collect();
+        let members = view.cluster.control_members().map(PeerInfo::from);
+        let mut members: Vec<PeerInfo> = members.chain(leaving).collect();
+        let is_new = |m: &&PeerInfo| m.id.0 >= view.cluster.next.director;
+        members.extend(self.reported_members.borrow().iter().filter(is_new).cloned());
         let evicted = self.evicted.lock();
         if *evicted {
             return;
@@ -377,6 +386,9 @@ impl Member {
         drop(evicted);
         // A leader of an older release considers a follower inactive until its delayed heartbeat response arrives.
         self.transport.allow_deferral(view.cluster.format >= Format::SIXTH);
+        if view.cluster.format >= Format::TENTH {
+            self.transport.allow_relays();
+        }
         self.young.set_membership(&view.cluster);
         self.control.handle.set_members(|| control_routes(&self.deps.published));
         if let Some(sessions) = self.sessions.get() {
@@ -448,6 +460,31 @@ impl Member {
     pub fn require_restart(&self, reason: &'static str) {
         self.restart_reason.get_or_init(|| reason);
         self.deps.published.notify();
+    }
+
+    /// Makes the next start follow the boot count that the cluster has recorded, and discard the replicas, which may have
+    /// forgotten their votes. A pair has already compared its control logs.
+    pub fn restart_after_revert(&self, recorded: u64) {
+        const REASON: &str = "the data directory has returned to an older state; restarting to fetch the current one";
+        {
+            let mut identity = self.identity.lock();
+            (identity.incarnation, identity.damaged) = (recorded, true);
+            if let Err(error) = identity::write(&self.control_db, &identity) {
+                tracing::error!(%error, "cannot record the boot count");
+            }
+        }
+        // Only the voter of a pair keeps its log, which may contain changes that must be merged.
+        let control = &self.control.states[0];
+        let votes =
+            control.replica_config().voter_sets().flatten().any(|id| *id == control.replica());
+        let discards_log = |view: Arc<View>| {
+            (!votes || view.cluster.control_members().count() > 2)
+                && view.cluster.format >= Format::SECOND
+        };
+        if self.deps.published.view().is_some_and(discards_log) {
+            damage::mark_damaged(&self.deps.config.data_dir, REASON);
+        }
+        self.require_restart(REASON);
     }
 
     /// Waits until a condition on the Raft groups' status holds. Returns false if it does not hold within `limit`.
@@ -561,7 +598,7 @@ fn thread_error(e: std::io::Error) -> StoreError {
 pub fn control_routes(published: &Published) -> Routes {
     let Some(view) = published.view() else { return Routes::default() };
     let control = &view.cluster.control;
-    view.cluster.members.keys().map(|id| (control.replica(*id), *id)).collect()
+    view.cluster.control_members().map(|m| (control.replica(m.id), m.id)).collect()
 }
 
 /// Maps the session groups' replicas to their directors.

@@ -20,6 +20,7 @@ mod quic;
 mod recovery;
 mod removal;
 mod renewal;
+pub(crate) mod stale;
 mod status;
 mod subnets;
 pub(crate) mod survey;
@@ -237,6 +238,7 @@ impl Store {
     /// Transfers leadership, records a clean shutdown and stops. In a cluster of two, the votes are transferred too.
     pub async fn shutdown(self) {
         if let (Ok(member), Some(view)) = (self.member(), self.shared.published.view()) {
+            self.record_stop(&member, &view).await;
             member.hand_over(&view).await;
         }
         let member = self.shared.member.write().take();

@@ -97,6 +97,26 @@ impl Store {
                 remedy: "correct `id` or `data-dir` in the node file".to_owned(),
             });
         }
+        let tie_breaker = identity.cluster.as_ref().and_then(|c| c.extensions.tie_breaker.as_ref());
+        let is_director =
+            identity.cluster.as_ref().is_some_and(|c| c.members.contains_key(&identity.director));
+        let is_tie_breaker = shared.config.is_tie_breaker();
+        let has_other_role = if is_tie_breaker {
+            is_director
+        } else {
+            tie_breaker.is_some_and(|m| m.id == identity.director)
+        };
+        if has_other_role {
+            return Err(StoreError::Lost {
+                cause: format!(
+                    "{} belongs to a {}",
+                    shared.config.data_dir.display(),
+                    if is_director { "director" } else { "tie-breaker" }
+                ),
+                remedy: "use an empty data directory and a join token".to_owned(),
+            });
+        }
+        self.refuse_copy(&identity).await?;
         let boot_id = storage::identity::boot_id()?;
         let durable = shared.config.fsync == super::types::Fsync::Always;
         // If the control log is lost, the sessions on the same disk are not trusted either.
@@ -111,7 +131,7 @@ impl Store {
             // The session database is missing, so its data is lost regardless of how the last run ended.
             end = LastShutdown::Amnesia;
         }
-        if end == LastShutdown::Amnesia {
+        if end == LastShutdown::Amnesia && !is_tie_breaker {
             tracing::warn!(
                 "the sessions on disk may be incomplete after the last shutdown; fetching them again"
             );
@@ -234,6 +254,11 @@ impl Store {
                     return self.take_seat(&member).await;
                 }
                 Ok(ControlOutcome::Refused(refusal)) => {
+                    if refusal.code == RefusalCode::NotAllowed
+                        && self.repair_if_reverted(&member).await
+                    {
+                        return Ok(());
+                    }
                     let (cause, remedy) = match refusal.code {
                         RefusalCode::NotFound => (
                             "this director was removed from the cluster".to_owned(),

@@ -3,14 +3,18 @@
 use std::path::Path;
 use std::time::Duration;
 
-use holdfast_schema::cluster::{DirectorId, MemberState};
+use holdfast_schema::cluster::{
+    ClusterState, ControlCommand, DirectorId, ExtensionCommand, MemberState,
+};
+use holdfast_schema::format::Format;
 
 use super::Store;
-use super::command::{is_running, unix_time};
+use super::command::is_running;
 use super::member::Member;
 use super::published::View;
 use super::recovery::rebuild;
 use crate::codec::wire::Request;
+use crate::control::merge;
 use crate::control::take_over::{self, partner};
 use crate::error::StoreError;
 use crate::history::superseded::{self, Superseded};
@@ -44,13 +48,17 @@ fn write_superseded(data_dir: &Path, lost: &[Superseded]) -> std::io::Result<()>
 }
 
 /// Computes the generation in which `me` has taken over.
-pub fn taking_over(me: DirectorId, now_s: u64) -> Rebuild {
+pub fn taking_over(me: DirectorId) -> Rebuild {
     rebuild(move |record, _| {
-        take_over::take_over(record, me, now_s).map(|other| vec![other]).map_err(|r| r.message)
+        let other = take_over::take_over(record, me).map_err(|r| r.message)?;
+        if record.cluster.format >= Format::TENTH {
+            record.cluster.extensions.stopped = [other].into();
+        }
+        Ok(vec![other])
     })
 }
 
-/// Computes the generation whose history has the superseded revisions.
+/// Computes the generation that has the superseded changes.
 pub fn archiving(me: DirectorId, lost: Vec<Superseded>) -> Rebuild {
     rebuild(move |record, history| {
         let other = take_over::check(&record.cluster, me).map_err(|r| r.message)?.id;
@@ -58,7 +66,7 @@ pub fn archiving(me: DirectorId, lost: Vec<Superseded>) -> Rebuild {
         if record.cluster.pending.is_some() {
             return Err("a change awaits confirmation".to_owned());
         }
-        superseded::archive(record, history, &lost);
+        superseded::archive(&mut record.cluster, history, &lost);
         record.cluster.control.first = record.cluster.control.replica(me);
         Ok(vec![other])
     })
@@ -74,7 +82,7 @@ impl Store {
         if self.responds(&member, other.id).await || is_running(&member, other.id, None) {
             return Err(StoreError::Refused(take_over::alive(other, "it responds")));
         }
-        self.recreate_control_group(&member, taking_over(member.me, unix_time().as_secs())).await
+        self.recreate_control_group(&member, taking_over(member.me)).await
     }
 
     /// This director's revisions that the other director's take-over has superseded.
@@ -95,6 +103,19 @@ impl Store {
         self.recreate_control_group(&member, archiving(member.me, lost)).await
     }
 
+    /// Lets the other director of a pair change active backends alone, once this director is down.
+    pub(super) async fn record_stop(&self, member: &Member, view: &View) {
+        let other = super::stale::compared_partner(&view.cluster, member.me);
+        if other.is_some_and(|other| is_running(member, other, None)) && member.failure().is_none()
+        {
+            let command =
+                ControlCommand::Extension(ExtensionCommand::Stop(member.me, member.incarnation));
+            if let Err(error) = self.control(command, CONTACT_TIMEOUT).await {
+                tracing::warn!(%error, "cannot record the stop");
+            }
+        }
+    }
+
     async fn responds(&self, member: &Member, other: DirectorId) -> bool {
         let contact = async {
             while self.request(member, other, &Request::Applied, CONTACT_TIMEOUT).await.is_err() {
@@ -112,6 +133,12 @@ impl Store {
             return;
         };
         if self.responds(member, other).await {
+            let mut unverified = member.unverified.subscribe();
+            // The other director takes over from a reverted voter once its leader has timed out.
+            let _ =
+                tokio::time::timeout(HAND_OVER_TIMEOUT, unverified.wait_for(|count| *count == 0))
+                    .await
+                    .is_ok();
             member.wait_until(HEARTBEAT_DELAY, || member.control_leader() == Some(other)).await;
         }
     }
@@ -126,7 +153,8 @@ impl Member {
         {
             return;
         }
-        let drivers = || self.sessions.get().into_iter().chain([&self.control]);
+        let control = view.cluster.is_bare_pair().then_some(&self.control);
+        let drivers = || self.sessions.get().into_iter().chain(control);
         drivers().for_each(|groups| _ = groups.handle.send(Input::HandOver));
         let votes = || {
             drivers().flat_map(|groups| &groups.states).any(|state| {
@@ -152,10 +180,26 @@ impl Member {
     /// Handles the first state of a generation that another director began.
     pub(super) fn follow_take_over(&self, old: &View, new: &View) {
         self.change_superseded(|all| {
-            all.extend(superseded::superseded(&old.history, &new.history))
+            all.extend(superseded::superseded(&old.history, &new.history));
+            let control = &new.cluster.control;
+            let is_merge =
+                control.generation == old.cluster.control.generation + superseded::MERGE_STEP;
+            if !is_merge && control.first != control.replica(self.me) && old.cluster.is_bare_pair()
+            {
+                let state = |view: &View| ClusterState {
+                    ca_key: view.ca_key.clone(),
+                    ..view.cluster.as_ref().clone()
+                };
+                all.extend(
+                    merge::changes(&state(old), &state(new))
+                        .into_iter()
+                        .map(|c| Superseded::Item(c.into())),
+                );
+            }
         });
+        self.deps.published.notify();
         let Some(known) = new.cluster.members.get(&self.me) else { return };
-        if known.incarnation < self.incarnation
+        if (known.incarnation < self.incarnation || known.replica != self.replica())
             && self.was_announced_before(new.cluster.control.generation)
         {
             // The ended generation may also have assigned this director's replica ID.

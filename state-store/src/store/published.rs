@@ -52,13 +52,13 @@ impl View {
     /// Lists the members, each identified by its replica in the control group.
     pub fn control_members(&self) -> Vec<MemberView> {
         let replica = |m: &Member| self.cluster.control.replica(m.id);
-        self.cluster.members.values().map(|m| member_view(&self.cluster, m, replica(m))).collect()
+        self.cluster.control_members().map(|m| member_view(&self.cluster, m, replica(m))).collect()
     }
 
     /// The director that a control replica belongs to; `None` if the replica was removed or replaced.
     pub fn control_director(&self, replica: u64) -> Option<DirectorId> {
         let director = ControlFormation::director(replica);
-        let known = self.cluster.members.contains_key(&director);
+        let known = self.cluster.control_member(director).is_some();
         (known && self.cluster.control.replica(director) == replica).then_some(director)
     }
 

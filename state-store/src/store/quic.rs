@@ -90,6 +90,14 @@ impl Transport for Network {
         Network::allow_deferral(self, allowed);
     }
 
+    fn allow_relays(&self) {
+        Network::allow_relays(self);
+    }
+
+    fn failing_links(&self) -> Vec<(DirectorId, DirectorId)> {
+        Network::failing_links(self)
+    }
+
     fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool {
         Network::is_congested(self, to, class)
     }
@@ -209,6 +217,14 @@ impl Inbound for Adapter {
 
     fn join(&self, _from: SocketAddr, request: Bytes) -> BoxFuture<'static, Bytes> {
         self.0.join(request)
+    }
+
+    fn connected(&self) {
+        self.0.connected();
+    }
+
+    fn duplicated(&self, cause: String) {
+        self.0.duplicated(cause);
     }
 
     fn removed(&self, by: DirectorId) {

@@ -13,7 +13,7 @@ use super::machines::{control_record, records_with_history};
 use super::member::Member;
 use crate::codec;
 use crate::codec::disk::ControlRecord;
-use crate::codec::wire::Address;
+use crate::codec::wire::{Address, LogState};
 use crate::control::recovery::{self, RecoveryReport, Survey};
 use crate::error::StoreError;
 use crate::history::History;
@@ -50,6 +50,17 @@ pub(super) fn rebuild(
     })
 }
 
+impl Member {
+    pub(super) async fn control_log(&self) -> Result<LogState, StoreError> {
+        let (reply, answer) = oneshot::channel();
+        let sent = self.control.handle.send(Input::LogEnd(Address::CONTROL, reply));
+        match tokio::time::timeout(DRIVER_TIMEOUT, answer).await {
+            Ok(Ok(last)) if sent => Ok(last),
+            _ => Err(control_error("the local replica is not responding")),
+        }
+    }
+}
+
 impl Store {
     /// Reports the state of this director's control replica, so that the caller can determine whether the group is
     /// lost. `recoverer` names a director that intends to re-create the group. Naming it prevents all other directors
@@ -60,12 +71,7 @@ impl Store {
     ) -> Result<RecoveryReport, StoreError> {
         let member = self.member()?;
         let control = &member.control.states[0];
-        let (reply, answer) = oneshot::channel();
-        let sent = member.control.handle.send(Input::LogEnd(Address::CONTROL, reply));
-        let last = match tokio::time::timeout(DRIVER_TIMEOUT, answer).await {
-            Ok(Ok(last)) if sent => last,
-            _ => return Err(control_error("the local replica is not responding")),
-        };
+        let last = member.control_log().await?;
         let (conf, leader) = (control.conf(), control.progress().leader);
         let peers = member.transport.liveness().into_iter().map(|p| p.id);
         Ok(RecoveryReport {

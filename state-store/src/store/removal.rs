@@ -66,7 +66,7 @@ impl Store {
             });
         }
         let is_alive = |d: DirectorId| {
-            let up = view.cluster.members.get(&d).is_some_and(|m| !m.down);
+            let up = view.cluster.control_member(d).is_some_and(|m| !m.down);
             d == member.me || (up && is_running(member, d, None))
         };
         removal::check_removal(&view.cluster, &groups, director, &is_alive)

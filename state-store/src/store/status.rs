@@ -69,14 +69,29 @@ impl Store {
         }
     }
 
-    /// The other members as this director sees them.
+    /// The senders and receivers between which packets are lost, so that other members relay them.
+    pub fn failing_links(&self) -> Vec<(DirectorId, DirectorId)> {
+        self.shared.member().map(|member| member.transport.failing_links()).unwrap_or_default()
+    }
+
+    /// The other directors as this director sees them.
     pub fn peers(&self) -> Vec<PeerStatus> {
+        self.peers_with(false)
+    }
+
+    /// Like [`Store::peers`], with the tie-breaker.
+    pub fn control_peers(&self) -> Vec<PeerStatus> {
+        self.peers_with(true)
+    }
+
+    fn peers_with(&self, tie_breaker: bool) -> Vec<PeerStatus> {
         let (Some(member), Some(view)) = (self.shared.member(), self.shared.published.view())
         else {
             return Vec::new();
         };
         let (liveness, silent) = (member.transport.liveness(), member.transport.silent());
-        let others = view.cluster.members.values().filter(|m| m.id != member.me);
+        let tie_breaker = view.cluster.extensions.tie_breaker.as_ref().filter(|_| tie_breaker);
+        let others = view.cluster.members.values().chain(tie_breaker).filter(|m| m.id != member.me);
         others
             .map(|m| {
                 let peer = liveness.iter().find(|p| p.id == m.id);

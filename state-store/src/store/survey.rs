@@ -161,7 +161,10 @@ fn has_lost_majority(
     form: &ReplicaConfig,
     reports: &[(DirectorId, &ReplicaConfig)],
 ) -> bool {
-    let member = |r: u64| cluster.members.values().find(|m| m.replica.0 == r);
+    // A tie-breaker stores no sessions, but confirms that the only voter is down. That director proposes its sessions
+    // again when it returns.
+    let may_vote = |down: bool| !down || cluster.extensions.tie_breaker.is_none();
+    let member = |r: u64| cluster.members.values().find(|m| m.replica.0 == r && may_vote(m.down));
     let lost = |half: &[u64]| {
         let gone = half.iter().filter(|r| member(**r).is_none()).count();
         gone > (half.len() - 1) / 2

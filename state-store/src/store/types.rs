@@ -50,6 +50,11 @@ fn default_session_drivers() -> usize {
 }
 
 impl StoreConfig {
+    /// Whether this member runs only the control group.
+    pub fn is_tie_breaker(&self) -> bool {
+        self.connected == [holdfast_schema::cluster::tie_breaker_marker()]
+    }
+
     /// The default settings.
     pub fn new(
         data_dir: PathBuf,

@@ -10,7 +10,7 @@ use super::inbound::shard_configs;
 use super::member::Member;
 use super::published::View;
 use super::survey::{LostShard, SURVEY_INTERVAL, Survey};
-use super::{Shared, Store, placing, renewal};
+use super::{Shared, Store, placing, renewal, stale};
 use crate::codec::wire::{Address, ReplicaConfig, Request, Response};
 use crate::error::StoreError;
 use crate::liveness::Verdict;
@@ -29,6 +29,16 @@ pub(super) fn start(store: &Store, member: &Arc<Member>) {
     let shared = Arc::downgrade(&store.shared);
     let mut tasks = member.tasks.lock();
     tasks.push(tokio::spawn(track_cluster(shared.clone(), Arc::downgrade(member))));
+    tasks.push(tokio::spawn(stale::verify(
+        shared.clone(),
+        Arc::downgrade(member),
+        member.unverified.subscribe(),
+    )));
+    tasks.push(tokio::spawn(stale::find_newcomers(
+        shared.clone(),
+        Arc::downgrade(member),
+        store.changes(),
+    )));
     tasks.push(tokio::spawn(renewal::run(shared.clone(), Arc::downgrade(member))));
     tasks.push(tokio::spawn(track_liveness(
         shared.clone(),
@@ -48,9 +58,10 @@ pub(super) fn upgrade_both(
 
 /// Passes every new cluster state to the network layer and to the drivers that run the Raft groups.
 async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
-    let Some((store, _)) = upgrade_both(&shared, &member) else { return };
+    let Some((store, me)) = upgrade_both(&shared, &member) else { return };
     let mut updates = store.shared.published.subscribe();
-    drop(store);
+    let mut reports = me.reported_members.subscribe();
+    drop((store, me));
     let mut previous: Option<Arc<View>> = None;
     let mut leaving: Vec<(Instant, PeerInfo)> = Vec::new();
     loop {
@@ -69,17 +80,15 @@ async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
             if moved {
                 *me.last_change.lock() = Instant::now();
             }
-            let gone = before.iter().flat_map(|b| b.members.values());
-            let gone = gone.filter(|m| !current.members.contains_key(&m.id)).map(PeerInfo::from);
+            let gone = before.iter().flat_map(|b| b.control_members());
+            let gone = gone.filter(|m| current.control_member(m.id).is_none()).map(PeerInfo::from);
             leaving.extend(gone.map(|m| (Instant::now() + DISCONNECT_DELAY, m)));
             leaving.retain(|(until, _)| *until > Instant::now());
             me.apply_members(&view, leaving.iter().map(|(_, m)| m.clone()));
             if let Err(e) = me.save_cluster_state(&view) {
                 tracing::error!(%e, "failed to save the member list");
             }
-            if let Some(reason) = eviction_reason(&me, current) {
-                me.evict(reason);
-            }
+            check_own_record(&me, current);
             previous = Some(view);
         }
         drop((store, me));
@@ -88,23 +97,30 @@ async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
             next_disconnect.unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
         tokio::select! {
             changed = updates.changed() => if changed.is_err() { return },
+            _ = reports.changed() => {}
             () = tokio::time::sleep_until(next_disconnect.into()) => {}
         }
     }
 }
 
-/// Returns the reason if this director was removed, or if another machine has started with its ID and key.
-fn eviction_reason(me: &Member, cluster: &ClusterState) -> Option<String> {
-    match cluster.members.get(&me.me) {
+/// Ends this run if the director was removed, or if the cluster has recorded a later start.
+fn check_own_record(me: &Member, cluster: &ClusterState) {
+    match cluster.control_member(me.me) {
         // Until the local control replica has caught up, its state may predate this director's join.
         None if me.control.states[0].caught_up() => {
-            Some("this director was removed from the cluster".to_owned())
+            me.evict("this director was removed from the cluster".to_owned());
         }
-        Some(known) if known.incarnation > me.incarnation => Some(format!(
-            "another machine started with the identity of this director, at {}",
-            known.address
-        )),
-        _ => None,
+        // A start that is not recorded yet will be refused.
+        Some(known) if known.incarnation > me.incarnation && me.is_announced() => {
+            match known.address == me.deps.config.listen {
+                true => me.restart_after_revert(known.incarnation),
+                false => me.evict(format!(
+                    "another machine started with the identity of this director, at {}",
+                    known.address
+                )),
+            }
+        }
+        _ => {}
     }
 }
 
@@ -154,7 +170,9 @@ async fn survey(shared: Weak<Shared>, member: Weak<Member>, mut changes: watch::
         tokio::time::sleep(SURVEY_INTERVAL).await;
         let Some((store, me)) = upgrade_both(&shared, &member) else { return };
         let leaderless = |s: u16| me.shard_state(s).is_none_or(|g| g.progress().leader == 0);
-        is_needed = me.leads_control() && (0..me.shards).any(leaderless);
+        is_needed = me.leads_control()
+            && !me.deps.config.is_tie_breaker()
+            && (0..me.shards).any(leaderless);
         if !is_needed {
             survey.reset();
             continue;

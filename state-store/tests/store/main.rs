@@ -14,5 +14,6 @@ mod pair;
 mod placement;
 mod quic;
 mod recover;
+mod revert;
 mod threads;
 mod young;

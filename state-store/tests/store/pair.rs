@@ -9,7 +9,7 @@ use holdfast_state_store::history::superseded::last_archived;
 use crate::lab::{Lab, Node, TIMEOUT};
 
 /// Creates a revision whose message and `lips-per-director` identify it.
-async fn change(store: &Store, mark: u8) {
+pub async fn change(store: &Store, mark: u8) {
     let cluster = store.cluster().borrow().clone().unwrap();
     let mut spec = cluster.spec.clone();
     spec.lips_per_director = mark.into();
@@ -29,7 +29,7 @@ async fn change(store: &Store, mark: u8) {
     assert!(matches!(outcome, ControlOutcome::Done { .. }), "{outcome:?}");
 }
 
-fn has_mark(node: &Node, mark: u8) -> bool {
+pub fn has_mark(node: &Node, mark: u8) -> bool {
     node.store
         .cluster()
         .borrow()
@@ -46,7 +46,7 @@ async fn take_over(lab: &mut Lab) -> Node {
     lost
 }
 
-async fn restart(lab: &Lab, node: Node) -> Node {
+pub async fn restart(lab: &Lab, node: Node) -> Node {
     node.store.shutdown().await;
     lab.start(node.dir, node.config, node.echo).await.unwrap()
 }
@@ -152,4 +152,16 @@ async fn director_that_started_apart_restarts_once_to_rejoin() {
     lab.nodes.push(node);
     lab.settled().await;
     assert!(has_mark(&lab.nodes[1], 3) && lab.nodes[1].store.failure().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unchanged_configuration_does_not_win() {
+    let mut lab = Lab::new(2).await;
+    let loser = take_over(&mut lab).await;
+    change(&loser.store, 4).await;
+    lab.network.heal();
+    lab.until("the meeting", || !loser.store.superseded().is_empty()).await;
+    lab.nodes[0].store.archive(loser.store.superseded()).await.unwrap();
+    lab.until("the merge", || has_mark(&lab.nodes[0], 4) && has_mark(&loser, 4)).await;
+    assert_eq!(last_archived(&loser.store.history()), None);
 }

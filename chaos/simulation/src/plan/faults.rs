@@ -14,6 +14,8 @@ pub enum Fault {
     Kill(u32),
     /// The machine dies without warning, and unsynced writes are lost.
     Crash(u32),
+    /// A snapshot of the disk is taken. When the fault ends, the disk returns to it if the machine is off.
+    Revert(u32),
     /// The daemon is paused until the fault ends.
     Freeze(u32),
     /// No message passes between these directors and the others.

@@ -221,13 +221,33 @@ pub struct Plan {
 impl Plan {
     /// The full plan of a seed.
     pub fn from_seed(seed: u64) -> Plan {
-        if seed.is_multiple_of(lan::ONE_IN) {
+        let plan = if seed.is_multiple_of(lan::ONE_IN) {
             Plan::lan(seed)
         } else if placement::is_placed(seed) {
             Plan::placed(seed)
         } else {
             Plan::routed(seed)
+        };
+        plan.with_drawn_revert()
+    }
+
+    /// In half of the runs, reverts the disk during the last crash of a machine. Raft cannot survive the loss of several
+    /// voters' logs.
+    fn with_drawn_revert(mut self) -> Plan {
+        let rng = &mut Rng::new(self.seed, "reverts");
+        let crashes = self.faults.iter().filter(|f| matches!(f.fault, Fault::Crash(_)));
+        if let Some(&PlannedFault { at_us, fault: Fault::Crash(id), .. }) =
+            crashes.max_by_key(|f| f.at_us)
+            && self.format == Format::NEWEST
+            && rng.chance(1, 2)
+        {
+            self.faults.push(PlannedFault {
+                at_us: rng.between(at_us / 4, at_us),
+                until_us: at_us + 1,
+                fault: Fault::Revert(id),
+            });
         }
+        self
     }
 
     /// Like `from_seed`, with a round trip of 0.1 to 100 ms, jitter, and up to 10 % loss between the directors.

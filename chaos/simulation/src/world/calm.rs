@@ -77,6 +77,7 @@ impl Calm {
                 | Fault::GatewayDown
                 | Fault::NewMac(_)
                 | Fault::Rehash
+                | Fault::Revert(_)
                 | Fault::Loss(_)
                 | Fault::Drain(_)
                 | Fault::WallClock(..)

@@ -44,6 +44,7 @@ impl World {
                 self.kill(id, Death::Process);
                 self.director(id).max_format = Format::NEWEST;
             }
+            Fault::Revert(id) => self.director(id).disks.take_snapshot(),
             Fault::Freeze(id) => self.freeze(id),
             Fault::CutLink(a, b) => self.peers.cut(n as u64, [(a, b), (b, a)].into()),
             Fault::DegradedPeerNetwork { of, lost, late, late_us } => {
@@ -137,6 +138,7 @@ impl World {
                     self.restart(id);
                 }
             }
+            Fault::Revert(id) if self.director(id).dead => self.director(id).disks.revert(),
             Fault::Freeze(id) => self.thaw(id),
             Fault::PauseAll => (1..=self.plan.directors).for_each(|id| self.resume_with_others(id)),
             Fault::GatewayDown => self.end_lan_fault(n),

@@ -180,6 +180,7 @@ impl World {
                 .map(|lip| (*lip, AddressKind::Lip))
                 .chain(vips)
                 .collect(),
+            own_lips: cluster.lips_of(DirectorId(id)).collect(),
             carrier,
             has_neighbours: true,
             checks_second_link,

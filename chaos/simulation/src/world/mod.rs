@@ -460,7 +460,10 @@ impl World {
             return;
         }
         let (local_us, max_format) = (director.clock.local_us(now_us), director.max_format);
-        let Some(process) = &mut director.process else { return };
+        if matches!(message, Message::Store(_)) && !self.verify_logs([from, to]) {
+            return;
+        }
+        let Some(process) = &mut self.director(to).process else { return };
         if max_format < Format::NEWEST && message.required_format() > max_format {
             let description = format!(
                 "director {to} reads formats up to {max_format}, but received format {} from director {from}",

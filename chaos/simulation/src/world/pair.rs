@@ -1,7 +1,10 @@
 //! Runs the operators' take-overs in a pair, and passes superseded revisions to the leader.
 
+use holdfast_state_store::control::continuity::{Continuity, compare};
+
 use super::World;
 use super::coverage::CoveragePoint;
+use super::rules::Rule;
 use super::trace_event::TraceEvent;
 
 impl World {
@@ -13,11 +16,46 @@ impl World {
             responds || self.lan.threads.get(&id).is_some_and(|t| !t.view.alive.is_empty());
         let director = self.director(id);
         let (local_us, may) = (director.clock.local_us(now_us), director.is_running() && !is_alive);
-        let unix_s = (director.clock.unix_ms_at_zero() + local_us / 1_000) / 1_000;
-        if may && director.process.as_mut().is_some_and(|p| p.store.take_over(local_us, unix_s)) {
+        if may && director.process.as_mut().is_some_and(|p| p.store.take_over(local_us)) {
             self.coverage.reach(CoveragePoint::PairTakeOver, 1);
             self.record_event(None, TraceEvent::Stage(id, "the only voter"));
         }
+    }
+
+    /// Compares the control logs of a pair after a start. Returns whether Raft messages may pass.
+    pub(super) fn verify_logs(&mut self, ids: [u32; 2]) -> bool {
+        if ids
+            .iter()
+            .all(|id| self.director(*id).process.as_ref().is_none_or(|p| p.store.is_verified))
+        {
+            return true;
+        }
+        let now_us = self.queue.now_us();
+        let read = |id| {
+            let director = Some(self.director(id)).filter(|director| director.is_running())?;
+            let (local_us, process) = (director.clock.local_us(now_us), director.process.as_mut()?);
+            Some((id, local_us, process.incarnation, process.store.control_log(local_us)?))
+        };
+        let [Some(a), Some(b)] = ids.map(read) else { return false };
+        for ((id, local_us, _, own), (other, _, incarnation, log)) in [(&a, &b), (&b, &a)] {
+            let Some(process) = &mut self.director(*id).process else { continue };
+            let verdict = compare(own, log);
+            process.store.is_verified = verdict == Continuity::Intact;
+            if verdict == Continuity::Broken
+                && process.store.replace_reverted(*local_us, *incarnation)
+            {
+                self.coverage.reach(CoveragePoint::PairTakeOver, 1);
+                self.record_event(None, TraceEvent::Stage(*id, "the only voter"));
+                if !self.directors.iter().any(|d| d.disks.identity.borrow().was_reverted) {
+                    self.violate(
+                        Rule::Acknowledged,
+                        format!("director {other} counts as reverted: {own:?}, {log:?}"),
+                        None,
+                    );
+                }
+            }
+        }
+        compare(&a.3, &b.3) == Continuity::Intact
     }
 
     /// Lets the other director archive the superseded revisions of this one.

@@ -6,6 +6,7 @@
 use holdfast_node::routing::announce::desired::METRIC_BEST;
 use holdfast_node::routing::announce::machine::Stage;
 use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{SessionLookup, SessionSink};
 
 use super::World;
@@ -34,7 +35,10 @@ impl World {
     pub(super) fn check_readiness(&mut self, id: u32, stage: &str) {
         let now_us = self.queue.now_us();
         match stage {
-            "flushing" => drop(self.flushing_us.insert(id, now_us)),
+            "flushing" => {
+                self.flushing_us.insert(id, now_us);
+                self.note_unconfirmed_flows();
+            }
             "announcing-vips" => {
                 let Some(since_us) = self.flushing_us.remove(&id) else { return };
                 let flush_ms = (now_us - since_us) / 1_000;
@@ -49,6 +53,25 @@ impl World {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// With direct server return, a UDP flow stays half-open until its second datagram, although its client has a reply.
+    fn note_unconfirmed_flows(&mut self) {
+        let now_us = self.queue.now_us();
+        for director in &self.directors {
+            let Some(process) = director.process.as_deref().filter(|p| p.table.is_flooded()) else {
+                continue;
+            };
+            process.table.for_each(director.clock.local_us(now_us) / 1_000, |record, _| {
+                if record.key.protocol == Protocol::Udp
+                    && record.owner.0 == director.id
+                    && !record.flags.established()
+                {
+                    let flow = forwarding::encode_socket(record.key.source());
+                    self.losses.connected_us.entry(flow).and_modify(|at_us| *at_us = now_us);
+                }
+            });
         }
     }
 

@@ -3,6 +3,7 @@
 mod basics;
 mod command;
 mod controls;
+mod links;
 mod placement;
 mod regressions;
 mod scheduling;

@@ -106,6 +106,12 @@ pub struct DirectorStatus {
     pub table_hash: Option<u64>,
     /// The planned changes in progress, such as `drain d1`.
     pub planned: Vec<String>,
+    /// Whether the status has any problem or outage.
+    #[serde(default)]
+    pub has_problem: bool,
+    /// The kinds of the outages.
+    #[serde(default)]
+    pub outages: Vec<String>,
 }
 
 /// The host's CPU utilization over time.

@@ -385,7 +385,7 @@ impl Run {
                 .push(format!("the connections' paths could not be tracked: {error:#}")),
         }
         (facts.problems, facts.notes) = (effect.problems, effect.notes);
-        self.print_step_result(&facts).await?;
+        self.conclude_step(&mut facts).await?;
         let repair_error =
             facts.problems.iter().find(|m| m.starts_with("the repair failed")).cloned();
         self.facts.push(facts);
@@ -516,8 +516,15 @@ impl Run {
         }
     }
 
-    async fn print_step_result(&mut self, facts: &StepFacts) -> Result<()> {
+    async fn conclude_step(&mut self, facts: &mut StepFacts) -> Result<()> {
         let (taken_ms, records) = self.clients.records().await?;
+        let (histories, _) = self.sampler.samples();
+        facts.problems.extend(super::status_check::contradiction(
+            &records,
+            &histories,
+            self.began_ms,
+            facts.begin_ms..taken_ms,
+        ));
         let alone = std::slice::from_ref(facts);
         let report = evaluate_step(
             &records,

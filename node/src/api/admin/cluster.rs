@@ -173,6 +173,9 @@ pub async fn add(
         return Err(ApiError::new(ErrorCode::BadRequest, message, ""));
     }
     quorum::require(&api.node).await?;
+    if let Some(cluster) = api.node.cluster() {
+        holdfast_state_store::control::check_tie_breaker(&cluster, false)?;
+    }
     let ttl = Duration::from_secs(request.expires_in_s);
     let token = api.node.store.issue_token(&request.name, ttl).await?;
     let command = format!("holdfastd --config /etc/holdfast/node.toml --join {token}");
@@ -247,6 +250,14 @@ pub async fn drain(
 ) -> Result<(StatusCode, Json<DrainStatus>), ApiError> {
     let request = body(request)?;
     let (member, force) = (member(&api, &name)?, request.force.clone());
+    if api.node.cluster().is_some_and(|cluster| !cluster.members.contains_key(&member.id)) {
+        let message = format!("{name} is a tie-breaker, and forwards nothing");
+        return Err(ApiError::new(
+            ErrorCode::Precondition,
+            message,
+            "it may be stopped while both directors are up",
+        ));
+    }
     if force.is_none() {
         proxies::require_others_than(&api, &member)?;
     }

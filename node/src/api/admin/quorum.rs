@@ -22,7 +22,7 @@ pub async fn require(node: &Node) -> Result<(), ApiError> {
 
 /// Whether this director learns of the control group's changes: it has a leader that is up, and so is a majority.
 pub fn is_current(node: &Node) -> bool {
-    let (groups, peers) = (node.store.groups(), node.store.peers());
+    let (groups, peers) = (node.store.groups(), node.store.control_peers());
     let leader = groups.first().filter(|control| control.halted.is_none()).and_then(|c| c.leader);
     let is_up = |id| node.me() == Some(id) || peers.iter().any(|peer| peer.id == id && peer.up);
     leader.is_some_and(is_up) && check_majority(node).is_ok()
@@ -38,7 +38,7 @@ pub fn pair_warning(node: &Node) -> Option<String> {
 }
 
 fn is_pair(node: &Node) -> bool {
-    node.cluster().is_some_and(|cluster| cluster.members.len() == 2)
+    node.cluster().is_some_and(|cluster| cluster.is_bare_pair())
 }
 
 fn refusal(reason: &str, is_pair: bool) -> ApiError {
@@ -64,13 +64,13 @@ fn check_majority(node: &Node) -> Result<(), String> {
     // During a change of voters (joint consensus), a commit needs a majority of both the old and the new voters. Only
     // the leader knows both sets, so skip the check.
     let Some(control) = groups.first().filter(|control| !control.joint) else { return Ok(()) };
-    let peers = node.store.peers();
+    let peers = node.store.control_peers();
     let up = |id: &DirectorId| peers.iter().find(|p| p.id == *id).is_none_or(|p| p.up);
     require_majority(control.voters.iter().map(|id| (name(&cluster, id), up(id))))
 }
 
 fn name<'c>(cluster: &'c ClusterState, id: &DirectorId) -> &'c str {
-    cluster.members.get(id).map_or("a director that was removed", |m| m.name.as_str())
+    cluster.control_member(*id).map_or("a director that was removed", |m| m.name.as_str())
 }
 
 #[cfg(test)]

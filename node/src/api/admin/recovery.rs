@@ -55,14 +55,26 @@ pub async fn take_over(State(api): State<Api>) -> Result<Json<ChangeResponse>, A
     if api.lan.as_ref().is_some_and(|lan| lan.view().alive.contains(&other.id)) {
         return Err(take_over::alive(other, "its heartbeats arrive on the LAN").into());
     }
+    let is_current = node.store.peers().iter().all(|peer| peer.heartbeat_age_ms.is_some());
     node.store.take_over().await?;
     if !node.wait_until(ELECTION_TIMEOUT, || node.control_term().is_some()).await {
         let message = "the control group was re-created, but has no leader yet";
         return Err(ApiError::new(ErrorCode::Unavailable, message, "see `holdfast status`"));
     }
-    let message = format!(
+    let mut message = format!(
         "director {} has taken over and accepts changes; {} rejoins by itself when it returns",
         node.spec.id, other.name
     );
+    if !is_current {
+        message += &format!(
+            "; warning: this director has had no contact with {0} since its start, so it lacks any change made while it \
+             was off, such as a removed token; those changes take effect again when {0} returns",
+            other.name
+        );
+    }
+    if cluster.groups.values().any(|group| group.spec.single_active) {
+        message +=
+            &format!("; active backends can now change, so make sure that {} is off", other.name);
+    }
     Ok(Json(ChangeResponse { revision: node.cluster().map_or(0, |c| c.revision), message }))
 }

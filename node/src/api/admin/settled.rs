@@ -40,6 +40,18 @@ pub fn unsettled_reasons(
     reasons
 }
 
+/// The reasons why a control group with a tie-breaker has not settled.
+pub fn tie_breaker_problems(
+    directors: &[NodeStatus],
+    tie_breaker: &NodeStatus,
+    control: &RaftGroupStatus,
+) -> Vec<String> {
+    let members =
+        [directors, &[NodeStatus { state: MemberState::Active, ..tie_breaker.clone() }]].concat();
+    let down = (!tie_breaker.up).then(|| format!("the tie-breaker {} is down", tie_breaker.name));
+    down.into_iter().chain(raft_problems(&members, std::slice::from_ref(control), false)).collect()
+}
+
 /// Describes each director's planned changes. Directors that are down are skipped, because their planned changes will
 /// expire soon.
 fn describe_planned_changes(nodes: &[NodeStatus], planned: &[PlannedStatus]) -> Vec<String> {

@@ -15,7 +15,7 @@ use holdfast_state_store::Phase;
 
 use super::config;
 use super::services;
-use super::settled::unsettled_reasons;
+use super::settled::{tie_breaker_problems, unsettled_reasons};
 use crate::api::features::Api;
 use crate::cluster::Node;
 use crate::cluster::certificates;
@@ -43,7 +43,8 @@ pub fn build_status(api: &Api) -> Status {
     warnings.extend(api.node.store.damage());
     let data_dir = &api.node.spec.data_dir;
     warnings.extend(crate::os::disk::Disk::of(data_dir).and_then(|disk| disk.warning(data_dir)));
-    warnings.extend(crate::cluster::take_over::warning(&api.node));
+    warnings.extend(crate::cluster::take_over::warnings(&api.node));
+    warnings.extend(failing_links(&api.node));
     // A director without the LAN must not be advised to take over.
     if !api.lan.as_ref().is_some_and(|lan| lan.view().is_detached()) {
         warnings.extend(super::quorum::pair_warning(&api.node));
@@ -91,6 +92,7 @@ pub fn build_status(api: &Api) -> Status {
         warnings.extend(found.outages.iter().map(Outage::to_string).chain(found.warnings));
         let mut status = cluster_status(api, &cluster, found.outages, found.syns);
         status.routers = found.routers;
+        warnings.extend(several_writers(&cluster, &status.backends));
         match eviction_reason {
             None => status,
             Some(reason) => last_known_status(status, &cluster, reason),
@@ -123,6 +125,33 @@ pub fn build_status(api: &Api) -> Status {
         lan: api.lan.as_deref().map(lan::report::status),
         warnings,
     }
+}
+
+fn several_writers(cluster: &ClusterState, backends: &[BackendStatus]) -> Vec<String> {
+    let groups =
+        cluster.groups.iter().filter(|(_, g)| g.spec.single_active && g.spec.health.check.writable);
+    let describe = |(group, _): (&String, _)| {
+        let writers =
+            backends.iter().filter(|b| b.group == *group && b.healthy == Some(true) && !b.draining);
+        let writers = Vec::from_iter(writers.map(|backend| backend.name.as_str()));
+        (writers.len() > 1).then(|| format!(
+            "several servers of group {group} accept writes ({}): unless they replicate to each other, stop or drain the former writer",
+            writers.join(", ")
+        ))
+    };
+    groups.filter_map(describe).collect()
+}
+
+fn failing_links(node: &Node) -> Vec<String> {
+    let Some(cluster) = node.cluster() else { return Vec::new() };
+    let describe = |(from, to)| {
+        let (from, to) = (cluster.control_member(from)?, cluster.control_member(to)?);
+        Some(format!(
+            "{} cannot reach {}, so other members relay their messages: allow UDP from {} to {}",
+            from.name, to.name, from.address, to.address
+        ))
+    };
+    node.store.failing_links().into_iter().filter_map(describe).collect()
 }
 
 /// Returns a warning if many sessions are half-open, which indicates a SYN flood or unresponsive backends.
@@ -166,7 +195,7 @@ fn cluster_status(
     mut syns: Syns,
 ) -> ClusterStatus {
     let name = |id: &DirectorId| {
-        cluster.members.get(id).map_or_else(|| format!("director {id}"), |m| m.name.clone())
+        cluster.control_member(*id).map_or_else(|| format!("director {id}"), |m| m.name.clone())
     };
     let raft = api.node.store.groups();
     let leader = raft.first().and_then(|control| control.leader.as_ref()).map(name);
@@ -184,14 +213,12 @@ fn cluster_status(
         })
         .collect();
     let summaries = summaries(api, cluster);
-    let peers = api.node.store.peers();
-    let nodes: Vec<NodeStatus> = cluster
-        .members
-        .values()
+    let peers = api.node.store.control_peers();
+    let mut nodes: Vec<NodeStatus> = cluster
+        .control_members()
         .map(|member| {
-            let reachable =
+            let up =
                 api.node.me() == Some(member.id) || peers.iter().any(|p| p.id == member.id && p.up);
-            let up = !member.down && reachable;
             // The last summary of a director that is down is out of date.
             let summary = summaries.get(&member.id).filter(|_| up);
             NodeStatus {
@@ -210,6 +237,7 @@ fn cluster_status(
             }
         })
         .collect();
+    let tie_breaker = nodes.pop_if(|_| cluster.extensions.tie_breaker.is_some());
     let planned: Vec<PlannedStatus> = cluster
         .planned
         .iter()
@@ -242,8 +270,15 @@ fn cluster_status(
     backends.retain(|backend| backend.group != PROXY_GROUP);
     listeners.retain(|listener| !cluster.services.is_deleted(&listener.name));
     let summary_of = |n: &NodeStatus| summaries.get(&DirectorId(n.id)).cloned();
+    let (control, others) = groups.split_at(groups.len().min(tie_breaker.iter().len()));
     let mut reasons =
-        unsettled_reasons(&nodes, summary_of, (&groups, cluster.is_placed()), &planned, &backends);
+        unsettled_reasons(&nodes, summary_of, (others, cluster.is_placed()), &planned, &backends);
+    reasons.extend(
+        tie_breaker
+            .iter()
+            .zip(control)
+            .flat_map(|(t, control)| tie_breaker_problems(&nodes, t, control)),
+    );
     let placement = (cluster.format >= Format::NINTH).then(|| placement::status(cluster, &raft));
     reasons.extend(placement.iter().flat_map(|status| placement::unsettled(cluster, status)));
     for n in &nodes {
@@ -278,6 +313,7 @@ fn cluster_status(
         listeners: Some(listeners),
         outages: Some(outages),
         routers: Vec::new(),
+        tie_breaker,
         settled: reasons.is_empty(),
         unsettled: reasons,
     }

@@ -393,8 +393,11 @@ fn store(node: &Node, out: &mut Scrape) {
     }
     out.flag("holdfast_has_quorum", &[], node.store.has_quorum());
     out.flag("holdfast_member_up", &[&node.spec.id], true);
-    for peer in node.store.peers() {
-        out.flag("holdfast_member_up", &[&peer.name], peer.up);
+    node.store
+        .peers()
+        .iter()
+        .for_each(|peer| out.flag("holdfast_member_up", &[&peer.name], peer.up));
+    for peer in node.store.control_peers() {
         out.flag("holdfast_peer_up", &[&peer.name], peer.up);
         if let Some(rtt_us) = peer.rtt_us {
             out.put("holdfast_peer_rtt_seconds", &[&peer.name], rtt_us as f64 / 1e6);

@@ -146,9 +146,11 @@ impl Health {
         }
     }
 
-    /// Whether the cluster is a pair whose directors cannot reach each other.
+    /// Whether the cluster is a bare pair whose directors cannot reach each other, and may both be running.
     pub(in crate::backends) fn is_split_pair(&self, state: &ClusterState) -> bool {
-        state.members.len() == 2 && !self.node.store.peers().iter().any(|peer| peer.up)
+        state.is_bare_pair()
+            && !state.members.values().any(|member| state.has_stopped(member))
+            && !self.node.store.peers().iter().any(|peer| peer.up)
     }
 
     /// The latest version.

@@ -12,6 +12,7 @@ mod holder;
 mod service;
 #[cfg(test)]
 mod tests;
+mod tie_breaker;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,7 @@ use holdfast_schema::cluster::{BackendId, DirectorId, GroupId};
 use serde::{Deserialize, Serialize};
 
 pub use service::{Request, SingleActive};
+pub use tie_breaker::TieBreakerGrants;
 
 /// The duration of a limited lease, in milliseconds.
 const LEASE_MS: u64 = 3_000;

@@ -115,7 +115,7 @@ impl SingleActive {
         }
         if is_split {
             return Some(format!(
-                "group {name} cannot get another active backend without the second director; start or remove that director"
+                "group {name} cannot get another active backend without the second director; start it, or run `holdfast cluster take-over` if it is off"
             ));
         }
         let State { view, holder, .. } = &*self.state.lock();
@@ -125,7 +125,7 @@ impl SingleActive {
             return Some(format!("group {name} waits for a leader to select its active backend"));
         };
         let missing =
-            cluster.members.values().filter(|m| !holder.has_grant(group.id, m.id, mono_ms()));
+            cluster.control_members().filter(|m| !holder.has_grant(group.id, m.id, mono_ms()));
         Some(format!(
             "{name}/{} becomes active once a majority of the directors confirms it; waiting for {}",
             selected.spec.name,
@@ -184,7 +184,19 @@ impl SingleActive {
         let groups = cluster.groups.values().filter(|group| group.spec.single_active);
         let selected =
             groups.filter_map(|g| Some((g.id, *active.get(&g.id).or(old.selected.get(&g.id))?)));
-        View { members: cluster.members.keys().copied().collect(), selected: selected.collect() }
+        // Recording this start clears the stops of an earlier run.
+        let me = self
+            .node
+            .me()
+            .and_then(|me| cluster.members.get(&me))
+            .filter(|me| me.incarnation == self.node.store.incarnation());
+        let members = cluster
+            .control_members()
+            .filter(|m| !cluster.has_stopped(m) || me.is_none_or(|me| me.id == m.id));
+        // One director needs no tie-breaker, whose failure would only block it.
+        let members =
+            members.filter(|m| cluster.members.len() > 1 || cluster.members.contains_key(&m.id));
+        View { members: members.map(|m| m.id).collect(), selected: selected.collect() }
     }
 
     async fn send(&self, to: DirectorId, claims: Claims, sent_ms: u64) {

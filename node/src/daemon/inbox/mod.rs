@@ -51,7 +51,7 @@ impl PeerCalls for Inbox {
                     return encode(to.api.persistence.respond(claim));
                 }
                 if let Ok(request) = from_slice(&request) {
-                    return encode(recovery::respond(&to.api.node, request).await?);
+                    return encode(recovery::respond(&to.api.node.store, request).await?);
                 }
                 if let Ok(request) = from_slice(&request) {
                     return take_over::respond(&to.api.node, request).await.and_then(encode);
@@ -134,7 +134,7 @@ impl Receivers {
     }
 }
 
-fn encode(response: impl Serialize) -> Result<Vec<u8>, String> {
+pub(super) fn encode(response: impl Serialize) -> Result<Vec<u8>, String> {
     serde_json::to_vec(&response).map_err(|error| error.to_string())
 }
 

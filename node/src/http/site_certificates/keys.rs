@@ -132,7 +132,10 @@ pub async fn for_sealing(node: &Node) -> Result<StorageKey, StoreError> {
     let keyring = node.store.keyring();
     let used = cluster.certificates.storage_keys().into_iter().find_map(|id| keyring.get(id));
     let not_down = cluster.members.values().filter(|member| !member.down).count();
-    let voters = node.store.groups().first().map_or(1, |control| control.voters.len());
+    // A tie-breaker gets no storage keys.
+    let control =
+        node.store.groups().into_iter().next().filter(|_| cluster.extensions.tie_breaker.is_none());
+    let voters = control.map_or(1, |control| control.voters.len());
     let required = required_holders(cluster.members.len(), not_down, voters, used.is_some());
     // Repeated attempts use the key of the first one, so that they leave no trail of files.
     let unused = || keyring.ids().first().and_then(|id| keyring.get(*id));

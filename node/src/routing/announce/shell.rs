@@ -16,7 +16,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use super::desired::{
-    DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, demote_standby, demoted,
+    DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE,
+    demote_standby, demoted,
 };
 use super::flush_job::FlushJob;
 use super::machine::{ClusterRequest, Inputs, Machine, Stage};
@@ -111,7 +112,7 @@ fn exported_levels(
             () => Level::Worse,
         }
     };
-    let vips_normal = exported.has_all(vips.iter().copied(), METRIC_BEST);
+    let vips_normal = exported.has_all(vips.iter().copied(), METRIC_WORSE - 1);
     let lips_normal =
         exported.has_all(own_lips, METRIC_BEST) && exported.has_all(others, METRIC_OTHERS);
     DesiredLevels {
@@ -347,7 +348,9 @@ impl Shell {
         };
         // Placed shards move at their own pace, and the traffic does not wait for them.
         let awaited = if cluster.is_some_and(|c| c.is_placed()) { 1 } else { usize::MAX };
-        let groups = node.store.groups().into_iter().take(awaited);
+        // Beside a tie-breaker, both directors keep their votes in the control group.
+        let kept = cluster.is_some_and(|c| c.extensions.tie_breaker.is_some());
+        let groups = node.store.groups().into_iter().take(awaited).skip(kept.into());
         let votes = groups.filter(|g| me.is_some_and(|me| g.voters.contains(&me))).count() as u32;
         self.input_builder.inputs(Observations {
             now_ms,

@@ -207,7 +207,10 @@ impl Address {
             return None;
         }
         let form = if self.announced.is_multiple_of(2) { Form::Request } else { Form::Reply };
-        self.announce_ms = now_ms + ANNOUNCE_PAUSES_MS.get(self.announced).unwrap_or(&refresh_ms);
+        self.announce_ms = now_ms
+            + ANNOUNCE_PAUSES_MS
+                .get(self.announced)
+                .map_or(refresh_ms, |pause_ms| refresh_ms.min(*pause_ms));
         (self.announced, self.urgent) = (self.announced.saturating_add(1), false);
         Some(form)
     }

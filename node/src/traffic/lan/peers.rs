@@ -24,6 +24,9 @@ pub const DEAD_MS: u64 = 350;
 /// after this time and [`DEAD_MS`].
 const LISTED_MS: u64 = 400;
 
+/// After this silence the store has noticed a director's death too.
+const STAMP_MS: u64 = 2_000;
+
 /// Another director.
 #[derive(Debug, Default)]
 pub struct Peer {
@@ -119,6 +122,16 @@ impl Peers {
             effect.changed |= peer.store(heartbeat);
         }
         Some(effect)
+    }
+
+    /// Accepts any next heartbeat of a silent director that the store reaches. The last stamp then came from a clone, or
+    /// from before the director was reverted to a snapshot.
+    pub fn forget_stamp_if_silent(&mut self, id: DirectorId, now_ms: u64) {
+        if let Some(peer) =
+            self.all.get_mut(&id).filter(|p| now_ms >= p.received_ms + STAMP_MS + self.slack_ms)
+        {
+            peer.stamp = Stamp::default();
+        }
     }
 
     /// Declares silent directors dead, and returns whether there were any. `lan_ms` is the last time at which anything

@@ -78,6 +78,7 @@ fn settings(
         linked,
         has_quorum,
         addresses,
+        own_lips: cluster.lips_of(me).collect(),
         carrier: network
             .links
             .iter()

@@ -150,6 +150,9 @@ pub struct ClusterStatus {
     /// The BGP peers of the active directors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routers: Vec<super::RouterStatus>,
+    /// The member that votes in the control group of a pair, but forwards nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tie_breaker: Option<NodeStatus>,
     /// Whether the cluster is stable: every member is up, has caught up and announces its routes, every Raft group has
     /// its intended voters, no replica has to move, and no planned change is running.
     pub settled: bool,
@@ -158,6 +161,11 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
+    /// Whether the cluster has two directors and no tie-breaker.
+    pub fn is_bare_pair(&self) -> bool {
+        self.nodes.len() == 2 && self.tie_breaker.is_none()
+    }
+
     /// A director's part of the session groups.
     pub fn placement_of(&self, director: &str) -> Option<&DirectorPlacement> {
         self.placement.as_ref()?.directors.get(director)

@@ -12,7 +12,7 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::{BackendId, GroupId};
+use super::{BackendId, DirectorId, GroupId, Member};
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -28,6 +28,31 @@ pub struct Extensions {
     /// The drains that have a deadline.
     #[serde(skip_serializing_if = "is_default")]
     pub drains: Drains,
+    /// The third voter of a pair's control group. It is not a director, so it has no sessions and no addresses.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tie_breaker: Option<Member>,
+    /// The directors of a pair that have stopped in an orderly way, or that an operator has taken over from.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stopped: BTreeSet<DirectorId>,
+    /// The data with which a pair merges its states after a take-over.
+    #[serde(skip_serializing_if = "is_default")]
+    pub merging: Merging,
+}
+
+/// Orders the changes of a pair's items by a logical clock.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Merging {
+    /// The number of changes.
+    pub clock: u64,
+    /// The clock when both directors were last up.
+    pub agreed: u64,
+    /// The clock at the last change or removal of each item, by kind and name.
+    pub stamps: BTreeMap<String, BTreeMap<String, u64>>,
+    /// The items that differed in a merge, and whether the returning director's version was taken.
+    pub differences: BTreeMap<String, bool>,
+    /// The configuration's revision after that merge.
+    pub revision: u64,
 }
 
 impl Extensions {
@@ -83,6 +108,8 @@ pub enum ExtensionCommand {
     Choose(Choices),
     /// Lowers the remaining times of drains, which are given by serial number.
     CountDown(BTreeMap<u64, u32>),
+    /// Records that a director ends the run with this boot count.
+    Stop(DirectorId, u64),
 }
 
 macro_rules! encoded_by_name {

@@ -252,6 +252,11 @@ pub fn is_lan_marker(prefix: &Prefix) -> bool {
     *prefix == lan_marker()
 }
 
+/// The only connected prefix with which a tie-breaker joins. No interface can have this address.
+pub fn tie_breaker_marker() -> Prefix {
+    Prefix::host(std::net::Ipv4Addr::UNSPECIFIED.into())
+}
+
 impl Member {
     /// Whether the director was in LAN mode when it last started.
     pub fn is_lan(&self) -> bool {
@@ -381,9 +386,29 @@ impl ClusterState {
         }
     }
 
-    /// The member with this name.
+    /// The directors and the tie-breaker.
+    pub fn control_members(&self) -> impl Iterator<Item = &Member> + Clone {
+        self.members.values().chain(&self.extensions.tie_breaker)
+    }
+
+    /// The director or tie-breaker with this ID.
+    pub fn control_member(&self, id: DirectorId) -> Option<&Member> {
+        self.members.get(&id).or(self.extensions.tie_breaker.as_ref().filter(|m| m.id == id))
+    }
+
+    /// Whether the cluster has two directors and no tie-breaker, so that only one director votes.
+    pub fn is_bare_pair(&self) -> bool {
+        self.members.len() == 2 && self.extensions.tie_breaker.is_none()
+    }
+
+    /// Whether a director of a bare pair is known to forward nothing.
+    pub fn has_stopped(&self, member: &Member) -> bool {
+        self.is_bare_pair() && member.down && self.extensions.stopped.contains(&member.id)
+    }
+
+    /// The director or tie-breaker with this name.
     pub fn member_named(&self, name: &str) -> Option<&Member> {
-        self.members.values().find(|m| m.name == name)
+        self.control_members().find(|m| m.name == name)
     }
 
     /// The LIPs this director owns, in order.

@@ -70,7 +70,7 @@ fn extensions_survive_take_over_recovery_and_restore() {
         cluster.expect_done(command);
     }
     let record = &mut crate::codec::decode(&crate::codec::encode(&cluster.record)).unwrap();
-    take_over::take_over(record, DirectorId(2), 0).unwrap();
+    take_over::take_over(record, DirectorId(2)).unwrap();
     recovery::recover(record, &[], DirectorId(2), &[DirectorId(1)], "test").unwrap();
     recovery::remove_all_members(record);
     let id = recovery::next_director_id(record);

@@ -261,3 +261,17 @@ fn removal_of_undrained_or_last_member_is_refused() {
     assert!(!cluster.record.cluster.members.contains_key(&DirectorId(3)));
     assert_eq!(cluster.join(3).unwrap(), 4, "a name can be reused, but an ID cannot");
 }
+
+#[test]
+fn tie_breaker_joins_only_two_running_directors() {
+    use crate::control::check_tie_breaker;
+    let accepts = |cluster: &Cluster| check_tie_breaker(&cluster.record.cluster, true).is_ok();
+    assert_eq!([1, 2, 3].map(|count| accepts(&Cluster::of(count))), [false, true, false]);
+    let mut pair = Cluster::of(2);
+    pair.expect_done(ControlCommand::SetDown {
+        director: DirectorId(2),
+        incarnation: 1,
+        down: true,
+    });
+    assert!(!accepts(&pair));
+}

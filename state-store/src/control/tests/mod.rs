@@ -9,6 +9,7 @@ mod format;
 mod history;
 mod lan;
 mod members;
+mod merge;
 mod proxies;
 mod recovery;
 mod requests;

@@ -18,7 +18,7 @@ fn owner(name: &str, pool: &str) -> OwnerSpec {
     OwnerSpec { name: name.into(), vip_pool: pool.into(), ..Default::default() }
 }
 
-fn granted() -> ClusterSpec {
+pub(super) fn granted() -> ClusterSpec {
     let owners = vec![owner("a", "192.0.2.0/30 2001:db8::/64"), owner("b", "192.0.2.8/31")];
     ClusterSpec { owners, ..spec() }
 }
@@ -29,13 +29,13 @@ fn cluster() -> Cluster {
     cluster
 }
 
-fn name(text: &str) -> ServiceName {
+pub(super) fn name(text: &str) -> ServiceName {
     let (owner, name) = text.split_once('/').unwrap();
     ServiceName { owner: owner.into(), name: name.into() }
 }
 
 /// A service with the listener `l`, and the group `g` of the backends 10.9.1.N.
-fn service(vip: &str, port: u16, backends: &[u8]) -> ServiceChange {
+pub(super) fn service(vip: &str, port: u16, backends: &[u8]) -> ServiceChange {
     let backend = |n: &u8| BackendSpec::new(format!("b{n}"), ([10, 9, 1, *n], 80).into());
     let spec = ServiceSpec {
         listeners: vec![ListenerSpec::new("l", vip.parse().unwrap(), port, Protocol::Tcp, "g")],

@@ -250,3 +250,20 @@ async fn old_director_learns_of_its_removal_from_new_director_at_peer_address() 
     old.network.set_next_director_id(id(3));
     wait_until("the removal report", || *old.recorder.removed.lock() == [id(9)]).await;
 }
+
+#[tokio::test]
+async fn clone_is_refused_while_the_original_is_connected() {
+    let ca = TestCa::new();
+    let key = DirectorKey::generate().unwrap();
+    let issued = ca.authority.sign(&key.request().unwrap(), id(2), SystemTime::now()).unwrap();
+    let identity = || Identity::new(&key, &issued.chain_pem).unwrap();
+    let (peer, original) = pair(ca.identity(1), identity());
+    introduce(&[&peer, &original]);
+    wait_until("heartbeats", || peer.heartbeats() > 0).await;
+    let clone = Node::start(identity());
+    clone.network.set_members(std::slice::from_ref(&peer.info));
+    wait_until("the refusal", || clone.failures(HandshakeFailure::Duplicate) > 0).await;
+    assert!(original.connected_to(1) && !clone.connected_to(1));
+    original.network.shutdown().await;
+    wait_until("the move", || clone.connected_to(1)).await;
+}

@@ -190,11 +190,68 @@ fn pair_keeps_its_writer_without_a_leader() -> Result<()> {
 
     lab.settle()?;
     let other = if cluster.leader()? == "d1" { "d2" } else { "d1" };
-    cluster.kill(other)?;
+    let other = cluster.kill(other)?;
     redis(&lab, 2, "DEL role")?;
     wait_for_status(&cluster.live()[0], "without the second director")?;
-    cluster.holdfast(&format!("node remove {other} --force stopped"))?;
+    eventually("the take-over", TIMEOUT, || cluster.holdfast("cluster take-over"))?;
     wait_until_active(&cluster, 1)?;
     ensure!(write(&stream).is_err() && write(&connect(&lab)?)? == 1);
+
+    cluster.restart(other)?;
+    wait_until_active(&cluster, 1)?;
+    let stopped = cluster.stop(&cluster.leader()?)?;
+    promote(&lab, 1, 3)?;
+    wait_until_active(&cluster, 3)?;
+
+    cluster.restart(stopped.clone())?;
+    wait_until_active(&cluster, 3)?;
+    cluster.kill(&stopped.id)?;
+    promote(&lab, 3, 1)?;
+    wait_for_status(&cluster.live()[0], "without the second director")?;
+    cluster.holdfast(&format!("node remove {} --force stopped", stopped.id))?;
+    wait_until_active(&cluster, 1)?;
+    lab.down()
+}
+
+fn promote(lab: &Lab, old: u8, new: u8) -> Result<()> {
+    redis(lab, old, "DEL role")?;
+    redis(lab, new, "SET role writer").map(drop)
+}
+
+#[test]
+fn tie_breaker_lets_either_director_continue() -> Result<()> {
+    let lab = Lab::serving(2, 3, 1, &[])?;
+    let mut cluster = Cluster::of(&lab);
+    let _servers = start(&lab, &cluster)?;
+    let added = cluster.holdfast("node add third --tie-breaker")?;
+    let mut command = command_in(lab.client(), "setpriv");
+    command
+        .args(["--bounding-set=-all", "--"])
+        .arg(binary("holdfastd"))
+        .arg("--tie-breaker")
+        .arg(lab.dir().join("third"));
+    let _tie_breaker =
+        Background::start(command.args(["--join", added["token"].as_str().context("no token")?]))?;
+    for (old, new) in [(1, 2), (2, 3)] {
+        let voter = eventually("three members vote", TIMEOUT, || {
+            let status = cluster.status()?;
+            ensure!(status.settled && status.groups[0].voters.len() == 3, "{:?}", status.unsettled);
+            Ok(status.groups[1].voters[0].clone())
+        })?;
+        let dead = cluster.kill(&voter)?;
+        promote(&lab, old, new)?;
+        wait_until_active(&cluster, new.into())?;
+        cluster.holdfast(&format!("backend set db b{old} --weight 7"))?;
+        let stream = connect(&lab)?;
+        ensure!(write(&stream)? == new);
+        until("the session is replicated", TIMEOUT, || {
+            Ok(cluster.live()[0].session(stream.local_addr()?)?.replicated)
+        })?;
+        cluster.restart(dead)?;
+        wait_until_active(&cluster, new.into())?;
+        ensure!(write(&stream)? == new);
+    }
+    cluster.holdfast("node remove third")?;
+    lab.settle()?;
     lab.down()
 }

@@ -1,5 +1,7 @@
 //! Delivers commands to the leader of the control group and retries them.
 
+use std::collections::BTreeMap;
+
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, ControlOutcome, DirectorId, RequestId,
 };
@@ -28,6 +30,10 @@ pub(super) struct Commands {
     pending: Vec<Pending>,
     start: Option<Pending>,
     tries: usize,
+    /// The leader that a follower has named, and the time of that reply.
+    pub(super) hint: Option<(DirectorId, u64)>,
+    /// The starts of other directors that this leader has proposed.
+    watched: BTreeMap<DirectorId, (RequestId, oneshot::Receiver<ControlOutcome>)>,
 }
 
 /// Returns the Raft driver input that proposes a command.
@@ -40,7 +46,18 @@ pub(super) fn entry(proposal: Proposal) -> Input {
 impl Commands {
     pub(super) fn new(me: DirectorId, seed: u64) -> Commands {
         let rng = Rng::new(seed, &format!("commands of {me}"));
-        Commands { rng, pending: Vec::new(), start: None, tries: 0 }
+        Commands {
+            rng,
+            pending: Vec::new(),
+            start: None,
+            tries: 0,
+            hint: None,
+            watched: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
     }
 
     fn pending(
@@ -82,6 +99,22 @@ impl Commands {
         self.start = Some(Pending { until_us: u64::MAX, ..pending });
     }
 
+    /// Prepares to send the refusal of a start, because a director that is down does not receive the log.
+    pub(super) fn watch_start(
+        &mut self,
+        from: DirectorId,
+        proposal: &Proposal,
+        published: &Published,
+    ) {
+        if matches!(proposal.command, ControlCommand::Started { .. }) {
+            self.watched.insert(from, (proposal.request, published.wait_for(proposal.request)));
+        }
+    }
+
+    pub(super) fn is_start(&self, request: RequestId) -> bool {
+        self.start.as_ref().is_some_and(|start| start.proposal.request == request)
+    }
+
     /// Returns the outcome of the command from `submit_start` once it has arrived. Later calls return `None`.
     pub(super) fn start_outcome(&mut self) -> Option<ControlOutcome> {
         let outcome = self.start.as_mut()?.outcome.try_recv().ok()?;
@@ -103,7 +136,16 @@ impl Commands {
             now_us < pending.until_us
                 && matches!(pending.outcome.try_recv(), Err(oneshot::error::TryRecvError::Empty))
         });
+        for (to, (request, outcome)) in &mut self.watched {
+            if let (Ok(ControlOutcome::Refused(_)), Some(member)) =
+                (outcome.try_recv(), cluster.members.get(to))
+            {
+                out.push(*to, StoreMessage::Refused(*request, member.incarnation));
+            }
+        }
         let mut inputs = Vec::new();
+        let hint = self.hint.filter(|&(id, at_us)| id != me && now_us <= at_us + 2 * RETRY_US);
+        let leader = leader.or(hint.map(|(id, _)| id));
         let tries = &mut self.tries;
         for pending in self.pending.iter_mut().chain(&mut self.start) {
             if now_us < pending.next_us {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use holdfast_node::traffic::ports::ledger::Blocks;
-use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::cluster::{ClusterState, ControlFormation, DirectorId};
 use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::Address;
 use holdfast_state_store::simulation::{
@@ -32,6 +32,10 @@ pub struct Identity {
     pub lost_data: bool,
     /// The blocks of local ports that may be in use.
     pub ports: Blocks,
+    /// Whether the disk has ever returned to a snapshot.
+    pub was_reverted: bool,
+    /// Whether the next start must discard the control log.
+    pub lost_log: bool,
 }
 
 /// The disks of a director, which survive its process.
@@ -45,6 +49,7 @@ pub struct Disks {
     pub sessions: SimulatedDisk,
     /// Whether both disks are stalled.
     pub stalled: Rc<Cell<bool>>,
+    snapshot: (Identity, SimulatedDisk),
 }
 
 impl Disks {
@@ -74,14 +79,14 @@ impl Disks {
             generations: vec![1; usize::from(record.cluster.shard_count)],
             cluster: Some(Arc::new(record.cluster.clone())),
             clean: true,
-            lost_data: false,
-            ports: Blocks::default(),
+            ..Identity::default()
         };
         Disks {
             identity: Rc::new(RefCell::new(identity)),
             control,
             sessions,
             stalled: Rc::default(),
+            snapshot: Default::default(),
         }
     }
 
@@ -90,6 +95,36 @@ impl Disks {
         match kind {
             DriverKind::Control => &self.control,
             DriverKind::Sessions => &self.sessions,
+        }
+    }
+
+    /// Copies the data that survives a crash of the machine.
+    pub fn take_snapshot(&mut self) {
+        self.snapshot.0 =
+            Identity { replica: 0, was_reverted: true, ..self.identity.borrow().clone() };
+        self.snapshot.1.copy_from(&self.control);
+    }
+
+    /// Returns to the snapshot.
+    pub fn revert(&self) {
+        self.identity.replace(self.snapshot.0.clone());
+        self.control.copy_from(&self.snapshot.1);
+    }
+
+    /// Replaces a lost control log with an empty replica in a new seat.
+    pub fn discard_lost_log(&self, me: DirectorId) {
+        let identity = &mut *self.identity.borrow_mut();
+        if let Some(cluster) =
+            identity.cluster.as_ref().filter(|_| std::mem::take(&mut identity.lost_log))
+        {
+            let replica = ControlFormation::replica_with_seat(me, identity.incarnation as u32);
+            let key = ReplicaKey {
+                group: Address::CONTROL,
+                generation: cluster.control.generation,
+                replica,
+            };
+            create_empty(&self.control.database(), key)
+                .expect("a daemon starts only on a working disk");
         }
     }
 

@@ -6,6 +6,7 @@ mod commands;
 mod confirmations;
 mod disks;
 mod pair;
+mod revert;
 mod stalls;
 mod status;
 mod store_message;
@@ -93,6 +94,8 @@ pub struct SimStore {
     pub quiescent_sessions: u64,
     /// This director's revisions that a take-over has superseded, until the leader has archived them.
     pub superseded: Vec<Superseded>,
+    /// Whether a pair has compared its control logs since this start.
+    pub is_verified: bool,
     survey_state: SurveyState,
     planner: Planner,
     next_placement: Duration,
@@ -121,6 +124,7 @@ impl SimStore {
         without: Option<Without>,
         now_us: u64,
     ) -> SimStore {
+        disks.discard_lost_log(me);
         let published = Arc::new(Published::default());
         let metrics = Arc::new(Metrics::default());
         let identity = disks.identity.borrow().clone();
@@ -187,6 +191,8 @@ impl SimStore {
             quiescent_wakes: 0,
             quiescent_sessions: 0,
             superseded: Vec::new(),
+            is_verified: !cluster.is_bare_pair()
+                || cluster.format < holdfast_schema::format::Format::TENTH,
             survey_state: SurveyState::default(),
             planner: Planner::default(),
             next_placement: Duration::ZERO,
@@ -328,9 +334,13 @@ impl SimStore {
         if let Err(reason) = polled {
             self.failed.get_or_insert((kind, reason));
         }
-        // Simulated disks never lose completed writes.
+        // Only a revert loses completed writes.
         if let Some(replica) = self.states.iter().find(|state| state.has_lost_entries()) {
-            panic!("{}", replica.halted().unwrap_or_default());
+            let (mut identity, reason) =
+                (self.disks.identity.borrow_mut(), replica.halted().unwrap_or_default());
+            assert!(identity.was_reverted, "{reason}");
+            identity.lost_log = true;
+            self.failed.get_or_insert((DriverKind::Sessions, reason));
         }
         self.stalls.update(kind, &self.disks);
     }
@@ -376,8 +386,22 @@ impl SimStore {
             StoreMessage::SnapshotAck(address) => self.snapshot_sent(now_us, address, true),
             StoreMessage::Command(proposal) => {
                 if self.leads_control() {
+                    self.commands.watch_start(from, &proposal, &self.published);
                     self.handle_input(DriverKind::Control, commands::entry(*proposal), now_us);
                     self.poll(DriverKind::Control, now_us);
+                } else if let Some(leader) = self.control_leader()
+                    && matches!(
+                        proposal.command,
+                        ControlCommand::Started { .. } | ControlCommand::TakeSeat { .. }
+                    )
+                {
+                    self.out.push(from, StoreMessage::NotLeader(leader));
+                }
+            }
+            StoreMessage::NotLeader(leader) => self.commands.hint = Some((leader, now_us)),
+            StoreMessage::Refused(request, incarnation) => {
+                if self.commands.is_start(request) {
+                    self.restart_after_revert(incarnation);
                 }
             }
             StoreMessage::Barrier(round, shards) => {
@@ -513,6 +537,7 @@ impl SimStore {
             let incarnation = self.disks.identity.borrow().incarnation;
             self.commands.submit_start(now_us, command, incarnation, &self.published);
         }
+        self.repair_revert(now_us);
         let Some(outcome) = self.commands.start_outcome() else { return };
         match outcome {
             ControlOutcome::Done { number, .. } => {
@@ -525,8 +550,8 @@ impl SimStore {
                     self.start_sessions(now_us);
                 }
             }
-            ControlOutcome::Refused(refusal) => {
-                self.failed.get_or_insert((DriverKind::Control, refusal.message));
+            ControlOutcome::Refused(_) => {
+                self.restart_after_revert(self.cluster.members[&self.me].incarnation)
             }
         }
     }

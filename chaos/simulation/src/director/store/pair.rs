@@ -9,8 +9,8 @@ use super::{DriverKind, SimStore};
 
 impl SimStore {
     /// Makes this director the only voter. Returns whether it succeeded.
-    pub fn take_over(&mut self, now_us: u64, unix_s: u64) -> bool {
-        self.recreate_control_group(now_us, taking_over(self.me, unix_s))
+    pub fn take_over(&mut self, now_us: u64) -> bool {
+        self.recreate_control_group(now_us, taking_over(self.me))
     }
 
     /// Adds the other director's superseded revisions to the history. Returns whether it succeeded.
@@ -18,7 +18,7 @@ impl SimStore {
         self.recreate_control_group(now_us, archiving(self.me, lost))
     }
 
-    fn recreate_control_group(&mut self, now_us: u64, rebuild: Rebuild) -> bool {
+    pub(super) fn recreate_control_group(&mut self, now_us: u64, rebuild: Rebuild) -> bool {
         let (reply, mut answer) = oneshot::channel();
         let input = Input::Recover(Address::CONTROL, rebuild, reply);
         self.handle_input(DriverKind::Control, input, now_us);
@@ -30,8 +30,8 @@ impl SimStore {
     pub(super) fn follow_take_over(&mut self, old: &View, new: &View) {
         self.superseded.extend(superseded::superseded(&old.history, &new.history));
         let (identity, known) = (self.disks.identity.borrow(), &new.cluster.members[&self.me]);
-        if self.start_recorded && known.incarnation < identity.incarnation {
-            let keeps_sessions = known.replica.0 == identity.replica;
+        let keeps_sessions = known.replica.0 == identity.replica;
+        if self.start_recorded && (known.incarnation < identity.incarnation || !keeps_sessions) {
             let kind = if keeps_sessions { DriverKind::Control } else { DriverKind::Sessions };
             self.failed.get_or_insert((kind, "the take-over has no record of this start".into()));
         }

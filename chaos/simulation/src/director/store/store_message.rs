@@ -1,7 +1,7 @@
 //! Defines the messages that the stores of simulated directors exchange.
 
 use bytes::Bytes;
-use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::cluster::{DirectorId, RequestId};
 use holdfast_state_store::codec::wire::{Address, Proposal, ReplicaConfig};
 use holdfast_state_store::peer::TrafficClass;
 use holdfast_state_store::simulation::Peers;
@@ -18,6 +18,10 @@ pub enum StoreMessage {
     SnapshotAck(Address),
     /// A command for the control group's leader.
     Command(Box<Proposal>),
+    /// A follower's reply to a starting director. It names the leader.
+    NotLeader(DirectorId),
+    /// The leader's refusal of a command, with the boot count that the cluster has recorded for the sender.
+    Refused(RequestId, u64),
     /// Asks the recipient to commit a no-op entry in each of these shards. The first field is the round, a number that
     /// identifies the request.
     Barrier(u64, Vec<u16>),

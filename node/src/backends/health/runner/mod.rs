@@ -321,6 +321,15 @@ impl Runner {
                 reason = local.reason.as_deref().unwrap_or(""),
                 "local health state of a backend changed"
             );
+            if local.healthy == Some(true)
+                && self.with_state(id, target, |state| state.was_standby) == Some(true)
+            {
+                let mut backends = self.backends.lock();
+                let others = backends.iter_mut().filter(|(other, state)| {
+                    **other != id && state.target().is_some_and(|t| t.group == target.group)
+                });
+                others.for_each(|(_, state)| state.on_promotion());
+            }
             self.generation.fetch_add(1, Ordering::Release);
             self.changed.notify_one();
         }

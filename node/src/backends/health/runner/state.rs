@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::task::AbortHandle;
 
 use crate::backends::health::check::CheckOutcome;
-use crate::backends::health::failure::{Failure, printable};
+use crate::backends::health::failure::{Failure, describes_standby, printable};
 use crate::backends::health::reach::Reachability;
 use crate::backends::health::target::Target;
 use crate::backends::health::tracker::HealthTracker;
@@ -64,6 +64,10 @@ pub(super) struct BackendState {
     /// The number of checks in a row that ended with [`Failure::SetupAndBackend`]. After `fall` of them, this director
     /// reports the backend as unhealthy although it cannot run the whole check.
     partial_failures: u8,
+    /// Whether the last failed check found a running server that accepts no writes.
+    pub(super) was_standby: bool,
+    /// Whether a standby has been promoted since this backend's last successful check.
+    is_replaced: bool,
 }
 
 impl BackendState {
@@ -131,9 +135,19 @@ impl BackendState {
         }
         if let Some(success) = success {
             self.uncheckable = false;
-            self.tracker.record(success, target.health.rise, target.health.fall);
+            self.was_standby = reason.map_or(self.was_standby, |reason| describes_standby(reason));
+            let fall = if std::mem::take(&mut self.is_replaced) { 1 } else { target.health.fall };
+            self.tracker.record(success, target.health.rise, fall);
         }
         before != (self.healthy(), self.uncheckable)
+    }
+
+    /// Handles the promotion of another backend of the group. That confirms a failure, so one failed check suffices.
+    pub(super) fn on_promotion(&mut self) {
+        self.is_replaced = true;
+        if self.tracker.is_falling() {
+            self.tracker.record(false, 1, 1);
+        }
     }
 
     /// Records the result of the reachability checks, and returns the result of the whole check.

@@ -351,3 +351,30 @@ async fn identical_checks_of_services_run_once_and_keep_their_result() {
         );
     }
 }
+
+#[tokio::test]
+async fn promotion_confirms_one_failure_of_the_writer() {
+    // `w` and `s` are failures of the writer and of the other server, `r` is a read-only reply, and capitals are successes.
+    for (results, is_healthy) in [("WrwS", false), ("WrSw", false), ("WrSWw", true), ("WswS", true)]
+    {
+        let (mut cluster, runner) = (cluster(), Runner::new(8));
+        cluster.groups = [("db".to_owned(), group(WEB, 2, ([127, 0, 0, 1], 0).into(), 500))].into();
+        // The tasks never run, because this test does not yield.
+        runner.configure(&cluster);
+        let targets = [1, 2].map(|id| {
+            let mut backends = runner.backends.lock();
+            let state = backends.get_mut(&BackendId(id)).unwrap();
+            let target = Arc::new(state.target().unwrap().clone());
+            state.start_checks(target.clone(), tokio::spawn(async {}).abort_handle());
+            (BackendId(id), target)
+        });
+        for letter in results.chars() {
+            let (id, target) = &targets[usize::from(!"Ww".contains(letter))];
+            let reason =
+                if letter == 'r' { crate::backends::health::failure::READ_ONLY } else { "timeout" };
+            let result = if letter.is_uppercase() { Ok(()) } else { Err(Failure::backend(reason)) };
+            runner.record(*id, target, CheckOutcome { result, warning: None });
+        }
+        assert_eq!(runner.local()[&WEB].healthy, Some(is_healthy), "{results}");
+    }
+}

@@ -24,6 +24,9 @@ pub const SETTLE_MS: u64 = 10_000;
 /// known configuration at lowered preference.
 const LEADER_WAIT_MS: u64 = 10_000;
 
+/// After this time a director enters service without the flush. The traffic then moves as it does after a failure.
+const FLUSH_TIMEOUT_MS: u64 = 60_000;
+
 /// How long to wait for a proposed command to take effect before proposing it again.
 const COMMAND_RETRY_MS: u64 = 1_000;
 
@@ -405,7 +408,8 @@ impl Machine {
             vec!["waiting until all directors have replicated their sessions".to_owned()];
         out.flush = Some(id);
         out.guard = true;
-        if inputs.flushed == Some(id) && inputs.caught_up.is_ok() {
+        let is_overdue = inputs.now_ms >= self.since_ms + FLUSH_TIMEOUT_MS;
+        if (inputs.flushed == Some(id) || is_overdue) && inputs.caught_up.is_ok() {
             if inputs.guard {
                 self.enter(Stage::Lips(id), inputs.now_ms);
             } else {

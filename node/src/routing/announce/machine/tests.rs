@@ -106,6 +106,16 @@ impl World {
 }
 
 #[test]
+fn join_ends_although_a_director_never_flushes() {
+    let mut world = World::new(MemberState::Active);
+    while !world.tick().desired.any() {
+        world.inputs.flushed = None;
+        assert!(world.inputs.now_ms < 2 * FLUSH_TIMEOUT_MS);
+    }
+    assert!(world.inputs.now_ms > FLUSH_TIMEOUT_MS);
+}
+
+#[test]
 fn join_announces_lips_then_vips_then_ends_planned_change() {
     let mut world = World::new(MemberState::Joining);
     world.run(1_000);

@@ -47,6 +47,10 @@ const UNLINKED_MS: u64 = 8_000;
 /// The interval between the probes of a free address. It grows if there are more than a hundred addresses.
 const WATCH_MS: u64 = 5_000;
 
+/// The interval at which a director announces one of its own LIPs while another director is silent. That director may be
+/// running and hold the LIP too, but cannot forward the replies to this director's new sessions.
+const OWN_LIP_MS: u64 = 500;
+
 /// The maximum number of probes and announcements in one step.
 const BURST: usize = 128;
 
@@ -81,6 +85,8 @@ pub struct Config {
     pub has_quorum: bool,
     /// The VIPs and LIPs that are on the LAN.
     pub addresses: BTreeMap<IpAddr, AddressKind>,
+    /// The LIPs from which this director opens sessions.
+    pub own_lips: BTreeSet<IpAddr>,
     /// Whether all required data interfaces have a carrier.
     pub carrier: bool,
     /// Whether the LAN has a gateway or a backend. Only then does silence show that this director has lost the LAN.
@@ -198,6 +204,9 @@ impl Machine {
             return false;
         }
         let me = (self.config.me, self.config.incarnation);
+        if self.config.linked.contains(&heartbeat.from) {
+            self.peers.forget_stamp_if_silent(heartbeat.from, now_ms);
+        }
         let is_mutual = heartbeat.receives.contains(&me);
         let Some(effect) = self.peers.receive(heartbeat, me, now_ms) else { return false };
         if is_mutual {
@@ -461,6 +470,12 @@ impl Machine {
             .take_while(|ip| ip.is_ipv4())
             .nth(MAX_LIMITED_ADDRESSES)
             .is_none();
+        let (own_lips, any_silent) =
+            (&self.config.own_lips, self.peers.alive().count() < self.config.others.len());
+        let longest_pause_ms = |ip: &IpAddr| match any_silent && own_lips.contains(ip) {
+            true => OWN_LIP_MS * own_lips.len() as u64,
+            false => 6 * watch_ms,
+        };
         let frames = &mut self.arp_frames;
         frames.retain(|at_ms| now_ms < at_ms + 1_000);
         let mut postponed = false;
@@ -479,7 +494,7 @@ impl Machine {
                 let output = match probes {
                     true => address.poll_probe(now_ms, watch_ms).then_some(Output::Probe(*ip)),
                     false => address
-                        .poll_announcement(now_ms, 6 * watch_ms)
+                        .poll_announcement(now_ms, longest_pause_ms(ip))
                         .map(|form| Output::Announce(*ip, form)),
                 };
                 frames.extend(output.as_ref().filter(|_| counts).map(|_| now_ms));

@@ -77,6 +77,7 @@ impl Lan {
         let ids = (0..self.directors.len() as u32).filter(|id| *id != n as u32).map(DirectorId);
         let others: BTreeSet<DirectorId> = ids.collect();
         let config = Config {
+            own_lips: BTreeSet::new(),
             me: DirectorId(n as u32),
             incarnation: self.directors[n].machine.config.incarnation + 1,
             macs: vec![mac(n)],
@@ -543,4 +544,25 @@ fn announcement_of_a_silent_director_is_corrected_at_once() {
     lan.send(0, Output::Announce(address, Form::Request));
     lan.run(10);
     assert_eq!(lan.caches[&address], 1);
+}
+
+#[test]
+fn owner_regains_its_lip_from_a_director_that_it_cannot_reach() {
+    let mut lan = Lan::settled(2, 2);
+    lan.reconfigure(0, |config| config.own_lips = [vip(0)].into());
+    lan.directors[1].segment = 1;
+    lan.run(10_000);
+    lan.caches = [(vip(0), 1), (vip(1), 1)].into();
+    lan.run(OWN_LIP_MS + URGENT_MS);
+    assert_eq!(lan.caches, [(vip(0), 0), (vip(1), 1)].into());
+}
+
+#[test]
+fn boot_count_of_a_clone_is_forgotten() {
+    let mut lan = Lan::settled(2, 2);
+    let mut clone = lan.directors[1].last_heartbeat.clone().unwrap();
+    clone.stamp.incarnation += 1;
+    lan.deliver(0, Frame::Heartbeat(clone));
+    lan.run(5_000);
+    lan.assert_settled("after the clone");
 }

@@ -169,7 +169,7 @@ impl Samples {
         outcomes
     }
 
-    fn members(&self) -> Vec<Member> {
+    pub(super) fn members(&self) -> Vec<Member> {
         let states = values(each!(self.0, MemberState {
             1 MemberState::Joining => MemberState::Joining,
             1 MemberState::Active => MemberState::Active,

@@ -3,6 +3,7 @@
 use holdfast_schema::cluster::*;
 
 use super::{Samples, name};
+use crate::codec::wire::{LogState, Response};
 
 impl Samples {
     pub(crate) fn extensions(&self) -> Extensions {
@@ -19,14 +20,37 @@ impl Samples {
         let drain = Drain { serial: 9, duration_ms: 11, remaining_ms: 10 };
         Extensions {
             choices,
+            tie_breaker: self.members().pop().map(|member| Member { id: DirectorId(16), ..member }),
+            stopped: [DirectorId(17)].into(),
+            merging: Merging {
+                clock: 20,
+                agreed: 19,
+                stamps: [("token".into(), [("t".into(), 18)].into())].into(),
+                differences: [("token t".into(), true)].into(),
+                revision: 21,
+            },
             drains: Drains { last_serial: 12, backends: [(BackendId(13), drain)].into() },
         }
+    }
+
+    pub(super) fn log_response(&self) -> Response {
+        let log = LogState {
+            replica: 1,
+            generation: 2,
+            term: 3,
+            index: 5,
+            applied: 4,
+            voters: vec![6],
+            requests: vec![RequestId(7)],
+        };
+        Response::Log { log, incarnation: 8, members: self.members() }
     }
 
     pub(super) fn extension_commands(&self) -> Vec<(&'static str, ExtensionCommand)> {
         each!(self.0, ExtensionCommand {
             10 ExtensionCommand::Choose(_) => ExtensionCommand::Choose(self.extensions().choices),
             10 ExtensionCommand::CountDown(_) => ExtensionCommand::CountDown([(14, 15)].into()),
+            10 ExtensionCommand::Stop(..) => ExtensionCommand::Stop(DirectorId(22), 23),
         })
     }
 }

@@ -239,6 +239,7 @@ impl Samples {
             1 Request::Barrier { .. } => Request::Barrier { shards: vec![3, 4] },
             1 Request::Applied => Request::Applied,
             1 Request::Forms => Request::Forms,
+            10 Request::Log => Request::Log,
             1 Request::Join(_) => Request::Join(Box::new(self.join_request())),
             1 Request::Node { .. } => Request::Node { body: vec![5, 6] },
         })
@@ -258,6 +259,7 @@ impl Samples {
             1 Response::Barrier(_) => Response::Barrier(vec![7, 8]),
             1 Response::Applied(_) => Response::Applied(vec![9, 10]),
             1 Response::Forms(_) => Response::Forms(vec![form]),
+            10 Response::Log { .. } => self.log_response(),
             1 Response::Join(_) => Response::Join(Box::new(join)),
             1 Response::Node { .. } => Response::Node { body: vec![11, 12] },
             1 Response::Failed(_) => Response::Failed("it went wrong".into()),

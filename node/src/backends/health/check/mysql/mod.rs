@@ -104,7 +104,7 @@ async fn check_session(connection: &mut Connection, target: &Target) -> Result<(
             return Ok(());
         }
     }
-    Err(Failure::backend("the server is read-only"))
+    Err(Failure::backend(crate::backends::health::failure::READ_ONLY))
 }
 
 async fn query(connection: &mut Connection, statement: &str) -> Result<(), Failure> {

@@ -170,7 +170,7 @@ async fn check_writable(connection: &mut Connection) -> Result<(), Failure> {
         match split(&message) {
             (b'T' | b'S' | b'N', _) => {}
             (b'D', row) if row.ends_with(b"off") => return Ok(()),
-            (b'D', _) => return Err(Failure::backend("the server is read-only")),
+            (b'D', _) => return Err(Failure::backend(crate::backends::health::failure::READ_ONLY)),
             _ => return Err(Failure::Backend(describe(connection, &message))),
         }
     }

@@ -1,0 +1,152 @@
+//! Runs the daemon as a tie-breaker, which votes in the control group of a pair and grants leases for active backends.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, OnceLock};
+
+use anyhow::Context;
+use futures_util::future::BoxFuture;
+use holdfast_schema::cluster::{DirectorId, tie_breaker_marker};
+use holdfast_state_store::pki::JoinToken;
+use holdfast_state_store::storage::spare;
+use holdfast_state_store::{PeerCalls, Phase, Store, StoreConfig, StoreError};
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::inbox::encode;
+use crate::backends::single_active::TieBreakerGrants;
+use crate::cluster::node::Failure;
+use crate::cluster::recovery;
+
+#[derive(Default)]
+struct Inbox {
+    store: OnceLock<Store>,
+    grants: Arc<TieBreakerGrants>,
+}
+
+impl PeerCalls for Inbox {
+    fn call(&self, from: DirectorId, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
+        let (store, grants) = (self.store.get().cloned(), self.grants.clone());
+        let response = async move {
+            let store = store.ok_or("the tie-breaker is still starting")?;
+            if let Ok(request) = serde_json::from_slice(&request) {
+                return encode(recovery::respond(&store, request).await?);
+            }
+            let claims =
+                serde_json::from_slice(&request).map_err(|_| "this member is a tie-breaker")?;
+            let cluster = store.cluster().borrow().clone().filter(|_| store.has_current_cluster());
+            encode(grants.respond(
+                cluster.as_ref().ok_or("the tie-breaker has not caught up")?,
+                from,
+                claims,
+            ))
+        };
+        Box::pin(async {
+            response.await.or_else(|cause| encode(Failure::Error(cause))).unwrap_or_default()
+        })
+    }
+
+    fn message(&self, _: DirectorId, _: Vec<u8>) {}
+}
+
+/// The address from which this machine reaches a director. No packet is sent.
+fn source_for(director: &SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if director.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(director).and_then(|()| socket.local_addr()).ok().map(|local| local.ip())
+}
+
+/// The tie-breaker's name and default address.
+fn identify(data_dir: &Path, token: Option<&str>) -> anyhow::Result<(String, Option<SocketAddr>)> {
+    if let Some(identity) = spare::read(data_dir) {
+        let address = identity.cluster.and_then(|cluster| {
+            let recorded = cluster.control_member(identity.director)?.address;
+            let is_local = UdpSocket::bind((recorded.ip(), 0)).is_ok();
+            let current =
+                cluster.members.values().find_map(|m| source_for(&m.address)).filter(|_| !is_local);
+            Some(current.map_or(recorded, |ip| (ip, recorded.port()).into()))
+        });
+        return Ok((identity.name, address));
+    }
+    let token: JoinToken = token.with_context(|| {
+        format!("{} has no tie-breaker's data: get a token with `holdfast node add NAME --tie-breaker`, and pass it with --join", data_dir.display())
+    })?.trim().parse()?;
+    let address = token.addresses.iter().find_map(|to| Some((source_for(to)?, to.port()).into()));
+    Ok((token.name.clone(), address))
+}
+
+fn removed(cause: String) -> StoreError {
+    let remedy =
+        "to use this machine again, empty the data directory and join with a new token".to_owned();
+    StoreError::Lost { cause, remedy }
+}
+
+/// Replaces the process with a new one, which repairs the store. A tie-breaker may have no service manager.
+fn restart() -> anyhow::Result<()> {
+    let mut arguments = std::env::args_os();
+    Err(Command::new(arguments.next().unwrap_or_default()).args(arguments).exec().into())
+}
+
+async fn serve(store: &Store, token: Option<String>) -> anyhow::Result<()> {
+    if store.phase() == Phase::Waiting {
+        store.join(&token.unwrap_or_default()).await.context("cannot join with the token")?;
+    }
+    tracing::info!(name = store.name(), "the tie-breaker is running");
+    let mut changes = store.changes();
+    loop {
+        store.eviction_reason().map_or(Ok(()), |cause| Err(removed(cause)))?;
+        store.failure().map_or(Ok(()), |cause| Err(anyhow::Error::msg(cause)))?;
+        changes.changed().await?;
+    }
+}
+
+/// Runs until the process receives a stop signal, is removed from the cluster or fails.
+pub fn run(
+    data_dir: PathBuf,
+    address: Option<SocketAddr>,
+    token: Option<String>,
+) -> anyhow::Result<()> {
+    let (name, default) = identify(&data_dir, token.as_deref())?;
+    let address = address
+        .or(default)
+        .context("this machine has no route to a director, or was removed from the cluster")?;
+    anyhow::ensure!(
+        !address.ip().is_unspecified() && address.port() != 0,
+        "the directors cannot reach {address}: give this machine's own address and a port"
+    );
+    // The cluster records the address before the store listens on it.
+    UdpSocket::bind(address).with_context(|| format!("cannot listen on {address}"))?;
+    let inbox = Arc::new(Inbox::default());
+    let mut config = StoreConfig::new(data_dir, name, address, inbox.clone());
+    config.connected = vec![tie_breaker_marker()];
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(
+        async {
+            let (mut terminate, mut interrupt) =
+                (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+            let store = Store::open(config).await.map_err(|error| match error {
+                StoreError::Identity { cause, .. } if cause.contains("removed") => removed(cause),
+                other => other,
+            })?;
+            let result = tokio::select! {
+                _ = terminate.recv() => Ok(()),
+                _ = interrupt.recv() => Ok(()),
+                result = serve(inbox.store.get_or_init(|| store.clone()), token) => result,
+            };
+            let failure = store.failure().filter(|_| result.is_err());
+            store.shutdown().await;
+            let Some(cause) = failure else { return result };
+            tracing::error!(cause, "restarting");
+            // The pause limits the rate of restarts, and lets a signal end the process.
+            tokio::select! {
+                            _ = terminate.recv() => Ok(()),
+                            _ = interrupt.recv() => Ok(()),
+                            () = tokio::time::sleep(crate::os::clock::TICK) => restart(),
+            }
+        },
+    )
+}

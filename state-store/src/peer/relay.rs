@@ -1,0 +1,206 @@
+//! Wraps the UDP socket, and sends the datagrams of a [broken link](crate::liveness::links) through other members.
+//!
+//! QUIC sees the peer's usual address, so its connections continue and stay encrypted from end to end. A relay accepts
+//! datagrams only from members' addresses, and forwards them only to members.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, IoSliceMut};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
+
+use bytes::Buf;
+use holdfast_schema::cluster::DirectorId;
+use parking_lot::Mutex;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller};
+
+use super::metrics::{NetMetrics, add};
+use crate::liveness::links::{Broken, Links};
+
+/// The start of a QUIC long header with a version that QUIC does not use. A probe continues with one byte. A relayed
+/// datagram continues with its sender, its recipient, the number of remaining hops and the content.
+const MAGIC: &[u8] = b"\xc0HFr1";
+
+/// The number of bytes by which a relayed datagram grows.
+pub(super) const OVERHEAD: u16 = MAGIC.len() as u16 + 9;
+
+/// The hop limit, which ends the loops that form while the members' reports differ.
+const MAX_RELAYS: u8 = 8;
+
+#[derive(Debug, Default)]
+struct State {
+    links: Links,
+    addresses: BTreeMap<DirectorId, SocketAddr>,
+    /// Whether all members support relays.
+    is_enabled: bool,
+    /// The recipient and the first relay, by the recipient's address.
+    detours: BTreeMap<SocketAddr, (DirectorId, SocketAddr)>,
+    /// The unwrapped datagrams of the last batch.
+    unread: VecDeque<(RecvMeta, Vec<u8>)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Relay {
+    me: DirectorId,
+    socket: Arc<dyn AsyncUdpSocket>,
+    metrics: Arc<NetMetrics>,
+    started: Instant,
+    state: Mutex<State>,
+}
+
+impl Relay {
+    pub(super) fn new(
+        me: DirectorId,
+        socket: Arc<dyn AsyncUdpSocket>,
+        metrics: Arc<NetMetrics>,
+    ) -> Relay {
+        Relay { me, socket, metrics, started: Instant::now(), state: Mutex::default() }
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
+    }
+
+    pub(super) fn enable(&self) {
+        self.state.lock().is_enabled = true;
+    }
+
+    /// Updates the detours and probes the broken links, which it returns. Call this for each heartbeat.
+    pub(super) fn step(&self, addresses: BTreeMap<DirectorId, SocketAddr>) -> Broken {
+        let (state, now_ms) = (&mut *self.state.lock(), self.now_ms());
+        if state.addresses != addresses {
+            state.links.set_peers(addresses.keys().copied());
+            state.addresses = addresses;
+        }
+        if !state.is_enabled {
+            return Broken::new();
+        }
+        let (address, broken) = (|id| state.addresses[&id], state.links.broken(now_ms));
+        let detours = state.links.detours(now_ms).into_iter();
+        state.detours = detours.map(|(to, relay)| (address(to), (to, address(relay)))).collect();
+        for (peer, is_silent) in &broken {
+            self.send(address(*peer), &[MAGIC, &[u8::from(*is_silent)]]);
+        }
+        broken
+    }
+
+    pub(super) fn on_report(&self, from: DirectorId, broken: Broken) {
+        self.state.lock().links.on_report(from, broken, self.now_ms());
+    }
+
+    pub(super) fn failing(&self) -> Vec<(DirectorId, DirectorId)> {
+        self.state.lock().links.failing(self.me, self.now_ms())
+    }
+
+    fn send(&self, destination: SocketAddr, parts: &[&[u8]]) {
+        let contents = &parts.concat();
+        let transmit =
+            Transmit { destination, ecn: None, contents, segment_size: None, src_ip: None };
+        add(&self.metrics.relay_drops, self.socket.try_send(&transmit).is_err().into());
+    }
+
+    fn send_wrapped(
+        &self,
+        next: SocketAddr,
+        [from, to]: [DirectorId; 2],
+        hops: u8,
+        content: &[u8],
+    ) {
+        add(&self.metrics.relayed, 1);
+        self.send(next, &[MAGIC, &from.0.to_be_bytes(), &to.0.to_be_bytes(), &[hops], content]);
+    }
+
+    /// Queues or forwards a relayed datagram. Returns `None` if it is dropped.
+    fn receive_wrapped(&self, state: &mut State, meta: RecvMeta, mut rest: &[u8]) -> Option<()> {
+        let [from, to] = [rest.try_get_u32().ok()?, rest.try_get_u32().ok()?].map(DirectorId);
+        let (hops, addr) = (rest.try_get_u8().ok()?, *state.addresses.get(&from)?);
+        if to == self.me {
+            state.unread.push_back((RecvMeta { addr, ..meta }, rest.to_vec()));
+        } else {
+            let direct = state.addresses.get(&to)?;
+            let next = state.detours.get(direct).map_or(*direct, |(_, relay)| *relay);
+            self.send_wrapped(next, [from, to], hops.min(MAX_RELAYS).checked_sub(1)?, rest);
+        }
+        Some(())
+    }
+
+    /// Handles one buffer, in which the kernel may have joined several datagrams. Sets its length to 0 unless all of them
+    /// are plain QUIC.
+    fn receive(&self, state: &mut State, meta: &mut RecvMeta, buffer: &[u8]) {
+        let Some((&peer, _)) = state.addresses.iter().find(|(_, at)| **at == meta.addr) else {
+            return;
+        };
+        let (datagrams, now_ms) = (buffer[..meta.len].chunks(meta.stride.max(1)), self.now_ms());
+        state.links.on_datagram(peer, false, now_ms);
+        if !datagrams.clone().any(|datagram| datagram.starts_with(MAGIC)) {
+            return;
+        }
+        meta.len = 0;
+        for datagram in datagrams {
+            match datagram.strip_prefix(MAGIC) {
+                None => state.unread.push_back((*meta, datagram.to_vec())),
+                Some([is_silent]) => state.links.on_datagram(peer, *is_silent != 0, now_ms),
+                Some(rest) => add(
+                    &self.metrics.relay_drops,
+                    self.receive_wrapped(state, *meta, rest).is_none().into(),
+                ),
+            }
+        }
+    }
+}
+
+impl AsyncUdpSocket for Relay {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        self.socket.clone().create_io_poller()
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let detour = self.state.lock().detours.get(&transmit.destination).copied();
+        let Some((to, relay)) = detour else { return self.socket.try_send(transmit) };
+        for datagram in transmit.contents.chunks(transmit.segment_size.unwrap_or(usize::MAX)) {
+            self.send_wrapped(relay, [self.me, to], MAX_RELAYS, datagram);
+        }
+        Ok(())
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        metas: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        if let Some((meta, datagram)) = self.state.lock().unread.pop_front() {
+            let len = datagram.len();
+            buffers[0][..len].copy_from_slice(&datagram);
+            metas[0] = RecvMeta { len, stride: len, ..meta };
+            return Poll::Ready(Ok(1));
+        }
+        let count = ready!(self.socket.poll_recv(cx, buffers, metas))?;
+        let state = &mut self.state.lock();
+        metas
+            .iter_mut()
+            .zip(buffers)
+            .take(count)
+            .for_each(|(meta, buffer)| self.receive(state, meta, buffer));
+        Poll::Ready(Ok(count))
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.socket.max_transmit_segments()
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.socket.max_receive_segments()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.socket.may_fragment()
+    }
+}

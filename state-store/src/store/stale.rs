@@ -1,0 +1,178 @@
+//! Handles data directories that are out of date, reverted to a snapshot or copied to another machine.
+//!
+//! A reverted director is repaired from its peers. Of two machines with one identity, the one that the peers are
+//! connected to stays, and the other never starts again.
+
+use std::path::Path;
+use std::sync::Weak;
+use std::time::Duration;
+
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::format::Format;
+use tokio::sync::watch;
+
+use super::member::Member;
+use super::recovery::rebuild;
+use super::watch::upgrade_both;
+use super::{Shared, Store};
+use crate::codec::disk::Identity;
+use crate::codec::wire::{Request, Response};
+use crate::control::continuity::{Continuity, compare};
+use crate::control::take_over::{partner, take_over};
+use crate::error::StoreError;
+use crate::peer::PeerInfo;
+use crate::raft::Rebuild;
+
+/// The file that marks a data directory as a copy. It contains the evidence.
+const COPY_MARKER: &str = "COPY";
+
+/// The time limit for a peer's response.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause between two comparisons of a pair's logs.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The other director, if its log must be compared after each new connection.
+pub(super) fn compared_partner(cluster: &ClusterState, me: DirectorId) -> Option<DirectorId> {
+    partner(cluster, me)
+        .filter(|_| cluster.is_bare_pair() && cluster.format >= Format::TENTH)
+        .map(|other| other.id)
+}
+
+/// Computes the generation in which `me` has taken over from a reverted director, which runs with this boot count.
+pub fn replacing_reverted(me: DirectorId, incarnation: u64) -> Rebuild {
+    rebuild(move |record, _| {
+        let other = take_over(record, me).map_err(|refusal| refusal.message)?;
+        // The director must restart if an earlier run has used its boot count.
+        record
+            .cluster
+            .members
+            .entry(other)
+            .and_modify(|m| m.incarnation += u64::from(m.incarnation == incarnation));
+        Ok(vec![other])
+    })
+}
+
+/// Prevents further starts from this data directory.
+pub(super) fn mark_copy(data_dir: &Path, cause: &str) {
+    if let Err(error) =
+        holdfast_common::file::replace(&data_dir.join(COPY_MARKER), 0o600, cause.as_bytes())
+    {
+        tracing::error!(%error, "cannot mark the data directory as a copy");
+    }
+}
+
+/// Compares the logs whenever [`Member::unverified`] is above 0.
+pub(super) async fn verify(
+    shared: Weak<Shared>,
+    member: Weak<Member>,
+    mut unverified: watch::Receiver<u64>,
+) {
+    while let Ok(connections) = unverified.wait_for(|count| *count > 0).await.map(|count| *count) {
+        let Some((store, me)) = upgrade_both(&shared, &member) else { return };
+        match store.compare_logs(&me).await {
+            Some(Continuity::Intact) => me.unverified.send_modify(|count| *count -= connections),
+            _ => tokio::time::sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+/// Connects to members whose join this director has missed, because one of them may be the control leader. Until the
+/// cluster is steady and has a leader, it requests the member list from its peers in turn.
+pub(super) async fn find_newcomers(
+    shared: Weak<Shared>,
+    member: Weak<Member>,
+    mut changes: watch::Receiver<()>,
+) {
+    let (mut round, mut is_needed) = (0, true);
+    while is_needed || changes.changed().await.is_ok() {
+        tokio::time::sleep(TIMEOUT).await;
+        let Some((store, me)) = upgrade_both(&shared, &member) else { return };
+        let was_needed = is_needed;
+        is_needed = !me.control.handle.is_steady() || me.control_leader().is_none();
+        round += 1;
+        let up: Vec<DirectorId> = store.peers().iter().filter(|p| p.up).map(|p| p.id).collect();
+        if (was_needed || is_needed)
+            && !me.leads_control()
+            && store
+                .shared
+                .published
+                .view()
+                .is_some_and(|view| view.cluster.format >= Format::TENTH)
+            && let Some(&peer) = up.get(round % up.len().max(1))
+            && let Ok(Response::Log { members, .. }) =
+                store.request(&me, peer, &Request::Log, TIMEOUT).await
+            && let Some(view) = store.shared.published.view()
+            && members.iter().any(|m| m.id.0 >= view.cluster.next.director)
+        {
+            me.reported_members.send_replace(members.iter().map(PeerInfo::from).collect());
+        }
+    }
+}
+
+impl Store {
+    /// Takes over from a voter that has lost committed entries. It then follows like any returning director.
+    async fn compare_logs(&self, member: &Member) -> Option<Continuity> {
+        let (me, view) = (member.me, self.shared.published.view()?);
+        let Some(other) = compared_partner(&view.cluster, me) else {
+            return Some(Continuity::Intact);
+        };
+        let own = member.control_log().await.ok()?;
+        let response = self.request(member, other, &Request::Log, TIMEOUT).await.ok()?;
+        let Response::Log { log, incarnation, .. } = response else { return None };
+        let verdict = compare(&own, &log);
+        if verdict == Continuity::Broken {
+            self.recreate_control_group(member, replacing_reverted(me, incarnation)).await.ok()?;
+            tracing::warn!(%other, "the other director's disk has returned to an older state; this director has taken over");
+        }
+        Some(verdict)
+    }
+
+    /// Whether a machine with this member's key responds at the member's address, which is not this machine's.
+    async fn runs_elsewhere(&self, known: PeerInfo) -> bool {
+        known.address != self.shared.config.listen
+            && tokio::time::timeout(TIMEOUT, self.shared.connector.is_alive(known)).await
+                == Ok(true)
+    }
+
+    /// Fails if the data directory is a copy. Call this before anything is sent to the peers.
+    pub(super) async fn refuse_copy(&self, identity: &Identity) -> Result<(), StoreError> {
+        let (data_dir, name) = (&self.shared.config.data_dir, &identity.name);
+        let marker = data_dir.join(COPY_MARKER);
+        let mut cause = std::fs::read_to_string(&marker).ok();
+        if let Some(known) =
+            identity.cluster.as_ref().and_then(|c| c.control_member(identity.director))
+            && self.runs_elsewhere(known.into()).await
+        {
+            mark_copy(
+                data_dir,
+                cause.insert(format!("the same director is already running at {}", known.address)),
+            );
+        }
+        let Some(cause) = cause else { return Ok(()) };
+        Err(StoreError::Lost {
+            cause: format!("this machine has a copy of the data directory of {name} ({cause})"),
+            remedy: format!(
+                "to add a director, empty the directory and join under another name; to replace {name}, switch the \
+                 other machine off and delete {}",
+                marker.display()
+            ),
+        })
+    }
+
+    /// Prepares a restart if a peer has recorded as many starts as this disk, or more. Returns whether that is the case.
+    pub(super) async fn repair_if_reverted(&self, member: &Member) -> bool {
+        for peer in member.transport.liveness() {
+            if let Ok(Response::Log { members, .. }) =
+                self.request(member, peer.id, &Request::Log, TIMEOUT).await
+                && let Some(known) = members.iter().find(|m| m.id == member.me)
+                && known.incarnation >= member.incarnation
+                && !self.runs_elsewhere(known.into()).await
+            {
+                member.restart_after_revert(known.incarnation);
+                return true;
+            }
+        }
+        false
+    }
+}

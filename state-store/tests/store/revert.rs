@@ -1,0 +1,117 @@
+//! Returns a director's data directory to an earlier state.
+
+use std::process::Command;
+use std::sync::Arc;
+
+use holdfast_state_store::history::superseded::last_archived;
+
+use crate::lab::{Lab, Node};
+use crate::pair::{change, has_mark, restart};
+
+/// Stops the control leader, and copies its data directory. With `keeps_vote`, it cannot hand its votes over. Returns
+/// the copy, and the index of the restarted director.
+async fn snapshot(lab: &mut Lab, keeps_vote: bool) -> (tempfile::TempDir, usize) {
+    let (node, copy) = (lab.nodes.remove(lab.leader()), tempfile::tempdir().unwrap());
+    if keeps_vote {
+        isolate(lab, &node).await;
+    }
+    node.store.clone().shutdown().await;
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .arg(&node.config.data_dir)
+            .arg(copy.path())
+            .status()
+            .unwrap()
+            .success()
+    );
+    lab.network.heal();
+    lab.nodes.push(restart(lab, node).await);
+    lab.settled().await;
+    (copy, lab.nodes.len() - 1)
+}
+
+async fn isolate(lab: &Lab, node: &Node) {
+    lab.network.isolate(node.id());
+    lab.until("silence", || node.store.peers().iter().all(|peer| !peer.up)).await;
+}
+
+/// Reverts a director after a change. `votes` gives its role in a pair at the snapshot and at the revert. It then makes
+/// `apart` changes of its own.
+async fn revert(directors: u16, votes: [bool; 2], apart: u8) -> Lab {
+    let mut lab = Lab::new(directors).await;
+    let (copy, at) = snapshot(&mut lab, votes[0]).await;
+    if votes[0] != votes[1] {
+        let voter = lab.leader();
+        let node = lab.nodes.remove(voter);
+        lab.nodes.insert(voter, restart(&lab, node).await);
+        lab.settled().await;
+    }
+    change(&lab.nodes[0].store, 3).await;
+    lab.create_all(0, 0..20, 20).await;
+    lab.until("the change", || lab.nodes.iter().all(|node| has_mark(node, 3))).await;
+    let mut node = lab.nodes.remove(at);
+    let boot_count = node.store.incarnation();
+    isolate(&lab, &node).await;
+    node.store.clone().shutdown().await;
+    (node.config.data_dir, node.dir) = (copy.path().join("data"), Arc::new(copy));
+    let node = restart(&lab, node).await;
+    for mark in 0..apart {
+        change(&node.store, 4 + mark % 2).await;
+    }
+    lab.network.heal();
+    lab.until("a restart is required", || node.store.failure().is_some()).await;
+    lab.nodes.push(restart(&lab, node).await);
+    lab.settled().await;
+    lab.until("the repair", || {
+        lab.nodes.iter().all(|node| has_mark(node, 3) && node.sessions() == 20)
+    })
+    .await;
+    assert!(
+        lab.nodes[at].store.incarnation() > boot_count && lab.nodes[at].store.failure().is_none()
+    );
+    lab
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reverted_director_is_repaired_whatever_its_role() {
+    let cases =
+        [(2, [true; 2]), (2, [true, false]), (2, [false, true]), (2, [false; 2]), (3, [true; 2])];
+    futures_util::future::join_all(cases.map(|(directors, votes)| revert(directors, votes, 0)))
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reverted_voter_with_a_longer_log_keeps_its_changes_in_the_history() {
+    let lab = revert(2, [true; 2], 12).await;
+    lab.nodes[0].store.archive(lab.nodes[1].store.superseded()).await.unwrap();
+    assert_eq!(last_archived(&lab.nodes[0].store.history()), Some(3..=14));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn returning_director_follows_a_leader_whose_join_it_has_missed() {
+    let mut lab = Lab::new(3).await;
+    let absent = lab.kill(2).await;
+    absent.store.clone().shutdown().await;
+    for number in 4..=5 {
+        lab.add(number, |_| {}).await;
+    }
+    lab.until("a new voter", || {
+        let control = &lab.nodes[0].store.groups()[0];
+        !control.joint
+            && control.voters.len() + control.learners.len() == 5
+            && control.voters.iter().any(|id| *id >= lab.nodes[2].id())
+    })
+    .await;
+    while let Some(old) = lab.nodes[..2].iter().find(|node| node.leads_control()) {
+        lab.network.isolate(old.id());
+        lab.until("an election", || {
+            !old.leads_control() && lab.nodes.iter().any(Node::leads_control)
+        })
+        .await;
+        lab.network.heal();
+    }
+    change(&lab.nodes[3].store, 3).await;
+    let node = restart(&lab, absent).await;
+    lab.until("the change", || has_mark(&node, 3)).await;
+}
