@@ -181,7 +181,7 @@ pub enum ClusterCommand {
     /// Make this director of a pair accept changes while the other one is down
     ///
     /// The other director stays a member, and rejoins by itself when it returns. If both were changed meanwhile, the
-    /// later take-over wins, and the history keeps the other revisions.
+    /// changes are merged, and `holdfast status` lists what was replaced.
     TakeOver,
     /// Recover the control group after a majority of the directors is permanently lost
     ///

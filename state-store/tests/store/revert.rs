@@ -55,13 +55,24 @@ async fn revert(directors: u16, votes: [bool; 2], apart: u8) -> Lab {
     isolate(&lab, &node).await;
     node.store.clone().shutdown().await;
     (node.config.data_dir, node.dir) = (copy.path().join("data"), Arc::new(copy));
-    let node = restart(&lab, node).await;
+    let mut node = restart(&lab, node).await;
     for mark in 0..apart {
         change(&node.store, 4 + mark % 2).await;
     }
     lab.network.heal();
     lab.until("a restart is required", || node.store.failure().is_some()).await;
-    lab.nodes.push(restart(&lab, node).await);
+    // The session logs, the control log and the boot count can each reveal the revert in a separate run.
+    for _ in 0..3 {
+        node = restart(&lab, node).await;
+        lab.until("the start", || {
+            node.store.failure().is_some() || node.store.caught_up().is_ok() && has_mark(&node, 3)
+        })
+        .await;
+        if node.store.failure().is_none() {
+            break;
+        }
+    }
+    lab.nodes.push(node);
     lab.settled().await;
     lab.until("the repair", || {
         lab.nodes.iter().all(|node| has_mark(node, 3) && node.sessions() == 20)

@@ -102,7 +102,7 @@ fn resources_level_off() -> Result<()> {
     let [all, failed] = [0, 1].map(|index| counts.iter().map(|counts| counts[index]).sum::<u64>());
     println!("{failed} of {all} connections failed");
     eventually("all sessions have ended", Duration::from_secs(300), || {
-        let left = d1.sessions("--listener probe")?;
+        let left = d1.sessions("")?;
         ensure!(left.is_empty(), "{} remain, such as {:?}", left.len(), left[0]);
         Ok(())
     })?;

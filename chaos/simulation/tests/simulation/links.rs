@@ -16,7 +16,7 @@ fn check(directors: u32, graphs: impl Iterator<Item = u64>) {
         let plan =
             cut.fold(plan, |plan, (_, (a, b))| plan.during(14_000..22_000, Fault::OneWay(a, b)));
         for lan in [None, Some(Wiring { two_interfaces: false, shared_peer_link: false })] {
-            let outcome = run::run(Plan { lan, ..plan.clone() });
+            let outcome = run::plan(Plan { lan, ..plan.clone() });
             assert!(outcome.violation.is_none(), "graph {graph:b}, {lan:?}: {}", outcome.report());
         }
     }

@@ -81,7 +81,7 @@ fn readme_installs_two_equal_directors() -> Result<()> {
         wait_for(
             director,
             "holdfast status",
-            "the later take-over won: revision 5 is not in force",
+            "the leader's configuration was kept: revision 5 is not in force",
         )?;
         wait_for(director, "holdfast config show", "weight = 7")?;
     }
