@@ -169,7 +169,7 @@ impl Message {
             Message::Store(StoreMessage::Snapshot(..)) => "snapshot",
             Message::Store(StoreMessage::SnapshotAck(_)) => "snapshot-arrived",
             Message::Store(StoreMessage::Command(_)) => "command",
-            Message::Store(StoreMessage::Refused(..) | StoreMessage::NotLeader(_)) => "refused",
+            Message::Store(StoreMessage::Outcome(..) | StoreMessage::NotLeader(_)) => "outcome",
             Message::Store(StoreMessage::Barrier(..)) => "barrier?",
             Message::Store(StoreMessage::BarrierAt(..)) => "barrier",
             Message::Store(StoreMessage::GetReplicaConfigs) => "forms?",

@@ -51,7 +51,8 @@ impl Process {
             let (incarnation, sequence) = (self.incarnation, self.sequence);
             let views = self.liveness.views(now_ms);
             let heartbeat = Message::Heartbeat { incarnation, sequence, views };
-            out.messages.extend(others().map(|to| (to, heartbeat.clone())));
+            out.messages
+                .extend(others().chain(self.store.newcomer()).map(|to| (to, heartbeat.clone())));
         }
         if now_us >= self.due.summary_us {
             self.due.summary_us = now_us + SUMMARY_INTERVAL_US;

@@ -99,7 +99,7 @@ impl Commands {
         self.start = Some(Pending { until_us: u64::MAX, ..pending });
     }
 
-    /// Prepares to send the refusal of a start, because a director that is down does not receive the log.
+    /// Prepares to send the outcome of a start, because a director that is down does not receive the log.
     pub(super) fn watch_start(
         &mut self,
         from: DirectorId,
@@ -137,10 +137,13 @@ impl Commands {
                 && matches!(pending.outcome.try_recv(), Err(oneshot::error::TryRecvError::Empty))
         });
         for (to, (request, outcome)) in &mut self.watched {
-            if let (Ok(ControlOutcome::Refused(_)), Some(member)) =
-                (outcome.try_recv(), cluster.members.get(to))
+            if let (Ok(outcome), Some(member)) = (outcome.try_recv(), cluster.members.get(to))
+                && (member.down || matches!(outcome, ControlOutcome::Refused(_)))
             {
-                out.push(*to, StoreMessage::Refused(*request, member.incarnation));
+                out.push(
+                    *to,
+                    StoreMessage::Outcome(*request, Box::new(outcome), member.incarnation),
+                );
             }
         }
         let mut inputs = Vec::new();

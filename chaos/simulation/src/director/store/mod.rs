@@ -399,11 +399,12 @@ impl SimStore {
                 }
             }
             StoreMessage::NotLeader(leader) => self.commands.hint = Some((leader, now_us)),
-            StoreMessage::Refused(request, incarnation) => {
-                if self.commands.is_start(request) {
-                    self.restart_after_revert(incarnation);
+            StoreMessage::Outcome(request, outcome, incarnation) => match *outcome {
+                ControlOutcome::Refused(_) if self.commands.is_start(request) => {
+                    self.restart_after_revert(incarnation)
                 }
-            }
+                _ => self.published.complete(request, &outcome),
+            },
             StoreMessage::Barrier(round, shards) => {
                 for shard in shards {
                     if let Some(input) = self.barriers.commit_for(from, round, shard) {

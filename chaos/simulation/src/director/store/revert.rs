@@ -1,6 +1,6 @@
 //! Repairs a director whose disk has returned to a snapshot.
 
-use holdfast_schema::cluster::{ControlCommand, ControlFormation};
+use holdfast_schema::cluster::{ControlCommand, ControlFormation, DirectorId};
 use holdfast_state_store::codec::wire::{Address, LogState};
 use holdfast_state_store::simulation::{Input, replacing_reverted};
 use tokio::sync::oneshot;
@@ -8,6 +8,11 @@ use tokio::sync::oneshot;
 use super::{DriverKind, SimStore};
 
 impl SimStore {
+    /// A leader whose join this director has missed.
+    pub fn newcomer(&self) -> Option<DirectorId> {
+        self.commands.hint.map(|(id, _)| id).filter(|id| id.0 >= self.cluster.next.director)
+    }
+
     /// The state of the control log, unless its driver is blocked.
     pub fn control_log(&mut self, now_us: u64) -> Option<LogState> {
         let (reply, mut answer) = oneshot::channel();

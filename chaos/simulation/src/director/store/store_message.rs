@@ -1,7 +1,7 @@
 //! Defines the messages that the stores of simulated directors exchange.
 
 use bytes::Bytes;
-use holdfast_schema::cluster::{DirectorId, RequestId};
+use holdfast_schema::cluster::{ControlOutcome, DirectorId, RequestId};
 use holdfast_state_store::codec::wire::{Address, Proposal, ReplicaConfig};
 use holdfast_state_store::peer::TrafficClass;
 use holdfast_state_store::simulation::Peers;
@@ -20,8 +20,8 @@ pub enum StoreMessage {
     Command(Box<Proposal>),
     /// A follower's reply to a starting director. It names the leader.
     NotLeader(DirectorId),
-    /// The leader's refusal of a command, with the boot count that the cluster has recorded for the sender.
-    Refused(RequestId, u64),
+    /// The outcome of a start, with the boot count that the cluster has recorded for the sender.
+    Outcome(RequestId, Box<ControlOutcome>, u64),
     /// Asks the recipient to commit a no-op entry in each of these shards. The first field is the round, a number that
     /// identifies the request.
     Barrier(u64, Vec<u16>),
