@@ -99,7 +99,7 @@ impl Commands {
         self.start = Some(Pending { until_us: u64::MAX, ..pending });
     }
 
-    /// Prepares to send the outcome of a start, because a director that is down does not receive the log.
+    /// Prepares to send the outcome of a start, because a new replica that is down does not receive the log.
     pub(super) fn watch_start(
         &mut self,
         from: DirectorId,
@@ -138,7 +138,8 @@ impl Commands {
         });
         for (to, (request, outcome)) in &mut self.watched {
             if let (Ok(outcome), Some(member)) = (outcome.try_recv(), cluster.members.get(to))
-                && (member.down || matches!(outcome, ControlOutcome::Refused(_)))
+                && (member.down && cluster.control.seats.contains_key(to)
+                    || matches!(outcome, ControlOutcome::Refused(_)))
             {
                 out.push(
                     *to,
