@@ -201,7 +201,7 @@ impl Heartbeat {
         while bytes.try_get_u8() == Ok(BROKEN_LINK) {
             broken.insert(DirectorId(bytes.try_get_u32()?), bytes.try_get_u8()? != 0);
         }
-        // Further bytes are reserved for later releases.
+        // Other tags are reserved for later releases.
         Ok(Heartbeat { incarnation, sequence, views, broken })
     }
 }
@@ -262,9 +262,11 @@ mod tests {
     proptest! {
         #[test]
         fn heartbeats_round_trip(
-            incarnation: u64, sequence: u64, views in views(), reserved: Vec<u8>,
+            incarnation: u64, sequence: u64, views in views(), broken: Vec<(u32, bool)>, reserved: Vec<u8>,
         ) {
-            let heartbeat = Heartbeat { incarnation, sequence, views, broken: Broken::new() };
+            prop_assume!(reserved.first() != Some(&BROKEN_LINK));
+            let broken = broken.into_iter().map(|(peer, is_silent)| (DirectorId(peer), is_silent)).collect();
+            let heartbeat = Heartbeat { incarnation, sequence, views, broken };
             let bytes = Bytes::from([&heartbeat.encode()[..], &reserved].concat());
             prop_assert_eq!(bytes[0], kind::HEARTBEAT);
             prop_assert_eq!(Heartbeat::decode(bytes.slice(1..)), Ok(heartbeat));
