@@ -17,7 +17,7 @@ pub struct Limits {
     pub young_sessions: usize,
     /// The maximum number of this director's new sessions that may wait to be sent to one witness.
     pub registrations_per_witness: usize,
-    /// The number of bytes of Raft log that a session group keeps before it writes a checkpoint and compacts the log.
+    /// The maximum number of bytes of Raft log that a group writes between two checkpoints.
     pub log_bytes: u64,
     /// A shard's snapshot with more records is built and loaded on a thread of its own.
     pub inline_snapshot_records: u64,

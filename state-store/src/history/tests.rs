@@ -199,12 +199,12 @@ fn edits_are_recorded_and_cause_checkpoints() {
     let mut replica = Replica::new(Format::NEWEST);
     replica.create(change(1, spec(3)));
     for revision in 2..=100 {
-        assert!(!replica.machine.needs_checkpoint());
+        assert!(!replica.machine.needs_checkpoint(0));
         replica.apply(command(weight("b1", revision as u16), None, Some(revision)));
     }
-    assert!(replica.machine.needs_checkpoint());
+    assert!(replica.machine.needs_checkpoint(0));
     let history = replica.restarted().history();
-    assert!(!replica.machine.needs_checkpoint());
+    assert!(!replica.machine.needs_checkpoint(0));
     assert_eq!(history.spec(2), Ok(Some(spec(3))));
     assert_eq!(history.spec(50).unwrap().unwrap().groups[0].backends[1].weight, 49);
     assert_eq!(history.infos().next().unwrap().author, Some(author()));

@@ -233,10 +233,9 @@ impl<M: Machine> Driver<M> {
         // memory, so a large one makes the others wait, unless they are far overdue.
         let outstanding: usize = self.groups.iter().filter_map(|g| g.checkpoint_bytes).sum();
         let factor = if outstanding > CHECKPOINT_BYTES { 2 } else { 1 };
-        let limit = self.config.limits.log_bytes.saturating_mul(factor);
         let group = &mut self.groups[at];
-        let is_due =
-            group.raw.store().bytes_since_checkpoint() > limit || group.machine.needs_checkpoint();
+        let bytes = group.raw.store().bytes_since_checkpoint() / factor;
+        let is_due = bytes > self.config.limits.log_bytes || group.machine.needs_checkpoint(bytes);
         if !is_due || group.checkpoint_bytes.is_some() {
             return Ok(());
         }

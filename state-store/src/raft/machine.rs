@@ -28,8 +28,8 @@ pub trait Machine: Send + 'static {
     /// Returns the records that have changed since the last call of this method.
     fn take_dirty(&mut self) -> Dirty;
 
-    /// Whether replaying the entries since the last checkpoint would be slow, however few bytes they have.
-    fn needs_checkpoint(&self) -> bool {
+    /// Whether a checkpoint is due before the log reaches its limit. The entries since the last one have `log_bytes`.
+    fn needs_checkpoint(&self, _log_bytes: u64) -> bool {
         false
     }
 

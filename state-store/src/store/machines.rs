@@ -34,6 +34,10 @@ const CONTROL_KEY: &[u8] = b"cluster";
 /// copies the whole state.
 const CHECKPOINT_REVISIONS: u64 = 100;
 
+/// The log that an empty shard writes between two checkpoints, and the addition for each session.
+const MIN_LOG_BYTES: u64 = 128 << 10;
+const LOG_BYTES_PER_SESSION: u64 = 1 << 10;
+
 /// Maximum number of changes in a batch that a leader generates itself.
 const MAX_LEADER_BATCH: usize = 512;
 
@@ -156,7 +160,8 @@ impl Machine for ControlMachine {
         Ok(())
     }
 
-    fn needs_checkpoint(&self) -> bool {
+    /// Revisions are slow to replay, however few bytes they have.
+    fn needs_checkpoint(&self, _log_bytes: u64) -> bool {
         self.new_revisions >= CHECKPOINT_REVISIONS
     }
 
@@ -298,6 +303,11 @@ impl Machine for ShardMachine {
         metrics.applied_changes.fetch_add(done.changes, Ordering::Relaxed);
         metrics.shard_full.fetch_add(done.full, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// A log that is much larger than the shard is useless, because a snapshot brings a follower up to date sooner.
+    fn needs_checkpoint(&self, log_bytes: u64) -> bool {
+        log_bytes > MIN_LOG_BYTES + self.sessions() * LOG_BYTES_PER_SESSION
     }
 
     fn take_dirty(&mut self) -> Dirty {
