@@ -1,5 +1,5 @@
-//! Decides whether the only voter of a pair still has the log that it has sent to the other director. Raft assumes so,
-//! but a disk can return to a snapshot. This module does no I/O.
+//! Decides whether the directors' control logs still have one history. Raft assumes so, but a disk can return to a
+//! snapshot. This module does no I/O.
 
 use std::cmp::Ordering;
 
@@ -44,14 +44,67 @@ fn check(own: &LogState, other: &LogState) -> Continuity {
         }
         Ordering::Equal if !follows => false,
         Ordering::Equal if other.index < own.applied => true,
-        Ordering::Equal => match other.applied.checked_sub(own.applied) {
-            None if votes_alone(other) => return Continuity::Pending,
-            // A reverted voter uses its terms and indexes again, but the IDs of requests are random.
-            Some(ahead) if ahead < MAX_REQUESTS as u64 => {
-                own.requests.last().is_some_and(|id| !other.requests.contains(id))
-            }
-            _ => false,
-        },
+        Ordering::Equal if other.applied >= own.applied => diverge(own, other),
+        Ordering::Equal if votes_alone(other) => return Continuity::Pending,
+        Ordering::Equal => false,
     };
     if is_broken { Continuity::Broken } else { Continuity::Intact }
+}
+
+/// Whether two replicas have applied different entries. A reverted voter uses its terms and indexes again, but the IDs of
+/// requests are random.
+pub fn diverge(a: &LogState, b: &LogState) -> bool {
+    let (behind, ahead) = if a.applied <= b.applied { (a, b) } else { (b, a) };
+    let Some(last) = behind.requests.last().filter(|_| a.generation == b.generation) else {
+        return false;
+    };
+    match ahead.requests.iter().position(|id| id == last) {
+        Some(at) => ahead.requests[..=at]
+            .iter()
+            .rev()
+            .zip(behind.requests.iter().rev())
+            .any(|(a, b)| a != b),
+        // Terms never decrease within one history.
+        None => {
+            ahead.applied - behind.applied < MAX_REQUESTS as u64
+                || behind.applied == behind.index && behind.term > ahead.term
+        }
+    }
+}
+
+/// Whether more than half of all `members` agree on another history. This director must then discard its log.
+pub fn is_outvoted(own: &LogState, peers: &[LogState], members: usize) -> bool {
+    let others = || peers.iter().filter(|log| diverge(own, log));
+    others().any(|one| others().filter(|log| !diverge(one, log)).count() * 2 > members)
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::cluster::RequestId;
+
+    use super::*;
+
+    fn log(requests: &[u128]) -> LogState {
+        let index = requests.len() as u64;
+        let requests = requests.iter().copied().map(RequestId).collect();
+        LogState {
+            replica: 1,
+            generation: 1,
+            term: 1,
+            index,
+            applied: index,
+            voters: vec![],
+            requests,
+        }
+    }
+
+    #[test]
+    fn only_a_majority_with_one_history_outvotes_a_director() {
+        let outvotes = |a, b, members| is_outvoted(&log(&[1, 2, 3]), &[log(a), log(b)], members);
+        assert!(outvotes(&[1, 7], &[1, 7, 3, 4], 3));
+        assert!(!outvotes(&[1, 7], &[1, 7], 4));
+        assert!(!outvotes(&[1, 7], &[1, 8], 3));
+        assert!(!outvotes(&[1, 7], &[], 3));
+        assert!(!outvotes(&[1, 2], &[1, 2, 3, 4], 3));
+    }
 }

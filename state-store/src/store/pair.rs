@@ -12,7 +12,7 @@ use super::Store;
 use super::command::is_running;
 use super::member::Member;
 use super::published::View;
-use super::recovery::rebuild;
+use super::recovery::{control_error, rebuild};
 use crate::codec::wire::Request;
 use crate::control::merge;
 use crate::control::take_over::{self, partner};
@@ -28,6 +28,9 @@ const HEARTBEAT_DELAY: Duration = Duration::from_millis(300);
 
 /// The time limit for moving the votes at a shutdown.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The time limit for recording this director's start after its take-over.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The file that keeps superseded revisions until they are archived. A take-over can itself force a restart.
 const SUPERSEDED_FILE: &str = "superseded.json";
@@ -49,13 +52,7 @@ fn write_superseded(data_dir: &Path, lost: &[Superseded]) -> std::io::Result<()>
 
 /// Computes the generation in which `me` has taken over.
 pub fn taking_over(me: DirectorId) -> Rebuild {
-    rebuild(move |record, _| {
-        let other = take_over::take_over(record, me).map_err(|r| r.message)?;
-        if record.cluster.format >= Format::TENTH {
-            record.cluster.extensions.stopped = [other].into();
-        }
-        Ok(vec![other])
-    })
+    rebuild(move |record, _| Ok(vec![take_over::take_over(record, me).map_err(|r| r.message)?]))
 }
 
 /// Computes the generation that has the superseded changes.
@@ -82,7 +79,20 @@ impl Store {
         if self.responds(&member, other.id).await || is_running(&member, other.id, None) {
             return Err(StoreError::Refused(take_over::alive(other, "it responds")));
         }
-        self.recreate_control_group(&member, taking_over(member.me)).await
+        self.recreate_control_group(&member, taking_over(member.me)).await?;
+        if view.cluster.format >= Format::TENTH {
+            // Recording a start clears the stops, so it must come first.
+            if !member.wait_until(START_TIMEOUT, || member.is_announced()).await {
+                return Err(control_error(
+                    "this director's start is not recorded yet; repeat the take-over",
+                ));
+            }
+            let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
+            let other = take_over::check(&view.cluster, member.me).map_err(StoreError::Refused)?;
+            let stop = ExtensionCommand::Stop(other.id, other.incarnation);
+            self.control(ControlCommand::Extension(stop), HAND_OVER_TIMEOUT).await?;
+        }
+        Ok(())
     }
 
     /// This director's revisions that the other director's take-over has superseded.

@@ -23,7 +23,7 @@ use crate::storage;
 /// How long to wait for a reply from the driver that runs the control group's local replica.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn control_error(cause: &str) -> StoreError {
+pub(super) fn control_error(cause: &str) -> StoreError {
     StoreError::Storage { location: "the control group".to_owned(), cause: cause.to_owned() }
 }
 

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Weak;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::format::Format;
 use tokio::sync::watch;
@@ -14,10 +15,10 @@ use tokio::sync::watch;
 use super::member::Member;
 use super::recovery::rebuild;
 use super::watch::upgrade_both;
-use super::{Shared, Store};
+use super::{Shared, Store, damage};
 use crate::codec::disk::Identity;
 use crate::codec::wire::{Request, Response};
-use crate::control::continuity::{Continuity, compare};
+use crate::control::continuity::{Continuity, compare, diverge, is_outvoted};
 use crate::control::take_over::{partner, take_over};
 use crate::error::StoreError;
 use crate::peer::PeerInfo;
@@ -77,40 +78,59 @@ pub(super) async fn verify(
     }
 }
 
-/// Connects to members whose join this director has missed, because one of them may be the control leader. Until the
-/// cluster is steady and has a leader, it requests the member list from its peers in turn.
-pub(super) async fn find_newcomers(
+/// Compares this director's state with that of the control leader, or with its peers' in turn, until the cluster is steady
+/// and keeps its leader.
+pub(super) async fn audit(
     shared: Weak<Shared>,
     member: Weak<Member>,
     mut changes: watch::Receiver<()>,
 ) {
-    let (mut round, mut is_needed) = (0, true);
+    let (mut round, mut is_needed, mut leader) = (0, true, None);
     while is_needed || changes.changed().await.is_ok() {
         tokio::time::sleep(TIMEOUT).await;
         let Some((store, me)) = upgrade_both(&shared, &member) else { return };
-        let was_needed = is_needed;
-        is_needed = !me.control.handle.is_steady() || me.control_leader().is_none();
+        let (was_needed, former) = (is_needed, std::mem::replace(&mut leader, me.control_leader()));
+        is_needed = !me.control.handle.is_steady() || leader.is_none() || leader != former;
         round += 1;
         let up: Vec<DirectorId> = store.peers().iter().filter(|p| p.up).map(|p| p.id).collect();
-        if (was_needed || is_needed)
-            && !me.leads_control()
-            && store
-                .shared
-                .published
-                .view()
-                .is_some_and(|view| view.cluster.format >= Format::TENTH)
-            && let Some(&peer) = up.get(round % up.len().max(1))
-            && let Ok(Response::Log { members, .. }) =
-                store.request(&me, peer, &Request::Log, TIMEOUT).await
-            && let Some(view) = store.shared.published.view()
-            && members.iter().any(|m| m.id.0 >= view.cluster.next.director)
-        {
-            me.reported_members.send_replace(members.iter().map(PeerInfo::from).collect());
+        let peer = leader.filter(|id| up.contains(id)).or(up.get(round % up.len().max(1)).copied());
+        if let Some(peer) = peer.filter(|_| was_needed || is_needed) {
+            is_needed |= store.audit_with(&me, peer).await == Some(true);
         }
     }
 }
 
 impl Store {
+    /// Connects to members whose join this director has missed, because one of them may be the control leader. Prepares a
+    /// restart if a majority has another history. Returns whether this peer has another history.
+    async fn audit_with(&self, member: &Member, peer: DirectorId) -> Option<bool> {
+        let fetch = async |peer| match self.request(member, peer, &Request::Log, TIMEOUT).await {
+            Ok(Response::Log { log, members, .. }) => Some((log, members)),
+            _ => None,
+        };
+        let view =
+            self.shared.published.view().filter(|view| view.cluster.format >= Format::TENTH)?;
+        let (log, members) = fetch(peer).await?;
+        if members.iter().any(|m| m.id.0 >= view.cluster.next.director) {
+            member.reported_members.send_replace(members.iter().map(PeerInfo::from).collect());
+        }
+        let own = member.control_log().await.ok()?;
+        if !diverge(&own, &log) {
+            return Some(false);
+        }
+        let responses =
+            join_all(members.iter().filter(|m| m.id != member.me).map(|m| fetch(m.id))).await;
+        let logs: Vec<_> = responses.into_iter().flatten().map(|(log, _)| log).collect();
+        if is_outvoted(&own, &logs, members.len().max(view.cluster.control_members().count())) {
+            const REASON: &str = "a majority has another control log, because a disk has returned to an older state; \
+                restarting to fetch that log";
+            member.mark_sessions_damaged();
+            damage::mark_damaged(&self.shared.config.data_dir, REASON);
+            member.require_restart(REASON);
+        }
+        Some(true)
+    }
+
     /// Takes over from a voter that has lost committed entries. It then follows like any returning director.
     async fn compare_logs(&self, member: &Member) -> Option<Continuity> {
         let (me, view) = (member.me, self.shared.published.view()?);

@@ -34,11 +34,7 @@ pub(super) fn start(store: &Store, member: &Arc<Member>) {
         Arc::downgrade(member),
         member.unverified.subscribe(),
     )));
-    tasks.push(tokio::spawn(stale::find_newcomers(
-        shared.clone(),
-        Arc::downgrade(member),
-        store.changes(),
-    )));
+    tasks.push(tokio::spawn(stale::audit(shared.clone(), Arc::downgrade(member), store.changes())));
     tasks.push(tokio::spawn(renewal::run(shared.clone(), Arc::downgrade(member))));
     tasks.push(tokio::spawn(track_liveness(
         shared.clone(),

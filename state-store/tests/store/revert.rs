@@ -47,6 +47,10 @@ async fn revert(directors: u16, votes: [bool; 2], apart: u8) -> Lab {
         lab.nodes.insert(voter, restart(&lab, node).await);
         lab.settled().await;
     }
+    revert_to(lab, copy, at, apart).await
+}
+
+async fn revert_to(mut lab: Lab, copy: tempfile::TempDir, at: usize, apart: u8) -> Lab {
     change(&lab.nodes[0].store, 3).await;
     lab.create_all(0, 0..20, 20).await;
     lab.until("the change", || lab.nodes.iter().all(|node| has_mark(node, 3))).await;
@@ -72,7 +76,7 @@ async fn revert(directors: u16, votes: [bool; 2], apart: u8) -> Lab {
             break;
         }
     }
-    lab.nodes.push(node);
+    lab.nodes.insert(at, node);
     lab.settled().await;
     lab.until("the repair", || {
         lab.nodes.iter().all(|node| has_mark(node, 3) && node.sessions() == 20)
@@ -125,4 +129,27 @@ async fn returning_director_follows_a_leader_whose_join_it_has_missed() {
     change(&lab.nodes[3].store, 3).await;
     let node = restart(&lab, absent).await;
     lab.until("the change", || has_mark(&node, 3)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn former_voter_of_a_pair_is_outvoted_after_a_join() {
+    let mut lab = Lab::new(2).await;
+    let (copy, at) = snapshot(&mut lab, true).await;
+    lab.add(3, |_| {}).await;
+    lab.settled().await;
+    // Its log becomes the longest, so no heartbeat reveals the revert.
+    revert_to(lab, copy, at, 40).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn take_over_before_the_start_is_recorded_releases_the_leases() {
+    let mut lab = Lab::new(2).await;
+    let voter = lab.nodes.remove(lab.leader());
+    isolate(&lab, &voter).await;
+    let node = lab.nodes.remove(0);
+    let node = restart(&lab, node).await;
+    node.store.take_over().await.unwrap();
+    lab.until("the start", || node.store.caught_up().is_ok()).await;
+    let cluster = node.store.cluster().borrow().clone().unwrap();
+    assert!(cluster.has_stopped(&cluster.members[&voter.id()]));
 }

@@ -232,7 +232,8 @@ impl Plan {
     }
 
     /// In half of the runs, reverts the disk during the last crash of a machine. Raft cannot survive the loss of several
-    /// voters' logs.
+    /// voters' logs. A quarter of these are clones: the machine is switched off and copied, the copy runs until the crash,
+    /// and the original returns. The transport, which refuses a clone while the original runs, is not simulated.
     fn with_drawn_revert(mut self) -> Plan {
         let rng = &mut Rng::new(self.seed, "reverts");
         let crashes = self.faults.iter().filter(|f| matches!(f.fault, Fault::Crash(_)));
@@ -241,11 +242,13 @@ impl Plan {
             && self.format == Format::NEWEST
             && rng.chance(1, 2)
         {
-            self.faults.push(PlannedFault {
-                at_us: rng.between(at_us / 4, at_us),
-                until_us: at_us + 1,
-                fault: Fault::Revert(id),
-            });
+            let copied_us = rng.between(at_us / 4, at_us);
+            let mut add =
+                |at_us, until_us, fault| self.faults.push(PlannedFault { at_us, until_us, fault });
+            add(copied_us, at_us + 1, Fault::Revert(id));
+            if rng.chance(1, 4) && copied_us + 2 * S < at_us {
+                add(copied_us - 1, copied_us + S, Fault::Crash(id));
+            }
         }
         self
     }

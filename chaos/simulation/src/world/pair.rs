@@ -1,6 +1,6 @@
 //! Runs the operators' take-overs in a pair, and passes superseded revisions to the leader.
 
-use holdfast_state_store::control::continuity::{Continuity, compare};
+use holdfast_state_store::control::continuity::{Continuity, compare, is_outvoted};
 
 use super::World;
 use super::coverage::CoveragePoint;
@@ -56,6 +56,28 @@ impl World {
             }
         }
         compare(&a.3, &b.3) == Continuity::Intact
+    }
+
+    /// Makes a director discard its control log if a majority has another history.
+    pub(super) fn audit_log(&mut self, id: u32) {
+        let (now_us, members) = (self.queue.now_us(), self.plan.directors);
+        let mut read = |other| {
+            let is_connected = other == id || self.peers.is_connected(id, other);
+            let director = Some(self.director(other)).filter(|d| is_connected && d.is_running())?;
+            director.process.as_mut()?.store.control_log(director.clock.local_us(now_us))
+        };
+        let Some(own) = read(id) else { return };
+        let logs: Vec<_> = (1..=members).filter_map(read).collect();
+        if is_outvoted(&own, &logs, members as usize) {
+            if !self.directors.iter().any(|d| d.disks.identity.borrow().was_reverted) {
+                self.violate(
+                    Rule::Acknowledged,
+                    format!("director {id} is outvoted: {logs:?}"),
+                    None,
+                );
+            }
+            self.director(id).process.iter_mut().for_each(|p| p.store.restart_after_revert(0));
+        }
     }
 
     /// Lets the other director archive the superseded revisions of this one.

@@ -40,7 +40,8 @@ impl SimStore {
         }
     }
 
-    pub(super) fn restart_after_revert(&mut self, recorded: u64) {
+    /// Ends this run. The next one follows the `recorded` boot count, and has new replicas.
+    pub fn restart_after_revert(&mut self, recorded: u64) {
         let mut identity = self.disks.identity.borrow_mut();
         identity.incarnation = identity.incarnation.max(recorded);
         identity.lost_log |= self.cluster.members.len() > 2;
