@@ -97,7 +97,7 @@ impl Contexts {
             let message = format!("other users can access the token in {shown}");
             return Err(Failure::not_allowed(message, format!("run `chmod 600 {shown}`")));
         }
-        parse_token(&crate::commands::config::read(&path)?).map_err(|f| f.with_context(&shown))
+        parse_token(&crate::files::read(&path)?).map_err(|f| f.with_context(&shown))
     }
 
     fn write_file(&self, name: &str, line: &str) -> Result<(), Failure> {

@@ -16,12 +16,13 @@ mod args;
 mod commands;
 mod console;
 mod contexts;
-mod coverage;
+mod describe;
 mod diff;
 mod doctor;
-mod edit;
+mod files;
 mod flags;
 mod machine;
+mod operations;
 mod output;
 mod passphrase;
 mod private_file;
@@ -39,8 +40,9 @@ use clap::error::ErrorKind;
 use holdfast_client::{self as client, failure};
 use holdfast_manual::Section;
 
-use args::{Arguments, Format};
+use args::Arguments;
 use failure::Failure;
+use output::Format;
 
 fn main() -> ExitCode {
     if let Some(code) = holdfast_manual::write_if_requested::<Arguments>(Section::Commands) {
@@ -58,7 +60,7 @@ fn main() -> ExitCode {
             return ExitCode::from(failure.report(as_json));
         }
     };
-    match runtime.block_on(commands::run(arguments)) {
+    match runtime.block_on(args::run(arguments)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => ExitCode::from(failure.report(as_json)),
     }

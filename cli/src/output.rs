@@ -3,9 +3,10 @@
 
 use std::io::{self, Write};
 
+use clap::ValueEnum;
 use serde_json::Value;
 
-use crate::args::Format;
+use crate::client::Client;
 use crate::failure::Failure;
 
 /// Prints results in the selected format.
@@ -44,8 +45,34 @@ impl Output {
         let _ = writeln!(io::stderr().lock(), "{text}");
     }
 
+    /// Prints remarks about a change, unless the output is JSON.
+    pub fn notes(self, notes: &[String]) {
+        notes
+            .iter()
+            .filter(|_| !self.is_json())
+            .for_each(|note| self.note(&format!("note: {note}")));
+    }
+
     /// Whether the output format is JSON.
     pub fn is_json(self) -> bool {
         self.format == Format::Json
     }
+}
+
+/// The output format.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub enum Format {
+    /// Aligned text.
+    Table,
+    /// JSON.
+    Json,
+}
+
+/// The state shared by all commands.
+#[derive(Debug)]
+pub struct Context {
+    /// The printer for the command's results.
+    pub output: Output,
+    /// The client of the director's admin API.
+    pub client: Client,
 }

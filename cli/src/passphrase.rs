@@ -84,7 +84,7 @@ pub async fn prompt(label: &str) -> Result<Secret, Failure> {
 }
 
 /// Reads a passphrase file, without the trailing newline that editors add.
-fn read_file(path: &Path) -> Result<Secret, Failure> {
+pub fn read_file(path: &Path) -> Result<Secret, Failure> {
     let shown = path.display();
     let failed = |cause: String| Failure::error(format!("passphrase file {shown}: {cause}"), "");
     let mut bytes = Vec::new();

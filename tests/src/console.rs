@@ -89,7 +89,7 @@ impl Console {
         self.browser.call("Input.dispatchKeyEvent", key).map(drop)
     }
 
-    /// Chooses a file for a text field, and waits until the field has its content.
+    /// Chooses a file for a field.
     pub fn choose_file(&mut self, name: &str, file: &Path) -> Result<()> {
         let expression = format!("document.querySelector('[data-into={name}]')");
         let chooser = self.browser.call("Runtime.evaluate", json!({ "expression": expression }))?;
@@ -97,7 +97,7 @@ impl Console {
             "DOM.setFileInputFiles",
             json!({ "objectId": chooser["result"]["objectId"], "files": [file] }),
         )?;
-        self.with(&format!("[name={name}]:not(:placeholder-shown)"), "true").map(drop)
+        Ok(())
     }
 
     /// Waits for a review that contains these texts, and applies it.

@@ -7,7 +7,7 @@ use holdfast_schema::config::{ConfigErrors, SpecError};
 use serde_json::{Value, json};
 
 /// The exit codes and their meanings, for `--help` and docs/cli.md.
-pub const EXIT_CODES: [(u8, &str); 9] = [
+pub const EXIT_CODES: [(u8, &str); 10] = [
     (0, "success"),
     (1, "error"),
     (2, "invalid usage"),
@@ -19,6 +19,7 @@ pub const EXIT_CODES: [(u8, &str); 9] = [
     ),
     (6, "a precondition failed, or the configuration was changed concurrently"),
     (7, "timed out before the operation finished"),
+    (8, "`config diff --exit-code` found a difference"),
     (130, "interrupted"),
 ];
 
@@ -107,6 +108,11 @@ impl Failure {
     /// The time limit passed before the operation finished (exit code 7).
     pub fn deadline(message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure::new(7, "deadline", message, hint)
+    }
+
+    /// A comparison has found a difference, which is already printed (exit code 8).
+    pub fn difference() -> Failure {
+        Failure::new(8, "difference", "", "")
     }
 
     /// A signal interrupted the command (exit code 130).

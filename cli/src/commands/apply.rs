@@ -2,26 +2,80 @@
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Args;
 use holdfast_schema::admin::{ConfigDocument, Status};
+use holdfast_schema::cluster::name_list;
 use holdfast_schema::config::{CheckedCluster, ClusterSpec, check_cluster, format_millis};
 use serde_json::json;
 
 use super::Context;
-use crate::args::ApplyArgs;
+use super::editing::{Force, Note, show_forecast};
 use crate::diff::{self, Change};
 use crate::failure::Failure;
-use crate::{coverage, edit};
+use crate::operations::coverage;
+use crate::operations::drift;
+use crate::operations::edit;
+use crate::values;
 
 /// The maximum number of warnings about the file that are shown. More would make the list of changes hard to find.
 const MAX_NOTES: usize = 10;
 
+#[derive(Args, Debug)]
+pub struct ApplyArgs {
+    #[command(flatten)]
+    pub file: ClusterFile,
+    /// Show the changes and whether the cluster would accept them, without applying them
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Apply the file even if the configuration has changed since the file's `revision`
+    #[arg(long)]
+    pub overwrite: bool,
+    /// Keep backends and sources drained although the file does not drain them
+    #[arg(long)]
+    pub keep_drains: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short = 'y')]
+    pub yes: bool,
+    /// Roll the change back unless `holdfast config confirm` is run within this time (5s to 1d)
+    #[arg(long, value_name = "DURATION", value_parser = values::confirm_within)]
+    pub confirm_within: Option<u32>,
+    #[command(flatten)]
+    pub force: Force,
+    #[command(flatten)]
+    pub note: Note,
+}
+
+/// The path of a cluster file, given as a positional argument or with `--file`.
+#[derive(Args, Debug)]
+#[group(required = true, multiple = false)]
+pub struct ClusterFile {
+    /// The cluster file; `-` is standard input
+    #[arg(value_name = "FILE")]
+    path: Option<PathBuf>,
+    /// The cluster file; an alternative to the positional argument
+    #[arg(short = 'f', long = "file", value_name = "FILE")]
+    file: Option<PathBuf>,
+}
+
+impl ClusterFile {
+    /// The path, in whichever form it was given.
+    pub fn path(self) -> PathBuf {
+        self.path.or(self.file).unwrap_or_default()
+    }
+}
+
 pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let Context { output, client } = context;
     let path = args.file.path();
-    let checked = check(&path)?;
+    let mut checked = check(&path)?;
     let document = edit::current(client).await?.value;
+    let mut with_drains = checked.spec.clone();
+    let drains = drift::keep_drains(&document.spec, &mut with_drains);
+    if args.keep_drains {
+        checked.spec = with_drains;
+    }
     let changes = diff::changes(&document.spec, &checked.spec);
     let uncovered = coverage::notes(client, &document.spec, &checked.spec, true).await;
     let mut report = json!({
@@ -32,6 +86,20 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     });
     if !uncovered.is_empty() {
         report["certificate_notes"] = json!(uncovered);
+    }
+    if !drains.is_empty() {
+        let names = name_list(drains.iter().map(String::as_str));
+        let (field, line) = match args.keep_drains {
+            true => ("kept_drains", format!("note: the drain of {names} is kept")),
+            false => (
+                "ended_drains",
+                format!("warning: this file ends the drain of {names}; --keep-drains keeps it"),
+            ),
+        };
+        report[field] = json!(drains);
+        if !output.is_json() {
+            output.note(&line);
+        }
     }
     let stale = !args.overwrite
         && checked.revision.is_some_and(|file_revision| file_revision != document.revision);
@@ -45,7 +113,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
         if let more @ 1.. = checked.warnings.len().saturating_sub(MAX_NOTES) {
             output.note(&format!("note: {more} more notes: `holdfast config check` shows all"));
         }
-        coverage::print(*output, &uncovered);
+        output.notes(&uncovered);
         show(context, &changes)?;
     } else if needs_confirmation {
         // Standard output is reserved for JSON, but the user must see the changes before confirming them. Print them to
@@ -60,10 +128,22 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     if stale {
         return Err(outdated(&checked, &document, &changes));
     }
-    let mut options = edit::Options::forcible(args.note, args.force);
+    let mut options = args.note.forcible(args.force);
     options.confirm_within_ms = args.confirm_within;
+    let preview = match args.dry_run || needs_confirmation {
+        true => {
+            edit::validate_on_cluster(client, &document, checked.spec.clone(), options.clone())
+                .await?
+        }
+        false => None,
+    };
+    show_forecast(
+        *output,
+        preview.as_ref().and_then(|response| response.forecast.as_ref()),
+        &mut report,
+    );
     if args.dry_run {
-        let validated = edit::validate_on_cluster(client, &document, checked.spec, options).await?;
+        let validated = preview.is_some();
         report["judged"] = validated.into();
         if !validated && !output.is_json() {
             output.note(
@@ -79,7 +159,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     if needs_confirmation {
         confirm()?;
     }
-    options.warn_if_unrecorded(*output, &document);
+    output.notes(options.unrecorded(&document).as_slice());
     let has_new_addresses = adds_addresses(&document.spec, &checked.spec);
     let response = edit::put(client, &document, checked.spec, options).await;
     let response = response.map_err(|failure| match failure.code() {
@@ -126,15 +206,20 @@ async fn is_lan(context: &Context) -> bool {
 }
 
 /// Implements `holdfast config diff`, which compares a file with the current configuration without applying the file.
-pub async fn compare(context: &Context, path: &Path) -> Result<(), Failure> {
-    let checked = check(path)?;
+/// Returns whether they differ.
+pub async fn compare(context: &Context, path: &Path, keep_drains: bool) -> Result<bool, Failure> {
+    let mut spec = check(path)?.spec;
     let document = edit::current(&context.client).await?.value;
-    let changes = diff::changes(&document.spec, &checked.spec);
+    if keep_drains {
+        drift::keep_drains(&document.spec, &mut spec);
+    }
+    let changes = drift::changes(&context.client, &document.spec, spec).await?;
     let report = json!({ "revision": document.revision, "changes": changes });
     context.output.result(&report, || match changes.is_empty() {
         true => format!("no difference (revision {})", document.revision),
         false => diff::print(&changes),
-    })
+    })?;
+    Ok(!changes.is_empty())
 }
 
 fn check(path: &Path) -> Result<CheckedCluster, Failure> {
@@ -177,15 +262,15 @@ fn outdated(checked: &CheckedCluster, document: &ConfigDocument, changes: &[Chan
 /// Returns the file's text and the name to use for it in error messages.
 fn read(path: &Path) -> Result<(String, String), Failure> {
     if path != Path::new("-") {
-        return super::config::read(path).map(|text| (text, path.display().to_string()));
+        return crate::files::read(path).map(|text| (text, path.display().to_string()));
     }
     let mut bytes = Vec::new();
-    let limit = super::config::MAX_FILE_BYTES;
+    let limit = crate::files::MAX_FILE_BYTES;
     std::io::stdin()
         .take(limit + 1)
         .read_to_end(&mut bytes)
         .map_err(|e| Failure::error(format!("standard input: {e}"), ""))?;
-    let text = super::config::text(bytes, "standard input")?;
+    let text = crate::files::text(bytes, "standard input")?;
     Ok((text, "standard input".to_owned()))
 }
 

@@ -2,20 +2,116 @@
 
 use std::net::SocketAddr;
 
+use clap::{Args, Subcommand};
 use holdfast_schema::admin::{BackendAdjustment, Status};
 use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, Setting, parse_endpoint};
 use serde_json::{Value, json};
 
 use super::discovery::SourceId;
+use super::editing::{Editor, Force, Note};
 use super::listener::already_exists;
+use super::progress::Progress;
 use super::{Context, backend_drain, discovery, group, node, status, unknown_name};
-use crate::args::{BackendCommand, BackendId, Note};
-use crate::edit::{Committed, Editor, Item, Options};
 use crate::failure::Failure;
-use crate::flags::{self, Flags};
+use crate::flags::{self, Flags, Unset};
+use crate::operations::edit::{BackendId, Committed, Item};
+use crate::operations::readiness;
+use crate::values;
+
+/// Backends.
+#[derive(Subcommand, Debug)]
+pub enum BackendCommand {
+    /// List the backends and their health
+    List {
+        /// List only the backends of this group
+        #[arg(value_parser = values::running_name)]
+        group: Option<String>,
+    },
+    /// Add a backend to a group
+    Add {
+        #[command(flatten)]
+        id: BackendId,
+        /// The backend's address, with or without a port
+        #[arg(value_parser = values::endpoint)]
+        address: SocketAddr,
+        #[command(flatten)]
+        flags: Flags<flags::Backend>,
+        #[command(flatten)]
+        note: Note,
+        #[command(flatten, next_help_heading = "Overrides of the group's health check")]
+        health: Flags<flags::Health>,
+    },
+    /// Change a backend; settings that you omit keep their values
+    Set {
+        #[command(flatten)]
+        id: BackendId,
+        #[command(flatten)]
+        unset: Unset,
+        #[command(flatten)]
+        flags: Flags<flags::Backend>,
+        #[command(flatten)]
+        note: Note,
+        #[command(flatten, next_help_heading = "Overrides of the group's health check")]
+        health: Flags<flags::Health>,
+    },
+    /// Stop sending new sessions to a backend; existing sessions continue
+    Drain {
+        #[command(flatten)]
+        id: DrainedBackend,
+        /// After this time, reset the backend's TCP connections and move its UDP flows
+        #[arg(long, value_name = "DURATION", value_parser = values::drain_deadline)]
+        deadline: Option<u32>,
+        /// Show progress, and exit when the backend has no open session; interrupting does not stop the drain
+        #[arg(long)]
+        wait: bool,
+        /// How long to wait; the drain continues after a timeout
+        #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = values::time, requires = "wait")]
+        timeout: u32,
+        #[command(flatten)]
+        note: Note,
+    },
+    /// Resume sending new sessions to a drained backend
+    Undrain {
+        #[command(flatten)]
+        id: DrainedBackend,
+        /// First wait until the backend has passed `rise` new health checks in a row
+        #[arg(long)]
+        wait: bool,
+        /// How long to wait; the backend stays drained after a timeout
+        #[arg(long, default_value = "2m", value_name = "DURATION", value_parser = values::time, requires = "wait")]
+        timeout: u32,
+        #[command(flatten)]
+        note: Note,
+    },
+    /// Remove a backend; refused while it has sessions, unless forced
+    Remove {
+        #[command(flatten)]
+        id: BackendId,
+        #[command(flatten)]
+        force: Force,
+        #[command(flatten)]
+        note: Note,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct DrainedBackend {
+    /// The backend's group
+    #[arg(value_parser = values::backend_group)]
+    pub group: String,
+    /// The backend's name; SOURCE@ADDRESS for a discovered backend
+    #[arg(value_parser = values::any_backend)]
+    pub name: String,
+}
+
+impl From<DrainedBackend> for BackendId {
+    fn from(DrainedBackend { group, name }: DrainedBackend) -> BackendId {
+        BackendId { group, name }
+    }
+}
 
 pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failure> {
-    let editor = |options| Editor::new(&context.client, context.output, options);
+    let editor = |options| Editor::new(context, options);
     match command {
         BackendCommand::List { group } => list(context, group.as_deref()).await,
         BackendCommand::Add { id, address, flags, health, note } => {
@@ -23,7 +119,7 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             flags.apply(&mut backend)?;
             backend.health = health.fields.clone();
             let message = format!("backend {id} added");
-            editor(Options::new(note))
+            editor(note.options())
                 .edit(item(&id, &health), &message, |spec| {
                     let group = group::find(spec, &id.group)?;
                     if group.backends.iter().any(|b| b.name == id.name) {
@@ -51,7 +147,7 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
                 check_overrides(group::find(spec, &id.group)?, &id, &health)
             };
             let (editor, given) =
-                (editor(Options::new(note)), flags.fields.len() + health.fields.len());
+                (editor(note.options()), flags.fields.len() + health.fields.len());
             let weight =
                 flags.fields.get("weight").filter(|_| given == 1).and_then(u16::from_value);
             let message = match weight {
@@ -80,17 +176,24 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             );
             start_drain(context, &id, deadline, note).await?.print(context.output, &message)
         }
-        BackendCommand::Undrain { id, note } => {
+        BackendCommand::Undrain { id, wait, timeout, note } => {
             let id = BackendId::from(id);
+            if wait {
+                let mut progress = Progress::new(context.output);
+                readiness::wait(&context.client, &id, timeout, |state| {
+                    progress.show(&format!("{id}: waiting: {state}"), state.to_owned())
+                })
+                .await?;
+            }
             let message = format!("backend {id} is no longer draining");
             let adjustment = BackendAdjustment { draining: Some(false), ..Default::default() };
-            let editor = editor(Options::new(note));
+            let editor = editor(note.options());
             let undrained = editor.adjust(&id, adjustment, |spec| undrain(spec, &id)).await?;
             undrained.print(context.output, &message)
         }
         BackendCommand::Remove { id, force, note } => {
             let message = format!("backend {id} removed");
-            editor(Options::forcible(note, force))
+            editor(note.forcible(force))
                 .edit(Item::Backend { id: &id, needs_group: false }, &message, |spec| {
                     find(spec, &id)?;
                     group::find(spec, &id.group)?.backends.retain(|b| b.name != id.name);
@@ -114,12 +217,6 @@ fn check_overrides(
 ) -> Result<(), Failure> {
     let backend = group.backends.iter().find(|backend| backend.name == id.name);
     backend.map_or(Ok(()), |backend| given.check(&group.health_of(backend)))
-}
-
-impl std::fmt::Display for BackendId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.group, self.name)
-    }
 }
 
 fn find<'s>(spec: &'s mut ClusterSpec, id: &BackendId) -> Result<&'s mut BackendSpec, Failure> {
@@ -165,7 +262,7 @@ pub(super) async fn start_drain(
     note: Note,
 ) -> Result<Committed, Failure> {
     let adjustment = BackendAdjustment { weight: None, draining: Some(true), drain_deadline_ms };
-    let editor = Editor::new(&context.client, context.output, Options::new(note));
+    let editor = Editor::new(context, note.options());
     editor.adjust(id, adjustment, |spec| drain(spec, id, drain_deadline_ms)).await
 }
 

@@ -13,10 +13,11 @@ use holdfast_schema::cluster::source_of;
 use holdfast_schema::config::format_millis;
 use serde_json::json;
 
+use super::editing::Note;
 use super::progress::{Progress, get_with_retry, signals};
 use super::{Context, backend, node};
-use crate::args::{BackendId, Note};
 use crate::failure::Failure;
+use crate::operations::edit::BackendId;
 
 /// The interval between polls. Each poll makes every director scan its session table.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -2,6 +2,7 @@
 //! validates the files.
 
 use std::fs::File;
+use std::io::IsTerminal;
 use std::io::Read;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -9,19 +10,19 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args, Subcommand};
 use holdfast_schema::admin::{
     Blob, CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
-    CertificateSource, MAX_CERTIFICATE_FILE_BYTES, StoredCertificate,
+    CertificateSource, MAX_CERTIFICATE_FILE_BYTES, Secret, StoredCertificate,
 };
-use holdfast_schema::cluster::{DNS_KEY_LEVEL, DnsSettings};
+use holdfast_schema::cluster::{AccountBinding, DNS_KEY_LEVEL, DnsSettings};
 use hyper::Method;
 
 use super::Context;
-use crate::args::Force;
+use super::editing::Force;
 use crate::failure::Failure;
+use crate::operations::certificate_files::{DEFAULT_DIRECTORY, Unreadable, to_pem};
+use crate::operations::edit;
+use crate::passphrase;
 use crate::table::Table;
-use crate::{edit, values};
-
-/// The directory of Let's Encrypt.
-const DEFAULT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
+use crate::values;
 
 /// The number of names that the table shows for one certificate.
 const SHOWN_NAMES: usize = 3;
@@ -56,13 +57,16 @@ pub struct CertificateArgs {
     /// The name by which the configuration refers to the certificate
     #[arg(value_parser = values::name)]
     name: String,
-    /// A PEM file with the server's certificate, followed by its intermediate certificates
+    /// A PEM, DER or PFX file with the server's certificate and its intermediates, in any order; may be repeated
     #[arg(long, value_name = "FILE")]
-    chain: Option<PathBuf>,
-    /// A PEM file with the private key, without a passphrase; not needed if the key is in the chain's file
+    chain: Vec<PathBuf>,
+    /// A PEM or DER file with the private key; not needed if the key is in the chain's file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["ca", "acme"])]
     key: Option<PathBuf>,
-    /// A PEM file with CA certificates, for `client-ca` or `backend-ca`
+    /// Read the passphrase of the key or the PFX file from this file instead of prompting for it
+    #[arg(long, value_name = "FILE", conflicts_with = "acme")]
+    passphrase_file: Option<PathBuf>,
+    /// A PEM or DER file with CA certificates, for `client-ca` or `backend-ca`
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Obtain and renew a certificate for these host names, separated by commas; needs an `http` listener on port 80,
@@ -81,6 +85,12 @@ pub struct CertificateArgs {
     /// A PEM file with the CA that has signed the directory's own certificate, if the directors' systems do not trust it
     #[arg(long, value_name = "FILE", conflicts_with_all = ["chain", "ca"])]
     directory_ca: Option<PathBuf>,
+    /// The key identifier of an external account binding, which commercial ACME CAs require
+    #[arg(long, value_name = "ID", requires = "eab_key", conflicts_with_all = ["chain", "ca"], allow_hyphen_values = true)]
+    eab_id: Option<String>,
+    /// A file with the HMAC key of that binding, in base64url
+    #[arg(long, value_name = "FILE", requires = "eab_id", conflicts_with_all = ["chain", "ca"])]
+    eab_key: Option<PathBuf>,
     /// Validate the names through DNS, with updates that this TSIG key signs; the file is the output of tsig-keygen
     #[arg(long, value_name = "FILE", requires = "dns_server")]
     dns_key: Option<PathBuf>,
@@ -103,13 +113,13 @@ impl CertificateArgs {
 
 pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), Failure> {
     let client = &context.client;
-    // An earlier release would ignore the DNS settings, and use HTTP-01.
-    if let CertificateCommand::Add(args) | CertificateCommand::Replace { args, .. } = &command
-        && args.uses_dns()
-        && edit::current(client).await?.value.key_level < Some(DNS_KEY_LEVEL)
-    {
-        let hint = "upgrade all directors first; nothing was changed";
-        return Err(Failure::precondition("this director does not support DNS-01", hint));
+    if let CertificateCommand::Add(args) | CertificateCommand::Replace { args, .. } = &command {
+        if args.uses_dns() {
+            edit::require_level(client, DNS_KEY_LEVEL, "DNS-01").await?;
+        }
+        if args.eab_id.is_some() {
+            edit::require_level(client, edit::FORECAST_KEY_LEVEL, "--eab-id").await?;
+        }
     }
     let response = match command {
         CertificateCommand::List => {
@@ -117,12 +127,14 @@ pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), F
             return context.output.result(&response.json, || table(&response.value.certificates));
         }
         CertificateCommand::Add(args) => {
-            let request = CertificateAddRequest { name: args.name.clone(), source: source(args)? };
+            let request =
+                CertificateAddRequest { name: args.name.clone(), source: source(args).await? };
             client.send::<CertificateChanged>(Method::POST, "/v1/certificates", &request).await?
         }
         CertificateCommand::Replace { args, force } => {
             let path = format!("/v1/certificates/{}", args.name);
-            let request = CertificateReplaceRequest { source: source(args)?, force: force.force };
+            let request =
+                CertificateReplaceRequest { source: source(args).await?, force: force.force };
             client.send(Method::PUT, &path, &request).await?
         }
         CertificateCommand::Remove { name } => {
@@ -132,7 +144,7 @@ pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), F
     context.output.result(&response.json, || response.value.message)
 }
 
-fn source(args: CertificateArgs) -> Result<CertificateSource, Failure> {
+async fn source(args: CertificateArgs) -> Result<CertificateSource, Failure> {
     let optional = |path: Option<PathBuf>| path.as_deref().map(read).transpose();
     let dns = args.uses_dns().then_some(DnsSettings {
         server: args.dns_server,
@@ -140,19 +152,51 @@ fn source(args: CertificateArgs) -> Result<CertificateSource, Failure> {
         program: args.dns_program,
         wait_ms: args.dns_wait,
     });
-    Ok(match (args.chain, args.ca) {
-        (Some(chain), _) => {
-            // A pipe can be read only once.
-            let key = args.key.filter(|key| *key != chain);
-            CertificateSource::Uploaded { chain: read(&chain)?, key: optional(key)? }
+    let mut secret = args.passphrase_file.as_deref().map(passphrase::read_file).transpose()?;
+    let mut pem = async |path: &Path| {
+        let (Blob(bytes), shown) = (read(path)?, path.display());
+        let mut result = to_pem(&bytes, secret.as_ref().map_or("", |secret| &secret.0));
+        if result == Err(Unreadable::Passphrase)
+            && secret.is_none()
+            && std::io::stdin().is_terminal()
+        {
+            result = to_pem(
+                &bytes,
+                &secret.insert(passphrase::prompt(&format!("Passphrase of {shown}: ")).await?).0,
+            );
         }
-        (None, Some(ca)) => CertificateSource::Ca { certificates: read(&ca)? },
-        (None, None) => CertificateSource::Acme {
+        result.map_err(|cause| {
+            Failure::error(
+                format!("{shown}: {cause}"),
+                if cause == Unreadable::Passphrase { "give it with --passphrase-file" } else { "" },
+            )
+        })
+    };
+    let eab_key = args.eab_key.as_deref().map(crate::files::read).transpose()?;
+    Ok(match (&args.chain[..], args.ca) {
+        (files @ [_, ..], _) => {
+            let mut chain = Vec::new();
+            for file in files {
+                chain.extend(pem(file).await?.0);
+            }
+            // A pipe can be read only once.
+            let key = match args.key.filter(|key| !files.contains(key)) {
+                Some(file) => Some(pem(&file).await?),
+                None => None,
+            };
+            CertificateSource::Uploaded { chain: Blob(chain), key }
+        }
+        ([], Some(ca)) => CertificateSource::Ca { certificates: pem(&ca).await? },
+        ([], None) => CertificateSource::Acme {
             hosts: args.acme,
             agree_terms: args.agree_terms,
             directory: args.directory,
             directory_ca: optional(args.directory_ca)?,
             contact: args.contact,
+            binding: args
+                .eab_id
+                .zip(eab_key)
+                .map(|(id, key)| AccountBinding { id, key: Secret(key) }),
             dns,
         },
     })

@@ -1,7 +1,8 @@
 //! Implements `holdfast cluster`, whose subcommands create, back up, recover and maintain a cluster.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Subcommand;
 use holdfast_schema::admin::{
     BackendCertificate, CertificateRequest, ChangeResponse, HoldRequest, InitRequest,
 };
@@ -9,9 +10,82 @@ use hyper::Method;
 use serde_json::json;
 
 use super::{Context, recovery};
-use crate::args::ClusterCommand;
 use crate::failure::Failure;
 use crate::private_file;
+use crate::values;
+
+/// Commands for the whole cluster.
+#[derive(Subcommand, Debug)]
+pub enum ClusterCommand {
+    /// Create a cluster on this director; other directors then join it
+    ///
+    /// With `--from`, restores a cluster from a backup after all its directors were lost. The old directors are no
+    /// longer members, and must not be restarted with their old data.
+    Init {
+        /// Number of session groups (Raft shards); cannot be changed later
+        #[arg(long, default_value_t = 64, value_name = "N", conflicts_with = "from",
+              value_parser = clap::value_parser!(u16).range(1..=64))]
+        shards: u16,
+        /// Restore from this file, which `holdfast cluster backup` created
+        #[arg(long, value_name = "FILE")]
+        from: Option<PathBuf>,
+        /// Read the backup's passphrase from this file instead of prompting for it
+        #[arg(long, value_name = "FILE", requires = "from")]
+        passphrase_file: Option<PathBuf>,
+    },
+    /// Save the members, configuration and keys to a file that is protected by a passphrase
+    ///
+    /// If all directors are lost, `cluster init --from` restores the cluster from this file. Sessions are not saved.
+    Backup {
+        /// The backup file; an existing file is replaced
+        file: PathBuf,
+        /// Read the passphrase from this file instead of prompting for it
+        #[arg(long, value_name = "FILE")]
+        passphrase_file: Option<PathBuf>,
+    },
+    /// Make this director of a pair accept changes while the other one is down
+    ///
+    /// The other director stays a member, and rejoins by itself when it returns. If both were changed meanwhile, the
+    /// changes are merged, and `holdfast status` lists what was replaced.
+    TakeOver,
+    /// Recover the control group after a majority of the directors is permanently lost
+    ///
+    /// Without `--lost`, shows which directors respond and which command to run. With `--lost`, removes those directors
+    /// and re-creates the control group from this director's data. The lost directors must never be restarted with
+    /// their old data.
+    Recover {
+        /// A director that is permanently lost; repeat the option for each director
+        #[arg(long, value_name = "NAME", value_parser = values::name)]
+        lost: Vec<String>,
+        /// The reason for the recovery, which is recorded
+        #[arg(long, value_name = "REASON", value_parser = values::reason, requires = "lost")]
+        force: Option<String>,
+    },
+    /// Replace the cluster's CA, for example after a director's disk was stolen
+    ///
+    /// Connections are not interrupted, and every director renews its certificate automatically. Unused join tokens
+    /// become invalid.
+    RotateCa,
+    /// Create a certificate with which `holdfast-backend` fetches the cluster's addresses and listeners from directors
+    ///
+    /// Writes `backend.crt`, `backend.key` and `ca.crt` to the folder. The certificate is valid for two years, or until
+    /// the CA is replaced.
+    BackendCertificate {
+        /// A descriptive name for the backend
+        #[arg(value_parser = values::name)]
+        name: String,
+        /// The output folder; existing files are replaced
+        #[arg(long, value_name = "FOLDER", default_value = ".")]
+        folder: PathBuf,
+    },
+    /// Keep the cluster at its current data format, so that directors can be downgraded to the previous release
+    ///
+    /// By default, the cluster upgrades to a newer format once all directors have supported it for a minute. The hold
+    /// lasts until `release-format`, even if the director that received this command restarts.
+    HoldFormat,
+    /// Allow the cluster to upgrade to a newer data format once all directors support it
+    ReleaseFormat,
+}
 
 pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failure> {
     match command {

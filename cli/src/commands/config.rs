@@ -1,23 +1,55 @@
 //! Implements `holdfast config`, which checks configuration files, and shows or compares the cluster's configuration.
 
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
+use clap::Subcommand;
 use holdfast_schema::admin::Identity;
 use holdfast_schema::config::{
-    ConfigError, ConfigErrors, FileKind, TextError, check_cluster, decode, kind_of, limits,
-    parse_node,
+    ConfigError, ConfigErrors, FileKind, check_cluster, kind_of, parse_node,
 };
 use holdfast_schema::redact::REDACTED;
 use serde_json::{Value, json};
 
 use super::{Context, history};
-use crate::args::ConfigCommand;
-use crate::edit;
 use crate::failure::Failure;
+use crate::operations::edit;
 
-/// The maximum size of a configuration file. Callers read one byte more than this to detect a file that is too large.
-pub const MAX_FILE_BYTES: u64 = limits::FILE_BYTES as u64;
+/// Configuration.
+#[derive(Subcommand, Debug)]
+pub enum ConfigCommand {
+    /// Check node and cluster files offline, and report all errors
+    Check {
+        /// The files to check
+        #[arg(required = true, value_name = "FILE")]
+        files: Vec<PathBuf>,
+    },
+    /// Show the cluster's configuration as a file for `holdfast apply`
+    Show {
+        /// Show this revision from the history instead of the current one
+        #[arg(long, value_name = "REVISION")]
+        revision: Option<u64>,
+    },
+    /// Show what `holdfast apply` would change, or what has changed since a revision
+    ///
+    /// Only compares. `holdfast apply --dry-run` also checks whether the cluster would accept the change.
+    Diff(history::DiffArgs),
+    /// List the last 100 revisions with time, user, director and message
+    History {
+        /// List only this many of the newest revisions
+        #[arg(long, short = 'n', value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+        limit: Option<u16>,
+    },
+    /// Restore the configuration of an earlier revision, as a new revision
+    ///
+    /// Shows the changes first, and asks for confirmation if run at a terminal. The cluster validates the rollback like
+    /// any other change.
+    Rollback(history::RollbackArgs),
+    /// Keep the change that `holdfast apply --confirm-within` has made
+    Confirm {
+        /// Fail unless this is the revision that awaits confirmation
+        revision: Option<u64>,
+    },
+}
 
 pub async fn run(context: &Context, command: ConfigCommand) -> Result<(), Failure> {
     let prints_settings = matches!(command, ConfigCommand::Show { .. } | ConfigCommand::Diff(_));
@@ -52,27 +84,12 @@ pub async fn run(context: &Context, command: ConfigCommand) -> Result<(), Failur
     }
 }
 
-/// Reads a configuration file as text.
-pub fn read(path: &Path) -> Result<String, Failure> {
-    let shown = path.display();
-    let read_error = |e: std::io::Error| Failure::error(format!("cannot read {shown}: {e}"), "");
-    let mut bytes = Vec::new();
-    let file = std::fs::File::open(path).map_err(read_error)?;
-    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(read_error)?;
-    text(bytes, &shown.to_string())
-}
-
-/// Decodes `bytes` as text. `name` identifies their source in error messages.
-pub fn text(bytes: Vec<u8>, name: &str) -> Result<String, Failure> {
-    decode(bytes).map_err(|e| Failure::error(e.in_file(name), TextError::HINT))
-}
-
 fn check(context: &Context, files: &[PathBuf]) -> Result<(), Failure> {
     let (mut reports, mut lines) = (Vec::new(), Vec::new());
     let (mut invalid, mut unreadable) = (Vec::new(), Vec::new());
     for path in files {
         let name = path.display().to_string();
-        let text = match read(path) {
+        let text = match crate::files::read(path) {
             Ok(text) => text,
             Err(failure) => {
                 unreadable.push(failure);

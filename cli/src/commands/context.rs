@@ -11,7 +11,7 @@ use holdfast_schema::admin::Identity;
 use holdfast_schema::config::DEFAULT_ADMIN_SOCKET;
 use serde_json::json;
 
-use super::{Context, config, token};
+use super::{Context, token};
 use crate::client::Client;
 use crate::contexts::{Contexts, parse_token};
 use crate::failure::Failure;
@@ -87,7 +87,7 @@ async fn read_token() -> Result<AccessToken, Failure> {
     let mut bytes = Vec::new();
     let read = std::io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut bytes);
     read.map_err(|e| Failure::error(format!("standard input: {e}"), ""))?;
-    parse_token(&config::text(bytes, "standard input")?)
+    parse_token(&crate::files::text(bytes, "standard input")?)
 }
 
 async fn add(name: &str, addresses: Vec<String>) -> Result<String, Failure> {

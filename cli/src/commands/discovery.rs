@@ -6,12 +6,12 @@ use holdfast_schema::admin::{SourceList, SourceStatus};
 use holdfast_schema::config::{ClusterSpec, DiscoverySpec, Settings};
 use serde_json::{Value, json};
 
+use super::editing::{Editor, Force, Note};
 use super::listener::already_exists;
 use super::{Context, group, unknown_name};
-use crate::args::{Force, Note};
-use crate::edit::{self, Editor, Item, Options};
 use crate::failure::Failure;
 use crate::flags::{self, Flags, Unset};
+use crate::operations::edit::{self, Item};
 use crate::table::Table;
 use crate::values;
 
@@ -72,13 +72,13 @@ impl std::fmt::Display for SourceId {
 }
 
 pub async fn run(context: &Context, command: DiscoveryCommand) -> Result<(), Failure> {
-    let editor = |options| Editor::new(&context.client, context.output, options);
+    let editor = |options| Editor::new(context, options);
     match command {
         DiscoveryCommand::List { group } => list(context, group.as_deref()).await,
         DiscoveryCommand::Add { id, flags, note } => {
             let mut source = DiscoverySpec { name: id.name.clone(), ..Default::default() };
             flags.apply(&mut source)?;
-            editor(Options::new(note))
+            editor(note.options())
                 .edit(Item::Group(&id.group), &format!("discovery source {id} added"), |spec| {
                     let group = group::find(spec, &id.group)?;
                     if group.discovery.iter().any(|source| source.name == id.name) {
@@ -98,7 +98,7 @@ pub async fn run(context: &Context, command: DiscoveryCommand) -> Result<(), Fai
             if flags.fields.is_empty() && unset.is_empty() {
                 return Err(Failure::usage("no setting was given", "for example, add --weight 50"));
             }
-            editor(Options::new(note))
+            editor(note.options())
                 .edit(Item::Group(&id.group), &format!("discovery source {id} changed"), |spec| {
                     let source = find(spec, &id)?;
                     unset.apply::<flags::ChangedSource>(source);
@@ -111,7 +111,7 @@ pub async fn run(context: &Context, command: DiscoveryCommand) -> Result<(), Fai
         }
         DiscoveryCommand::Remove { id, force, note } => {
             let message = format!("discovery source {id} removed");
-            editor(Options::forcible(note, force))
+            editor(note.forcible(force))
                 .edit(Item::Group(&id.group), &message, |spec| {
                     find(spec, &id)?;
                     group::find(spec, &id.group)?.discovery.retain(|source| source.name != id.name);

@@ -7,10 +7,11 @@ use holdfast_schema::cluster::MemberState;
 use holdfast_schema::config::format_millis;
 use hyper::Method;
 
+use super::Context;
 use super::progress::{Progress, get_with_retry, signals};
-use super::{Context, problems};
 use crate::client::Response;
 use crate::failure::Failure;
+use crate::operations::problems;
 
 /// The interval at which the drain's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,25 +1,70 @@
 //! Implements `holdfast group`, which lists, adds, changes and removes groups of backends.
 
+use clap::Subcommand;
 use holdfast_schema::config::{ClusterSpec, GroupSpec, Settings};
 use serde_json::json;
 
+use super::editing::{Editor, Force, Note};
 use super::listener::already_exists;
 use super::{Context, unknown_name};
-use crate::args::GroupCommand;
 use crate::diff::health as health_text;
-use crate::edit::{self, Editor, Item, Options};
 use crate::failure::Failure;
-use crate::flags::{self, Flags};
+use crate::flags::{self, Flags, Unset};
+use crate::operations::edit::{self, Item};
 use crate::table::Table;
+use crate::values;
+
+/// Server groups.
+#[derive(Subcommand, Debug)]
+pub enum GroupCommand {
+    /// List the groups
+    List,
+    /// Add an empty group; add backends to it with `holdfast backend add`
+    Add {
+        /// The group's name
+        #[arg(value_parser = values::name)]
+        name: String,
+        #[command(flatten)]
+        flags: Flags<flags::Group>,
+        #[command(flatten)]
+        note: Note,
+        #[command(flatten, next_help_heading = "Health check")]
+        health: Flags<flags::Health>,
+    },
+    /// Change a group or its health check; settings that you omit keep their values
+    Set {
+        /// The group's name
+        #[arg(value_parser = values::name)]
+        name: String,
+        #[command(flatten)]
+        unset: Unset,
+        #[command(flatten)]
+        flags: Flags<flags::Group>,
+        #[command(flatten)]
+        note: Note,
+        #[command(flatten, next_help_heading = "Health check")]
+        health: Flags<flags::Health>,
+    },
+    /// Remove a group and its backends; refused while they have sessions, unless forced
+    Remove {
+        /// The group's name
+        #[arg(value_parser = values::name)]
+        name: String,
+        #[command(flatten)]
+        force: Force,
+        #[command(flatten)]
+        note: Note,
+    },
+}
 
 pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure> {
-    let editor = |options| Editor::new(&context.client, context.output, options);
+    let editor = |options| Editor::new(context, options);
     match command {
         GroupCommand::List => list(context).await,
         GroupCommand::Add { name, flags, health, note } => {
             let mut group = GroupSpec::new(&name);
             set(&mut group, &flags, &health)?;
-            editor(Options::new(note))
+            editor(note.options())
                 .edit(Item::Group(&name), &format!("group {name} added"), |spec| {
                     if spec.groups.iter().any(|g| g.name == name) {
                         let hint = format!("change it with `holdfast group set {name}`");
@@ -32,7 +77,7 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
         }
         GroupCommand::Set { name, unset, flags, health, note } => {
             unset.validate::<flags::Group, flags::Health>()?;
-            editor(Options::new(note))
+            editor(note.options())
                 .edit(Item::Group(&name), &format!("group {name} changed"), |spec| {
                     let group = find(spec, &name)?;
                     unset.apply::<flags::Group>(group);
@@ -43,10 +88,10 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
         }
         GroupCommand::Remove { name, force, note } => {
             let message = format!("group {name} removed");
-            editor(Options::forcible(note, force))
+            editor(note.forcible(force))
                 .edit(Item::Group(&name), &message, |spec| {
                     find(spec, &name)?;
-                    require_unused(spec, &name)?;
+                    edit::require_unused(spec, &name)?;
                     spec.groups.retain(|g| g.name != name);
                     Ok(())
                 })
@@ -96,16 +141,4 @@ async fn list(context: &Context) -> Result<(), Failure> {
         }
         table.print()
     })
-}
-
-/// Fails if a listener or one of its rules uses the group.
-pub fn require_unused(spec: &ClusterSpec, name: &str) -> Result<(), Failure> {
-    let users = spec.listeners.iter().filter(|listener| listener.groups().contains(&name));
-    match users.map(|listener| listener.name.as_str()).collect::<Vec<_>>() {
-        none if none.is_empty() => Ok(()),
-        users => Err(Failure::precondition(
-            format!("group \"{name}\" is used by listener {}", users.join(", ")),
-            "remove the listener first, or give it and its rules another group",
-        )),
-    }
 }

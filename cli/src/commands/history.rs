@@ -6,22 +6,22 @@ use std::path::PathBuf;
 use clap::Args;
 use holdfast_import::printable;
 use holdfast_schema::admin::{
-    ChangeNote, ChangeResponse, ConfigDocument, ConfirmRequest, PendingStatus, RevisionList,
-    RollbackRequest,
+    ChangeResponse, ConfigDocument, ConfirmRequest, EditResponse, RevisionList, RollbackRequest,
 };
-use holdfast_schema::cluster::{Author, Cause, RevisionInfo};
-use holdfast_schema::config::format_millis;
+use holdfast_schema::cluster::Cause;
 use hyper::Method;
 use serde_json::json;
-use time::OffsetDateTime;
-use time::macros::format_description;
 
+use super::editing::{Force, Note, show_forecast};
 use super::{Context, apply};
-use crate::args::{Force, Note};
 use crate::client::Response;
+use crate::describe::history::{message_text, notes_text, time_text, user_text};
+use crate::diff;
 use crate::failure::Failure;
+use crate::operations::coverage;
+use crate::operations::edit;
+use crate::operations::problems::pending_text;
 use crate::table::Table;
-use crate::{coverage, diff, edit};
 
 #[derive(Args, Debug)]
 pub struct DiffArgs {
@@ -34,6 +34,12 @@ pub struct DiffArgs {
     /// The cluster file; an alternative to the positional argument
     #[arg(short = 'f', long = "file", value_name = "FILE", conflicts_with = "path")]
     file: Option<PathBuf>,
+    /// Exit with 8 if there is a difference
+    #[arg(long)]
+    exit_code: bool,
+    /// Ignore the drains that `holdfast apply --keep-drains` would keep
+    #[arg(long)]
+    keep_drains: bool,
 }
 
 #[derive(Args, Debug)]
@@ -64,12 +70,20 @@ pub async fn show(context: &Context, revision: u64) -> Result<(), Failure> {
 
 /// Implements `holdfast config diff`.
 pub async fn compare(context: &Context, args: DiffArgs) -> Result<(), Failure> {
+    match (args.exit_code, print_difference(context, args).await?) {
+        (true, true) => Err(Failure::difference()),
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether there is a difference.
+async fn print_difference(context: &Context, args: DiffArgs) -> Result<bool, Failure> {
     let number = args.path.as_ref().and_then(|path| path.to_str()?.parse::<u64>().ok());
     let path = args.path.or(args.file).unwrap_or_default();
     let from = match (number, args.to) {
         // An existing file whose name is a number is still read as a file.
         (Some(from), to) if to.is_some() || !path.is_file() => from,
-        (_, None) => return apply::compare(context, &path).await,
+        (_, None) => return apply::compare(context, &path, args.keep_drains).await,
         (_, Some(_)) => {
             return Err(Failure::usage(
                 "a file can be compared only with the current revision",
@@ -78,16 +92,20 @@ pub async fn compare(context: &Context, args: DiffArgs) -> Result<(), Failure> {
         }
     };
     let old = fetch(context, from).await?.value;
-    let new = match args.to {
+    let mut new = match args.to {
         Some(to) => fetch(context, to).await?.value,
         None => edit::current(&context.client).await?.value,
     };
+    if args.keep_drains {
+        crate::operations::drift::keep_drains(&old.spec, &mut new.spec);
+    }
     let changes = diff::changes(&old.spec, &new.spec);
     let report = json!({ "from": from, "revision": new.revision, "changes": changes });
     context.output.result(&report, || match changes.is_empty() {
         true => format!("no difference between revisions {from} and {}", new.revision),
         false => diff::print(&changes),
-    })
+    })?;
+    Ok(!changes.is_empty())
 }
 
 /// Implements `holdfast config history`.
@@ -122,57 +140,6 @@ pub fn text(list: &RevisionList) -> String {
         Some(pending) => format!("{}\n{}\n", table.print(), pending_text(pending)),
         None => table.print(),
     }
-}
-
-pub fn time_text(time_s: u64) -> Option<String> {
-    let time = OffsetDateTime::from_unix_timestamp(time_s.try_into().ok()?).ok()?;
-    time.format(format_description!("[year]-[month]-[day] [hour]:[minute]:[second]")).ok()
-}
-
-pub fn user_text(author: &Author) -> String {
-    match &author.sudo_user {
-        Some(sudo_user) if *sudo_user != author.user => format!("{sudo_user} as {}", author.user),
-        _ => author.user.clone(),
-    }
-}
-
-/// The facts that the cluster recorded. They have a column of their own, so that a message cannot imitate them.
-pub fn notes_text(info: &RevisionInfo) -> String {
-    let mut notes = Vec::new();
-    if let Cause::Rollback { to } | Cause::AutomaticRollback { to } = info.cause {
-        notes.push(format!("rollback to {to}"));
-    }
-    if info.force.is_some() {
-        notes.push("forced".to_owned());
-    }
-    match (&info.confirmed_by, info.confirm_within_ms) {
-        (Some(author), _) => notes.push(format!("confirmed by {}", user_text(author))),
-        (None, Some(_)) => notes.push("not confirmed".to_owned()),
-        (None, None) => {}
-    }
-    notes.join(", ")
-}
-
-pub fn message_text(info: &RevisionInfo) -> String {
-    match (&info.cause, &info.force) {
-        (Cause::Initial, _) => "the history begins with this configuration".to_owned(),
-        (_, Some(reason)) => format!("{} (--force: {reason})", info.message),
-        (_, None) => info.message.clone(),
-    }
-}
-
-/// Describes the change that awaits confirmation.
-pub fn pending_text(pending: &PendingStatus) -> String {
-    let PendingStatus { revision, rolls_back_to: to, remaining_ms, problem } = pending;
-    let left = match remaining_ms.div_ceil(1_000) {
-        _ if problem.is_some() => {
-            return format!("revision {revision} was not confirmed; ROLLBACK TO {to} OVERDUE");
-        }
-        0 => return format!("revision {revision} was not confirmed; rolling back to {to}"),
-        seconds if seconds < 60 || seconds % 60 == 0 => format_millis(seconds * 1_000),
-        seconds => format!("{}m{}s", seconds / 60, seconds % 60),
-    };
-    format!("revision {revision} awaits `holdfast config confirm`; rollback to {to} in {left}")
 }
 
 /// Fails if the current revision awaits confirmation. A file that equals such a revision is not yet in effect for good.
@@ -225,25 +192,30 @@ pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Fail
             format!("nothing to change: the configuration equals revision {to}")
         });
     }
-    coverage::print(*output, &coverage::notes(client, &current.spec, &restored, false).await);
+    output.notes(&coverage::notes(client, &current.spec, &restored, false).await);
     let asks = !args.dry_run && !args.yes && std::io::stdin().is_terminal();
     match output.is_json() {
         false => output.text(&diff::print(&changes))?,
         true if asks => output.note(&diff::print(&changes)),
         true => {}
     }
+    let options = args.note.forcible(args.force);
+    let path = options.path(client, "/v1/config/rollback").await?;
+    let send = async |dry_run| {
+        let request = RollbackRequest {
+            revision: to,
+            expected_revision: current.revision,
+            dry_run,
+            force: options.force.clone(),
+            note: options.note(),
+        };
+        client.send::<EditResponse>(Method::POST, &path, &request).await
+    };
     if asks {
+        show_forecast(*output, send(true).await?.value.forecast.as_ref(), &mut report);
         apply::confirm()?;
     }
-    let request = RollbackRequest {
-        revision: to,
-        expected_revision: current.revision,
-        dry_run: args.dry_run,
-        force: args.force.force,
-        note: ChangeNote { message: args.note.message, sudo_user: edit::sudo_user() },
-    };
-    let response =
-        client.send::<ChangeResponse>(Method::POST, "/v1/config/rollback", &request).await;
+    let response = send(args.dry_run).await;
     let response = response.map_err(|failure| match failure.code() {
         "revision-conflict" => failure.with_hint(
             "the configuration changed after the difference was shown; see `holdfast config history`",
@@ -251,6 +223,7 @@ pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Fail
         _ => failure,
     })?;
     if args.dry_run {
+        show_forecast(*output, response.value.forecast.as_ref(), &mut report);
         return output.result(&report, || {
             format!(
                 "the cluster would accept this; nothing was changed (revision {})",

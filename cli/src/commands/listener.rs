@@ -1,24 +1,67 @@
 //! Implements `holdfast listener`, which lists, adds, changes and removes listeners.
 
+use clap::Subcommand;
 use holdfast_schema::config::{ClusterSpec, ListenerSpec, ReplicateAfter, format_millis};
 use holdfast_schema::flow::Protocol;
 use serde_json::json;
 
+use super::editing::{Editor, Force, Note};
 use super::{Context, unknown_name};
-use crate::args::ListenerCommand;
-use crate::edit::{self, Editor, Item, Options};
 use crate::failure::Failure;
-use crate::flags::ChangedListener;
+use crate::flags::{self, ChangedListener, Flags, Unset};
+use crate::operations::edit::{self, Item};
 use crate::table::Table;
+use crate::values;
+
+/// Listeners.
+#[derive(Subcommand, Debug)]
+pub enum ListenerCommand {
+    /// List the listeners
+    List,
+    /// Add a listener
+    Add {
+        /// The listener's name
+        #[arg(value_parser = values::name)]
+        name: String,
+        #[command(flatten)]
+        flags: Flags<flags::NewListener>,
+        #[command(flatten)]
+        note: Note,
+    },
+    /// Change a listener; settings that you omit keep their values
+    Set {
+        /// The listener's name
+        #[arg(value_parser = values::name)]
+        name: String,
+        #[command(flatten)]
+        flags: Flags<flags::ChangedListener>,
+        #[command(flatten)]
+        unset: Unset,
+        #[command(flatten)]
+        force: Force,
+        #[command(flatten)]
+        note: Note,
+    },
+    /// Remove a listener; refused while it has sessions, unless forced
+    Remove {
+        /// The listener's name
+        #[arg(value_parser = values::name)]
+        name: String,
+        #[command(flatten)]
+        force: Force,
+        #[command(flatten)]
+        note: Note,
+    },
+}
 
 pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Failure> {
-    let editor = |options| Editor::new(&context.client, context.output, options);
+    let editor = |options| Editor::new(context, options);
     match command {
         ListenerCommand::List => list(context).await,
         ListenerCommand::Add { name, flags, note } => {
             let mut listener = ListenerSpec { name: name.clone(), ..Default::default() };
             flags.apply(&mut listener)?;
-            editor(Options::new(note))
+            editor(note.options())
                 .edit(Item::Listener(&name), &format!("listener {name} added"), |spec| {
                     if spec.listeners.iter().any(|l| l.name == name) {
                         let hint = format!("change it with `holdfast listener set {name}`");
@@ -32,7 +75,7 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
         ListenerCommand::Set { name, flags, unset, force, note } => {
             unset.validate::<ChangedListener, ChangedListener>()?;
             let message = format!("listener {name} changed");
-            editor(Options::forcible(note, force))
+            editor(note.forcible(force))
                 .edit(Item::Listener(&name), &message, |spec| {
                     let listener = find(spec, &name)?;
                     // The second pass resets the keys whose defaults depend on a key that the first pass has set.
@@ -45,7 +88,7 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
         }
         ListenerCommand::Remove { name, force, note } => {
             let message = format!("listener {name} removed");
-            editor(Options::forcible(note, force))
+            editor(note.forcible(force))
                 .edit(Item::Listener(&name), &message, |spec| {
                     find(spec, &name)?;
                     spec.listeners.retain(|l| l.name != name);

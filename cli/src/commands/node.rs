@@ -1,5 +1,6 @@
 //! Implements `holdfast node`, which lists, adds, drains, undrains and removes directors.
 
+use clap::Subcommand;
 use holdfast_schema::admin::{
     ChangeResponse, ClusterStatus, DrainRequest, ForceRequest, NodeAddRequest, NodeAdded, Status,
 };
@@ -7,14 +8,72 @@ use holdfast_schema::config::format_millis;
 use hyper::Method;
 use serde_json::json;
 
+use super::editing::Force;
 use super::{Context, drain};
-use crate::args::NodeCommand;
+use crate::describe::yes_no;
 use crate::diff::variant_name;
 use crate::failure::Failure;
 use crate::table::Table;
+use crate::values;
 
 /// The default time for which `node drain` waits, in addition to `--proxy-deadline`.
 const DRAIN_TIMEOUT_MS: u32 = 120_000;
+
+/// Directors.
+#[derive(Subcommand, Debug)]
+pub enum NodeCommand {
+    /// List the directors
+    List,
+    /// Prepare for a new director to join; prints a one-time token and the command to run on the new machine
+    Add {
+        /// The new director's name: `id` in its node file
+        #[arg(value_parser = values::name)]
+        name: String,
+        /// How long the token is valid
+        #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = values::expiry)]
+        expires: u64,
+        /// Add a tie-breaker to two directors: a member that votes but forwards nothing
+        #[arg(long)]
+        tie_breaker: bool,
+    },
+    /// Move a director's traffic to the other directors; takes seconds and does not interrupt connections
+    ///
+    /// Also drains the proxies on the director's machine. Shows progress and exits when all of them are drained and the
+    /// director's replicas have moved. Interrupting the command does not stop the drain.
+    Drain {
+        /// The director
+        #[arg(value_parser = values::name)]
+        name: String,
+        /// How long to wait; the drain continues after a timeout [default: 2m, plus --proxy-deadline]
+        #[arg(long, value_name = "DURATION", value_parser = values::time)]
+        timeout: Option<u32>,
+        /// When a proxy on the machine closes the connections that remain, such as WebSockets [default: 1m]
+        #[arg(long, value_name = "DURATION", value_parser = values::time)]
+        proxy_deadline: Option<u32>,
+        /// Start the drain and exit without waiting
+        #[arg(long)]
+        no_wait: bool,
+        #[command(flatten)]
+        force: Force,
+    },
+    /// Return a drained director to service, with the proxies that were drained with it
+    Undrain {
+        /// The director
+        #[arg(value_parser = values::name)]
+        name: String,
+    },
+    /// Remove a director from the cluster; revokes its key and quarantines its LIPs
+    Remove {
+        /// The director
+        #[arg(value_parser = values::name)]
+        name: String,
+        /// How long to wait until the replicas of the drained director have moved
+        #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = values::time)]
+        timeout: u32,
+        #[command(flatten)]
+        force: Force,
+    },
+}
 
 pub async fn run(context: &Context, command: NodeCommand) -> Result<(), Failure> {
     match command {
@@ -116,15 +175,6 @@ pub fn table(cluster: &ClusterStatus, local_name: &str) -> String {
     table.omit_if_empty("GROUPS");
     table.omit_if_empty("DOMAIN");
     table.print()
-}
-
-/// Returns `yes`, `no`, or an empty string if the value is unknown.
-pub fn yes_no(value: Option<bool>) -> String {
-    match value {
-        Some(true) => "yes".to_owned(),
-        Some(false) => "no".to_owned(),
-        None => String::new(),
-    }
 }
 
 async fn add_tie_breaker(

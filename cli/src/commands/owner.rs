@@ -9,12 +9,12 @@ use holdfast_schema::config::{ClusterSpec, OwnerSpec};
 use hyper::Method;
 use serde_json::json;
 
+use super::editing::{Force, Note};
 use super::listener::already_exists;
 use super::{Context, node, unknown_name};
-use crate::args::{Force, Note};
-use crate::edit::{self, Options};
 use crate::failure::Failure;
 use crate::flags::{ChangedOwner, Flags, NewOwner, Unset};
+use crate::operations::edit::Options;
 use crate::table::Table;
 use crate::values;
 
@@ -96,7 +96,7 @@ pub async fn run(context: &Context, command: OwnerCommand) -> Result<(), Failure
                 spec.owners.push(owner.clone());
                 Ok(())
             };
-            commit(context, Options::new(note), format!("owner {name} added"), &add).await
+            commit(context, note.options(), format!("owner {name} added"), &add).await
         }
         OwnerCommand::Set { name, flags, unset, force, note } => {
             unset.validate::<ChangedOwner, ChangedOwner>()?;
@@ -105,19 +105,12 @@ pub async fn run(context: &Context, command: OwnerCommand) -> Result<(), Failure
                 unset.apply::<ChangedOwner>(&mut spec.owners[index]);
                 flags.apply(&mut spec.owners[index])
             };
-            commit(context, Options::forcible(note, force), format!("owner {name} changed"), &set)
-                .await
+            commit(context, note.forcible(force), format!("owner {name} changed"), &set).await
         }
         OwnerCommand::Remove { name, force, note } => {
             let remove =
                 |spec: &mut ClusterSpec| position(spec, &name).map(|at| _ = spec.owners.remove(at));
-            commit(
-                context,
-                Options::forcible(note, force),
-                format!("owner {name} removed"),
-                &remove,
-            )
-            .await
+            commit(context, note.forcible(force), format!("owner {name} removed"), &remove).await
         }
     }
 }
@@ -154,7 +147,7 @@ async fn commit(
     message: String,
     change: &dyn Fn(&mut ClusterSpec) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let committed = edit::commit_whole(&context.client, context.output, &options, &change).await?;
+    let committed = super::editing::Editor::new(context, options).edit_whole(change).await?;
     committed.print(context.output, &message)
 }
 

@@ -6,7 +6,7 @@ use holdfast_schema::prefix::Prefix;
 use hyper::Method;
 
 use super::Context;
-use super::session::compact_duration;
+use crate::describe::compact_duration;
 use crate::failure::Failure;
 use crate::table::Table;
 use crate::values;

@@ -10,9 +10,9 @@ use holdfast_schema::config::format_millis;
 use hyper::Method;
 
 use super::Context;
+use super::editing::Force;
 use super::node::send_and_print;
 use super::progress::{Progress, get_with_retry, signals};
-use crate::args::Force;
 use crate::client::Response;
 use crate::failure::Failure;
 use crate::table::Table;
@@ -104,7 +104,8 @@ fn list_text(proxies: &[ProxyStatus]) -> String {
     if proxies.is_empty() {
         return "the cluster has no proxies; `holdfast proxy add NAME` adds one".to_owned();
     }
-    let warnings = warnings(proxies).map(|warning| format!("warning: {warning}\n"));
+    let warnings = crate::operations::problems::proxy_warnings(proxies)
+        .map(|warning| format!("warning: {warning}\n"));
     table(proxies) + &warnings.collect::<String>()
 }
 
@@ -132,13 +133,6 @@ pub fn table(proxies: &[ProxyStatus]) -> String {
         ]);
     }
     table.print()
-}
-
-/// Lists the proxies' problems.
-pub fn warnings(proxies: &[ProxyStatus]) -> impl Iterator<Item = String> {
-    proxies.iter().flat_map(|proxy| {
-        proxy.problems.iter().map(move |problem| format!("proxy {}: {problem}", proxy.name))
-    })
 }
 
 async fn add(context: &Context, name: String, expires_in_s: u64) -> Result<(), Failure> {

@@ -2,15 +2,66 @@
 
 use std::fmt::Write;
 
-use holdfast_schema::admin::{Endpoint, SessionCount, SessionEntry, SessionList, SessionQuery};
+use clap::{Args, Subcommand};
+use holdfast_schema::admin::{
+    Endpoint, SESSION_STATES, SessionCount, SessionEntry, SessionList, SessionQuery,
+};
 use holdfast_schema::config::format_millis;
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
-use super::{Context, node};
-use crate::args::{SessionCommand, SessionFilter};
+use super::Context;
+use crate::describe::{compact_duration, state_text, yes_no};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::table::Table;
+use crate::values;
+
+/// Sessions.
+#[derive(Subcommand, Debug)]
+pub enum SessionCommand {
+    /// List sessions and the directors that forward them
+    List {
+        #[command(flatten)]
+        filter: SessionFilter,
+        /// Maximum number of sessions to list
+        #[arg(long, default_value_t = 1_000, value_name = "N",
+              value_parser = clap::value_parser!(u16).range(1..=10_000))]
+        limit: u16,
+    },
+    /// Show all details of a client's sessions
+    Show {
+        /// The client: ADDRESS:PORT, or ADDRESS for all its ports
+        client: Endpoint,
+    },
+    /// Count sessions by director and state
+    Count {
+        #[command(flatten)]
+        filter: SessionFilter,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct SessionFilter {
+    /// Only sessions of this client
+    #[arg(long, value_name = "ADDRESS[:PORT]")]
+    pub client: Option<Endpoint>,
+    /// Only sessions to this VIP
+    #[arg(long, value_name = "ADDRESS[:PORT]")]
+    pub vip: Option<Endpoint>,
+    /// Only sessions on this backend
+    #[arg(long, value_name = "GROUP/NAME", value_parser = backend_path)]
+    pub backend: Option<String>,
+    /// Only sessions in this state
+    #[arg(long, value_parser = SESSION_STATES)]
+    pub state: Option<String>,
+}
+
+fn backend_path(text: &str) -> Result<String, String> {
+    let (group, name) = text.split_once('/').ok_or("write it as GROUP/NAME")?;
+    values::running_name(group)?;
+    values::name(holdfast_schema::cluster::source_of(name).unwrap_or(name))?;
+    Ok(text.to_owned())
+}
 
 pub async fn run(context: &Context, command: SessionCommand) -> Result<(), Failure> {
     match command {
@@ -82,32 +133,12 @@ fn table(sessions: &[SessionEntry]) -> String {
             session.backend.clone(),
             state_text(session),
             session.director.clone(),
-            node::yes_no(Some(session.replicated)),
+            yes_no(Some(session.replicated)),
             compact_duration(record.created_age_ms),
             compact_duration(record.idle_ms()),
         ]);
     }
     table.print()
-}
-
-/// A session's state. An incomplete handshake is marked if its client has already connected with a SYN cookie.
-pub fn state_text(session: &SessionEntry) -> String {
-    let flags = session.record.flags;
-    match flags.has(SessionFlags::SYN_COOKIE) && !flags.established() && !flags.closing() {
-        true => format!("{},cookie", session.state),
-        false => session.state.clone(),
-    }
-}
-
-/// Formats a duration compactly: `250ms`, `12s`, `5m07s`, `3h20m`.
-pub(super) fn compact_duration(millis: u32) -> String {
-    let seconds = millis / 1_000;
-    match seconds {
-        0 => format!("{millis}ms"),
-        1..60 => format!("{seconds}s"),
-        60..3_600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
-        _ => format!("{}h{:02}m", seconds / 3_600, seconds % 3_600 / 60),
-    }
 }
 
 async fn show(context: &Context, client: Endpoint) -> Result<(), Failure> {
@@ -145,7 +176,7 @@ fn details(session: &SessionEntry) -> String {
         ForwardingMode::DsrTunnel => line("mode", "dsr-tunnel".to_owned()),
     }
     line("director", director.clone());
-    line("replicated", node::yes_no(Some(*replicated)));
+    line("replicated", yes_no(Some(*replicated)));
     line("held by", holders.join(", "));
     line("age", compact_duration(record.created_age_ms));
     line("client", format!("last packet {} ago", compact_duration(record.client.age_ms)));
@@ -182,15 +213,4 @@ async fn count(context: &Context, query: &SessionQuery) -> Result<(), Failure> {
     })?;
     warn_incomplete(context.output, &count.missing);
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::compact_duration;
-
-    #[test]
-    fn durations_are_formatted_compactly() {
-        let shown = [0, 999, 1_000, 59_999, 60_000, 427_000, 12_000_000].map(compact_duration);
-        assert_eq!(shown, ["0ms", "999ms", "1s", "59s", "1m00s", "7m07s", "3h20m"]);
-    }
 }

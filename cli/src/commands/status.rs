@@ -4,19 +4,35 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
+use clap::Args;
 use holdfast_schema::admin::{
     BackendStatus, CertificateStatus, ClusterStatus, FastLaneStatus, FormatStatus, LanStatus,
-    LeadingDrop, Outage, PlacementStatus, RaftGroupStatus, RouterStatus, Status,
+    LeadingDrop, Outage, PlacementStatus, RaftGroupStatus, Status,
 };
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::cluster::source_of;
 use holdfast_schema::config::endpoint_text;
 
-use super::{Context, node, problems, proxy, syn_floods};
-use crate::args::StatusArgs;
+use super::{Context, node, proxy};
+use crate::describe::router_cells;
+use crate::describe::syn_floods;
 use crate::diff::variant_name;
 use crate::failure::Failure;
+use crate::operations::problems;
 use crate::table::Table;
+
+#[derive(Args, Debug)]
+pub struct StatusArgs {
+    /// Exit with 5 unless this director is ready and the cluster has settled
+    #[arg(long)]
+    pub check: bool,
+    /// Exit with 5 if a listener has no healthy backend, no director announces the VIPs, or there is an outage
+    #[arg(long)]
+    pub check_services: bool,
+    /// Show every Raft group
+    #[arg(long)]
+    pub groups: bool,
+}
 
 pub async fn run(context: &Context, args: &StatusArgs) -> Result<(), Failure> {
     let response = context.client.get::<Status>("/v1/status").await?;
@@ -97,11 +113,12 @@ fn text(status: &Status, all_groups: bool) -> String {
                 let _ = write!(out, "\n{}", addresses(lan));
             }
             problems.extend(problems::service_problems(cluster).unwrap_or_default());
+            problems.extend(problems::http_problems(cluster));
             let remedy = problems::DOMAIN_REMEDY;
             problems.extend(
                 problems::domain_problems(cluster).map(|text| format!("{text}\n remedy: {remedy}")),
             );
-            warnings.extend(proxy::warnings(&cluster.proxies));
+            warnings.extend(problems::proxy_warnings(&cluster.proxies));
             warnings.extend(problems::backup_warnings(cluster));
             warnings.extend(problems::backend_warnings(cluster));
             // In LAN mode, a director without a leader follows its own health checks.
@@ -152,7 +169,7 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
     };
     let _ = writeln!(out, "state     {state}");
     if let Some(pending) = &cluster.pending {
-        let _ = writeln!(out, "pending   {}", super::history::pending_text(pending));
+        let _ = writeln!(out, "pending   {}", crate::operations::problems::pending_text(pending));
     }
     for planned in &cluster.planned {
         let _ = writeln!(out, "planned   {} of {}", variant_name(&planned.kind), planned.director);
@@ -191,22 +208,6 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
     if !cluster.backends.is_empty() {
         let _ = write!(out, "\n{}", backends(cluster.backends.iter()));
     }
-}
-
-/// The cells of a router's row.
-pub fn router_cells(router: &RouterStatus) -> [String; 7] {
-    let word = |state: Option<bool>, words: [&str; 2]| {
-        state.map_or("-", |up| words[usize::from(up)]).to_owned()
-    };
-    [
-        router.name.clone().unwrap_or_else(|| router.address.to_string()),
-        router.director.clone(),
-        router.interface.clone(),
-        word(Some(router.established), ["DOWN", "up"]),
-        word(router.bfd_up, ["DOWN", "up"]),
-        word(router.delivers, ["FAILS", "ok"]),
-        format!("{} %", router.sent_percent),
-    ]
 }
 
 /// Describes the remaining lifetime of the CA certificate and of the director certificate that expires first.

@@ -4,7 +4,7 @@
 //! every port of the host. The *key* is in the browser's local storage, which only pages from the console's own port
 //! can read.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -16,6 +16,7 @@ use sha2::{Digest, Sha256};
 
 use super::changes::Plan;
 use super::monitor::Monitor;
+use super::problem::Problem;
 use crate::client::Client;
 use crate::failure::Failure;
 
@@ -26,6 +27,12 @@ const MAX_LOGINS_PER_TOKEN: usize = 8;
 
 /// The time without a request after which a login ends.
 const IDLE_LIMIT: Duration = Duration::from_secs(12 * 3_600);
+
+/// The longest time for which a removed token still receives the shared data.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The time for which a page waits for that verification. A hanging director must not delay the warning about it.
+const VERIFY_WAIT: Duration = Duration::from_millis(300);
 
 /// The number of reviewed changes that a login can still apply.
 const MAX_PLANS: usize = 4;
@@ -49,17 +56,37 @@ pub async fn identify(client: &Client) -> Result<Option<Identity>, Failure> {
     }
 }
 
-/// One browser's rights and data. Logins share no responses of the admin API.
+/// One browser's rights. Logins with the same role share a monitor, so each one verifies its own token.
 pub struct Login {
     pub client: Client,
     pub identity: Identity,
     pub started: Instant,
     pub monitor: Rc<Monitor>,
     used: Cell<Instant>,
+    verified: Cell<Instant>,
+    /// The reason why the token is no longer valid.
+    refusal: OnceCell<Problem>,
     plans: RefCell<VecDeque<(String, Rc<Plan>)>>,
 }
 
 impl Login {
+    /// Fails if the token was removed or has expired. A valid token becomes the one with which the monitor polls.
+    pub async fn verify(self: &Rc<Self>) -> Result<(), Problem> {
+        if self.verified.get().elapsed() >= VERIFY_INTERVAL || self.monitor.lacks_token() {
+            self.verified.set(Instant::now());
+            let login = self.clone();
+            let verification = tokio::task::spawn_local(async move {
+                match identify(&login.client).await.map_err(Problem::from) {
+                    Ok(_) => login.monitor.poll_with(login.client.clone()),
+                    Err(problem) if problem.ends_login() => drop(login.refusal.set(problem)),
+                    Err(_) => {}
+                }
+            });
+            let _ = tokio::time::timeout(VERIFY_WAIT, verification).await;
+        }
+        self.refusal.get().cloned().map_or(Ok(()), Err)
+    }
+
     /// Keeps a reviewed change, and returns its ID.
     pub fn keep(&self, plan: Rc<Plan>) -> String {
         let (id, mut plans) = (new_secret(), self.plans.borrow_mut());
@@ -73,13 +100,6 @@ impl Login {
         let mut plans = self.plans.borrow_mut();
         let index = plans.iter().position(|(other, _)| other == id)?;
         plans.remove(index).map(|(_, plan)| plan)
-    }
-}
-
-/// The polling ends with the login, so that the limits on logins also bound the load on the directors.
-impl Drop for Login {
-    fn drop(&mut self) {
-        self.monitor.stop();
     }
 }
 
@@ -115,13 +135,17 @@ impl Logins {
             all.retain(|id, _| Some(*id) != oldest);
         }
         let (cookie, key, now) = (new_secret(), new_secret(), Instant::now());
-        let monitor = Monitor::new(client.clone());
+        let shared = all.values().find(|login| login.identity.role == identity.role);
+        let monitor =
+            shared.map_or_else(|| Monitor::new(client.clone()), |login| login.monitor.clone());
         let login = Login {
             client,
             identity,
             started: now,
             monitor,
             used: Cell::new(now),
+            verified: Cell::new(now),
+            refusal: OnceCell::new(),
             plans: RefCell::default(),
         };
         all.insert([hash(&cookie), hash(&key)], Rc::new(login));
@@ -212,18 +236,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn displaced_login_stops_polling() {
+    async fn logins_share_a_monitor_that_stops_with_the_last_one() {
         let test = async {
             let logins = Logins::default();
-            let secrets = add(&logins, "ann");
-            let monitor = find(&logins, &secrets).unwrap().monitor.clone();
-            monitor.view().await;
-            assert_eq!(Rc::strong_count(&monitor), 3, "the test, the login and the polling task");
-            set_idle(&logins, &secrets, IDLE_LIMIT / 2);
-            for _ in 0..MAX_LOGINS_PER_TOKEN {
-                add(&logins, "ann");
-            }
-            while Rc::strong_count(&monitor) > 1 {
+            let [ann, bob] =
+                ["ann", "bob"].map(|token| find(&logins, &add(&logins, token)).unwrap());
+            let viewer =
+                Identity { role: holdfast_schema::admin::Role::Viewer, ..Identity::local() };
+            let viewer = find(&logins, &logins.add(ann.client.clone(), viewer)).unwrap();
+            assert!(
+                Rc::ptr_eq(&ann.monitor, &bob.monitor)
+                    && !Rc::ptr_eq(&ann.monitor, &viewer.monitor)
+            );
+            ann.monitor.view().await;
+            let monitor = Rc::downgrade(&ann.monitor);
+            [ann, bob].into_iter().for_each(|login| logins.remove(&login));
+            while monitor.strong_count() > 0 {
                 sleep(Duration::from_millis(10)).await;
             }
         };

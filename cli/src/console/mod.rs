@@ -4,7 +4,7 @@
 //! repeatedly and merges it into that document.
 //!
 //! - [`server`] accepts connections, [`site`] validates `Host` and `Origin`, and [`routes`] dispatches requests.
-//! - [`logins`] holds each browser's rights. A login has its own [`monitor`], which polls the cluster into a [`view`].
+//! - [`logins`] holds each browser's rights. Each role has a [`monitor`], which polls the cluster into a [`view`].
 //! - [`pages`] renders the view with the elements in [`html`], and [`forms`] derives forms from the key table.
 //! - [`changes`] turns a form into a request to the admin API, which is sent only after the user has reviewed it.
 
@@ -21,7 +21,7 @@ mod site;
 mod view;
 mod visit;
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::rc::Rc;
 
@@ -32,8 +32,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::LocalSet;
 
 use crate::client::Client;
-use crate::commands::Context;
 use crate::failure::Failure;
+use crate::output::Context;
 use crate::output::Output;
 use logins::Logins;
 use site::Site;
@@ -49,6 +49,12 @@ pub struct ConsoleArgs {
     /// A PEM file with the private key, without a passphrase; not needed if the key is in the certificate's file
     #[arg(long, value_name = "FILE", requires = "certificate")]
     key: Option<PathBuf>,
+    /// Serve a team behind a reverse proxy, under this https URL, which may have a path
+    #[arg(long, value_name = "URL", requires = "listen", value_parser = site::Public::parse)]
+    url: Option<site::Public>,
+    /// Take the members' addresses from the header X-Forwarded-For of this proxy; may be repeated
+    #[arg(long, value_name = "ADDRESS", requires = "url")]
+    trusted_proxy: Vec<IpAddr>,
 }
 
 /// The state that all connections share.
@@ -107,7 +113,12 @@ pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
     let console = Rc::new(Console {
         client: context.client.clone(),
         output: context.output,
-        site: Site { address: listener.local_addr().map_err(failed)?, tls },
+        site: Site {
+            address: listener.local_addr().map_err(failed)?,
+            tls,
+            public: args.url,
+            proxies: args.trusted_proxy,
+        },
         logins: Logins::default(),
     });
     let handle =
@@ -115,6 +126,9 @@ pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
     let (mut interrupt, mut terminate) =
         (handle(SignalKind::interrupt())?, handle(SignalKind::terminate())?);
     let usage = match console.site.is_team() {
+        true if console.site.public.is_some() => {
+            "Members log in with their tokens, through the proxy:"
+        }
         true => "Members log in with their tokens, under a name that the certificate contains:",
         false => "Open this link, which works once:",
     };

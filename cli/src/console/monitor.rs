@@ -1,4 +1,4 @@
-//! Polls the cluster for one login, for as long as its browser requests pages.
+//! Polls the cluster for the logins of one role, for as long as their browsers request pages.
 //!
 //! The status and the counters are polled separately. The response with the counters waits for every director, so it is
 //! slow exactly when the status must report a dead director.
@@ -21,6 +21,7 @@ use crate::client::Client;
 
 const STATUS_INTERVAL: Duration = Duration::from_millis(400);
 const TRAFFIC_INTERVAL: Duration = Duration::from_millis(800);
+const EVENTS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How much longer than usual a request may take before it counts as late.
 const PATIENCE: Duration = Duration::from_millis(800);
@@ -41,7 +42,7 @@ fn no_response() -> Problem {
 }
 
 pub struct Monitor {
-    client: Client,
+    client: RefCell<Client>,
     view: watch::Sender<Rc<View>>,
     /// The time until which polling continues. It is `None` while no task polls.
     wanted_until: Cell<Option<Instant>>,
@@ -55,7 +56,7 @@ impl Monitor {
     pub fn new(client: Client) -> Rc<Monitor> {
         let view = watch::Sender::new(Rc::default());
         Rc::new(Monitor {
-            client,
+            client: client.into(),
             view,
             wanted_until: Cell::new(None),
             hurry: Notify::new(),
@@ -91,14 +92,27 @@ impl Monitor {
         self.wait_for(2 * PATIENCE, is_current).await;
     }
 
-    /// Ends the polling.
-    pub fn stop(&self) {
-        self.wanted_until.set(self.wanted_until.get().map(|_| Instant::now()));
+    fn client(&self) -> Client {
+        self.client.borrow().clone()
+    }
+
+    /// Whether the token with which the monitor polls was refused.
+    pub fn lacks_token(&self) -> bool {
+        self.view.borrow().failure.as_ref().is_some_and(Problem::ends_login)
+    }
+
+    pub fn poll_with(&self, client: Client) {
+        self.client.replace(client);
+        if self.lacks_token() {
+            self.update(|view| view.failure = None);
+            self.hurry.notify_one();
+        }
     }
 
     /// The configuration with the listeners and groups of the owners' services. It is fetched once for each change.
     pub async fn config(
         &self,
+        client: &Client,
         [revision, services]: [u64; 2],
         limit: Duration,
     ) -> Result<Rc<ConfigDocument>, Problem> {
@@ -110,11 +124,9 @@ impl Monitor {
         {
             return Ok(config.clone());
         }
-        let mut config: ConfigDocument = get_within(&self.client, "/v1/config", limit).await?;
+        let mut config: ConfigDocument = get_within(client, "/v1/config", limit).await?;
         if services > 0 {
-            get_within::<OwnerList>(&self.client, "/v1/owners", limit)
-                .await?
-                .add_to(&mut config.spec);
+            get_within::<OwnerList>(client, "/v1/owners", limit).await?.add_to(&mut config.spec);
         }
         let config = Rc::new(config);
         self.config.replace(Some(([revision, services], config.clone())));
@@ -134,6 +146,7 @@ impl Monitor {
         tokio::select! {
             () = self.poll_status() => {}
             () = self.poll_traffic() => {}
+            () = self.poll_events() => {}
         }
         // The next request must not receive old data, because the login's token may have been removed by then.
         self.update(|view| *view = View::default());
@@ -141,13 +154,14 @@ impl Monitor {
         self.wanted_until.set(None);
     }
 
-    async fn poll_status(&self) {
+    async fn poll_status(self: &Rc<Self>) {
         // The shorter of the last two durations, so that one slow response does not delay the next warning.
         let (mut usual, mut previous) = (PATIENCE / 2, PATIENCE / 2);
-        while self.wanted_until.get() > Some(Instant::now()) {
-            let started = Instant::now();
+        // This task has the last reference once all logins have ended.
+        while self.wanted_until.get() > Some(Instant::now()) && Rc::strong_count(self) > 1 {
+            let (started, client) = (Instant::now(), self.client());
             let mut request =
-                std::pin::pin!(get_within::<Status>(&self.client, "/v1/status", REQUEST_TIMEOUT));
+                std::pin::pin!(get_within::<Status>(&client, "/v1/status", REQUEST_TIMEOUT));
             let response = match timeout(PATIENCE + usual, request.as_mut()).await {
                 Ok(response) => response,
                 Err(_) => {
@@ -174,7 +188,7 @@ impl Monitor {
         let mut drains = BTreeMap::new();
         for node in nodes.filter(|node| node.up && node.state == MemberState::Draining) {
             let path = child("/v1/nodes", &node.name) + "/drain";
-            let drain = get_within(&self.client, &path, STATUS_INTERVAL).await.ok();
+            let drain = get_within(&self.client(), &path, STATUS_INTERVAL).await.ok();
             let drain = drain.or_else(|| view.drains.get(&node.name).cloned());
             drains.extend(drain.map(|drain| (node.name.clone(), drain)));
         }
@@ -182,11 +196,19 @@ impl Monitor {
         self.update(|view| view.drains = drains);
     }
 
+    async fn poll_events(&self) {
+        loop {
+            let events = get_within(&self.client(), "/v1/events?limit=8", REQUEST_TIMEOUT).await;
+            self.update(|view| view.events = events.ok().map(Rc::new));
+            sleep(EVENTS_INTERVAL).await;
+        }
+    }
+
     async fn poll_traffic(&self) {
         let mut limit = PATIENCE;
         loop {
-            let started = Instant::now();
-            let request = self.client.get_parsed::<DirectorReports<Traffic>>("/v1/traffic");
+            let (started, client) = (Instant::now(), self.client());
+            let request = client.get_parsed::<DirectorReports<Traffic>>("/v1/traffic");
             let Ok(response) = timeout(limit, request).await else {
                 // A new request skips a director that has been marked as down in the meantime.
                 if limit > 2 * PATIENCE {

@@ -13,11 +13,13 @@ pub struct Problem {
     pub message: String,
     pub hint: String,
     pub field: Option<String>,
+    /// The field's current text, if another user has changed it.
+    pub current: Option<String>,
 }
 
 impl Problem {
     pub fn new(code: &'static str, message: impl Into<String>, hint: impl Into<String>) -> Problem {
-        Problem { code, message: message.into(), hint: hint.into(), field: None }
+        Problem { code, message: message.into(), hint: hint.into(), field: None, current: None }
     }
 
     /// The value of a form field is invalid.
@@ -46,7 +48,7 @@ impl From<Failure> for Problem {
 impl Render for Problem {
     fn render(&self) -> Markup {
         html! {
-            .notice.bad role="alert" data-field=[&self.field] {
+            .notice.bad role="alert" data-field=[&self.field] data-current=[&self.current] {
                 @for line in self.message.lines() { p { strong { (prose(&sentence(line))) } } }
                 @if !self.hint.is_empty() { p { (prose(&sentence(&self.hint))) } }
             }

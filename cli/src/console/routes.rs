@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_schema::admin::Identity;
+use holdfast_schema::admin::{ConfigDocument, Identity};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
@@ -31,7 +31,9 @@ const MAX_LOGIN_BYTES: usize = 16 << 10;
 const MAX_FORM_BYTES: usize = 4 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(20);
 
-const HEADERS: [(&str, &str); 6] = [
+const HEADERS: [(&str, &str); 7] = [
+    // The script distinguishes the console's responses from a proxy's by this header.
+    ("x-console", "1"),
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -51,11 +53,12 @@ macro_rules! assets {
 }
 
 /// The path, media type and content of each static file.
-const ASSETS: [(&str, &str, &str); 8] = assets![
+const ASSETS: [(&str, &str, &str); 9] = assets![
     "base.css" "text/css",
     "components.css" "text/css",
     "graphs.css" "text/css",
     "icon.svg" "image/svg+xml",
+    "drafts.js" "text/javascript",
     "forms.js" "text/javascript",
     "main.js" "text/javascript",
     "merge.js" "text/javascript",
@@ -83,7 +86,8 @@ async fn dispatch(
     request: Request<Incoming>,
 ) -> Response {
     let (head, body) = request.into_parts();
-    let (path, host) = (head.uri.path(), text_of(&head, "host").unwrap_or_default());
+    let (path, host) =
+        (console.site.local_path(head.uri.path()), text_of(&head, "host").unwrap_or_default());
     if !console.site.serves(host) {
         let text = "The console is not served under this name. Use the address that `holdfast console` printed.\n";
         return content(StatusCode::MISDIRECTED_REQUEST, "text/plain", text);
@@ -100,7 +104,15 @@ async fn dispatch(
         );
     }
     if is_post && path == "/login" {
-        return match log_in(console, peer, body).await {
+        let forwarded = head
+            .headers
+            .get_all("x-forwarded-for")
+            .iter()
+            .next_back()
+            .filter(|_| console.site.proxies.contains(&peer));
+        let member =
+            forwarded.and_then(|list| list.to_str().ok()?.rsplit(',').next()?.trim().parse().ok());
+        return match log_in(console, member.unwrap_or(peer), body).await {
             Ok([cookie, key]) => with_cookie(
                 content(StatusCode::OK, "text/plain", key),
                 &console.site.cookie(&cookie),
@@ -112,7 +124,7 @@ async fn dispatch(
     if key.is_none() && !is_post {
         return match ASSETS.iter().find(|(name, ..)| *name == path) {
             Some((_, kind, text)) => content(StatusCode::OK, kind, *text),
-            None => markup(StatusCode::OK, layout::document()),
+            None => markup(console, StatusCode::OK, layout::document()),
         };
     }
     let prefix = console.site.cookie_name() + "=";
@@ -131,26 +143,45 @@ async fn dispatch(
     if is_post {
         match read(body, MAX_FORM_BYTES).await {
             Ok(form) => parameters.extend(&form),
-            Err(problem) => return markup(StatusCode::PAYLOAD_TOO_LARGE, problem.render()),
+            Err(problem) => {
+                return markup(console, StatusCode::PAYLOAD_TOO_LARGE, problem.render());
+            }
         }
     }
     if head.headers.contains_key(REFRESH_HEADER) {
         login.monitor.next_status().await;
     }
+    let verified = login.verify().await;
     let visit = Visit::new(login, path, parameters).await;
-    let result = match (&visit.view.failure, is_post) {
-        (Some(problem), _) if problem.ends_login() => Err(problem.clone()),
+    let result = match (verified, is_post) {
+        (Err(problem), _) => Err(problem),
+        (_, false) if path == "/cluster.toml" => {
+            match visit.get::<ConfigDocument>("/v1/config").await {
+                Ok(config) => {
+                    return content(
+                        StatusCode::OK,
+                        "application/toml",
+                        config.spec.to_toml_at(config.revision),
+                    );
+                }
+                Err(problem) => {
+                    return markup(console, StatusCode::UNPROCESSABLE_ENTITY, problem.render());
+                }
+            }
+        }
         (_, true) => changes::post(&visit).await,
         (_, false) => pages::get(&visit).await,
     };
     match result {
-        Ok(page) => markup(StatusCode::OK, page),
+        Ok(page) => markup(console, StatusCode::OK, page),
         Err(problem) if problem.ends_login() => {
             console.logins.remove(&visit.login);
             login_page(console, Some(&problem))
         }
-        Err(problem) if is_post => markup(StatusCode::UNPROCESSABLE_ENTITY, problem.render()),
-        Err(problem) => markup(StatusCode::OK, pages::failed(&visit, &problem)),
+        Err(problem) if is_post => {
+            markup(console, StatusCode::UNPROCESSABLE_ENTITY, problem.render())
+        }
+        Err(problem) => markup(console, StatusCode::OK, pages::failed(&visit, &problem)),
     }
 }
 
@@ -206,11 +237,15 @@ fn login_page(console: &Console, problem: Option<&Problem>) -> Response {
         true => Problem::new(problem.code, &problem.message, ""),
         false => problem.clone(),
     });
-    markup(StatusCode::UNAUTHORIZED, layout::login(console.site.is_team(), problem.as_ref()))
+    markup(
+        console,
+        StatusCode::UNAUTHORIZED,
+        layout::login(console.site.is_team(), problem.as_ref()),
+    )
 }
 
-fn markup(status: StatusCode, markup: Markup) -> Response {
-    content(status, "text/html", markup.into_string())
+fn markup(console: &Console, status: StatusCode, markup: Markup) -> Response {
+    content(status, "text/html", console.site.with_prefix(markup.into_string()))
 }
 
 fn content(status: StatusCode, kind: &str, body: impl Into<Bytes>) -> Response {

@@ -59,7 +59,10 @@ pub async fn serve(listener: TcpListener, console: Rc<Console>, limits: Limits) 
             continue;
         };
         let peer = peer.ip().to_canonical();
-        make_room(&mut open, peer, limits);
+        // Behind a proxy, all members have its address.
+        let per_address =
+            if console.site.public.is_some() { limits.connections } else { limits.per_address };
+        make_room(&mut open, peer, Limits { per_address, ..limits });
         let authenticated = Rc::new(Cell::new(false));
         let served = connection(stream, peer, authenticated.clone(), console.clone(), limits);
         open.push(Connection { peer, task: tokio::task::spawn_local(served), authenticated });
@@ -125,11 +128,11 @@ mod tests {
     use tokio::task::LocalSet;
 
     use super::*;
-    use crate::args::Format;
     use crate::client::Client;
     use crate::console::logins::Logins;
     use crate::console::site::{Site, Tls};
     use crate::failure::Failure;
+    use crate::output::Format;
     use crate::output::Output;
 
     /// It is shorter than the time limit for a request's body, and than hyper's default for a header.
@@ -144,7 +147,12 @@ mod tests {
         let console = Rc::new(Console {
             client: Client::unusable(Failure::error("there is no director", "")),
             output: Output { format: Format::Json },
-            site: Site { address: listener.local_addr().unwrap(), tls },
+            site: Site {
+                address: listener.local_addr().unwrap(),
+                tls,
+                public: None,
+                proxies: Vec::new(),
+            },
             logins: Logins::default(),
         });
         let tasks = LocalSet::new();

@@ -50,7 +50,7 @@ impl Tls {
 }
 
 /// The subject alternative names of a certificate in DER form.
-pub fn names(der: &[u8]) -> Vec<String> {
+fn names(der: &[u8]) -> Vec<String> {
     let Ok((_, certificate)) = x509_parser::parse_x509_certificate(der) else { return Vec::new() };
     let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
     let text = |name: &GeneralName<'_>| match *name {
@@ -65,18 +65,70 @@ pub fn names(der: &[u8]) -> Vec<String> {
     extension.value.general_names.iter().filter_map(text).collect()
 }
 
+/// The URL under which a reverse proxy offers the console.
+#[derive(Clone, Debug)]
+pub struct Public {
+    authority: Authority,
+    /// The path, without a trailing slash.
+    prefix: String,
+}
+
+impl Public {
+    pub fn parse(url: &str) -> Result<Public, &'static str> {
+        let rest = url.strip_prefix("https://").ok_or("it must begin with https://")?;
+        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "-_/".contains(c))
+            && !path.contains("//")
+            && !host.contains('@');
+        let authority =
+            host.to_ascii_lowercase().trim_end_matches(":443").parse().ok().filter(|_| is_plain);
+        let authority =
+            authority.ok_or("write a host, and a path of letters, digits, `-`, `_` and `/`")?;
+        Ok(Public { authority, prefix: path.trim_end_matches('/').to_owned() })
+    }
+}
+
 /// The console's address.
 pub struct Site {
     pub address: SocketAddr,
     pub tls: Option<Tls>,
+    pub public: Option<Public>,
+    /// The reverse proxies that may name a member's address.
+    pub proxies: Vec<IpAddr>,
 }
 
 impl Site {
     pub fn is_team(&self) -> bool {
-        self.tls.is_some()
+        self.tls.is_some() || self.public.is_some()
+    }
+
+    fn prefix(&self) -> &str {
+        self.public.as_ref().map_or("", |public| &public.prefix)
+    }
+
+    /// Removes the prefix from a request's path, unless the proxy has done so.
+    pub fn local_path<'p>(&self, path: &'p str) -> &'p str {
+        match path.strip_prefix(self.prefix()) {
+            Some("") => "/",
+            Some(rest) if rest.starts_with('/') => rest,
+            _ => path,
+        }
+    }
+
+    /// Adds the prefix to the paths in a page. Templates escape quotes, so only attributes can match.
+    pub fn with_prefix(&self, html: String) -> String {
+        let attributes = ["href", "src", "action", "data-review", "data-next"]
+            .into_iter()
+            .filter(|_| !self.prefix().is_empty());
+        attributes.fold(html, |html, name| {
+            html.replace(&format!(" {name}=\"/"), &format!(" {name}=\"{}/", self.prefix()))
+        })
     }
 
     pub fn url(&self) -> String {
+        if let Some(Public { authority, prefix }) = &self.public {
+            return format!("https://{authority}{prefix}/");
+        }
         let Some(tls) = &self.tls else { return format!("http://{}/", self.address) };
         let name = names(&tls.certificate).into_iter().find(|name| !name.starts_with('*'));
         match (name, self.address.port()) {
@@ -90,6 +142,9 @@ impl Site {
     /// address. The port is ignored, because a tunnel may change it.
     pub fn serves(&self, host: &str) -> bool {
         let Ok(authority) = host.parse::<Authority>() else { return false };
+        if self.public.as_ref().is_some_and(|public| public.authority.host() == authority.host()) {
+            return true;
+        }
         let name = authority.host().trim_matches(['[', ']']);
         let Some(tls) = &self.tls else {
             return name == "localhost" || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
@@ -102,12 +157,18 @@ impl Site {
 
     /// The `Origin` header of the console's own pages.
     pub fn origin(&self, host: &str) -> String {
+        let host = self.public.as_ref().map_or(host, |public| public.authority.as_str());
         format!("{}://{host}", if self.is_team() { "https" } else { "http" })
     }
 
     /// The name of the login's cookie. It contains the port, because all ports of a host share their cookies.
     pub fn cookie_name(&self) -> String {
-        format!("{}holdfast-{}", if self.is_team() { "__Host-" } else { "" }, self.address.port())
+        format!(
+            "{}holdfast-{}{}",
+            if self.is_team() { "__Host-" } else { "" },
+            self.address.port(),
+            self.prefix().replace('/', ".")
+        )
     }
 
     /// A `Set-Cookie` header. The empty value removes the cookie.

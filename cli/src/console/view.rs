@@ -1,4 +1,4 @@
-//! Accumulates the responses that a login's monitor receives: the state of the cluster, recent rates, and events. This
+//! Accumulates the responses that a monitor receives: the state of the cluster, recent rates, and events. This
 //! module does no I/O.
 
 use std::cell::RefCell;
@@ -7,14 +7,14 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use holdfast_schema::admin::{
-    ClusterStatus, DirectorReports, DrainStatus, NodeStatus, Status, Traffic,
+    ClusterStatus, DirectorReports, DrainStatus, EventList, NodeStatus, Status, Traffic,
 };
 use holdfast_schema::cluster::MemberState;
 
-use super::html::{Tone, count};
+use super::html::Tone;
 use super::problem::Problem;
-use crate::commands::top::model::{Row, Severity, problem_rows};
-use crate::commands::top::rates::{Numbers, Rates, add};
+use crate::operations::problems;
+use crate::operations::rates::{Numbers, Rates, add};
 
 /// The time that a graph covers.
 pub const WINDOW: Duration = Duration::from_secs(120);
@@ -26,9 +26,7 @@ pub const FAILED: usize = 2;
 pub const BITS_IN: usize = 3;
 pub const BITS_OUT: usize = 4;
 
-const MAX_EVENTS: usize = 8;
-
-/// If more listeners than this have traffic, only the displayed listener's rates are kept for a graph.
+/// If more listeners than this have traffic, only the displayed listeners' rates are kept for a graph.
 const MAX_GRAPHED_LISTENERS: usize = 64;
 
 /// How long the other directors' additional sessions are attributed to a director that has stopped serving.
@@ -53,13 +51,6 @@ pub fn total(directors: &BTreeMap<String, Numbers>) -> Numbers {
     let mut sum = Numbers::default();
     directors.values().for_each(|numbers| add(&mut sum, *numbers));
     sum
-}
-
-#[derive(Clone)]
-pub struct Event {
-    pub at: Instant,
-    pub tone: Tone,
-    pub text: String,
 }
 
 /// The movement of sessions since a director has failed or begun to drain.
@@ -87,12 +78,11 @@ pub struct View {
     /// The reason why the counters of a director, or of all directors under the empty name, are missing.
     pub uncounted: BTreeMap<String, String>,
     pub history: VecDeque<Rc<Point>>,
-    /// The listener whose page was requested last.
-    pub displayed_listener: Rc<RefCell<String>>,
+    /// The listeners whose pages were requested last.
+    displayed: Rc<RefCell<VecDeque<String>>>,
     pub drains: BTreeMap<String, DrainStatus>,
     pub handovers: BTreeMap<String, Handover>,
-    /// The newest event comes first.
-    pub events: VecDeque<Event>,
+    pub events: Option<Rc<EventList>>,
     /// The time and the reason of each backend's last failed check, by `GROUP/NAME`.
     pub last_failures: Rc<HashMap<String, (Instant, String)>>,
 }
@@ -119,28 +109,32 @@ fn sessions(point: &Point, director: &str) -> Option<u64> {
 }
 
 impl View {
+    /// Keeps a listener's rates for its graph.
+    pub fn display(&self, listener: &str) {
+        let mut names = self.displayed.borrow_mut();
+        names.retain(|name| name != listener);
+        names.push_front(listener.to_owned());
+        names.truncate(MAX_GRAPHED_LISTENERS);
+    }
+
     pub fn cluster(&self) -> Option<&ClusterStatus> {
         self.status.as_ref()?.cluster.as_ref()
     }
 
     /// The problems and the warnings, in that order.
     pub fn problems(&self) -> Vec<(Tone, String)> {
-        let classify = |row: Row| {
-            let is_planned = row.detail.starts_with("a planned change ")
-                || row.detail.starts_with("replicas ")
-                || row.detail.ends_with(" is draining")
-                || row.detail.ends_with(" is joining");
-            (
-                if row.severity == Severity::Problem && !is_planned {
-                    Tone::Bad
-                } else {
-                    Tone::Warn
-                },
-                row.detail,
-            )
+        let is_planned = |text: &str| {
+            text.starts_with("a planned change ")
+                || text.starts_with("replicas ")
+                || text.ends_with(" is draining")
+                || text.ends_with(" is joining")
         };
-        let rows = self.status.as_deref().map(problem_rows).unwrap_or_default();
-        let mut problems: Vec<_> = rows.into_iter().map(classify).collect();
+        let [found, warnings] = self.status.as_deref().map(problems::all).unwrap_or_default();
+        let found = found
+            .into_iter()
+            .map(|text| (if is_planned(&text) { Tone::Warn } else { Tone::Bad }, text));
+        let mut problems: Vec<_> =
+            found.chain(warnings.into_iter().map(|text| (Tone::Warn, text))).collect();
         problems.sort_by_key(|(tone, _)| *tone);
         problems
     }
@@ -151,7 +145,7 @@ impl View {
         let Some(cluster) = &status.cluster else { return };
         self.record_failures(cluster, now);
         if let Some(before) = previous.as_ref().and_then(|previous| previous.cluster.as_ref()) {
-            self.compare(before, cluster, now);
+            self.track_handovers(before, cluster, now);
         }
     }
 
@@ -169,34 +163,9 @@ impl View {
         }
     }
 
-    fn compare(&mut self, before: &ClusterStatus, cluster: &ClusterStatus, now: Instant) {
-        let mut events = Vec::new();
-        if before.revision != cluster.revision {
-            events.push((
-                Tone::Idle,
-                format!("The configuration is at revision {}", cluster.revision),
-            ));
-        } else if before.backends.len() == cluster.backends.len() {
-            for (tone, healthy, word) in
-                [(Tone::Bad, false, "unhealthy"), (Tone::Good, true, "healthy")]
-            {
-                let pairs = before.backends.iter().zip(&cluster.backends);
-                let mut changed = pairs.filter(|(old, new)| {
-                    (old.healthy, new.healthy) == (Some(!healthy), Some(healthy))
-                        && old.name == new.name
-                });
-                events.extend(changed.next().map(|(_, first)| match changed.count() {
-                    0 => (tone, format!("Backend {}/{} became {word}", first.group, first.name)),
-                    more => (tone, format!("{} became {word}", count(more + 1, "backend"))),
-                }));
-            }
-        }
+    fn track_handovers(&mut self, before: &ClusterStatus, cluster: &ClusterStatus, now: Instant) {
         for node in &cluster.nodes {
-            let (old, (tone, state)) =
-                (before.nodes.iter().find(|old| old.id == node.id), director_state(node));
-            if old.is_none_or(|old| director_state(old).1 != state) {
-                events.push((tone, format!("Director {} is {state}", node.name)));
-            }
+            let old = before.nodes.iter().find(|old| old.id == node.id);
             let last = self
                 .history
                 .iter()
@@ -220,10 +189,6 @@ impl View {
         }
         self.handovers
             .retain(|name, _| cluster.nodes.iter().any(|node| node.name == *name && !serves(node)));
-        for (tone, text) in events {
-            self.events.push_front(Event { at: now, tone, text });
-        }
-        self.events.truncate(MAX_EVENTS);
     }
 
     pub fn record_traffic(
@@ -237,14 +202,18 @@ impl View {
                 missing: [(String::new(), reason)].into(),
             });
         let rates = Rates::between(&self.counters, &directors);
-        let (listeners, other_listeners) =
-            match rates.listeners.by_name.len() <= MAX_GRAPHED_LISTENERS {
-                true => (rates.listeners.by_name.clone(), rates.listeners.idle),
-                false => {
-                    let name = self.displayed_listener.borrow();
-                    ([(name.clone(), rates.listeners.get(&name))].into(), Numbers::default())
-                }
-            };
+        let (listeners, other_listeners) = match rates.listeners.by_name.len()
+            <= MAX_GRAPHED_LISTENERS
+        {
+            true => (rates.listeners.by_name.clone(), rates.listeners.idle),
+            false => {
+                let names = self.displayed.borrow();
+                (
+                    names.iter().map(|name| (name.clone(), rates.listeners.get(name))).collect(),
+                    Numbers::default(),
+                )
+            }
+        };
         let point =
             Point { at: now, directors: rates.directors.clone(), listeners, other_listeners };
         for (name, handover) in

@@ -39,6 +39,22 @@ impl Parameters {
         self.0.get(name).map_or("", |text| text.trim())
     }
 
+    /// Fails if a submitted field had another value when its form was opened, because that change would be undone.
+    pub fn require_unchanged(&self, name: &str, current: &str) -> Result<(), Problem> {
+        if self.0.get(&format!("was.{name}")).is_none_or(|was| was == current)
+            || self.text(name) == current
+        {
+            return Ok(());
+        }
+        let shown =
+            if current.is_empty() { "its default".to_owned() } else { current.replace('\n', ", ") };
+        Err(Problem {
+current: Some(current.to_owned()),
+hint: "a list now contains both changes, and any other field keeps your value; check it, and review again".to_owned(),
+..Problem::in_field(name, format!("someone else has meanwhile changed this to {shown}"))
+})
+    }
+
     /// Parses a field with `parse`, unless the field is empty.
     pub fn read<T>(
         &self,
@@ -113,7 +129,10 @@ impl Visit {
     /// The configuration that belongs to the last known state.
     pub async fn config(&self) -> Result<Rc<ConfigDocument>, Problem> {
         let ClusterStatus { revision, services_version, .. } = self.cluster()?;
-        self.login.monitor.config([*revision, services_version.unwrap_or(0)], PAGE_TIMEOUT).await
+        self.login
+            .monitor
+            .config(&self.login.client, [*revision, services_version.unwrap_or(0)], PAGE_TIMEOUT)
+            .await
     }
 
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Problem> {

@@ -4,8 +4,8 @@ use holdfast_schema::admin::{AddressState, ClusterStatus, MachineList, Status};
 use holdfast_schema::config::AnnounceMode;
 
 use super::report::{Check, Report, Severity};
-use crate::commands::{problems, proxy};
 use crate::machine::list;
+use crate::operations::problems;
 
 /// The difference between two clocks, in milliseconds, above which a warning is reported.
 const CLOCK_WARNING_MS: u64 = 1_000;
@@ -232,7 +232,7 @@ fn services(cluster: &ClusterStatus, is_lan: bool, report: &mut Report) {
             false => report.warning(Check::Services, warning, remedy),
         }
     }
-    for warning in proxy::warnings(&cluster.proxies) {
+    for warning in problems::proxy_warnings(&cluster.proxies) {
         report.warning(Check::Services, warning, "see `holdfast proxy list` and the proxy's log");
     }
 }

@@ -16,9 +16,9 @@ pub use report::{Check, Report, Severity, printable};
 use serde_json::json;
 
 use crate::client::Client;
-use crate::commands::{Context, config};
 use crate::failure::Failure;
 use crate::machine::{Facts, NODE_FILE, interface_name, list, read, token};
+use crate::output::Context;
 
 #[derive(Args, Debug, Default)]
 pub struct Options {
@@ -189,7 +189,7 @@ fn node_file(given: Option<&Path>, report: &mut Report) -> Option<NodeSpec> {
         return None;
     }
     let name = path.display().to_string();
-    let parsed = config::read(path)
+    let parsed = crate::files::read(path)
         .and_then(|text| parse_node(&text, &name).map_err(|e| Failure::config(&e)));
     let remedy = format!("correct the file; `holdfast config check {name}` lists all errors");
     let report_error = |failure: Failure| {

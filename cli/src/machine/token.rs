@@ -17,7 +17,7 @@ pub fn from_argument(argument: &str) -> Result<TokenFields, Failure> {
     let mut bytes = Vec::new();
     let read = std::io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut bytes);
     read.map_err(|e| Failure::error(format!("standard input: {e}"), ""))?;
-    parse(&crate::commands::config::text(bytes, "standard input")?)
+    parse(&crate::files::text(bytes, "standard input")?)
 }
 
 /// Parses a token. Ignores a byte order mark, and the white space that terminals and editors insert.

@@ -13,11 +13,11 @@ use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 use serde_json::json;
 
-use crate::commands::Context;
-use crate::edit;
 use crate::failure::Failure;
 use crate::machine::bird;
 use crate::machine::{interface_name, unicast_address};
+use crate::operations::edit;
+use crate::output::Context;
 
 #[derive(Args, Debug)]
 pub struct RouterConfigArgs {

@@ -9,7 +9,6 @@ use holdfast_schema::prefix::Prefix;
 
 use super::render::{Cluster, without_contained};
 use super::{RouterConfigArgs, Target};
-use crate::commands::config;
 use crate::failure::Failure;
 use crate::machine::bird::{self, Peering};
 use crate::machine::list;
@@ -23,7 +22,7 @@ fn peering(args: &RouterConfigArgs) -> Result<(IpAddr, u32, u32), Failure> {
     }
     let hint = "pass --router, --router-as and --local-as, or name the file with --bird-config";
     let path = args.bird_config.clone().unwrap_or_else(bird::default_path);
-    let text = config::read(&path).map_err(|failure| failure.with_hint(hint))?;
+    let text = crate::files::read(&path).map_err(|failure| failure.with_hint(hint))?;
     let peering = Peering::parse(&text).ok_or_else(|| {
         Failure::error(
             format!("{} does not give the routers and AS numbers literally", path.display()),
@@ -185,7 +184,7 @@ pub(super) fn cluster(
         ));
     }
     let password =
-        peer.password_file.as_ref().map(|path| bird::password(path, &config::read(path)?));
+        peer.password_file.as_ref().map(|path| bird::password(path, &crate::files::read(path)?));
     Ok(Cluster {
         directors,
         interfaces: args.interfaces.clone(),

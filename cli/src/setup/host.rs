@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::args::SetupArgs;
 use super::files::{self, BIRD_DROP_IN, DAEMON_DROP_IN, ENVIRONMENT, NETWORKD_DROP_IN, UNITS};
 use crate::client::Client;
-use crate::commands::config::MAX_FILE_BYTES;
 use crate::failure::Failure;
+use crate::files::MAX_FILE_BYTES;
 use crate::machine::{NODE_FILE, bird, read};
 
 /// The file that records an unfinished run.

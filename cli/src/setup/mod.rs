@@ -28,10 +28,10 @@ use serde_json::{Value, json};
 use settings::Settings;
 
 use crate::client::Client;
-use crate::commands::Context;
 use crate::doctor::{self, Check, Report, Severity, Subject};
 use crate::failure::Failure;
 use crate::machine::{Facts, NODE_FILE, list, probe, read, token};
+use crate::output::Context;
 use crate::output::Output;
 
 pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> {

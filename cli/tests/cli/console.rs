@@ -272,7 +272,7 @@ fn invalid_field_is_named_and_changes_nothing() {
         ("listener?name=web", &["key.allow=,"], "key.allow", "no items"),
         ("listener?name=web", &["key.gzip=true"], "key.gzip", "has no effect"),
         ("weights?group=web", &["weight.web-1=-1"], "weight.web-1", "from 0 to 1000"),
-        ("certificate", &["name=a", "chain=text"], "chain", "no certificate in PEM form"),
+        ("certificate", &["name=a", "chain="], "chain", "paste a certificate"),
     ] {
         let response = console.post(&format!("/review/{path}"), fields);
         has(&response, &format!("data-field=\"{field}\""));

@@ -64,7 +64,7 @@ fn apply_prompts_for_confirmation() {
         assert!(screen.contains("~ listener web  port: 443 -> 444"), "{screen}");
         assert!(screen.contains("cancelled, nothing was changed"), "{screen}");
         assert!(!screen.contains("error"), "{screen}");
-        assert_eq!(fake.request_lines(), ["GET /v1/config"]);
+        assert_eq!(fake.request_lines(), ["GET /v1/config", "POST /v1/config/check"]);
     }
     for (more, answer) in [("", "y\n"), ("", "YES\n"), (" --yes", "")] {
         let fake = with_config(example(), 0);

@@ -43,4 +43,5 @@ pub struct Features {
     pub(crate) summary: Arc<SummaryBuilder>,
     pub(crate) outages: Arc<Outages>,
     pub(crate) requests: Requests,
+    pub(crate) events: super::event_log::EventLog,
 }

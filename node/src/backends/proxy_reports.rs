@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_schema::admin::HttpTraffic;
 use holdfast_schema::cluster::{BackendId, ClusterState, PROXY_GROUP};
 use holdfast_schema::proxy::{MAX_UNUSABLE_BACKENDS, ProxyReport, ProxyState};
 use parking_lot::Mutex;
@@ -51,6 +52,8 @@ impl Known {
 #[derive(Default)]
 pub struct Registry {
     known: Mutex<BTreeMap<String, Known>>,
+    /// The recent requests, by connection.
+    traffic: Mutex<BTreeMap<u64, HttpTraffic>>,
 }
 
 impl Registry {
@@ -74,8 +77,24 @@ impl Registry {
         has_room
     }
 
+    /// Records a proxy's recent requests. Returns whether they, or the previous ones, include server errors.
+    pub fn record_traffic(&self, connection: u64, traffic: HttpTraffic) -> bool {
+        let has_errors =
+            |traffic: &HttpTraffic| traffic.listeners.values().any(|counts| counts.classes[4] > 0);
+        has_errors(&traffic)
+            | self.traffic.lock().insert(connection, traffic).as_ref().is_some_and(has_errors)
+    }
+
+    /// The recent requests of all proxies, if any proxy reports them.
+    pub fn traffic(&self) -> Option<HttpTraffic> {
+        let mut sum: Option<HttpTraffic> = None;
+        self.traffic.lock().values().for_each(|traffic| sum.get_or_insert_default().add(traffic));
+        sum
+    }
+
     /// Records the end of a connection.
     pub fn close(&self, name: &str, connection: u64, now_ms: u64) {
+        self.traffic.lock().remove(&connection);
         if let Some(known) = self.known.lock().get_mut(name)
             && let Some(report) = known.reports.remove(&connection)
         {

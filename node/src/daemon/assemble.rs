@@ -162,6 +162,7 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
         single_active: Arc::new(SingleActive::new(node.clone(), health.clone())),
         requests: Default::default(),
         notifications: Default::default(),
+        events: Default::default(),
         node,
         format_hold,
         forwarder,

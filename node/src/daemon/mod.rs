@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use self::assemble::{Daemon, assemble};
 use self::essential::Essential;
 use self::shutdown::Running;
-use crate::api::{admin, metrics, notifications};
+use crate::api::{admin, events, metrics};
 use crate::backends::{discovery, facts};
 use crate::cluster::{Node, Shutdown, confirmation, format, planned, saved, take_over};
 use crate::http::proxies;
@@ -215,7 +215,7 @@ impl Tasks {
         }
         tokio::spawn(saved::run(node()));
         tokio::spawn(take_over::run(node()));
-        tokio::spawn(notifications::run(api.clone()));
+        tokio::spawn(events::run(api.clone()));
         tokio::spawn(readiness.clone().watch_rules(netlink.clone(), routing.clone()));
         let outages = api.outages.clone();
         let thread = std::thread::Builder::new().name("hf-outages".to_owned());

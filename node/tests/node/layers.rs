@@ -1,4 +1,4 @@
-//! Checks that the imports of `node`, `director` and `state-store` run one way, in the order that docs/ARCHITECTURE.md shows.
+//! Checks that the imports of `node`, `director`, `state-store` and `cli` run one way, in the order that docs/ARCHITECTURE.md shows.
 
 use std::path::{Path, PathBuf};
 
@@ -34,11 +34,13 @@ fn documented_order(heading: &str) -> Vec<Module> {
 fn source_files(folder: &Path, found: &mut Vec<PathBuf>) {
     for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
         let name = path.file_stem().unwrap().to_str().unwrap();
-        let is_exempt = name.contains("test") || ["bin", "lib", "fixture"].contains(&name);
+        let is_exempt = name.contains("test") || ["bin", "lib", "main", "fixture"].contains(&name);
         match path.is_dir() {
             _ if is_exempt => {}
             true => source_files(&path, found),
-            false => found.push(path),
+            false => {
+                found.extend(Some(path).filter(|path| path.extension().is_some_and(|e| e == "rs")))
+            }
         }
     }
 }
@@ -124,6 +126,11 @@ fn imports_of_director_run_one_way() {
 #[test]
 fn imports_of_state_store_run_one_way() {
     assert_one_way("state-store");
+}
+
+#[test]
+fn imports_of_cli_run_one_way() {
+    assert_one_way("cli");
 }
 
 #[test]

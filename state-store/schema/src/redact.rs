@@ -149,6 +149,42 @@ pub fn value(key: &str, value: &str) -> String {
     }
 }
 
+/// Like [`json`], for compact JSON text. A large status consists almost only of names and addresses, which are copied
+/// without being parsed.
+pub fn json_text(source: &str) -> serde_json::Result<String> {
+    if source.contains("\"spec\":") {
+        let mut response = serde_json::from_str(source)?;
+        json(&mut response);
+        return serde_json::to_string(&response);
+    }
+    let (mut out, mut copied) = (String::with_capacity(source.len()), 0);
+    let (mut start, mut is_plain, mut previous) = (None, true, 0);
+    let mut bytes = source.bytes().enumerate();
+    while let Some((at, byte)) = bytes.next() {
+        match (byte, start) {
+            (b'"', None) => (start, is_plain) = (Some(at), true),
+            (b'"', Some(from)) => {
+                if !is_plain && !source[at..].starts_with("\":") {
+                    out += &source[copied..from];
+                    out += &serde_json::to_string(&text(&serde_json::from_str::<String>(
+                        &source[from..=at],
+                    )?))?;
+                    copied = at + 1;
+                }
+                start = None;
+            }
+            (b'\\', _) => (is_plain, _) = (false, bytes.next()),
+            // Every phrase of `secret_start` needs one of these.
+            (b' ' | b'=' | b'@', _) => is_plain = false,
+            (b':', _) => is_plain &= u8::is_ascii_digit(&previous),
+            (b'f' | b'F', _) => is_plain &= !matches!(previous, b'h' | b'H'),
+            _ => {}
+        }
+        previous = byte;
+    }
+    Ok(out + &source[copied..])
+}
+
 /// Redacts every string in a response of the admin API. The field `spec` holds a part of the configuration.
 pub fn json(response: &mut Value) {
     match response {
@@ -260,5 +296,24 @@ mod tests {
         let read: ClusterSpec = serde_json::from_value(response["spec"].take()).unwrap();
         assert!(read.to_toml().contains("header = [\"[redacted]\"]"), "a condition was lost");
         assert_eq!(read.listeners[0].get("cookie"), spec.listeners[0].get("cookie"));
+    }
+
+    #[test]
+    fn json_text_is_redacted_like_its_value() {
+        let phrases = [
+            &QUOTING_PHRASES[..],
+            &OUTPUT_PHRASES,
+            &SECRET_WORDS,
+            &TOKEN_PREFIXES,
+            &["1://u@h", "é"],
+        ]
+        .concat();
+        let texts = phrases.iter().flat_map(|phrase| {
+            ["x", "=x", ":x", "\"x", "\\", "1: x"].map(|end| format!("{phrase}{end}"))
+        });
+        let mut response = serde_json::json!({ "token: a": Vec::from_iter(texts) });
+        let redacted = json_text(&response.to_string()).unwrap();
+        json(&mut response);
+        assert_eq!(redacted, response.to_string());
     }
 }

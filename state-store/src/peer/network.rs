@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::Stream;
 use holdfast_schema::cluster::DirectorId;
+use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::{Mutex, RwLock};
 use quinn::udp::UdpSocketState;
 use quinn::{Endpoint, Runtime, TokioRuntime};
@@ -202,6 +203,9 @@ impl Network {
             let _ = state.set_recv_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
             let _ = state.set_send_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
         }
+        // With CAP_NET_ADMIN, which a tie-breaker lacks, these options exceed the caps.
+        let _ = setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES);
+        let _ = setsockopt(&socket, sockopt::SndBufForce, &SOCKET_BUFFER_BYTES);
         let (stopping, mut stop) = watch::channel(false);
         let message_runtime = super::dispatch::start_thread(config.on_thread_start, stop.clone())
             .map_err(|e| failed(&e))?;

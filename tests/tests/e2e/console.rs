@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_tests::console::Console;
 use holdfast_tests::prelude::*;
+use holdfast_tests::proxies;
 
 const MARKUP: &str = "<img src=x id=injected>";
 
@@ -62,14 +63,14 @@ fn change_weights(console: &mut Console) -> Result<()> {
 fn upload_certificate(lab: &Lab, console: &mut Console) -> Result<()> {
     let made = rcgen::generate_simple_self_signed(["shop.example".to_owned()])?;
     console.follow("/certificates", "Certificates")?;
-    console.follow("/edit/certificate", "Upload certificate")?;
+    console.follow("/edit/certificate", "New certificate")?;
     for (field, pem) in [("chain", made.cert.pem()), ("key", made.signing_key.serialize_pem())] {
         std::fs::write(lab.dir().join(field), pem)?;
         console.choose_file(field, &lab.dir().join(field))?;
     }
     console.fill("name", "shop")?;
     console.press_enter()?;
-    console.apply(&["names: shop.example", "holdfast certificate add shop"])?;
+    console.apply(&["shop.example", "holdfast certificate add shop"])?;
     console.wait_for("#certificate-shop", "shop.example")
 }
 
@@ -153,5 +154,63 @@ fn operator_changes_cluster_while_connections_continue() -> Result<()> {
     console.wait_for(&format!("{card} .badge"), "active")?;
     console.ensure_no_faults()?;
     drop(console);
+    lab.down()
+}
+
+#[test]
+fn one_form_serves_https_on_an_empty_cluster() -> Result<()> {
+    let lab = Lab::serving(1, 3, 1, &["--console", "--proxies"])?;
+    let (cluster, vip) = (Cluster::of(&lab), lab.spare_vips[0]);
+    let config = cluster.holdfast("config show")?;
+    let pool = config["spec"]["lip_pool"][0].as_str().context("the lab has no pool")?;
+    cluster.holdfast(&format!(
+        "apply {} --force test",
+        lab.write("empty.toml", "kind = 'cluster'")?
+    ))?;
+    let mut servers = Vec::new();
+    for machine in &lab.backends {
+        let www = lab.dir().join(format!("www-{}", machine.name));
+        std::fs::create_dir_all(&www)?;
+        let directives = format!(
+            "location /broken {{ return 500; }} location / {{ return 200 {}; }}",
+            machine.name
+        );
+        servers.push(web::nginx(&lab, &machine.netns, &www, "8090", &directives)?);
+    }
+    let (files, pfx) = (lab.certificate(), lab.dir().join("site.pfx"));
+    let mut openssl = std::process::Command::new("openssl");
+    openssl.args(words("pkcs12 -export -passout pass:secret -out")).arg(&pfx);
+    stdout_of(openssl.arg("-in").arg(&files.chain).arg("-inkey").arg(&files.key))?;
+
+    let mut console = Console::open(&lab)?;
+    console.follow("/edit/site", "New site")?;
+    console.choose_file("chain", &pfx)?;
+    let [one, two, three] = [0, 1, 2].map(|index| lab.backends[index].addr);
+    let pasted = format!("web1\t{one}\t8090\nhttp://{two}:8090/, {three}:8090");
+    for (field, text) in
+        [("servers", &*pasted), ("name", "shop"), ("pool", pool), ("address", &vip.to_string())]
+    {
+        console.fill(field, text)?;
+    }
+    console.press_enter()?;
+    console.wait_for(".form-error", "passphrase")?;
+    console.fill("passphrase", "secret")?;
+    console.press_enter()?;
+    console.apply(&["3 passed, 0 failed", "listener shop-http"])?;
+
+    let mut names = std::collections::BTreeSet::new();
+    until("all servers respond", TIMEOUT, || {
+        names.insert(proxies::wait_until_served(&lab, &format!("https://{vip}/"))?);
+        Ok(names.len() == 3)
+    })?;
+    eventually("the errors are reported", TIMEOUT, || {
+        stdout_of(proxies::curl(&lab).arg("-L").arg(format!("http://{vip}/broken?[1-10]")))?;
+        ensure_contains(cluster.live()[0].text("status")?, &["ended with a 5xx status"])?;
+        ensure_contains(console.with("main", "element.innerText")?, &["HTTP requests", "shop/web1"])
+    })?;
+    console.follow("/events", "Events")?;
+    console.wait_for("main", "listener shop is failing")?;
+    console.ensure_no_faults()?;
+    drop((console, servers));
     lab.down()
 }

@@ -17,9 +17,10 @@ const ROUTES: [(Role, &str); 3] = [
     (
         Role::Viewer,
         "OpenApi Identity Status AllStatuses Traffic Metrics Machines Discovery Config History Revision Listener \
-         Group Backend CountSessions Certificates NodeDrain Proxies Proxy RecoveryPlan Owners Owner",
+         Group Backend CountSessions Certificates NodeDrain Proxies Proxy RecoveryPlan Owners Owner Events CompareConfig \
+         Listeners Groups Backends",
     ),
-    (Role::Deployer, "AdjustBackends"),
+    (Role::Deployer, "AdjustBackends CheckBackend"),
     (
         Role::Editor,
         "PutConfig CheckConfig Rollback Confirm PutListener RemoveListener PutGroup RemoveGroup PutBackend \
@@ -91,6 +92,7 @@ fn roles_limit_remote_clients_and_contexts_survive_directors() -> Result<()> {
     laptop.shell(viewer, "holdfast context show --ca >ca.pem")?.ok()?;
 
     deployment_fails_no_request(&laptop, &cluster, deployer)?;
+    changes_predict_their_effect(&laptop, &tokens)?;
     secrets_stay_hidden(&laptop, &cluster, &tokens)?;
     every_route_has_its_role(&laptop, &cluster, &tokens)?;
     idle_connections_block_no_client(&laptop, &cluster, viewer)?;
@@ -101,8 +103,8 @@ fn roles_limit_remote_clients_and_contexts_survive_directors() -> Result<()> {
 
 /// Starts a web server on each backend, and adds the listener `site`.
 fn serve_site(lab: &Lab, cluster: &Cluster) -> Result<Vec<Background>> {
-    cluster
-        .holdfast(&format!("group add site --health http --path /?key={SECRET} {FAST_CHECKS}"))?;
+    // With the default timing, a server counts as healthy for seconds after it has stopped.
+    cluster.holdfast(&format!("group add site --health http --path /?key={SECRET}"))?;
     let mut servers = Vec::new();
     for machine in &lab.backends {
         let (name, address) = (&machine.name, machine.addr);
@@ -124,9 +126,9 @@ fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) 
     let block = page.blocks.iter().find(|block| block.text.starts_with("#!/bin/sh"));
     let folder = laptop.lab.dir();
     script(&folder.join("deploy"), &block.context("the manual has no script")?.text)?;
+    // The installation returns at once. A good release then takes 3 s to start.
     let install = "#!/bin/sh\nrm www-$1/version\n\
-                   until holdfast backend list site | grep -q \"/$1 .*UNHEALTHY\"; do sleep 0.1; done\n\
-                   printf new >www-$1/version\n";
+                   (sleep 3; [ $RELEASE = broken ] || printf $RELEASE >www-$1/version) >/dev/null 2>&1 &\n";
     script(&folder.join("ssh"), install)?;
 
     let (is_done, lab) = (AtomicBool::new(false), laptop.lab);
@@ -137,11 +139,20 @@ fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) 
             let requests = pace.take_while(|_| !is_done.load(Ordering::Relaxed));
             requests.map(get).collect::<Result<BTreeSet<String>>>()
         });
-        let deployed = laptop.shell(token, "deploy site b1 b2 b3");
+        let deployed =
+            laptop.expect(token, "RELEASE=new deploy site b1 b2 b3", 0, "").and_then(|()| {
+                laptop.expect(
+                    token,
+                    "RELEASE=broken START_TIMEOUT=4s deploy site b1 b2 b3",
+                    7,
+                    "site/b1 is not ready",
+                )
+            });
         is_done.store(true, Ordering::Relaxed);
         (deployed, client.join().expect("the client does not panic"))
     });
-    deployed?.ok()?;
+    deployed?;
+    ensure!(folder.join("www-b2/version").exists(), "the broken release has spread");
     ensure!(Vec::from_iter(versions?) == ["new", "old"]);
 
     laptop.expect(token, "holdfast backend set site b1 --weight 50", 0, "revision")?;
@@ -157,6 +168,45 @@ fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) 
         ensure!(log.contains(&line), "no `{line}` in {log}");
     }
     Ok(())
+}
+
+/// The deployment has left the backend `b1` broken and drained.
+fn changes_predict_their_effect(laptop: &Laptop, tokens: &[String; 4]) -> Result<()> {
+    let [viewer, deployer, editor, _] = tokens;
+    laptop.shell(editor, "holdfast config show | grep -v '^revision\\|^drain' >git.toml")?.ok()?;
+    laptop
+        .shell(
+            editor,
+            &format!(
+                "sed s/{SECRET}/x/ git.toml >secret.toml; sed s/?key/typo/ git.toml >typo.toml"
+            ),
+        )?
+        .ok()?;
+    for (token, line, code, text) in [
+        (viewer, "config diff git.toml", 0, "drain: true -> false"),
+        (viewer, "config diff git.toml --exit-code", 8, "drain: true -> false"),
+        (viewer, "config diff git.toml --exit-code --keep-drains", 0, "no difference"),
+        (viewer, "config diff secret.toml --exit-code --keep-drains", 8, "cannot read"),
+        (editor, "apply git.toml --dry-run", 0, "ends the drain of site/b1"),
+        (editor, "apply git.toml --keep-drains", 0, "nothing to change"),
+        (editor, "apply typo.toml --dry-run", 0, "site, serving backends: 2 -> 0"),
+        (editor, "apply typo.toml --keep-drains --keep-serving", 6, "404"),
+        (editor, "group set site --path /typo --keep-serving", 6, "404"),
+        (deployer, "backend drain site b2 --keep-serving", 0, "revision"),
+        (deployer, "backend undrain site b1", 0, "revision"),
+        (deployer, "backend drain site b3 --keep-serving", 6, "no serving backend"),
+        (deployer, "backend undrain site b2 --wait", 0, "revision"),
+    ] {
+        laptop.expect(token, &format!("holdfast {line}"), code, text).context(line)?;
+    }
+    for event in ["backend site/b1 is unhealthy", "backend site/b1 is healthy"] {
+        eventually(event, TIMEOUT, || laptop.expect(viewer, "holdfast events", 0, event))?;
+        laptop.lab.write("www-b1/version", "new")?;
+    }
+    ensure_contains(
+        laptop.request(Some(viewer), "GET", "/v1/groups/site/backends")?.1,
+        &["b1", "b3"],
+    )
 }
 
 fn secrets_stay_hidden(laptop: &Laptop, cluster: &Cluster, tokens: &[String; 4]) -> Result<()> {

@@ -1,22 +1,16 @@
 //! Implements `holdfast explain`, which shows where a client's connections go and why.
 
-pub mod details;
 pub mod request;
-pub mod verdict;
 
 use std::net::IpAddr;
 
 use clap::Args;
 use holdfast_schema::admin::{Endpoint, ExplainQuery, Explanation, LanAddress, Status};
-use holdfast_schema::cluster::PROXY_GROUP;
 use holdfast_schema::flow::Protocol;
 
 use super::Context;
-use super::session::compact_duration;
+use crate::describe::explain::{details, verdict, wrap};
 use crate::failure::Failure;
-
-/// The width to which paragraphs are wrapped.
-const WIDTH: usize = 100;
 
 #[derive(Args, Debug)]
 pub struct ExplainArgs {
@@ -93,35 +87,4 @@ fn text(explanation: &Explanation, vip: Option<&LanAddress>) -> String {
         parts.push(wrap(&format!("note: {} {extent}: {}", missing.name, missing.cause)));
     }
     parts.join("\n")
-}
-
-/// Breaks a paragraph into lines. A command in backticks stays on one line.
-fn wrap(paragraph: &str) -> String {
-    let (mut text, mut column, mut in_command) = (String::new(), 0, false);
-    let is_break = |c: char| {
-        in_command ^= c == '`';
-        c == ' ' && !in_command
-    };
-    for word in paragraph.split(is_break) {
-        if column > 0 {
-            let fits = column + 1 + word.len() <= WIDTH;
-            text.push(if fits { ' ' } else { '\n' });
-            column = if fits { column + 1 } else { 0 };
-        }
-        text += word;
-        column += word.len();
-    }
-    text + "\n"
-}
-
-/// A backend's name for people. A proxy is a backend of an internal group.
-pub fn shown(backend: &str) -> String {
-    match backend.split_once('/') {
-        Some((PROXY_GROUP, name)) => format!("proxy {name}"),
-        _ => backend.to_owned(),
-    }
-}
-
-fn age(millis: u64) -> String {
-    compact_duration(u32::try_from(millis).unwrap_or(u32::MAX))
 }

@@ -141,7 +141,7 @@ pub async fn collect(args: &BundleArgs, node: Option<&NodeSpec>, deadline: Deadl
         (name, tokio::spawn(run))
     };
     let running: Vec<_> = commands(args, node).into_iter().map(start).collect();
-    let version = <crate::args::Arguments as clap::CommandFactory>::command().render_version();
+    let version = format!("holdfast {}\n", holdfast_version::version!());
     let mut items = vec![
         ("versions/holdfast.txt".to_owned(), Ok(version)),
         ("versions/system.txt".to_owned(), read(Path::new("/etc/os-release"), limits::FILE_BYTES)),

@@ -1,10 +1,9 @@
 //! Implements `holdfast top`, a live view of directors, listeners, backends and problems.
 //!
-//! This module owns the terminal and the threads. [`rates`] and [`model`] turn the director's responses into rows,
+//! This module owns the terminal and the threads. [`model`] turns the director's responses into rows,
 //! [`screen`] keeps the sort order and the scroll positions, and [`view`] draws them.
 
-pub mod model;
-pub mod rates;
+mod model;
 mod screen;
 #[cfg(test)]
 mod tests;

@@ -8,10 +8,11 @@ use holdfast_schema::admin::{
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::config::endpoint_text;
 
-use super::rates::Rates;
-pub use super::rates::{NUMBERS, Numbers};
-use crate::commands::{history, problems, proxy};
+use crate::describe::number_text;
 use crate::diff::variant_name;
+use crate::operations::problems;
+use crate::operations::rates::{self, Rates};
+pub use crate::operations::rates::{NUMBERS, Numbers};
 
 /// How urgently a row needs attention. The most urgent comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -35,8 +36,8 @@ pub struct Row {
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Snapshot {
     pub title: String,
-    /// The rows of the directors, the listeners, the backends and the problems.
-    pub panes: [Vec<Row>; 4],
+    /// The rows of the directors, the listeners, the backends, the HTTP requests and the problems.
+    pub panes: [Vec<Row>; 5],
 }
 
 /// Remembers each director's previous counters.
@@ -70,7 +71,7 @@ impl Model {
         if let Some(cluster) = &status.cluster {
             snapshot.panes = rows(cluster, &Rates::between(&self.previous, &current));
         }
-        snapshot.panes[3] = problems;
+        snapshot.panes[4] = problems;
         self.previous = current;
         snapshot
     }
@@ -87,7 +88,7 @@ fn title(status: &Status) -> String {
     format!("{}, revision {}, leader {leader}, {state}", status.director, cluster.revision)
 }
 
-fn rows(cluster: &ClusterStatus, rates: &Rates) -> [Vec<Row>; 4] {
+fn rows(cluster: &ClusterStatus, rates: &Rates) -> [Vec<Row>; 5] {
     let directors = cluster.nodes.iter().map(|n| director(n, rates));
     let (by_listener, by_backend) = (&rates.listeners, &rates.backends);
     let listeners = cluster.listeners.as_deref().unwrap_or_default();
@@ -100,8 +101,19 @@ fn rows(cluster: &ClusterStatus, rates: &Rates) -> [Vec<Row>; 4] {
             || by_backend.by_name.contains_key(row.name.as_str());
         Row { numbers: if is_counted { by_backend.get(&row.name) } else { row.numbers }, ..row }
     });
-    let listeners = listeners.iter().map(|l| listener(l, by_listener.get(&l.name)));
-    [directors.collect(), listeners.collect(), backends.collect(), Vec::new()]
+    let listeners = listeners.iter().map(|l| listener(cluster, l, by_listener.get(&l.name)));
+    let http = cluster.http.iter().flat_map(rates::http_items).map(|(kind, name, counts)| {
+        let (severity, state) =
+            counts.errors().map_or((Severity::Good, "ok"), |_| (Severity::Problem, "FAILING"));
+        Row {
+            name: name.to_owned(),
+            state: state.to_owned(),
+            severity,
+            numbers: rates::http(counts),
+            detail: kind.to_owned(),
+        }
+    });
+    [directors.collect(), listeners.collect(), backends.collect(), http.collect(), Vec::new()]
 }
 
 fn director(node: &NodeStatus, rates: &Rates) -> Row {
@@ -120,9 +132,12 @@ fn director(node: &NodeStatus, rates: &Rates) -> Row {
     Row { name: node.name.clone(), state, severity, numbers, detail: detail.join(", ") }
 }
 
-fn listener(listener: &ListenerStatus, numbers: Numbers) -> Row {
+fn listener(cluster: &ClusterStatus, listener: &ListenerStatus, numbers: Numbers) -> Row {
     let (severity, state) = match (&listener.problem, listener.served_by_backups) {
         (Some(_), _) => (Severity::Problem, "DOWN".to_owned()),
+        _ if problems::http_errors(cluster, &listener.name).is_some() => {
+            (Severity::Problem, "FAILING".to_owned())
+        }
         (None, true) => (Severity::Warning, "backups".to_owned()),
         (None, false) => (Severity::Good, format!("{} up", listener.backends)),
     };
@@ -160,34 +175,8 @@ fn problem(severity: Severity, detail: String) -> Row {
     Row { name: String::new(), state, severity, numbers: Numbers::default(), detail }
 }
 
-/// The problems and warnings that `holdfast status` shows.
-pub fn problem_rows(status: &Status) -> Vec<Row> {
-    let outages = status.cluster.iter().flat_map(|cluster| cluster.outages.iter().flatten());
-    let mut found: Vec<String> = outages.map(ToString::to_string).collect();
-    let mut warnings = status.warnings.clone();
-    warnings.retain(|warning| !found.contains(warning));
-    found.extend(problems::director_problems(status));
-    if let Some(cluster) = &status.cluster {
-        found.extend(problems::service_problems(cluster).unwrap_or_default());
-        found.extend(problems::domain_problems(cluster));
-        warnings.extend(cluster.pending.iter().map(history::pending_text));
-        warnings.extend(proxy::warnings(&cluster.proxies));
-        warnings.extend(problems::backup_warnings(cluster));
-        warnings.extend(problems::backend_warnings(cluster));
-    }
+fn problem_rows(status: &Status) -> Vec<Row> {
+    let [found, warnings] = problems::all(status);
     let found = found.into_iter().map(|text| problem(Severity::Problem, text));
     found.chain(warnings.into_iter().map(|text| problem(Severity::Warning, text))).collect()
-}
-
-/// Formats a number in at most five characters, such as `0.5`, `812` or `12.3M`.
-pub fn number_text(number: Option<f64>) -> String {
-    let Some(mut number) = number else { return "-".to_owned() };
-    let mut unit = "";
-    for larger in ["k", "M", "G", "T", "P"] {
-        if number >= 999.5 {
-            (number, unit) = (number / 1_000.0, larger);
-        }
-    }
-    let has_decimal = if unit.is_empty() { number > 0.0 && number < 0.95 } else { number < 99.95 };
-    format!("{number:.*}{unit}", usize::from(has_decimal))
 }

@@ -7,10 +7,13 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use super::model::{NUMBERS, Row, Snapshot};
 
 /// The titles of the panes, in the order of [`Snapshot::panes`].
-pub const PANES: [&str; 4] = ["DIRECTORS", "LISTENERS", "BACKENDS", "PROBLEMS"];
+pub const PANES: [&str; 5] = ["DIRECTORS", "LISTENERS", "BACKENDS", "HTTP", "PROBLEMS"];
 
 /// The index of the pane of problems, which keeps its order.
-pub const PROBLEMS: usize = 3;
+pub const PROBLEMS: usize = 4;
+
+/// The index of the pane of HTTP requests, which is hidden while it is empty.
+pub const HTTP: usize = 3;
 
 /// The number of columns that can be sorted by: the name, the state and the numbers.
 const SORT_COLUMNS: usize = 2 + NUMBERS.len();
@@ -34,7 +37,7 @@ pub struct Screen {
     pub sort: usize,
     pub reversed: bool,
     /// The index of each pane's first visible row. The view limits it to the rows that exist.
-    pub offsets: [usize; 4],
+    pub offsets: [usize; 5],
     /// The number of visible rows in the focused pane. The view sets it.
     pub page: usize,
 }
@@ -47,7 +50,7 @@ impl Default for Screen {
             focus: 2,
             sort: 1,
             reversed: false,
-            offsets: [0; 4],
+            offsets: [0; 5],
             page: 1,
         }
     }
@@ -91,8 +94,14 @@ impl Screen {
             KeyCode::Char('r') => self.reversed = !self.reversed,
             _ => {}
         }
+        if self.focus == HTTP
+            && self.snapshot.panes[HTTP].is_empty()
+            && matches!(key.code, KeyCode::Tab | KeyCode::BackTab)
+        {
+            return self.press(key);
+        }
         if order != (self.sort, self.reversed) {
-            self.offsets = [0; 4];
+            self.offsets = [0; 5];
             self.sort_rows();
         }
         Flow::Continue

@@ -5,8 +5,8 @@ use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::KeyCode;
 use serde_json::{Value, json};
 
-use super::model::number_text;
 use super::*;
+use crate::describe::number_text;
 
 fn status(backends: usize, reason: &str) -> Status {
     let node = |id: u32| {

@@ -6,8 +6,10 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style};
 use ratatui::text::{Line, Span};
 
-use super::model::{NUMBERS, Row, Severity, number_text};
-use super::screen::{PANES, PROBLEMS, Screen};
+use super::model::{NUMBERS, Row, Severity};
+use super::screen::{HTTP, PANES, PROBLEMS, Screen};
+use crate::describe::number_text;
+use crate::operations::rates::HTTP_NUMBERS;
 
 /// With fewer lines than this for the panes, only the focused pane is shown.
 const ALL_PANES_LINES: u16 = 14;
@@ -61,12 +63,14 @@ fn put(frame: &mut Frame<'_>, area: Rect, lines: Vec<Line<'_>>) {
 }
 
 /// Distributes the lines over the panes. The focused pane gets all that the others do not need or may not have.
-fn heights_of(screen: &Screen, lines: u16) -> [u16; 4] {
-    let needs =
-        |pane: usize| u16::try_from(screen.snapshot.panes[pane].len() + 1).unwrap_or(u16::MAX);
+fn heights_of(screen: &Screen, lines: u16) -> [u16; 5] {
+    let needs = |pane: usize| match screen.snapshot.panes[pane].len() {
+        0 if pane == HTTP && pane != screen.focus => 0,
+        rows => u16::try_from(rows + 1).unwrap_or(u16::MAX),
+    };
     let share = if lines < ALL_PANES_LINES { 0 } else { lines / 5 };
-    let mut heights: [u16; 4] = std::array::from_fn(|pane| needs(pane).min(share));
-    for pane in [screen.focus, PROBLEMS, 0, 1, 2] {
+    let mut heights: [u16; 5] = std::array::from_fn(|pane| needs(pane).min(share));
+    for pane in [screen.focus, PROBLEMS, 0, 1, HTTP, 2] {
         let free = lines - heights.iter().sum::<u16>();
         if share > 0 || pane == screen.focus {
             heights[pane] += free.min(needs(pane) - heights[pane]);
@@ -115,7 +119,11 @@ impl Columns {
         let mut text = format!("{:1$}", mark(0, PANES[pane]), self.name_width);
         text += &format!("{:STATE_WIDTH$}", mark(1, "STATE"));
         for &n in &self.numbers {
-            text += &format!("{:>1$}", mark(n + 2, NUMBERS[n]), number_width(n));
+            text += &format!(
+                "{:>1$}",
+                mark(n + 2, if pane == HTTP { HTTP_NUMBERS[n] } else { NUMBERS[n] }),
+                number_width(n)
+            );
         }
         text
     }

@@ -1,15 +1,11 @@
 // Tracks the changed fields of forms, and shows only the fields that have an effect.
 
+import { changed, save } from "./drafts.js";
+
 /** @typedef {HTMLInputElement | HTMLSelectElement | HTMLTextAreaElement} Control */
 
 /** The size above which a file cannot be a certificate or a key. */
 const MAX_FILE_BYTES = 256 << 10;
-
-/**
- * The changed fields of the page's form. They outlive their rows, which a search or another page of a list removes.
- * @type {Map<string, string>}
- */
-const changed = new Map();
 
 /**
  * @param {unknown} value
@@ -27,15 +23,14 @@ function original(control) {
 
 /** @param {Control} control */
 export function record(control) {
-  if (control.form?.hasAttribute("data-changes")) {
-    if (control.value === original(control)) changed.delete(control.name);
-    else changed.set(control.name, control.value);
+  if (control.form?.matches("#editor, #weights") && !control.hasAttribute("data-secret")) {
+    const { name, value } = control;
+    const was = changed.get(name)?.was ?? original(control);
+    if (value === was) changed.delete(name);
+    else changed.set(name, { value, was });
+    save();
   }
   decorate();
-}
-
-export function forget() {
-  changed.clear();
 }
 
 export function hasChanges() {
@@ -47,10 +42,17 @@ export function hasChanges() {
  * @param {HTMLFormElement} form
  */
 export function fieldsOf(form) {
-  if (form.hasAttribute("data-changes")) return new URLSearchParams([...changed]);
   const fields = new URLSearchParams();
+  if (form.hasAttribute("data-changes")) {
+    for (const [name, { value, was }] of changed) {
+      fields.append(name, value);
+      fields.append(`was.${name}`, was);
+    }
+    return fields;
+  }
   for (const [name, value] of new FormData(form)) {
-    if (typeof value === "string" && value !== "") fields.append(name, value);
+    const isHidden = form.querySelector(`[hidden] [name="${CSS.escape(name)}"]`);
+    if (typeof value === "string" && value !== "" && !isHidden) fields.append(name, value);
   }
   return fields;
 }
@@ -69,11 +71,14 @@ function holds(form, [name, expected]) {
 
 /** Restores the state that the server's HTML does not contain. */
 export function decorate() {
-  for (const form of document.querySelectorAll("form[data-changes]")) {
+  for (const form of document.querySelectorAll("#editor, #weights")) {
     for (const control of [...form.querySelectorAll("[name]")].filter(isControl)) {
-      const value = changed.get(control.name);
-      if (value !== undefined && control.value !== value) control.value = value;
-      control.classList.toggle("changed", value !== undefined);
+      const value = changed.get(control.name)?.value;
+      if (value !== undefined && control.value !== value) {
+        control.value = value;
+        control.closest("details")?.setAttribute("open", "");
+      }
+      control.classList.toggle("changed", value !== undefined && form.hasAttribute("data-changes"));
     }
     form.classList.toggle("has-changes", hasChanges());
     const text = changed.size === 1 ? "1 changed weight" : `${changed.size} changed weights`;
@@ -86,21 +91,25 @@ export function decorate() {
     /** @type {[string, string[] | boolean][]} */
     const conditions = JSON.parse(field.getAttribute("data-only") ?? "[]");
     // A field with a value stays visible, so that the user can clear it.
-    field.toggleAttribute("hidden", control.value === "" && !conditions.every((condition) => holds(form, condition)));
+    const mayHide = control.value === "" || field.hasAttribute("data-ignored-if-hidden");
+    field.toggleAttribute("hidden", mayHide && !conditions.every((condition) => holds(form, condition)));
   }
 }
 
 /**
- * Copies the chosen file into its text field.
- * @param {HTMLInputElement} chooser
+ * The fields to submit, with the chosen files in base64.
+ * @param {HTMLFormElement} form
  */
-export async function readFile(chooser) {
-  const file = chooser.files?.[0];
-  const target = document.getElementById(chooser.dataset.into ?? "");
-  if (!file || !isControl(target)) return;
-  const fits = file.size < MAX_FILE_BYTES;
-  chooser.setCustomValidity(fits ? "" : "This file is too large for a certificate or a key.");
-  if (chooser.reportValidity()) target.value = await file.text();
+export async function withFiles(form) {
+  const fields = fieldsOf(form);
+  for (const chooser of form.querySelectorAll("input")) {
+    const files = [...(chooser.files ?? [])].map(async (file) => {
+      if (file.size > MAX_FILE_BYTES) throw new Error(`${file.name} is too large for a certificate or a key.`);
+      return btoa(Array.from(new Uint8Array(await file.arrayBuffer()), (byte) => String.fromCharCode(byte)).join(""));
+    });
+    if (files.length > 0) fields.append(`${chooser.dataset.into}.files`, (await Promise.all(files)).join(" "));
+  }
+  return fields;
 }
 
 /**

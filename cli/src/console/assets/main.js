@@ -1,5 +1,6 @@
 // Fetches the pages that the server renders, keeps them up to date, and submits their forms.
 
+import * as drafts from "./drafts.js";
 import * as forms from "./forms.js";
 import { merge } from "./merge.js";
 
@@ -14,6 +15,12 @@ const TOAST_MS = 8000;
 /** The time limits for a page and for a change. They exceed the server's own limits. */
 const GET_TIMEOUT_MS = 35_000;
 const POST_TIMEOUT_MS = 100_000;
+/** The time without a response after which the page counts as out of date. */
+const SILENCE_MS = 5000;
+
+/** The path prefix under which the console is served. */
+const BASE = new URL("..", import.meta.url).pathname.slice(0, -1);
+const KEY = `key${BASE}`;
 
 /** @param {string} id */
 function byId(id) {
@@ -30,6 +37,7 @@ let generation = 0;
 let pending = 0;
 let isPosting = false;
 let shownAt = 0;
+let responses = 0;
 let searchTimer = 0;
 
 const address = () => location.pathname + location.search;
@@ -41,16 +49,23 @@ const address = () => location.pathname + location.search;
  * @param {Record<string, string>} [otherHeaders]
  */
 async function request(url, body, otherHeaders) {
-  const headers = { "x-console-key": localStorage.getItem("key") ?? "", ...otherHeaders };
+  const headers = { "x-console-key": localStorage.getItem(KEY) ?? "", ...otherHeaders };
   const signal = AbortSignal.timeout(body ? POST_TIMEOUT_MS : GET_TIMEOUT_MS);
+  const before = responses;
+  // A proxy may hold a request for long while the console hangs.
+  const silence = setTimeout(() => (byId("offline").hidden &&= responses !== before), SILENCE_MS);
   try {
     const response = await fetch(url, { method: body ? "POST" : "GET", headers, body, signal });
     const text = await response.text();
+    if (!response.headers.has("x-console")) throw new Error("a proxy has responded instead of the console");
+    responses += 1;
     byId("offline").hidden = true;
     return { status: response.status, text };
   } catch {
     byId("offline").hidden = false;
     return null;
+  } finally {
+    clearTimeout(silence);
   }
 }
 
@@ -91,10 +106,10 @@ function show(fresh, inPlace) {
   if (inPlace && !fresh.querySelector("#login")) {
     merge(old, fresh);
   } else {
-    forms.forget();
     dialog.close();
     byId("toasts").replaceChildren();
     old.replaceWith(fresh);
+    drafts.load();
     scrollTo(0, 0);
     fresh.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
     const first = fresh.querySelector("[autofocus]") ?? fresh.querySelector("h1");
@@ -146,15 +161,15 @@ function duePage() {
 /** The status is fetched separately while the page is static, or while it waits for a director. */
 function dueStatus() {
   const patience = byId("app").dataset.refresh === "0" ? LIVE_PAGE_MS : 0;
-  return performance.now() - shownAt >= patience ? "/status" : null;
+  return performance.now() - shownAt >= patience ? `${BASE}/status` : null;
 }
 
 /** @param {URLSearchParams} fields */
 async function logIn(fields) {
-  const response = await visibleRequest("/login", fields);
-  if (response?.status === 200) localStorage.setItem("key", response.text);
+  const response = await visibleRequest(`${BASE}/login`, fields);
+  if (response?.status === 200) localStorage.setItem(KEY, response.text);
   // A used link still works in the browser that has used it.
-  const isLoggedIn = response?.status === 200 || (await request("/status"))?.status === 200;
+  const isLoggedIn = response?.status === 200 || (await request(`${BASE}/status`))?.status === 200;
   if (isLoggedIn) await load();
   else if (response) show(parse(response.text), false);
 }
@@ -182,6 +197,7 @@ async function finish(toast) {
   dialog.close();
   const next = toast.getAttribute("data-next");
   if (dialog.dataset.form === "weights") document.forms.namedItem("weights")?.reset();
+  if (dialog.dataset.form === "editor") drafts.discard();
   await (next ? go(next) : load(true));
   byId("toasts").replaceChildren(toast);
   setTimeout(() => toast.remove(), TOAST_MS);
@@ -196,10 +212,16 @@ async function post(url, form) {
   if (isPosting) return;
   isPosting = true;
   if (form) forms.clearErrors(form);
-  const response = await visibleRequest(url, form ? forms.fieldsOf(form) : new URLSearchParams());
+  const response = await (form ? forms.withFiles(form) : Promise.resolve(new URLSearchParams())).then(
+    (fields) => visibleRequest(url, fields),
+    (/** @type {Error} */ error) => ({ status: 0, text: error.message.replaceAll("<", " ") }),
+  );
   isPosting = false;
   const result = parse(response?.text ?? "The console does not respond. Check the result before you try again.");
-  if (url !== "/apply") dialog.dataset.form = form?.id ?? "";
+  if (url !== `${BASE}/apply`) dialog.dataset.form = form?.id ?? "";
+  const [field, current] = [result.getAttribute("data-field") ?? "", result.getAttribute("data-current")];
+  if (current !== null) drafts.rebase(field, current, form?.elements.namedItem(field) instanceof HTMLTextAreaElement);
+  forms.decorate();
   if (response?.status === 401) show(result, false);
   else if (result.matches(".toast")) await finish(result);
   else if (response?.status === 200) openDialog(result);
@@ -221,9 +243,20 @@ async function copy(button) {
   button.textContent = "Copied";
 }
 
+async function download() {
+  const response = await visibleRequest(`${BASE}/cluster.toml`);
+  if (response?.status === 200) {
+    const href = URL.createObjectURL(new Blob([response.text], { type: "application/toml" }));
+    Object.assign(document.createElement("a"), { href, download: "cluster.toml" }).click();
+    URL.revokeObjectURL(href);
+  } else if (response && response.status !== 401) errorDialog(parse(response.text));
+}
+
 async function logOut() {
-  const response = await visibleRequest("/logout", new URLSearchParams());
-  localStorage.removeItem("key");
+  if (forms.hasChanges() && !confirm("Discard your changes?")) return;
+  sessionStorage.clear();
+  const response = await visibleRequest(`${BASE}/logout`, new URLSearchParams());
+  localStorage.removeItem(KEY);
   if (response) show(parse(response.text), false);
 }
 
@@ -235,11 +268,14 @@ document.addEventListener("click", (event) => {
     event.preventDefault();
     const inPlace = target.hasAttribute("data-in-place");
     const isCancel = target.closest("#editor > footer");
-    if (inPlace || isCancel || !forms.hasChanges() || confirm("Discard your changes?")) void go(link, inPlace);
+    if (!inPlace && !isCancel && forms.hasChanges() && !confirm("Discard your changes?")) return;
+    if (!inPlace) drafts.discard();
+    void go(link, inPlace);
   } else if (review) void post(review);
   else if (target.hasAttribute("data-close")) dialog.close();
   else if (target.hasAttribute("data-copy")) void copy(target);
   else if (target.id === "logout") void logOut();
+  else if (target.id === "download") void download();
 });
 
 document.addEventListener("submit", (event) => {
@@ -247,7 +283,7 @@ document.addEventListener("submit", (event) => {
   if (!(form instanceof HTMLFormElement)) return;
   event.preventDefault();
   const action = form.getAttribute("action") ?? "";
-  if (action === "/login") void logIn(forms.fieldsOf(form));
+  if (action === `${BASE}/login`) void logIn(forms.fieldsOf(form));
   else if (form.getAttribute("method") === "post") void post(action, form);
   else void go(queryUrl(form), true);
 });
@@ -255,22 +291,20 @@ document.addEventListener("submit", (event) => {
 document.addEventListener("input", ({ target }) => {
   if (!forms.isControl(target)) return;
   const { form } = target;
-  if (target instanceof HTMLInputElement && target.type === "file") {
-    void forms.readFile(target);
-  } else if (form?.hasAttribute("data-instant")) {
+  if (form?.hasAttribute("data-instant")) {
     clearTimeout(searchTimer);
     searchTimer = setTimeout(() => {
       if (!form.isConnected) return;
       history.replaceState(null, "", queryUrl(form));
       void load(true);
     }, SEARCH_DELAY_MS);
-  } else {
+  } else if (target.name) {
     forms.record(target);
   }
 });
 
 document.addEventListener("reset", () => {
-  forms.forget();
+  drafts.discard();
   forms.decorate();
 });
 

@@ -10,9 +10,11 @@ use serde_json::json;
 
 use super::items::{Submission, within_group};
 use super::{Force, Plan, index_of};
+use crate::console::forms::fields::Fieldset;
 use crate::console::forms::{Edits, HEALTH_PREFIX};
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, child};
+use crate::operations::edit::BackendId;
 
 pub async fn edit(visit: &Visit) -> Result<Plan, Problem> {
     let form = Submission::read::<BackendSpec>(visit, "backend")?;
@@ -20,6 +22,8 @@ pub async fn edit(visit: &Visit) -> Result<Plan, Problem> {
     let (mut draft, index, path) = within_group(visit, Some(&form.name)).await?;
     let group = &mut draft.spec.groups[index];
     let backend = form.apply(&mut group.backends)?;
+    Fieldset::overrides(&group.health, Some(&backend.health))
+        .require_unchanged(&visit.parameters)?;
     backend.health.retain(|key, _| !health.reset.contains(&key.as_str()));
     backend.health.extend(health.set.clone());
     let backend = backend.clone();
@@ -68,6 +72,7 @@ pub async fn weights(visit: &Visit) -> Result<Plan, Problem> {
             .number(text.trim())
             .map_err(|cause| Problem::in_field(field, format!("the weight of {name}: {cause}")))?;
         let index = index_of(backends, "backend", name)?;
+        visit.parameters.require_unchanged(field, &backends[index].weight.to_string())?;
         backends[index].weight = weight as u16;
         changed
             .insert(name, BackendAdjustment { weight: Some(weight as u16), ..Default::default() });
@@ -113,5 +118,10 @@ pub async fn drain(visit: &Visit, draining: bool) -> Result<Plan, Problem> {
     let plan = draft
         .finish(visit, adjustment(format!("{title} backend {group_name}/{name}"), &path, &change))
         .await?;
-    Ok(Plan { force: Force::Never, ..plan }.command(&["backend", verb, group_name, name], &[]))
+    let is_checked =
+        plan.forecast.as_ref().is_some_and(|f| f.passed_checks > 0 || !f.failed_checks.is_empty());
+    let undrained = (is_checked && !draining)
+        .then(|| BackendId { group: group_name.to_owned(), name: name.to_owned() });
+    Ok(Plan { force: Force::Never, undrained, ..plan }
+        .command(&["backend", verb, group_name, name], &[]))
 }

@@ -9,11 +9,13 @@ use hyper::Method;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::{Force, Plan, effects};
+use super::{Force, Plan};
 use crate::console::logins::identify;
 use crate::console::problem::Problem;
 use crate::console::visit::Visit;
-use crate::{coverage, diff};
+use crate::diff;
+use crate::operations::coverage;
+use crate::operations::effects;
 
 /// A change of one item that is being prepared.
 pub struct Draft {
@@ -81,6 +83,21 @@ impl Draft {
         check(visit, plan).await
     }
 
+    /// Plans to replace the whole configuration. The director checks `trial`, which lacks a certificate that is not stored yet.
+    pub async fn replace(
+        self,
+        visit: &Visit,
+        title: String,
+        trial: ClusterSpec,
+    ) -> Result<Plan, Problem> {
+        let body = json!({ "expected_revision": self.current.revision, "spec": trial, "key_level": KEY_LEVEL });
+        let mut plan = Plan::new(title, Method::POST, "/v1/config/check".to_owned(), body);
+        self.describe(visit, &mut plan).await?;
+        let mut plan = check(visit, plan).await?;
+        plan.body["spec"] = json!(self.spec);
+        Ok(Plan { method: Method::PUT, path: "/v1/config".to_owned(), ..plan })
+    }
+
     async fn describe(&self, visit: &Visit, plan: &mut Plan) -> Result<(), Problem> {
         let (old, new) = (&self.current.spec, &self.spec);
         plan.changes = diff::changes(old, new);
@@ -123,6 +140,7 @@ async fn check(visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
         .send::<EditResponse>(plan.method.clone(), &plan.path, &body)
         .await?
         .value;
+    plan.forecast = response.forecast;
     if let Some(count) = response.ended_sessions {
         if !count.missing.is_empty() {
             plan.warnings.push(format!(

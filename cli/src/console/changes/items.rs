@@ -60,11 +60,28 @@ impl Submission {
     }
 }
 
+/// The item that a form duplicates. Its nested tables have no fields, so they are copied from here.
+fn original<T: Table>(visit: &Visit, items: &[T], kind: &str) -> Result<Option<T>, Problem> {
+    Some(visit.text("from"))
+        .filter(|name| !name.is_empty())
+        .map(|name| super::find(items, kind, name).cloned())
+        .transpose()
+}
+
 pub async fn listener(visit: &Visit) -> Result<Plan, Problem> {
-    let form = Submission::read::<ListenerSpec>(visit, "listener")?;
+    let mut form = Submission::read::<ListenerSpec>(visit, "listener")?;
     let path = child("/v1/listeners", &form.name);
     let mut draft = Draft::begin(visit, Some(&path)).await?;
-    let item = json!(form.apply(&mut draft.spec.listeners)?);
+    let original = original(visit, &draft.spec.listeners, "listener")?;
+    let listener = form.apply(&mut draft.spec.listeners)?;
+    if let Some(rules) = original.map(|original| original.options.http.rules) {
+        form.edits
+            .flags
+            .extend(rules.iter().flat_map(|rule| ["--rule".to_owned(), rule.to_inline()]));
+        listener.options.http.rules = rules;
+        listener.complete(&|key| form.edits.set.contains_key(key));
+    }
+    let item = json!(listener);
     let plan = draft.put(visit, form.title(), path, item).await?;
     Ok(plan
         .command(&["listener", form.verb(), &form.name], &form.edits.flags)
@@ -132,18 +149,28 @@ pub async fn group(visit: &Visit) -> Result<Plan, Problem> {
     let health = Edits::read::<HealthSpec>(&visit.parameters, HEALTH_PREFIX, form.is_new)?;
     let path = child("/v1/groups", &form.name);
     let mut draft = Draft::begin(visit, Some(&path)).await?;
+    let original = original(visit, &draft.spec.groups, "group")?;
     let group = form.apply(&mut draft.spec.groups)?;
+    if let Some(original) = original.clone() {
+        (group.backends, group.discovery) = (original.backends, original.discovery);
+    }
     health.apply(&mut group.health)?;
     group.health.reset_ineffective(&|_| false);
     let (item, flags) = (json!(group), [&form.edits.flags[..], &health.flags[..]].concat());
     let plan = draft.put(visit, form.title(), path, item).await?;
-    Ok(plan.command(&["group", form.verb(), &form.name], &flags).then(child("/groups", &form.name)))
+    // No single command copies the backends.
+    let plan = if original.is_some() {
+        plan
+    } else {
+        plan.command(&["group", form.verb(), &form.name], &flags)
+    };
+    Ok(plan.then(child("/groups", &form.name)))
 }
 
 pub async fn remove_group(visit: &Visit) -> Result<Plan, Problem> {
     let (name, path) = (visit.text("name"), child("/v1/groups", visit.text("name")));
     let mut draft = Draft::begin(visit, Some(&path)).await?;
-    crate::commands::group::require_unused(&draft.spec, name)?;
+    crate::operations::edit::require_unused(&draft.spec, name)?;
     draft.spec.groups.remove(index_of(&draft.spec.groups, "group", name)?);
     let plan = draft.remove(visit, format!("Remove group {name}"), path).await?;
     Ok(plan.command(&["group", "remove", name], &[]).then("/groups".to_owned()))

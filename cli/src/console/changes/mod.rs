@@ -3,14 +3,16 @@
 //! The login keeps the plan between the steps, so the director receives exactly the change that the user has seen.
 
 mod backends;
+mod certificates;
 mod draft;
-mod effects;
 mod items;
 mod operations;
 mod review;
+mod site;
 
 use std::rc::Rc;
 
+use holdfast_schema::admin::{CertificateAddRequest, Forecast};
 use holdfast_schema::config::Keys;
 use hyper::Method;
 use maud::{Markup, html};
@@ -21,8 +23,12 @@ pub use review::differences;
 
 use super::html::sentence;
 use super::problem::Problem;
-use super::visit::Visit;
+use super::visit::{Visit, child};
+use crate::client::Client;
 use crate::diff::Change;
+use crate::failure::Failure;
+use crate::operations::edit::BackendId;
+use crate::operations::readiness;
 use crate::values;
 
 /// Whether a request takes the reason that overrides a precondition.
@@ -32,6 +38,9 @@ pub enum Force {
     IfRefused,
     Required,
 }
+
+/// The time for which an undrain waits for the backend's checks.
+const READINESS_TIMEOUT_MS: u32 = 20_000;
 
 /// A request to the admin API, and its description.
 pub struct Plan {
@@ -52,6 +61,12 @@ pub struct Plan {
     has_message: bool,
     /// The page that follows the change. Without it, the browser stays on its page.
     next: Option<String>,
+    /// The effect on new connections, if the director predicts it.
+    forecast: Option<Forecast>,
+    /// The backend that must first pass its checks.
+    undrained: Option<BackendId>,
+    /// The certificate that must be stored first.
+    certificate: Option<CertificateAddRequest>,
 }
 
 impl Plan {
@@ -69,6 +84,9 @@ impl Plan {
             force: Force::Never,
             has_message: false,
             next: None,
+            forecast: None,
+            undrained: None,
+            certificate: None,
         }
     }
 
@@ -77,6 +95,37 @@ impl Plan {
             words.iter().map(|word| (*word).to_owned()).chain(flags.iter().cloned()).collect(),
         );
         self
+    }
+
+    /// Whether the review has shown that a listener loses its service. `None` if the director cannot predict that.
+    fn loses_service(&self) -> Option<bool> {
+        Some(self.forecast.as_ref()?.listeners.iter().any(|listener| listener.loses_service))
+    }
+
+    async fn send(&self, client: &Client, body: &Value, is_forced: bool) -> Result<Value, Failure> {
+        if let Some(id) = self.undrained.as_ref().filter(|_| !is_forced) {
+            readiness::wait(client, id, READINESS_TIMEOUT_MS, |_| {}).await?;
+        }
+        if let Some(certificate) = &self.certificate {
+            client.send::<Value>(Method::POST, "/v1/certificates", certificate).await?;
+        }
+        // A reason overrides only a loss that the user has seen.
+        let keeps_serving = self.loses_service().is_some_and(|loses| !(loses && is_forced));
+        let path =
+            format!("{}{}", self.path, if keeps_serving { "?keep_serving=true" } else { "" });
+        let result = client.send::<Value>(self.method.clone(), &path, body).await;
+        if let (Err(failure), Some(CertificateAddRequest { name, .. })) =
+            (&result, &self.certificate)
+            && client
+                .send::<Value>(Method::DELETE, &child("/v1/certificates", name), &())
+                .await
+                .is_err()
+        {
+            return Err(failure
+                .clone()
+                .with_context(&format!("certificate {name} is stored, but the next step failed")));
+        }
+        result.map(|response| response.value)
     }
 
     fn then(self, next: String) -> Plan {
@@ -118,8 +167,10 @@ pub async fn post(visit: &Visit) -> Result<Markup, Problem> {
         kind @ ("drain-proxy" | "undrain-proxy") => {
             operations::drain_proxy(visit, kind == "drain-proxy")?
         }
-        "certificate" => operations::upload_certificate(visit).await?,
-        "remove-certificate" => operations::remove_certificate(visit).await?,
+        "certificate" => certificates::store(visit).await?,
+        "remove-certificate" => certificates::remove(visit).await?,
+        "site" => site::add(visit).await?,
+        "servers" => site::add_servers(visit).await?,
         "rollback" => draft::rollback(visit).await?,
         "confirm" => operations::confirm(visit)?,
         _ => {
@@ -145,18 +196,14 @@ async fn apply(visit: &Visit) -> Result<Markup, Problem> {
     })?;
     let mut body = plan.body.clone();
     if plan.has_message {
-        body["note"] = json!({ "message": message });
+        body["note"] =
+            json!({ "message": message.or(force.clone().filter(|_| plan.force == Force::Never)) });
     }
-    if let Some(reason) = force.filter(|_| plan.force != Force::Never) {
+    if let Some(reason) = force.as_deref().filter(|_| plan.force != Force::Never) {
         body["force"] = reason.into();
     }
-    let response = match visit
-        .login
-        .client
-        .send::<Value>(plan.method.clone(), &plan.path, &body)
-        .await
-    {
-        Ok(response) => response.value,
+    let response = match plan.send(&visit.login.client, &body, force.is_some()).await {
+        Ok(response) => response,
         Err(failure) => {
             let mut problem = Problem::from(failure);
             if problem.ends_login() {

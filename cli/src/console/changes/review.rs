@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use holdfast_schema::admin::Forecast;
 use holdfast_schema::cluster::MAX_MESSAGE_CHARS;
 use maud::{Markup, html};
 
@@ -9,6 +10,7 @@ use super::{Force, Plan};
 use crate::console::html::{Tone, count, notice};
 use crate::console::problem::Problem;
 use crate::console::visit::Visit;
+use crate::describe::forecast;
 use crate::diff::{Change, ChangeKind};
 
 /// Further changes are folded away.
@@ -68,9 +70,23 @@ pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Marku
         |problem: &Problem| problem.code == "precondition" && problem.hint.contains("--force");
     let needs_force = plan.force == Force::Required
         || plan.force == Force::IfRefused && refusal.is_some_and(can_be_forced);
+    let is_unready = |forecast: &Forecast| !forecast.failed_checks.is_empty();
+    let skips_checks = plan.undrained.is_some()
+        && (plan.forecast.as_ref().is_some_and(is_unready)
+            || refusal.is_some_and(|problem| problem.code == "deadline"));
+    let needs_reason = needs_force || skips_checks || plan.loses_service() == Some(true);
+    let flags = [
+        (plan.undrained.is_some() && !skips_checks, " --wait"),
+        (plan.loses_service() == Some(false), " --keep-serving"),
+        (needs_force, " --force REASON"),
+    ];
+    let flags: String =
+        flags.into_iter().filter_map(|(applies, flag)| applies.then_some(flag)).collect();
+    let lines = plan.forecast.as_ref().map(forecast::lines).unwrap_or_default();
+    let alarm = if plan.loses_service() == Some(true) { Tone::Bad } else { Tone::Warn };
     let line = |words: &Vec<String>| {
         let words: Vec<String> = words.iter().map(|word| quoted(word)).collect();
-        format!("holdfast {}{}", words.join(" "), if needs_force { " --force REASON" } else { "" })
+        format!("holdfast {}{flags}", words.join(" "))
     };
     html! {
         form #review method="post" action="/apply" {
@@ -81,7 +97,9 @@ pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Marku
                 h3 { "Difference" }
                 (differences(&plan.changes))
                 @for warning in &plan.warnings { (notice(Tone::Warn, warning)) }
-                h3 { "Connections" }
+                @if !lines.is_empty() { h3 { "New connections" } }
+                @for (is_warning, line) in &lines { (notice(if *is_warning { alarm } else { Tone::Idle }, line)) }
+                h3 { "Existing connections" }
                 #ended {
                     @if plan.ended > 0 {
                         (notice(Tone::Bad, &format!("this ends {}.", count(plan.ended as usize, "live session"))))
@@ -90,17 +108,19 @@ pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Marku
                     }
                     @for effect in &plan.effects { (notice(Tone::Warn, effect)) }
                 }
-                h3 { "Equivalent command" }
-                .command {
-                    pre #command { (plan.commands.iter().map(line).collect::<Vec<_>>().join("\n")) }
-                    button type="button" data-copy="command" { "Copy" }
+                @if !plan.commands.is_empty() {
+                    h3 { "Equivalent command" }
+                    .command {
+                        pre #command { (plan.commands.iter().map(line).collect::<Vec<_>>().join("\n")) }
+                        button type="button" data-copy="command" { "Copy" }
+                    }
                 }
                 @if plan.has_message {
                     label for="message" { "Message for the history " span.muted { "(optional)" } }
                     input #message name="message" value=(visit.text("message")) maxlength=(MAX_MESSAGE_CHARS)
                         autocomplete="off" autofocus;
                 }
-                @if needs_force {
+                @if needs_reason {
                     label for="force" { "Reason for forcing the change" }
                     input #force name="force" value=(visit.text("force")) maxlength=(MAX_MESSAGE_CHARS)
                         autocomplete="off" required;
@@ -108,7 +128,7 @@ pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Marku
             }
             footer {
                 button type="button" data-close autofocus[!plan.has_message] { "Cancel" }
-                button.primary.danger[needs_force] { (if needs_force { "Force" } else { "Apply" }) }
+                button.primary.danger[needs_reason] { (if needs_reason { "Force" } else { "Apply" }) }
             }
         }
     }

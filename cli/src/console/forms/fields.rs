@@ -5,8 +5,11 @@ use holdfast_schema::config::{Fields, HealthSpec, Keys, Settings, Value};
 use maud::{Markup, html};
 use serde_json::json;
 
+use super::topics::{TOPICS, label, topic};
 use super::{HEALTH_PREFIX, Table, is_required, text};
 use crate::console::html::prose;
+use crate::console::problem::Problem;
+use crate::console::visit::Parameters;
 
 /// The optional keys whose fields are visible at first. The others are folded away unless they have a value.
 const COMMON_KEYS: [&str; 11] = [
@@ -33,6 +36,7 @@ struct Field {
     placeholder: String,
     is_fixed: bool,
     is_common: bool,
+    protocols: Option<Vec<&'static str>>,
 }
 
 pub struct Fieldset {
@@ -69,7 +73,15 @@ impl Fieldset {
             };
             let is_common =
                 !value.is_empty() || placeholder == "required" || COMMON_KEYS.contains(&key.name);
-            Field { key, value, default, placeholder, is_fixed, is_common }
+            Field {
+                key,
+                value,
+                default,
+                placeholder,
+                is_fixed,
+                is_common,
+                protocols: T::protocols(key),
+            }
         };
         Fieldset {
             prefix,
@@ -89,12 +101,31 @@ impl Fieldset {
                 placeholder: default.clone(),
                 default,
                 is_fixed: false,
+                protocols: None,
             }
         };
         Fieldset {
             prefix: HEALTH_PREFIX,
             fields: HealthSpec::section().keys().map(field).collect(),
         }
+    }
+
+    /// Turns an item's fields into those of a new item with the same values.
+    pub fn copied(mut self) -> Fieldset {
+        for field in &mut self.fields {
+            field.is_fixed = false;
+            if field.key.name == "name" && !field.value.is_empty() {
+                field.value += "-copy";
+            }
+        }
+        self
+    }
+
+    /// Fails if another user has changed one of the submitted fields.
+    pub fn require_unchanged(&self, form: &Parameters) -> Result<(), Problem> {
+        self.fields.iter().try_for_each(|field| {
+            form.require_unchanged(&format!("{}{}", self.prefix, field.key.name), &field.value)
+        })
     }
 
     pub fn render(&self, title: &str) -> Markup {
@@ -104,8 +135,11 @@ impl Fieldset {
             section.card {
                 header { h2 { (title) } }
                 @for field in common { (self.field(field)) }
-                @if !others.is_empty() {
-                    details { summary { "More settings" } @for field in others { (self.field(field)) } }
+                @for (title, _) in TOPICS {
+                    @let fields = Vec::from_iter(others.iter().filter(|field| topic(field.key.name) == title));
+                    @if !fields.is_empty() {
+                        details { summary { (title) } @for field in fields { (self.field(field)) } }
+                    }
                 }
             }
         }
@@ -113,7 +147,7 @@ impl Fieldset {
 
     /// The conditions under which the browser shows a field: pairs of another field's name and either its permitted
     /// values or whether it must have a value.
-    fn conditions(&self, key: &Key) -> Option<String> {
+    fn conditions(&self, Field { key, protocols, .. }: &Field) -> Option<String> {
         let pair = |only: &Only| {
             let name = format!("{}{}", self.prefix, only.key());
             match only {
@@ -122,8 +156,14 @@ impl Fieldset {
                 Only::Without(_) => json!([name, false]),
             }
         };
-        (!key.only.is_empty())
-            .then(|| serde_json::Value::from_iter(key.only.iter().map(pair)).to_string())
+        let mut all = Vec::from_iter(key.only.iter().map(pair));
+        all.extend(
+            protocols.iter().map(|words| json!([format!("{}protocol", self.prefix), words])),
+        );
+        if matches!(key.name, "backend-ca" | "backend-server-name" | "backend-sni") {
+            all.push(pair(&Only::With("backend-tls")));
+        }
+        (!all.is_empty()).then(|| json!(all).to_string())
     }
 
     fn field(&self, field: &Field) -> Markup {
@@ -136,8 +176,8 @@ impl Fieldset {
             _ => &[],
         };
         html! {
-            .field data-only=[self.conditions(key)] {
-                label for=(name) { (key.name) }
+            .field data-only=[self.conditions(field)] {
+                label for=(name) { (label(key.name)) code.plain { (key.name) } }
                 .control {
                     @if !words.is_empty() {
                         select id=(name) name=(name) data-default=(default) disabled[is_fixed] aria-describedby=(help) {

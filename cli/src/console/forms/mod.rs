@@ -4,11 +4,14 @@
 //! has the effect of the flags of one command, and does not undo another user's change of other keys.
 
 pub mod fields;
+pub mod plain;
 mod text;
+mod topics;
 
 use holdfast_schema::config::keys::{Key, Kind, Presence};
 use holdfast_schema::config::{
-    BackendSpec, DiscoverySpec, Fields, GroupSpec, HealthSpec, ListenerSpec, RuleSpec, Settings,
+    BackendSpec, DiscoverySpec, Fields, GroupSpec, HealthSpec, ListenerProtocol, ListenerSpec,
+    RuleSpec, Settings, Value,
 };
 
 use super::problem::Problem;
@@ -28,10 +31,27 @@ pub trait Table: Settings {
     fn has_field(key: &Key) -> bool {
         !key.is_nested()
     }
+
+    /// The protocols for which a key applies, if its declaration does not state them.
+    fn protocols(_: &Key) -> Option<Vec<&'static str>> {
+        None
+    }
 }
 
 impl Table for ListenerSpec {
     const FIXED: &[&str] = flags::ChangedListener::EXCLUDED;
+
+    fn protocols(key: &Key) -> Option<Vec<&'static str>> {
+        let applies = |word: &&str| {
+            let mut listener = ListenerSpec::default();
+            listener.update(&[("protocol".to_owned(), Value::text(*word))].into_iter().collect());
+            let has_effect = listener
+                .conflict(key.name)
+                .is_none_or(|error| !error.message.starts_with("has no effect with "));
+            has_effect && !(key.name == "mode" && listener.protocol.is_proxied())
+        };
+        Some(ListenerProtocol::WORDS.iter().copied().filter(applies).collect())
+    }
 }
 
 impl Table for GroupSpec {
@@ -65,6 +85,7 @@ impl Table for RuleSpec {
 
 /// The keys of one table that a submitted form sets or resets.
 pub struct Edits {
+    form: Parameters,
     prefix: &'static str,
     is_new: bool,
     pub set: Fields,
@@ -79,8 +100,14 @@ impl Edits {
         prefix: &'static str,
         is_new: bool,
     ) -> Result<Edits, Problem> {
-        let mut edits =
-            Edits { prefix, is_new, set: Fields::new(), reset: Vec::new(), flags: Vec::new() };
+        let mut edits = Edits {
+            form: form.clone(),
+            prefix,
+            is_new,
+            set: Fields::new(),
+            reset: Vec::new(),
+            flags: Vec::new(),
+        };
         for key in T::section().keys().filter(|key| T::has_field(key)) {
             let (field, is_fixed) = (format!("{prefix}{}", key.name), T::FIXED.contains(&key.name));
             let Some(input) = form.0.get(&field).map(|input| input.trim()) else { continue };
@@ -109,6 +136,9 @@ impl Edits {
 
     /// Changes the settings. Fails if a given key has no effect, or if a required key is missing.
     pub fn apply<T: Table>(&self, settings: &mut T) -> Result<(), Problem> {
+        if !self.is_new {
+            fields::Fieldset::of(self.prefix, Some(settings)).require_unchanged(&self.form)?;
+        }
         self.reset.iter().for_each(|key| flags::reset(settings, key));
         settings.update(&self.set);
         // A default can depend on a key that has just been set.

@@ -4,9 +4,9 @@ use std::time::Instant;
 
 use maud::{Markup, html};
 
-use crate::commands::top::model::number_text;
-use crate::commands::top::rates::Numbers;
 use crate::console::view::{BITS_IN, BITS_OUT, FAILED, OPENED, Point, SESSIONS, View, WINDOW};
+use crate::describe::number_text;
+use crate::operations::rates::Numbers;
 
 const WIDTH: f64 = 600.0;
 const HEIGHT: f64 = 100.0;

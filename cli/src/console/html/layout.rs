@@ -4,13 +4,13 @@ use holdfast_schema::admin::Route;
 use maud::{DOCTYPE, Markup, html};
 
 use super::{Tone, badge, count, prose, review_button, sentence, span};
-use crate::commands::history::pending_text;
+use crate::operations::problems::pending_text;
 
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, url};
 
 /// The path, the label and the outline of the icon of each section.
-const SECTIONS: [(&str, &str, &str); 9] = [
+const SECTIONS: [(&str, &str, &str); 10] = [
     ("/", "Overview", "M2 10h4l2-6 4 12 2-6h4"),
     ("/directors", "Directors", "M10 2l7 4v8l-7 4-7-4V6zM10 8v4M8 10h4"),
     ("/listeners", "Listeners", "M2 10h10M9 6l4 4-4 4M13 3h4v14h-4"),
@@ -19,6 +19,7 @@ const SECTIONS: [(&str, &str, &str); 9] = [
     ("/certificates", "Certificates", "M4 9h12v8H4zM7 9V6a3 3 0 0 1 6 0v3"),
     ("/sessions", "Sessions", "M3 7h13l-3-3M17 13H4l3 3"),
     ("/explain", "Explain", "M9 3a6 6 0 1 0 0 12A6 6 0 0 0 9 3zM13.5 13.5L18 18"),
+    ("/events", "Events", "M11 2L4 11h5l-1 7 8-10h-5z"),
     ("/history", "History", "M10 2a8 8 0 1 0 0 16 8 8 0 0 0 0-16zM10 6v4l3 2"),
 ];
 
@@ -195,7 +196,7 @@ pub fn status(visit: &Visit) -> Markup {
         (problems, _) => (Tone::Bad, count(problems, "problem")),
     };
     html! {
-        #status {
+        header #status {
             .bar {
                 a #state href="/#problems" {
                     span aria-live="polite" { (badge(state)) }

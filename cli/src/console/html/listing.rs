@@ -3,10 +3,10 @@
 use maud::{Markup, html};
 
 use super::{Tone, count, empty, heading_cells};
-use crate::commands::top::model::number_text;
-use crate::commands::top::rates::Numbers;
 use crate::console::view::{BITS_IN, BITS_OUT, FAILED, OPENED, SESSIONS};
 use crate::console::visit::Visit;
+use crate::describe::number_text;
+use crate::operations::rates::Numbers;
 
 const PAGE_ROWS: usize = 50;
 

@@ -86,7 +86,7 @@ pub fn review_button(label: &str, url: &str, denial: &Denial) -> Markup {
 
 /// A link that looks like a button.
 pub fn link_button(label: &str, url: &str, denial: &Denial) -> Markup {
-    let is_primary = label.starts_with("New ") || label.starts_with("Upload ");
+    let is_primary = label.starts_with("New ");
     html! {
         @if denial.is_some() {
             button type="button" disabled title=[denial] { (label) }
@@ -106,6 +106,16 @@ pub fn card(title: &str, actions: Markup, body: Markup) -> Markup {
     }
 }
 
+/// A form that submits all its fields for a review.
+pub fn editor(action: &str, back: &str, fields: Markup) -> Markup {
+    html! {
+        form #editor method="post" action=(action) {
+            (fields)
+            footer { a.button href=(back) { "Cancel" } button.primary { "Review" } }
+        }
+    }
+}
+
 pub fn empty(title: &str, text: &str) -> Markup {
     html! { .empty { strong { (title) } p { (prose(text)) } } }
 }
@@ -116,7 +126,7 @@ pub fn notice(tone: Tone, text: &str) -> Markup {
 
 /// A table. A heading that begins with `>` is aligned right, and one that ends with `~` is hidden on narrow screens.
 pub fn table(headings: &[&str], rows: Markup) -> Markup {
-    html! { .scroll { table { thead { tr { (heading_cells(headings)) } } tbody { (rows) } } } }
+    html! { .scroll tabindex="0" { table { thead { tr { (heading_cells(headings)) } } tbody { (rows) } } } }
 }
 
 fn heading_cells(headings: &[&str]) -> Markup {

@@ -7,13 +7,13 @@ use holdfast_schema::cluster::{is_owned, source_of};
 use holdfast_schema::config::{ClusterSpec, GroupSpec, endpoint_text, limits};
 use maud::{Markup, html};
 
-use crate::commands::top::rates::Numbers;
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::listing::{Listing, Row, number_cells};
 use crate::console::html::{Tone, badge, empty, link_button, review_button, span};
 use crate::console::problem::Problem;
 use crate::console::view::{SESSIONS, View};
 use crate::console::visit::{Visit, child, url};
+use crate::operations::rates::Numbers;
 
 /// The backends that a table lists.
 #[derive(Clone, Copy)]
@@ -79,6 +79,7 @@ impl<'t> Traffic<'t> {
 
 pub async fn list(visit: &Visit) -> Result<Page, Problem> {
     let body = section(visit, &visit.config().await?.spec, Scope::All)?;
+    let body = html! { (body) (super::requests::section(visit, |kind, _| kind == "backend")) };
     let summary = html! { "The servers of all groups. Open a group to change its weights." };
     Ok(Page::new("/backends", "Backends", Refresh::Live, body).summary(summary))
 }

@@ -3,8 +3,11 @@
 use holdfast_schema::admin::{CertificateList, Route, StoredCertificate};
 use maud::{Markup, html};
 
+use crate::console::forms::plain::{ALWAYS, When};
 use crate::console::html::layout::{Page, Refresh};
-use crate::console::html::{Tone, badge, empty, link_button, prose, review_button, span, table};
+use crate::console::html::{
+    Tone, badge, editor, empty, link_button, prose, review_button, span, table,
+};
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, url};
 
@@ -20,7 +23,7 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
             @if certificates.is_empty() {
                 (empty(
                     "No certificates yet",
-                    "Upload one for an https listener, or obtain one with `holdfast certificate add --acme`.",
+                    "Upload one for an https listener, or obtain one with ACME.",
                 ))
             } @else {
                 (table(&["Certificate", "State", "Expires", "Names~", "Issuer~", "Used by~", ""], rows))
@@ -31,7 +34,7 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
     let page =
         page.summary(html! { "Server certificates and trusted CAs, ordered by their expiry." });
     Ok(page.actions(link_button(
-        "Upload certificate",
+        "New certificate",
         "/edit/certificate",
         &visit.denial(Route::AddCertificate),
     )))
@@ -91,56 +94,22 @@ fn row(visit: &Visit, certificate: &StoredCertificate) -> Markup {
 pub fn upload(visit: &Visit) -> Result<Page, Problem> {
     visit.require(Route::AddCertificate)?;
     let name = visit.text("name");
-    let file = |field: &str, label: &str, help: &str| {
-        html! {
-            label for=(field) { (label) }
-            .control {
-                input type="file" data-into=(field) aria-label={ "File for: " (label) };
-                textarea id=(field) name=(field) rows="5" spellcheck="false" autocomplete="off"
-                    placeholder="Choose a file, or paste its PEM text" {}
-                p.help { (help) }
-            }
+    let types = [
+        ("uploaded", "Server certificate from files"),
+        ("acme", "Server certificate from ACME"),
+        ("ca", "Trusted CA"),
+    ];
+    let fields = html! {
+        section.card {
+            @if name.is_empty() { (ALWAYS.input("text", ["name", "Name", "Listeners and groups use this name."], "")) }
+            (ALWAYS.choice(["type", "Type", ""], &types, visit.text("type")))
+            (When(&[("type", &["acme"])]).input("text", ["hosts", "Host names", ""], "example.com, www.example.com"))
+            (ALWAYS.certificate())
         }
     };
-    let body = html! {
-        form #editor method="post" action=(url("/review/certificate", &[("replaces", name)])) {
-            section.card {
-                @if name.is_empty() {
-                    .field {
-                        label for="name" { "Name" }
-                        .control {
-                            input #name name="name" required autocomplete="off" spellcheck="false";
-                            p.help { "Listeners and groups refer to the certificate by this name." }
-                        }
-                    }
-                }
-                .field {
-                    label for="type" { "Type" }
-                    .control { select id="type" name="type" {
-                        option value="uploaded" { "Server certificate" }
-                        option value="ca" selected[visit.text("type") == "ca"] { "Trusted CA" }
-                    } }
-                }
-                .field {
-                    (file(
-                        "chain",
-                        "Certificates",
-                        "A server's certificate, followed by its intermediate certificates; or CA certificates.",
-                    ))
-                }
-                .field data-only=r#"[["type",["uploaded"]]]"# {
-                    (file(
-                        "key",
-                        "Private key",
-                        "Without a passphrase. It is not needed if it is in the certificates' file.",
-                    ))
-                }
-            }
-            footer { a.button href="/certificates" { "Cancel" } button.primary { "Review" } }
-        }
-    };
+    let body = editor(&url("/review/certificate", &[("replaces", name)]), "/certificates", fields);
     let title = if name.is_empty() {
-        "Upload certificate".to_owned()
+        "New certificate".to_owned()
     } else {
         format!("Replace certificate {name}")
     };

@@ -6,15 +6,15 @@ use holdfast_schema::admin::{
 use holdfast_schema::cluster::MemberState;
 use maud::{Markup, html};
 
-use crate::commands::problems::{drain_activity, switch_off_advice};
-use crate::commands::status::router_cells;
-use crate::commands::top::model::number_text;
 use crate::console::html::graph::colour;
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::{Tone, badge, card, count, empty, review_button, sentence, table};
 use crate::console::problem::Problem;
 use crate::console::view::{BITS_IN, BITS_OUT, Handover, OPENED, SESSIONS, director_state};
 use crate::console::visit::{Visit, url};
+use crate::describe::number_text;
+use crate::describe::router_cells;
+use crate::operations::problems::{drain_activity, switch_off_advice};
 
 const DRAIN_STEPS: [&str; 9] = [
     "waiting",

@@ -2,15 +2,14 @@
 
 use holdfast_schema::admin::Route;
 use holdfast_schema::cluster::is_owned;
-use holdfast_schema::config::{
-    BackendSpec, DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, RuleSpec,
-};
+use holdfast_schema::config::HealthSpec;
 use maud::{Markup, html};
 
 use crate::console::changes::{find, rule_index};
 use crate::console::forms::fields::Fieldset;
 use crate::console::forms::{HEALTH_PREFIX, OWN_PREFIX, Table};
 use crate::console::html::layout::{Page, Refresh};
+use crate::console::html::link_button;
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, child};
 
@@ -19,49 +18,59 @@ pub async fn page(visit: &Visit, kind: &str) -> Result<Page, Problem> {
     let config = visit.config().await?;
     let (spec, name) = (&config.spec, visit.text("name"));
     let is_new = name.is_empty() && visit.text("rule").is_empty();
+    // The form for a duplicate has the values of its original, and submits all of them.
+    let (from, is_copy) = (visit.text("from"), is_new && !visit.text("from").is_empty());
+    let shown = if is_copy { from } else { name };
+    let own = |fields: Fieldset| if is_copy { fields.copied() } else { fields }.render("Settings");
     let group = || find(&spec.groups, "group", visit.text("group"));
     let (section, back, fields) = match kind {
         "listener" => {
-            let listener = existing(&spec.listeners, kind, name)?;
+            let listener = existing(&spec.listeners, kind, shown)?;
             let back = if is_new { "/listeners".to_owned() } else { child("/listeners", name) };
-            ("/listeners", back, own::<ListenerSpec>(listener))
+            ("/listeners", back, own(Fieldset::of(OWN_PREFIX, listener)))
         }
         "rule" => {
             let listener = find(&spec.listeners, "listener", visit.text("listener"))?;
             let rules = &listener.options.http.rules;
             let index = rule_index(&visit.parameters, rules)?;
+            let original =
+                from.parse().ok().and_then(|position: usize| rules.get(position.checked_sub(1)?));
             let fields = html! {
                 (position(index.unwrap_or(rules.len()) + 1, rules.len() + usize::from(is_new)))
-                (own::<RuleSpec>(index.map(|index| &rules[index])))
+                (own(Fieldset::of(OWN_PREFIX, index.map(|index| &rules[index]).or(original))))
             };
             ("/listeners", child("/listeners", &listener.name), fields)
         }
         "group" => {
-            let group = existing(&spec.groups, kind, name)?;
+            let group = existing(&spec.groups, kind, shown)?;
             let health =
                 Fieldset::of::<HealthSpec>(HEALTH_PREFIX, group.map(|group| &group.health));
             let back = if is_new { "/groups".to_owned() } else { child("/groups", name) };
-            ("/groups", back, html! { (own::<GroupSpec>(group)) (health.render("Health check")) })
+            (
+                "/groups",
+                back,
+                html! { (own(Fieldset::of(OWN_PREFIX, group))) (health.render("Health check")) },
+            )
         }
         "backend" => {
             let group = group()?;
-            let backend = existing(&group.backends, kind, name)?;
+            let backend = existing(&group.backends, kind, shown)?;
             let overrides =
                 Fieldset::overrides(&group.health, backend.map(|backend| &backend.health));
             let fields = html! {
-                (own::<BackendSpec>(backend)) (overrides.render("Overrides of the group's health check"))
+                (own(Fieldset::of(OWN_PREFIX, backend))) (overrides.render("Overrides of the group's health check"))
             };
             ("/groups", child("/groups", &group.name), fields)
         }
         "source" => {
-            let source = existing(&group()?.discovery, kind, name)?;
-            ("/groups", child("/groups", &group()?.name), own::<DiscoverySpec>(source))
+            let source = existing(&group()?.discovery, kind, shown)?;
+            ("/groups", child("/groups", &group()?.name), own(Fieldset::of(OWN_PREFIX, source)))
         }
         _ => return Err(super::unknown_page()),
     };
     let action = visit.url_with(&[]).replacen("/edit/", "/review/", 1);
     let body = html! {
-        form #editor method="post" action=(action) data-changes {
+        form #editor method="post" action=(action) data-changes[!is_copy] {
             (fields)
             datalist #groups { @for group in spec.groups.iter().filter(|g| !is_owned(&g.name)) { option value=(group.name) {} } }
             footer { a.button href=(back) { "Cancel" } button.primary { "Review" } }
@@ -75,7 +84,10 @@ pub async fn page(visit: &Visit, kind: &str) -> Result<Page, Problem> {
     };
     let title = if owner.is_empty() { title } else { format!("{title} of {owner}") };
     let summary = html! { "An empty field has its default. Nothing changes before you have reviewed the difference." };
-    Ok(Page::new(section, title, Refresh::Never, body).summary(summary))
+    let duplicate = html! {
+        @if !name.is_empty() { (link_button("Duplicate", &visit.url_with(&[("name", ""), ("from", name)]), &None)) }
+    };
+    Ok(Page::new(section, title, Refresh::Never, body).summary(summary).actions(duplicate))
 }
 
 /// The item that the form changes, or `None` if the form creates one.
@@ -87,14 +99,10 @@ fn existing<'i, T: Table>(
     (!name.is_empty()).then(|| find(items, kind, name)).transpose()
 }
 
-fn own<T: Table>(item: Option<&T>) -> Markup {
-    Fieldset::of(OWN_PREFIX, item).render("Settings")
-}
-
 fn position(position: usize, last: usize) -> Markup {
     html! {
         section.card { .field {
-            label for="position" { "position" }
+            label for="position" { "Position" }
             .control {
                 input #position name="position" type="number" min="1" max=(last) value=(position) required;
                 p.help { "The first rule that matches a request applies." }

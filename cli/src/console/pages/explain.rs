@@ -6,11 +6,11 @@ use holdfast_schema::proxy::RequestQuery;
 use hyper::Method;
 use maud::{Markup, html};
 
-use crate::commands::explain::{details, request, verdict};
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::{Tone, card, empty, notice, prose, query_choice, query_field};
 use crate::console::problem::Problem;
 use crate::console::visit::Visit;
+use crate::describe::explain::{details, request, verdict};
 
 pub async fn page(visit: &Visit) -> Result<Page, Problem> {
     visit.require(Route::Explain)?;

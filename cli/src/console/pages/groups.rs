@@ -8,13 +8,13 @@ use maud::{Markup, html};
 
 use super::backends::{self, Scope, Traffic, backend_state};
 use super::listeners::{links, owner_tag};
-use crate::commands::top::rates::{Numbers, add};
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::listing::{Listing, Row, number_cells};
 use crate::console::html::{Tone, badge, card, empty, link_button, review_button, settings, table};
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, child, url};
 use crate::diff;
+use crate::operations::rates::{Numbers, add};
 
 /// The backends of a group.
 #[derive(Clone, Copy, Default)]
@@ -105,6 +105,7 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
         .ok_or_else(|| Problem::missing("group", name))?;
     let body = html! {
         (backends::section(visit, spec, Scope::Group(group))?)
+        (super::requests::section(visit, |kind, of| kind == "backend" && of == name))
         #reports {
             (card(
                 "Health check",
@@ -122,6 +123,8 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
     let denial = |route| visit.item_denial(name, route);
     let actions = html! {
         (link_button("New backend", &url("/edit/backend", &[("group", name)]), &denial(Route::PutBackend)))
+        (link_button("Paste servers", &url("/edit/servers", &[("group", name)]), &denial(Route::PutGroup)))
+        (link_button("Duplicate", &url("/edit/group", &[("from", name)]), &denial(Route::PutGroup)))
         (link_button("Edit", &url("/edit/group", &[("name", name)]), &denial(Route::PutGroup)))
         (review_button("Remove", &url("/review/remove-group", &[("name", name)]), &denial(Route::RemoveGroup)))
     };

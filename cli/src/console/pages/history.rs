@@ -4,12 +4,12 @@ use holdfast_schema::admin::{ConfigDocument, RevisionList, Route};
 use holdfast_schema::cluster::RevisionInfo;
 use maud::{Markup, html};
 
-use crate::commands::history::{message_text, notes_text, time_text, user_text};
 use crate::console::changes::differences;
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::{Tone, badge, card, empty, review_button, table};
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, url};
+use crate::describe::history::{message_text, notes_text, time_text, user_text};
 use crate::diff;
 
 fn rollback_button(visit: &Visit, label: &str, revision: u64) -> Markup {
@@ -53,7 +53,8 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
         }
     };
     let summary = html! { "The last revisions of the configuration. A rollback restores one as a new revision." };
-    Ok(Page::new("/history", "History", Refresh::Slow, body).summary(summary))
+    let download = html! { button #download type="button" { "Download cluster file" } };
+    Ok(Page::new("/history", "History", Refresh::Slow, body).summary(summary).actions(download))
 }
 
 pub async fn one(visit: &Visit, revision: &str) -> Result<Page, Problem> {

@@ -4,28 +4,35 @@ use std::collections::HashMap;
 
 use holdfast_schema::admin::{ListenerStatus, Route, SynStatus};
 use holdfast_schema::cluster::ServiceName;
-use holdfast_schema::config::ListenerSpec;
+use holdfast_schema::config::{ListenerSpec, bypassed_rules, shadowed_rules};
 use maud::{Markup, html};
 
-use super::backends;
-use crate::commands::syn_floods;
+use super::{backends, requests};
 use crate::console::changes::rule_version;
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::listing::{Listing, Pager, Row, number_cells};
 use crate::console::html::{
-    Tone, badge, card, empty, graph, link_button, notice, review_button, settings, table,
+    Tone, badge, card, empty, graph, link_button, notice, prose, review_button, settings, table,
 };
 use crate::console::problem::Problem;
 use crate::console::view::Point;
 use crate::console::visit::{Visit, child, url};
+use crate::describe::rule::sentence;
+use crate::describe::syn_floods;
+use crate::operations::problems::http_errors;
 
 /// Further groups of a listener are only counted in its row.
 const MAX_GROUPS: usize = 3;
 
-fn state(status: Option<&ListenerStatus>) -> (Tone, &'static str) {
+fn problem(visit: &Visit, status: Option<&ListenerStatus>) -> Option<String> {
+    status?.problem.clone().or_else(|| http_errors(visit.view.cluster()?, &status?.name))
+}
+
+fn state(visit: &Visit, status: Option<&ListenerStatus>) -> (Tone, &'static str) {
     match status {
         None => (Tone::Idle, "unknown"),
         Some(status) if status.problem.is_some() => (Tone::Bad, "down"),
+        _ if problem(visit, status).is_some() => (Tone::Bad, "failing"),
         Some(status) if status.served_by_backups => (Tone::Warn, "on backups"),
         Some(status) => {
             syn_floods::state(status).map_or((Tone::Good, "serving"), |state| (Tone::Warn, state))
@@ -62,22 +69,24 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
         let status = statuses.get(listener.name.as_str()).copied();
         Row {
             item: (listener, status),
-            tone: state(status).0,
+            tone: state(visit, status).0,
             numbers: visit.view.rates.listeners.get(&listener.name),
         }
     });
     let mut rows: Vec<_> = rows.collect();
     rows.sort_by(|a, b| a.item.0.name.cmp(&b.item.0.name));
     let listing = Listing::new(visit, "listener", rows, |(l, _)| {
-        format!("{} {} {} {}", l.name, l.protocol, l.front(), l.groups().join(" "))
+        let hosts =
+            Vec::from_iter(l.options.http.rules.iter().map(|rule| rule.hosts.join(" "))).join(" ");
+        format!("{} {} {} {} {hosts}", l.name, l.protocol, l.front(), l.groups().join(" "))
     });
     let rows = html! {
         @for Row { item: (listener, status), numbers, .. } in &listing.rows {
             tr id={ "listener-" (listener.name) } {
                 th scope="row" { a href=(child("/listeners", &listener.name)) { (listener.name) } }
                 td {
-                    (badge(state(*status)))
-                    @if let Some(problem) = status.and_then(|s| s.problem.as_ref()) {
+                    (badge(state(visit, *status)))
+                    @if let Some(problem) = problem(visit, *status) {
                         p.reason { (problem) }
                     }
                 }
@@ -99,14 +108,14 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
                 (listing.table(&["Listener", "State", "Address", "Groups~"], &[], rows))
             }
         }
+        (requests::section(visit, |kind, _| kind == "listener"))
     };
     let page = Page::new("/listeners", "Listeners", Refresh::Live, body);
     let page = page.summary(html! { "The VIPs and ports that clients connect to." });
-    Ok(page.actions(link_button(
-        "New listener",
-        "/edit/listener",
-        &visit.denial(Route::PutListener),
-    )))
+    let denial = visit.denial(Route::PutListener);
+    Ok(page.actions(html! {
+        (link_button("Add listener", "/edit/listener", &denial)) (link_button("New site", "/edit/site", &denial))
+    }))
 }
 
 pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
@@ -118,14 +127,15 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
         .find(|l| l.name == name)
         .ok_or_else(|| Problem::missing("listener", name))?;
     let status = visit.cluster()?.listeners.iter().flatten().find(|status| status.name == name);
-    visit.view.displayed_listener.replace(name.to_owned());
+    visit.view.display(name);
     let numbers =
         |point: &Point| point.listeners.get(name).copied().unwrap_or(point.other_listeners);
     let groups = listener.groups();
     let body = html! {
-        #problem { @if let Some(problem) = status.and_then(|s| s.problem.as_ref()) { (notice(Tone::Bad, problem)) } }
+        #problem { @if let Some(problem) = problem(visit, status) { (notice(Tone::Bad, &problem)) } }
         @if let Some(syns) = status.and_then(|s| s.syns.as_ref()) { (syn_defence(syns)) }
         (graph::traffic(&visit.view, None, &numbers))
+        (requests::section(visit, |kind, of| if kind == "backend" { groups.contains(&of) } else { of == name }))
         @if !groups.is_empty() { (backends::section(visit, &config.spec, backends::Scope::Groups(&groups))?) }
         @if listener.protocol.is_proxied() { (rules(visit, listener)) }
         (card(
@@ -137,6 +147,7 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
     let actions = html! {
         (link_button("Sessions", &url("/sessions", &[("vip", &vip_filter(listener))]), &visit.denial(Route::Sessions)))
         (link_button("Edit", &url("/edit/listener", &[("name", name)]), &visit.item_denial(name, Route::PutListener)))
+        (link_button("Duplicate", &url("/edit/listener", &[("from", name)]), &visit.item_denial(name, Route::PutListener)))
         (review_button(
             "Remove",
             &url("/review/remove-listener", &[("name", name)]),
@@ -144,7 +155,7 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
         ))
     };
     let summary = html! {
-        (badge(state(status))) (owner_tag(name)) span.tag { (listener.protocol.word()) } (listener.front())
+        (badge(state(visit, status))) (owner_tag(name)) span.tag { (listener.protocol.word()) } (listener.front())
         @if !groups.is_empty() { " to " (links("/groups", &groups)) }
     };
     Ok(Page::new("/listeners", name, Refresh::Live, body).summary(summary).actions(actions))
@@ -171,15 +182,26 @@ fn vip_filter(listener: &ListenerSpec) -> String {
 fn rules(visit: &Visit, listener: &ListenerSpec) -> Markup {
     let (rules, denial) = (&listener.options.http.rules, visit.denial(Route::PutListener));
     let pager = Pager::new(visit, "rules", rules.len());
+    let [shadowed, bypassed] =
+        [shadowed_rules, bypassed_rules].map(|find| HashMap::<_, _>::from_iter(find(rules)));
     let rows = html! {
         @for (index, rule) in pager.select(rules.iter().enumerate()) {
             @let (position, version) = ((index + 1).to_string(), rule_version(rule));
             @let fields = [("listener", listener.name.as_str()), ("rule", &position), ("version", &version)];
             tr {
                 td.number.fit { (position) }
-                td { code.plain { (rule.to_inline()) } }
+                td.wrap {
+                    @if let Some(name) = &rule.name { strong { (name) ": " } }
+                    (prose(&sentence(rule)))
+                    @if let Some(earlier) = shadowed.get(&index) {
+                        (notice(Tone::Warn, &format!("never matches: rule {} matches its requests first.", earlier + 1)))
+                    } @else if let Some(later) = bypassed.get(&index) {
+                        (notice(Tone::Warn, &format!("bypasses the restriction of rule {}.", later + 1)))
+                    }
+                }
                 td { .actions {
                     (link_button("Edit", &url("/edit/rule", &fields), &denial))
+                    (link_button("Duplicate", &url("/edit/rule", &[fields[0], ("from", &position)]), &denial))
                     (review_button("Remove", &url("/review/remove-rule", &fields), &denial))
                 } }
             }

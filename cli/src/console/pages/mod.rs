@@ -4,12 +4,15 @@ mod backends;
 mod certificates;
 mod directors;
 mod editors;
+mod events;
 mod explain;
 mod groups;
 mod history;
 mod listeners;
 mod overview;
+mod requests;
 mod sessions;
+mod site;
 mod traffic_path;
 
 use maud::{Markup, html};
@@ -33,6 +36,9 @@ pub async fn get(visit: &Visit) -> Result<Markup, Problem> {
         ["explain"] => explain::page(visit).await?,
         ["history"] => history::list(visit).await?,
         ["history", revision] => history::one(visit, revision).await?,
+        ["events"] => events::page(visit).await?,
+        ["edit", "site"] => site::page(visit).await?,
+        ["edit", "servers"] => site::servers(visit)?,
         ["edit", "certificate"] => certificates::upload(visit)?,
         ["edit", kind] => editors::page(visit, kind).await?,
         _ => return Err(unknown_page()),

@@ -3,14 +3,14 @@
 use holdfast_schema::admin::ClusterStatus;
 use maud::{Markup, html};
 
-use super::{directors, traffic_path};
-use crate::commands::problems::DOMAIN_REMEDY;
-use crate::commands::top::model::number_text;
+use super::{directors, events, requests, traffic_path};
 use crate::console::html::layout::{Page, Refresh};
-use crate::console::html::{Tone, badge, card, count, empty, graph, prose, sentence, span};
+use crate::console::html::{Tone, badge, card, count, empty, graph, prose, sentence};
 use crate::console::problem::Problem;
 use crate::console::view::{BITS_IN, BITS_OUT, OPENED, Point, SESSIONS, View, total};
 use crate::console::visit::Visit;
+use crate::describe::number_text;
+use crate::operations::problems::{DOMAIN_REMEDY, http_errors};
 
 /// Further problems are only counted.
 const MAX_PROBLEMS: usize = 12;
@@ -25,9 +25,13 @@ pub async fn page(visit: &Visit) -> Result<Page, Problem> {
         (directors::cards(visit, cluster))
         (graph::traffic(view, Some(graph::sessions_by_director(view)), &Point::total))
         @if let Some(spec) = spec { (traffic_path::render(visit, cluster, spec)) }
+        (requests::section(visit, |kind, _| kind == "listener"))
         #reports {
             (card("Problems", html! {}, problems(view, cluster)))
-            (card("Recent events", html! {}, events(view)))
+            (card("Recent events", html! { a href="/events" { "All events" } }, match &view.events {
+                Some(list) => events::entries(list.events.iter()),
+                None => empty("No events", "The director has not sent its events."),
+            }))
         }
     };
     let summary = html! {
@@ -46,7 +50,10 @@ fn totals(view: &View, cluster: &ClusterStatus) -> Markup {
         (
             "Listeners serving",
             "/listeners",
-            listeners.iter().filter(|l| l.problem.is_none()).count(),
+            listeners
+                .iter()
+                .filter(|l| l.problem.is_none() && http_errors(cluster, &l.name).is_none())
+                .count(),
             listeners.len(),
         ),
         (
@@ -126,22 +133,6 @@ fn problems(view: &View, cluster: &ClusterStatus) -> Markup {
             }
             @if rows.len() > MAX_PROBLEMS {
                 li.muted { p { (prose(&format!("`holdfast status` lists {} more.", rows.len() - MAX_PROBLEMS))) } }
-            }
-        }
-    }
-}
-
-fn events(view: &View) -> Markup {
-    html! {
-        @if view.events.is_empty() {
-            (empty("No events yet", "Changes of state appear here while the console is open."))
-        }
-        ul.entries {
-            @for event in &view.events {
-                li {
-                    span.dot.(event.tone.class()) {} p { (event.text) }
-                    span.age { (span(event.at.elapsed().as_secs())) " ago" }
-                }
             }
         }
     }

@@ -3,13 +3,13 @@
 use holdfast_schema::admin::{Route, SESSION_STATES, SessionEntry, SessionList, SessionQuery};
 use maud::{Markup, html};
 
-use crate::commands::session::state_text;
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::{
     Tone, badge, count, empty, notice, query_choice, query_field, span, table,
 };
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, child, url};
+use crate::describe::state_text;
 
 const MAX_SESSIONS: usize = 200;
 
@@ -87,7 +87,7 @@ fn row(session: &SessionEntry) -> Markup {
         tr {
             td { span.tag { (protocol) } (client) }
             td { a href=(child("/listeners", &session.listener)) title=(vip) { (session.listener) } }
-            td { (crate::commands::explain::shown(&session.backend)) }
+            td { (crate::describe::explain::shown(&session.backend)) }
             td { (badge((tone, &state_text(session)))) }
             td data-label="Director" { (session.director) }
             td.wide { (if session.replicated { "yes" } else { "no" }) }

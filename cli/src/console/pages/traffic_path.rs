@@ -13,6 +13,7 @@ use crate::console::html::graph::colour;
 use crate::console::html::{Tone, card, count, empty, link_button};
 use crate::console::view::{SESSIONS, director_state};
 use crate::console::visit::{Visit, child};
+use crate::operations::problems::http_errors;
 
 /// The number of listeners, and of groups, that are drawn.
 const MAX_ROWS: usize = 6;
@@ -44,17 +45,22 @@ struct Line {
 
 pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Markup {
     if spec.listeners.is_empty() {
-        let add = link_button("New group", "/edit/group", &visit.denial(Route::PutGroup));
+        let add = link_button("New site", "/edit/site", &visit.denial(Route::PutConfig));
         return card(
             "Traffic path",
             add,
-            empty("No listeners yet", "Create a group of backends, and then a listener for it."),
+            empty(
+                "No listeners yet",
+                "One form creates a site from an address, servers and a certificate.",
+            ),
         );
     }
     let view = &visit.view;
     let statuses = cluster.listeners.iter().flatten();
-    let failing: HashSet<&str> =
-        statuses.filter(|l| l.problem.is_some()).map(|l| l.name.as_str()).collect();
+    let failing: HashSet<&str> = statuses
+        .filter(|l| l.problem.is_some() || http_errors(cluster, &l.name).is_some())
+        .map(|l| l.name.as_str())
+        .collect();
     let sessions = |listener: &ListenerSpec| {
         view.rates.listeners.get(&listener.name)[SESSIONS].unwrap_or(0.0) as u64
     };

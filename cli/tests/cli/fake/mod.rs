@@ -362,6 +362,7 @@ pub fn status() -> Status {
             listeners: None,
             outages: None,
             routers: Vec::new(),
+            http: None,
             tie_breaker: None,
             settled: false,
             unsettled: vec!["d2 is draining".into(), "shard-1 has no leader".into()],

@@ -1,6 +1,6 @@
 //! Appends lines to a file for each listener and hour, and deletes old files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
@@ -17,11 +17,46 @@ const DAYS_FILE: &str = ".days";
 pub(super) struct Files {
     directory: PathBuf,
     days: BTreeMap<String, u16>,
+    max_bytes: u64,
+    /// The number of bytes that can be appended before the files must be measured again.
+    room: u64,
 }
 
 impl Files {
     pub fn new(directory: PathBuf) -> Files {
-        Files { directory, days: BTreeMap::new() }
+        Files { directory, days: BTreeMap::new(), max_bytes: u64::MAX, room: 0 }
+    }
+
+    /// Limits the total size of all listeners' files.
+    pub fn limited_to(self, max_bytes: u64) -> Files {
+        Files { max_bytes, ..self }
+    }
+
+    /// Deletes the oldest files of earlier hours until `bytes` fit.
+    fn reserve(&mut self, bytes: u64, hour: u64) -> io::Result<()> {
+        if bytes > self.room {
+            let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
+            let logs = entries(&self.directory)
+                .flat_map(|listener| entries(&listener.path()))
+                .filter_map(|file| {
+                    let name = file.file_name().into_string().ok().filter(|name| is_log(name))?;
+                    Some((name, file.path(), file.metadata().ok()?.len()))
+                });
+            let (logs, current) = (BTreeSet::from_iter(logs), file_name(hour));
+            let mut used: u64 = logs.iter().map(|(.., size)| size).sum();
+            for (name, path, size) in logs {
+                if used + bytes > self.max_bytes && name < current && fs::remove_file(path).is_ok()
+                {
+                    used -= size;
+                }
+            }
+            self.room = self.max_bytes.saturating_sub(used);
+        }
+        self.room = self
+            .room
+            .checked_sub(bytes)
+            .ok_or_else(|| io::Error::other("this hour's files have reached --log-limit"))?;
+        Ok(())
     }
 
     /// Files are opened for each write, so an operator can delete or move them at any time.
@@ -69,6 +104,7 @@ impl Files {
 
 impl Sink for Files {
     fn append(&mut self, listener: &str, hour: u64, lines: &mut &[u8]) -> io::Result<()> {
+        self.reserve(lines.len() as u64, hour)?;
         let path = self.directory.join(listener).join(file_name(hour));
         self.open(listener, &path)
             .and_then(|file| append_lines(file, lines, File::write_all))

@@ -86,12 +86,18 @@ impl Line<'_> {
         self.raw(",\"user_agent\":").text(entry.user_agent, MAX_HEADER_BYTES);
         self.raw(",\"error\":").text(entry.error.as_bytes(), MAX_NAME_BYTES);
         self.raw(",\"error_detail\":").text(entry.error_detail, MAX_DETAIL_BYTES);
-        self.raw(",\"request_id\":").text(entry.request_id.as_bytes(), MAX_NAME_BYTES).raw("}\n");
+        self.raw(",\"request_id\":").text(entry.request_id.as_bytes(), MAX_NAME_BYTES);
+        self.raw(",\"user\":").text(entry.user.as_bytes(), MAX_NAME_BYTES).raw("}\n");
     }
 
     /// Writes the fields of the combined log format, followed by the fields that only Holdfast logs.
     fn combined(&mut self, listener: &str, entry: &Entry, time: &str) {
-        self.address(entry.client.ip()).raw(" - - [").raw(time).raw("] \"");
+        self.address(entry.client.ip()).raw(" - ");
+        // This field has no quotes, so a space would shift the others.
+        for (index, word) in entry.user.split(' ').enumerate() {
+            self.raw(if index > 0 { "\\x20" } else { "" }).escaped(word.as_bytes(), MAX_NAME_BYTES);
+        }
+        self.raw(" [").raw(time).raw("] \"");
         self.escaped(entry.method.as_bytes(), MAX_NAME_BYTES).raw(" ");
         self.escaped(entry.uri.as_bytes(), MAX_URI_BYTES).raw(" ");
         self.escaped(entry.protocol.as_bytes(), MAX_NAME_BYTES).raw("\" ");

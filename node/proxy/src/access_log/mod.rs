@@ -67,6 +67,8 @@ pub struct Entry<'a> {
     pub error_detail: &'a [u8],
     /// The value of `{request-id}`, if the request has used that variable.
     pub request_id: &'a str,
+    /// The user whose password was accepted.
+    pub user: &'a str,
 }
 
 impl Entry<'_> {
@@ -92,6 +94,7 @@ impl Entry<'_> {
             error: "",
             error_detail: b"",
             request_id: "",
+            user: "",
         }
     }
 }
@@ -115,8 +118,11 @@ pub struct AccessLogs {
 impl AccessLogs {
     /// Starts the writer threads. Each listener's files go to a subdirectory of `directory`, which is created when the
     /// first line is written.
-    pub fn start(directory: PathBuf) -> io::Result<AccessLogs> {
-        Self::with_sinks(files::Files::new(directory), journal::Journal::new(io::stdout()))
+    pub fn start(directory: PathBuf, max_bytes: u64) -> io::Result<AccessLogs> {
+        Self::with_sinks(
+            files::Files::new(directory).limited_to(max_bytes),
+            journal::Journal::new(io::stdout()),
+        )
     }
 
     fn with_sinks(files: impl Sink, journal: impl Sink) -> io::Result<AccessLogs> {

@@ -41,6 +41,7 @@ fn entry() -> Entry<'static> {
         error: "backend_aborted",
         error_detail: b"a\nb",
         request_id: "0f",
+        user: "ann lee",
         ..bare_entry()
     }
 }
@@ -100,6 +101,7 @@ fn json_line_has_every_field() {
         "request_length": 120, "body_bytes_sent": u64::MAX, "method": "GET", "host": "example.com",
         "uri": "/a?b=c", "protocol": "HTTP/2.0", "referer": "https://example.org/",
         "user_agent": "say \"hi\"\n\\\u{ff}", "error": "backend_aborted", "error_detail": "a\nb", "request_id": "0f",
+        "user": "ann lee",
     });
     assert_eq!(serde_json::from_str::<Value>(&line(LogFormat::Json, &entry())).unwrap(), expected);
     let bare: Value = serde_json::from_str(&line(LogFormat::Json, &bare_entry())).unwrap();
@@ -113,7 +115,7 @@ fn json_line_has_every_field() {
 fn combined_line_has_every_field() {
     assert_eq!(
         line(LogFormat::Combined, &entry()),
-        "192.0.2.10 - - [01/Mar/2100:09:05:07 +0000] \"GET /a?b=c HTTP/2.0\" 200 18446744073709551615 \
+        "192.0.2.10 - ann\\x20lee [01/Mar/2100:09:05:07 +0000] \"GET /a?b=c HTTP/2.0\" 200 18446744073709551615 \
          \"https://example.org/\" \"say \\x22hi\\x22\\x0A\\x5C\\xFF\" host=\"example.com\" listener=web rule=api \
          client_port=50000 listener_address=2001:db8::1 listener_port=443 backend=[2001:db8::7]:8080 \
          request_time=1.002030 backend_response_time=0.000500 backend_status=201 request_length=120 \
@@ -154,7 +156,7 @@ fn longest_line_fits_one_journal_entry() {
 #[test]
 fn lines_reach_their_hours_file_at_exit() {
     let directory = tempfile::tempdir().unwrap();
-    let logs = AccessLogs::start(directory.path().into()).unwrap();
+    let logs = AccessLogs::start(directory.path().into(), u64::MAX).unwrap();
     assert!(logs.listener(&spec(AccessLog::Off), &Arc::default()).is_none());
     let log = logs.listener(&spec(AccessLog::Files), &Arc::default()).unwrap();
     log.write_at(&entry(), TIME);
@@ -186,7 +188,7 @@ fn line_is_written_without_a_flush() {
 fn two_writers_share_a_file_without_loss() {
     let directory = tempfile::tempdir().unwrap();
     let write = || {
-        let logs = AccessLogs::start(directory.path().into()).unwrap();
+        let logs = AccessLogs::start(directory.path().into(), u64::MAX).unwrap();
         let log = logs.listener(&spec(AccessLog::Files), &Arc::default()).unwrap();
         for _ in 0..20 {
             (0..250).for_each(|_| log.write_at(&entry(), TIME));
@@ -231,7 +233,8 @@ fn full_disk_drops_lines_until_it_recovers() {
     let path = directory.path().join(FILE);
     fs::create_dir(path.parent().unwrap()).unwrap();
     std::os::unix::fs::symlink("/dev/full", &path).unwrap();
-    let (logs, metrics) = (AccessLogs::start(directory.path().into()).unwrap(), Metrics::new());
+    let (logs, metrics) =
+        (AccessLogs::start(directory.path().into(), u64::MAX).unwrap(), Metrics::new());
     let log = logs.listener(&spec(AccessLog::Files), &metrics.listener("web")).unwrap();
     (0..3).for_each(|_| log.write_at(&entry(), TIME));
     assert!(logs.flush(TIMEOUT));
@@ -283,4 +286,15 @@ fn journal_writes_are_short_and_whole_lines() {
     let text = [2000, 2000, 2000, 9000, 10].map(|length| "x".repeat(length - 1) + "\n").concat();
     Journal::new(output).append("web", 0, &mut text.as_bytes()).unwrap();
     assert_eq!(writes.lock().iter().map(Vec::len).collect::<Vec<_>>(), [4000, 2000, 9000, 10]);
+}
+
+#[test]
+fn size_limit_deletes_the_oldest_hours_and_then_refuses_lines() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut files = files::Files::new(directory.path().into()).limited_to(10);
+    let mut append = |listener, hour| files.append(listener, hour, &mut &b"line\n"[..]).is_ok();
+    let exists = |file| directory.path().join(file).exists();
+    assert!(append("b", 0) && append("a", 1) && append("a", 2));
+    assert!(!exists("b/1970-01-01T00.log") && exists("a/1970-01-01T01.log"));
+    assert!(append("b", 2) && !append("b", 2) && append("b", 3));
 }

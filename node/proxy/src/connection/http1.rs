@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::scan::{Scanner, first_line};
 use super::socket::Socket;
+use super::websocket::{Closing, TO_BACKEND, TO_CLIENT};
 use super::{Client, relay, until_grace_ends};
 use crate::inbound::Inbound;
 use crate::limits::{CLIENT_BUFFER, HEADER_BYTES};
@@ -62,8 +63,9 @@ pub(super) async fn serve(mut socket: Socket) {
             End::HeaderTimeout => return Box::pin(time_out(socket)).await,
             End::Upgraded(exchange) => {
                 if let Some(backend) = exchange.take_tunnel() {
-                    Box::pin(relay::run(&mut socket.stream, TokioIo::new(backend), &exchange))
-                        .await;
+                    let client = Closing::new(&mut socket.stream, TO_CLIENT, &exchange);
+                    let backend = Closing::new(TokioIo::new(backend), TO_BACKEND, &exchange);
+                    Box::pin(relay::run(client, backend, &exchange)).await;
                 }
                 return;
             }

@@ -12,6 +12,7 @@ mod scan;
 pub(crate) mod scan_properties;
 mod socket;
 mod stream;
+mod websocket;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

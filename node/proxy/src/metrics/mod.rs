@@ -6,6 +6,7 @@
 mod counters;
 pub mod names;
 mod reasons;
+mod recent;
 pub mod reference;
 mod render;
 #[cfg(test)]
@@ -45,6 +46,7 @@ pub struct Metrics {
     upgrade_failures: AtomicU64,
     status_evictions: AtomicU64,
     draining: AtomicBool,
+    recent: parking_lot::Mutex<recent::Window>,
 }
 
 impl Metrics {

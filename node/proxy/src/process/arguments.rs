@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, value_parser};
-use holdfast_schema::config::{DurationError, parse_millis};
+use holdfast_schema::config::{DurationError, parse_millis, parse_size};
 
 const DEFAULT_PORT: u16 = 7080;
 
@@ -71,12 +71,19 @@ pub struct RunOptions {
     /// The directory for the files of access logs.
     #[arg(long, value_name = "DIR", default_value = "/var/log/holdfast-proxy")]
     pub log_dir: PathBuf,
+    /// The total size of those files, such as `10G`; the oldest hours are deleted first.
+    #[arg(long, value_name = "SIZE", default_value = "unlimited", value_parser = size)]
+    pub log_limit: u64,
     /// The directory with password files and error pages.
     #[arg(long, value_name = "DIR", default_value = "/etc/holdfast-proxy")]
     pub files_dir: PathBuf,
     /// How long connections may remain open after a stop or an upgrade.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
     pub drain_timeout: Duration,
+}
+
+fn size(text: &str) -> Result<u64, &'static str> {
+    parse_size(text).ok_or("write a size such as `500M` or `10G`, or `unlimited`")
 }
 
 fn duration(text: &str) -> Result<Duration, DurationError> {

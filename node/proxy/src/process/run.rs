@@ -18,6 +18,7 @@ use super::upgrade::Predecessor;
 fn server_options(options: &RunOptions) -> Result<Options> {
     let mut server = Options {
         log_dir: options.log_dir.clone(),
+        log_limit: options.log_limit,
         files_dir: options.files_dir.clone(),
         ..Options::default()
     };

@@ -46,6 +46,8 @@ pub(crate) struct Exchange {
     backend_response: Cell<Option<(u16, Duration)>>,
     lease: RefCell<Option<Lease>>,
     tunnel: Cell<Option<Upgraded>>,
+    /// Whether the tunnel carries WebSocket frames.
+    pub is_websocket: Cell<bool>,
     /// The `idle-timeout` of the request's rule.
     pub idle_timeout: Cell<Duration>,
     /// Whether the response body is waiting for data from the backend.
@@ -122,6 +124,7 @@ impl Exchange {
             backend_response: Cell::new(None),
             lease: RefCell::new(None),
             tunnel: Cell::new(None),
+            is_websocket: Cell::new(false),
             idle_timeout: Cell::new(client.timeouts.get().idle),
             waits_for_backend: Cell::new(false),
             is_complete: Cell::new(false),
@@ -306,6 +309,7 @@ impl Drop for Exchange {
             log.write(&Entry {
                 client: self.origin.client,
                 request_id: self.origin.request_id.get().map_or("", |id| id),
+                user: self.origin.user.get().map_or("", |user| user),
                 listener: self.client.front,
                 rule: &self.report.rule,
                 backend: self.attempt.get().map(|(address, _)| address),

@@ -81,6 +81,7 @@ pub(super) async fn forward(
 
     if let Some(protocol) = protocol {
         let upgraded = head.extensions.remove::<OnUpgrade>().ok_or(Failure::BackendFailed)?;
+        exchange.is_websocket.set(upgrade::is_websocket(&protocol));
         upgrade::mark(&mut head.headers, protocol);
         return Box::pin(async move {
             let _link = link;

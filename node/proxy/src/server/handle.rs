@@ -12,6 +12,11 @@ use super::Shared;
 pub struct Handle(pub(super) Arc<Shared>);
 
 impl Handle {
+    /// The requests of the last seconds.
+    pub fn traffic(&self) -> Arc<holdfast_schema::admin::HttpTraffic> {
+        self.0.metrics.recent(std::time::Instant::now())
+    }
+
     /// Waits until rate-limited requests have been admitted, and returns their charges. Cancelling it loses none.
     pub async fn charges(&self) -> Charges {
         self.0.rates.charged.notified().await;

@@ -37,6 +37,8 @@ pub struct Options {
     pub limits: Limits,
     /// The directory for the files of access logs.
     pub log_dir: PathBuf,
+    /// The total size of those files, in bytes.
+    pub log_limit: u64,
     /// The directory with password files and error pages.
     pub files_dir: PathBuf,
 }
@@ -47,6 +49,7 @@ impl Default for Options {
             threads: std::thread::available_parallelism().map_or(1, usize::from),
             limits: Limits::default(),
             log_dir: "/var/log/holdfast-proxy".into(),
+            log_limit: u64::MAX,
             files_dir: "/etc/holdfast-proxy".into(),
         }
     }
@@ -81,7 +84,7 @@ impl Server {
         listener.set_nonblocking(true)?;
         let threads = options.threads.max(1);
         let metrics = Metrics::new();
-        let logs = AccessLogs::start(options.log_dir)?;
+        let logs = AccessLogs::start(options.log_dir, options.log_limit)?;
         let mut server = Server {
             shared: Arc::new(Shared::new(threads, options.limits, metrics.clone())),
             compiler: Mutex::new(Compiler::new(

@@ -69,11 +69,14 @@ async fn websocket_lasts_until_the_deadline() {
     let proxy = Proxy::start_with(config([backend.spec()]), 1, grace(Duration::ZERO));
     let (mut client, mut server) = websocket(&proxy, &backend).await;
     proxy.server.begin_drain(LONG);
-    client.send("still").await;
-    assert_eq!(server.bytes(5).await, b"still");
+    let frame = b"\x81\x85\0\0\0\0still";
+    client.send(frame).await;
+    assert_eq!(server.bytes(frame.len()).await, frame);
     let start = Instant::now();
     proxy.server.begin_drain(Duration::from_millis(300));
     proxy.server.begin_drain(LONG);
+    assert_eq!(client.bytes(4).await, b"\x88\x02\x03\xe9");
+    assert_eq!(server.bytes(8).await, b"\x88\x82\0\0\0\0\x03\xe9");
     assert_eq!((client.rest().await, server.rest().await), (String::new(), String::new()));
     assert!(start.elapsed() >= Duration::from_millis(300));
     eventually(|| proxy.server.load().requests == 0).await;

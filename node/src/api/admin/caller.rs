@@ -62,6 +62,8 @@ pub struct Caller {
     pub identity: Identity,
     /// Whether the request must change nothing.
     pub dry_run: bool,
+    /// Whether a change must be refused if a listener would lose its service.
+    pub keep_serving: bool,
     /// Receives the revision that the request creates, for the audit log.
     pub created_revision: Arc<OnceLock<u64>>,
 }

@@ -8,13 +8,14 @@ use holdfast_schema::admin::{
     CertificateSource, ErrorCode,
 };
 use holdfast_schema::cluster::{
-    AcmeCertificate, AcmeSettings, CertificateChange, CertificateContent, ControlCommand,
-    DnsSettings, KeyedChain, Sealed,
+    AccountBinding, AcmeCertificate, AcmeSettings, CertificateChange, CertificateContent,
+    ControlCommand, DnsSettings, KeyedChain, Sealed,
 };
 use holdfast_schema::config::check_name;
 use holdfast_schema::format::Format;
 use holdfast_state_store::control::objection;
 
+use super::caller::Caller;
 use super::cluster::body;
 use super::error::ApiError;
 use super::quorum;
@@ -22,7 +23,9 @@ use crate::api::features::Api;
 use crate::cluster::Node;
 use crate::http::site_certificates::inspect::{self, Problem};
 use crate::http::site_certificates::report::{self, Circumstances, timestamp};
-use crate::http::site_certificates::{PRIVATE_KEY, acme, applied, commit, coverage, keys, now_s};
+use crate::http::site_certificates::{
+    EAB_KEY, PRIVATE_KEY, acme, applied, commit, coverage, keys, now_s,
+};
 
 type Changed = Result<Json<CertificateChanged>, ApiError>;
 
@@ -56,6 +59,7 @@ pub async fn add(
 /// `PUT /v1/certificates/NAME`
 pub async fn replace(
     State(api): State<Api>,
+    caller: Caller,
     Path(name): Path<String>,
     request: Result<Json<CertificateReplaceRequest>, JsonRejection>,
 ) -> Changed {
@@ -68,6 +72,9 @@ pub async fn replace(
             format!("certificate {name} was not replaced: {losses}"),
             "check the replacement, add it under another name, or repeat with --force REASON",
         ));
+    }
+    if caller.dry_run {
+        return Ok(Json(CertificateChanged { name, message: summary }));
     }
     commit(&api.node, CertificateChange::Replace { name: name.clone(), content }).await?;
     if let Some(losses) = losses {
@@ -126,7 +133,26 @@ async fn prepare(
             }
             Ok((CertificateContent::Authority(chain), summary))
         }
-        CertificateSource::Acme { hosts, agree_terms, directory, directory_ca, contact, dns } => {
+        CertificateSource::Acme {
+            hosts,
+            agree_terms,
+            directory,
+            directory_ca,
+            contact,
+            dns,
+            binding,
+        } => {
+            let binding = match binding {
+                Some(AccountBinding { id, key }) => {
+                    require_format(node, Format::TENTH, "external account binding")?;
+                    acme::request::external_key(&id, &key.0)?;
+                    Some(AccountBinding {
+                        id,
+                        key: keys::for_sealing(node).await?.seal(EAB_KEY, &key.0),
+                    })
+                }
+                None => None,
+            };
             let dns = match dns {
                 Some(dns) => Some(prepare_dns(node, dns).await?),
                 None => None,
@@ -134,7 +160,7 @@ async fn prepare(
             let roots = directory_ca
                 .map(|file| inspect::authority(&file.0, "the directory's CA file", now_s()));
             let directory_ca = roots.transpose()?.map(|(chain, _)| chain.pem);
-            let settings = AcmeSettings { hosts, directory, directory_ca, contact, dns };
+            let settings = AcmeSettings { hosts, directory, directory_ca, contact, dns, binding };
             let settings = acme::request::validate(settings, agree_terms)?;
             let mut summary = format!(
                 "{} will be ordered from {}",
@@ -153,15 +179,7 @@ async fn prepare(
 
 /// Validates the settings of DNS-01, and seals their key.
 async fn prepare_dns(node: &Node, dns: DnsSettings<Blob>) -> Result<DnsSettings<Sealed>, ApiError> {
-    let cluster = applied(node)?;
-    if cluster.format < Format::SEVENTH {
-        let (needed, current) = (Format::SEVENTH, cluster.format);
-        let message =
-            format!("DNS-01 needs format {needed}, and the cluster is at format {current}");
-        let hint =
-            "`holdfast status` shows which directors delay the format switch; nothing was changed";
-        return Err(ApiError::new(ErrorCode::Precondition, message, hint));
-    }
+    require_format(node, Format::SEVENTH, "DNS-01")?;
     let DnsSettings { server, key, program, wait_ms } = acme::request::validate_dns(dns)?;
     let key = match key {
         Some(file) => Some(keys::for_sealing(node).await?.seal(acme::dns::TSIG_KEY, &file)),
@@ -178,4 +196,16 @@ fn abridged(names: &[String]) -> String {
         }
         _ => names.join(", "),
     }
+}
+
+fn require_format(node: &Node, needed: Format, feature: &str) -> Result<(), ApiError> {
+    let current = applied(node)?.format;
+    if current >= needed {
+        return Ok(());
+    }
+    let message =
+        format!("{feature} needs format {needed}, and the cluster is at format {current}");
+    let hint =
+        "`holdfast status` shows which directors delay the format switch; nothing was changed";
+    Err(ApiError::new(ErrorCode::Precondition, message, hint))
 }

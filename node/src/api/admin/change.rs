@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use holdfast_schema::admin::{ErrorCode, Role};
+use holdfast_schema::admin::{ErrorCode, Forecast, Role};
 use holdfast_schema::cluster::{ClusterState, ControlCommand, ControlOutcome, RequestId};
 use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
@@ -12,7 +12,7 @@ use holdfast_state_store::{StoreError, control};
 use super::caller::Caller;
 use super::cluster::COMMAND_TIMEOUT;
 use super::error::{ApiError, into_revision};
-use super::{exposure, history};
+use super::{exposure, forecast, history};
 use crate::api::features::Api;
 
 /// The result of a change, or the predicted result of a dry run.
@@ -21,6 +21,8 @@ pub struct Made {
     pub revision: u64,
     /// The cluster's state. It may already include later changes.
     pub cluster: Arc<ClusterState>,
+    /// The predicted effect, if the caller needs it.
+    pub forecast: Option<Forecast>,
 }
 
 /// Checks the state that a command would produce from `cluster` against the caller's rights. Unless the request is a
@@ -31,8 +33,8 @@ pub async fn make(
     cluster: &ClusterState,
     command: ControlCommand,
 ) -> Result<Made, ApiError> {
-    let role = caller.identity.role;
-    if role < Role::Admin || caller.dry_run {
+    let (role, mut forecast) = (caller.identity.role, None);
+    if role < Role::Admin || caller.dry_run || caller.keep_serving {
         let new = predict(&api.node.store.with_current_subnets(cluster), command.clone())?;
         if role < Role::Admin {
             // Services outlive an automatic rollback, which may restore checks without an admin.
@@ -46,12 +48,17 @@ pub async fn make(
                 caller.require(Role::Admin, &change)?;
             }
         }
+        // A forecast runs the new checks, so it must follow the check of the caller's rights.
+        if caller.dry_run || caller.keep_serving {
+            forecast = Some(forecast::of(api, cluster, &new).await);
+        }
+        forecast.iter().filter(|_| caller.keep_serving).try_for_each(forecast::require_service)?;
         if caller.dry_run {
-            return Ok(Made { revision: new.revision, cluster: Arc::new(new) });
+            return Ok(Made { revision: new.revision, cluster: Arc::new(new), forecast });
         }
     }
     let revision = commit(api, caller, command).await?;
-    Ok(Made { revision, cluster: api.node.cluster().ok_or(StoreError::NotMember)? })
+    Ok(Made { revision, forecast, cluster: api.node.cluster().ok_or(StoreError::NotMember)? })
 }
 
 /// Predicts the state after a command, by running the Raft leader's checks and then applying the command to a copy.

@@ -10,9 +10,10 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
-use axum::extract::rejection::BytesRejection;
+use axum::extract::rejection::{BytesRejection, JsonRejection};
 use holdfast_schema::admin::{
-    ChangeNote, ConfigChange, ConfigDocument, EditResponse, ErrorCode, SessionCount,
+    ChangeNote, CompareRequest, Comparison, ConfigChange, ConfigDocument, EditResponse, ErrorCode,
+    SessionCount,
 };
 use holdfast_schema::cluster::{
     Author, CONFIRM_WITHIN_MS, Cause, ClusterState, ControlCommand, NewRevision, PROXY_GROUP,
@@ -56,6 +57,21 @@ pub async fn read(State(api): State<Api>) -> Result<Json<ConfigDocument>, ApiErr
     }))
 }
 
+/// `POST /v1/config/compare`. The response is a single bit, so that a viewer cannot test one secret at a time.
+pub async fn compare(
+    State(api): State<Api>,
+    request: Result<Json<CompareRequest>, JsonRejection>,
+) -> Result<Json<Comparison>, ApiError> {
+    let [given, current] = [super::cluster::body(request)?.spec, latest(&api).await?.spec.clone()]
+        .map(|mut spec| {
+            spec.listeners.sort_by(|a, b| a.name.cmp(&b.name));
+            spec.groups.sort_by(|a, b| a.name.cmp(&b.name));
+            spec.owners.sort_by(|a, b| a.name.cmp(&b.name));
+            spec
+        });
+    Ok(Json(Comparison { equal: given == current }))
+}
+
 /// `PUT /v1/config`, and `POST /v1/config/check`, which is always a dry run.
 pub async fn change(
     State(api): State<Api>,
@@ -82,7 +98,14 @@ pub(super) fn response(
         true => "the cluster would accept this change".to_owned(),
         false => format!("revision {revision}"),
     };
-    EditResponse { revision, message, unchanged: false, ended_sessions, notes: Vec::new() }
+    EditResponse {
+        revision,
+        message,
+        unchanged: false,
+        ended_sessions,
+        notes: Vec::new(),
+        forecast: None,
+    }
 }
 
 /// The cluster state with every change that was committed before the call, through any director. Without a leader, it
@@ -140,7 +163,7 @@ pub(super) async fn replace(
     let message = message.unwrap_or_else(|| summarise(&cluster.spec, &spec));
     let new = NewRevision { expected, spec, cause, author, message, force, confirm_within_ms };
     let made = make(api, caller, cluster, whole_command(cluster, new)).await?;
-    Ok(response(caller, made.revision, ended_sessions))
+    Ok(EditResponse { forecast: made.forecast, ..response(caller, made.revision, ended_sessions) })
 }
 
 /// The command that replaces the whole configuration in the cluster's format.

@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
 use futures_util::future::join_all;
 use holdfast_director::core::DropReason;
 use holdfast_director::counter_slots::{Failure, Totals};
-use holdfast_schema::admin::{DirectorReports, ErrorCode, Status, Traffic, TrafficCounters};
+use holdfast_schema::admin::{
+    DirectorReports, ErrorCode, EventList, EventQuery, Status, Traffic, TrafficCounters,
+};
 use holdfast_schema::cluster::{BackendId, ListenerId, Member};
 use holdfast_schema::format::Format;
 
@@ -49,8 +52,10 @@ async fn gather<T>(
         if down {
             return Err("it is down".to_owned());
         }
-        if format < Format::SIXTH {
-            return Err(format!("the cluster has not switched to format {}", Format::SIXTH));
+        let needed =
+            if matches!(request, Request::Events(_)) { Format::TENTH } else { Format::SIXTH };
+        if format < needed {
+            return Err(format!("the cluster has not switched to format {needed}"));
         }
         let response = node.request(id, request, timeout).await.map_err(|e| e.to_string())?;
         take(response).ok_or_else(|| "its response is unexpected".to_owned())
@@ -83,6 +88,31 @@ pub async fn traffic(State(api): State<Api>) -> Result<Json<DirectorReports<Traf
         _ => None,
     };
     Ok(Json(gather(&api.node, own, (Request::Traffic, TRAFFIC_TIMEOUT), take).await))
+}
+
+/// `GET /v1/events`
+pub async fn events(
+    State(api): State<Api>,
+    query: Result<Query<EventQuery>, QueryRejection>,
+) -> Result<Json<EventList>, ApiError> {
+    let limit = query
+        .map_err(|error| ApiError::new(ErrorCode::BadRequest, error.body_text(), ""))?
+        .limit
+        .unwrap_or(100);
+    let take = |response| match response {
+        Response::Events(events) => Some(events),
+        _ => None,
+    };
+    let DirectorReports { directors, missing } = gather(
+        &api.node,
+        api.events.newest(limit),
+        (Request::Events(limit), TRAFFIC_TIMEOUT),
+        take,
+    )
+    .await;
+    let mut events = crate::api::event_log::merge(directors.into_values());
+    events.truncate(limit.into());
+    Ok(Json(EventList { events, missing }))
 }
 
 /// `GET /v1/metrics`, which also works on a director without a `metrics-address`.

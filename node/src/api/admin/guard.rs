@@ -53,7 +53,8 @@ pub async fn admit(
         record.token = token.as_ref().map(|token| token.name.clone());
         let identity = authenticate(&api, &origin, token.as_ref())?;
         let created_revision = record.revision.clone();
-        let caller = Caller { origin, identity, dry_run: false, created_revision };
+        let caller =
+            Caller { origin, identity, dry_run: false, keep_serving: false, created_revision };
         serve(&api, route, caller, &mut record, request, next).await
     };
     let mut response = response.await.into_response();
@@ -158,7 +159,7 @@ async fn serve(
     };
     let mut response = tokio::time::timeout(DEADLINE, run).await.unwrap_or_else(late);
     if !reads_secrets && route != Some(Route::OpenApi) {
-        response = edit_json(response, redact::json).await.into_response();
+        response = edit_json(response, redact::json_text).await.into_response();
     }
     response.extensions_mut().insert(Executed);
     Ok(response)
@@ -190,7 +191,8 @@ async fn run(
     let body = body.map_err(|e| bad_request(format!("cannot read the body: {e}")))?;
     let query = parts.uri.query().unwrap_or_default().to_owned();
     let input = tokio::task::spawn_blocking(move || Input::read(route, &query, body));
-    let Input { query, body, dry_run, warnings } = input.await.map_err(internal)??;
+    let Input { query, body, dry_run, keep_serving, warnings } =
+        input.await.map_err(internal)??;
     (record.dry_run, record.ignored_fields) = (dry_run.then(|| route.dry_run()), warnings.len());
     if record.dry_run == Some(DryRun::Refused) {
         let (method, path) = (route.method(), route.path());
@@ -198,7 +200,7 @@ async fn run(
     }
     parts.uri = format!("{}?{query}", parts.uri.path()).parse().map_err(bad_request)?;
     let changes_nothing = dry_run || route.dry_run() == DryRun::ReadOnly;
-    parts.extensions.insert(Caller { dry_run: changes_nothing, ..caller });
+    parts.extensions.insert(Caller { dry_run: changes_nothing, keep_serving, ..caller });
     let mut response = next.run(Request::from_parts(parts, body.into())).await;
     if let Some(first) = warnings.first() {
         let value = format!("299 - {first:?}").try_into().map_err(internal)?;
@@ -212,10 +214,12 @@ async fn run(
     if added.is_empty() || route == Route::OpenApi {
         return Ok(response);
     }
-    edit_json(response, |json| {
-        if let Value::Object(fields) = json {
+    edit_json(response, |text| {
+        let mut json = serde_json::from_str(text)?;
+        if let Value::Object(fields) = &mut json {
             fields.extend(added);
         }
+        serde_json::to_string(&json)
     })
     .await
 }
@@ -232,6 +236,9 @@ async fn limit_if_stale(
     let returns_settings = [
         Route::Config,
         Route::Revision,
+        Route::Listeners,
+        Route::Groups,
+        Route::Backends,
         Route::Listener,
         Route::Group,
         Route::Backend,
@@ -259,7 +266,7 @@ async fn limit_if_stale(
 
 async fn edit_json(
     response: Response,
-    edit: impl FnOnce(&mut Value) + Send + 'static,
+    edit: impl FnOnce(&str) -> serde_json::Result<String> + Send + 'static,
 ) -> Result<Response, ApiError> {
     let (mut parts, body) = response.into_parts();
     // The metrics are the only other kind of content, and contain only names and addresses.
@@ -267,11 +274,7 @@ async fn edit_json(
         return Ok(Response::from_parts(parts, body));
     }
     let bytes = axum::body::to_bytes(body, usize::MAX).await.map_err(internal)?;
-    let edited = tokio::task::spawn_blocking(move || {
-        let mut json = serde_json::from_slice(&bytes)?;
-        edit(&mut json);
-        serde_json::to_vec(&json)
-    });
+    let edited = tokio::task::spawn_blocking(move || edit(&String::from_utf8_lossy(&bytes)));
     let edited = edited.await.map_err(internal)?;
     parts.headers.remove(CONTENT_LENGTH);
     Ok(Response::from_parts(parts, Body::from(edited.map_err(internal)?)))

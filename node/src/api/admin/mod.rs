@@ -15,6 +15,7 @@ mod discovery;
 pub mod error;
 mod explain_request;
 mod exposure;
+mod forecast;
 pub mod guard;
 mod history;
 mod input;

@@ -1,6 +1,6 @@
 //! Defines the requests with which the admin API collects reports from the other directors.
 
-use holdfast_schema::admin::{DrainStatus, Machine, Status, Traffic};
+use holdfast_schema::admin::{DrainStatus, Event, Machine, Status, Traffic};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Call;
@@ -17,6 +17,8 @@ pub enum Request {
     Machine,
     /// Queries the progress of the director's drain.
     Drain,
+    /// Requests this many of the newest events.
+    Events(u16),
 }
 
 /// The response to a [`Request`].
@@ -31,6 +33,8 @@ pub enum Response {
     Machine(Machine),
     /// The progress of the drain.
     Drain(DrainStatus),
+    /// The newest events.
+    Events(Vec<Event>),
 }
 
 impl Call for Request {

@@ -16,9 +16,9 @@ use tokio::net::UnixListener;
 use super::caller::Origin;
 use super::error::ApiError;
 use super::{
-    backup, certificates, cluster, config, directors, discovery, explain_request, guard, history,
-    input, inspect, items, machines, owners, persistence, proxies, recovery, sessions, status,
-    tokens,
+    backup, certificates, cluster, config, directors, discovery, explain_request, forecast, guard,
+    history, input, inspect, items, machines, owners, persistence, proxies, recovery, sessions,
+    status, tokens,
 };
 use crate::api::features::Api;
 
@@ -31,6 +31,7 @@ fn handler(route: Route) -> MethodRouter<Api> {
         Route::Status => on(method, status::status),
         Route::AllStatuses => on(method, directors::statuses),
         Route::Traffic => on(method, directors::traffic),
+        Route::Events => on(method, directors::events),
         Route::Metrics => on(method, directors::metrics),
         Route::Machines => on(method, machines::list),
         Route::Discovery => on(method, discovery::list),
@@ -41,6 +42,11 @@ fn handler(route: Route) -> MethodRouter<Api> {
         Route::Revision => on(method, history::read),
         Route::Rollback => on(method, history::roll_back),
         Route::Confirm => on(method, history::confirm),
+        Route::CompareConfig => on(method, config::compare),
+        Route::Listeners => on(method, items::listeners),
+        Route::Groups => on(method, items::groups),
+        Route::Backends => on(method, items::backends),
+        Route::CheckBackend => on(method, forecast::check_backend),
         Route::Listener => on(method, items::listener),
         Route::PutListener => on(method, items::put_listener),
         Route::RemoveListener => on(method, items::remove_listener),
@@ -65,7 +71,7 @@ fn handler(route: Route) -> MethodRouter<Api> {
         Route::ReadCapture => on(method, inspect::read_capture),
         Route::Certificates => on(method, certificates::list),
         Route::AddCertificate => on(method, certificates::add),
-        Route::ReplaceCertificate => on(method, certificates::replace),
+        Route::ReplaceCertificate | Route::CheckCertificate => on(method, certificates::replace),
         Route::RemoveCertificate => on(method, certificates::remove),
         Route::AddNode => on(method, cluster::add),
         Route::DrainNode => on(method, cluster::drain),

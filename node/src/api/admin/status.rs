@@ -313,6 +313,7 @@ fn cluster_status(
         listeners: Some(listeners),
         outages: Some(outages),
         routers: Vec::new(),
+        http: api.proxies.reports.traffic(),
         tie_breaker,
         settled: reasons.is_empty(),
         unsettled: reasons,

@@ -130,6 +130,7 @@ impl Receivers {
             peers::Request::Traffic => peers::Response::Traffic(directors::own_traffic(api).into()),
             peers::Request::Machine => peers::Response::Machine(machines::describe(&api.node)),
             peers::Request::Drain => peers::Response::Drain(api.announcer.drain_status()),
+            peers::Request::Events(limit) => peers::Response::Events(api.events.newest(limit)),
         })
     }
 }

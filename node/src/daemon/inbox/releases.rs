@@ -288,7 +288,7 @@ fn each_name_of_a_released_message_belongs_to_one_feature() {
     ];
     assert_eq!(
         sorted(&requests),
-        "active-backends archive bindings claim claim-cookie claim-cookies clear-bindings cookie-ledger count drain flush idle-backends \
+        "active-backends archive bindings claim claim-cookie claim-cookies clear-bindings cookie-ledger count drain events flush idle-backends \
          inspect live machine sessions standing status storage-keys store-storage-key traffic withdraw-cookie"
     );
 }

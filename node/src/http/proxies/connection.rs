@@ -155,6 +155,11 @@ async fn receive(
                     proxies.node.notify();
                 }
             }
+            ProxyMessage::Traffic(traffic) => {
+                if proxies.reports.record_traffic(id, traffic) {
+                    proxies.node.notify();
+                }
+            }
             ProxyMessage::Charges(charges) => {
                 proxies.relay.send(Some(id), &DirectorMessage::Charges(charges))
             }

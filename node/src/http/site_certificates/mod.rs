@@ -28,6 +28,9 @@ use crate::cluster::Node;
 use crate::cluster::text::printable;
 use crate::os::clock::unix_ms;
 
+/// The purpose under which the key of an external account binding is sealed.
+pub const EAB_KEY: &str = "EAB key";
+
 /// The purpose with which the credentials of ACME accounts are sealed.
 const ACME_ACCOUNT: &str = "ACME account";
 

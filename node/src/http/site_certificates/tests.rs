@@ -35,6 +35,7 @@ fn settings(host: &str) -> AcmeSettings {
         directory_ca: None,
         contact: None,
         dns: None,
+        binding: None,
     }
 }
 
@@ -235,4 +236,12 @@ fn dns_order_needs_its_key_but_no_listener() {
         cluster([("a", acme(|_| ())), ("b", acme(|acme| acme.settings = valid))]).certificates;
     assert_eq!(schedule::due(&stored, &[], 0, false), Some("b"));
     assert_eq!(stored.storage_keys(), [key.id()]);
+}
+
+#[test]
+fn name_that_a_wildcard_covers_is_not_ordered() {
+    let hosts = ["www.a.test", "*.a.test", "a.test", "x.y.a.test"].map(String::from);
+    let dns = Some(DnsSettings { server: None, key: None, program: None, wait_ms: None });
+    let given = AcmeSettings { hosts: hosts.to_vec(), dns, ..settings("") };
+    assert_eq!(super::acme::request::validate(given, true).unwrap().hosts, hosts[1..]);
 }

@@ -108,6 +108,7 @@ pub fn run(outages: &Outages) {
         Ok(prober) => watch.prober = Some(prober),
         Err(error) => tracing::warn!(%error, "cannot open the sockets for delivery probes"),
     }
+    let mut known = Vec::new();
     while !node.has_begun(Shutdown::Withdrawing) {
         let deadline = Instant::now() + ROUND;
         if let (Some(cluster), Some(me)) = (node.cluster(), node.me()) {
@@ -116,6 +117,10 @@ pub fn run(outages: &Outages) {
             broadcast::send(node, &Message::Outages(report));
             let merged = outages.merged(&cluster);
             watch.log_floods(syn_floods::flooded(&cluster, &merged.syns));
+            if merged.outages != known {
+                known.clone_from(&merged.outages);
+                node.notify();
+            }
             watch.log(merged.outages);
             watch.probe(me, deadline);
         }

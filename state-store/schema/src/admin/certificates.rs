@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Blob;
-use crate::cluster::DnsSettings;
+use crate::cluster::{AccountBinding, DnsSettings};
 
 /// The maximum size of a file with certificates or a key, in bytes.
 pub const MAX_CERTIFICATE_FILE_BYTES: usize = 256 << 10;
@@ -40,7 +40,7 @@ pub struct CertificateReplaceRequest {
 pub enum CertificateSource {
     /// A server certificate and its key.
     Uploaded {
-        /// A PEM file with the server certificate, followed by its intermediate certificates.
+        /// A PEM file with the server certificate and its intermediate certificates, in any order.
         chain: Blob,
         /// A PEM file with the private key. If it is absent, the key must be in `chain`.
         #[serde(default)]
@@ -69,6 +69,9 @@ pub enum CertificateSource {
         /// The settings of the DNS-01 challenge. Without them, HTTP-01 is used.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         dns: Option<DnsSettings<Blob>>,
+        /// The external account binding, for a CA that requires one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        binding: Option<AccountBinding<super::Secret>>,
     },
 }
 

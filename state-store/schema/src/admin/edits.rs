@@ -105,6 +105,9 @@ pub struct EditResponse {
     /// Warnings about settings that the change of a single item introduces, and that are probably unintended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// The effect on new connections. Only a dry run, or a change with `keep_serving`, reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forecast: Option<Forecast>,
 }
 
 #[cfg(test)]
@@ -128,4 +131,54 @@ mod tests {
             );
         }
     }
+}
+
+/// All listeners, all groups, or all backends of a group.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "{T}List"))]
+pub struct ItemList<T> {
+    /// The items, in the order of the configuration.
+    pub items: Vec<ItemDocument<T>>,
+}
+
+/// The effect of a change on new connections.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Forecast {
+    /// The listeners that change, or whose groups do.
+    pub listeners: Vec<ListenerForecast>,
+    /// The reasons why new, changed or undrained backends have just failed their check, by `GROUP/NAME`.
+    pub failed_checks: BTreeMap<String, String>,
+    /// The number of such backends that have passed their check.
+    pub passed_checks: u32,
+    /// The number of such backends that were not checked, because there are too many or the check took too long.
+    pub skipped_checks: u32,
+}
+
+/// The backends that receive a listener's new connections.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ListenerForecast {
+    /// The listener's name.
+    pub name: String,
+    /// The number of serving backends before the change.
+    pub before: u32,
+    /// The number of serving backends after the change.
+    pub after: u32,
+    /// The listener's groups that have no serving backend after the change.
+    pub unserved_groups: Vec<String>,
+    /// Whether clients that are served now would fail. `keep_serving` refuses such a change.
+    pub loses_service: bool,
+}
+
+/// The result of a health check that began after the request.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct CheckResult {
+    /// The reason why the backend is not ready; `None` if it has passed the check and is healthy.
+    pub failure: Option<String>,
+    /// The number of successive checks that a backend must pass to become healthy.
+    pub rise: u8,
+    /// The interval between the regular checks.
+    pub interval_ms: u32,
 }

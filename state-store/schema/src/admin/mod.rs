@@ -13,8 +13,10 @@ mod certificates;
 mod directors;
 mod discovery;
 mod edits;
+mod events;
 mod explain;
 mod history;
+mod http_traffic;
 mod lan;
 mod machines;
 mod outage;
@@ -33,8 +35,10 @@ pub use certificates::*;
 pub use directors::*;
 pub use discovery::*;
 pub use edits::*;
+pub use events::*;
 pub use explain::*;
 pub use history::*;
+pub use http_traffic::*;
 pub use lan::*;
 pub use machines::*;
 pub use outage::*;
@@ -261,4 +265,20 @@ pub struct ConfigChange {
     #[cfg_attr(test, schemars(range(min = *crate::cluster::CONFIRM_WITHIN_MS.start())))]
     #[cfg_attr(test, schemars(extend("maximum" = crate::cluster::CONFIRM_WITHIN_MS.end())))]
     pub confirm_within_ms: Option<u32>,
+}
+
+/// Request to compare a configuration with the current one.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct CompareRequest {
+    /// The configuration, with its secrets.
+    pub spec: ClusterSpec,
+}
+
+/// The result of a comparison.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Comparison {
+    /// Whether the configurations are equal, apart from the order of listeners, groups and owners.
+    pub equal: bool,
 }

@@ -116,6 +116,8 @@ routes! {
     AllStatuses: GET "/v1/status/all", Viewer, ReadOnly, -> 200 DirectorReports<Status>;
     /// Returns the traffic counters of every director.
     Traffic: GET "/v1/traffic", Viewer, ReadOnly, -> 200 DirectorReports<Traffic>;
+    /// Lists the recent events of all directors.
+    Events: GET "/v1/events", Viewer, ReadOnly, query(EventQuery) -> 200 EventList;
     /// Returns this director's metrics, in Prometheus' text format. See docs/metrics.md.
     Metrics: GET "/v1/metrics", Viewer, ReadOnly, -> 200 String;
     /// Describes the directors' machines, and compares their clocks.
@@ -130,6 +132,8 @@ routes! {
     PutConfig: PUT "/v1/config", Editor, Honoured, body(ConfigChange) -> 200 EditResponse;
     /// Validates a new configuration without applying it. It returns the error that `PUT /v1/config` would return.
     CheckConfig: POST "/v1/config/check", Editor, ReadOnly, body(ConfigChange) -> 200 EditResponse;
+    /// Reports whether a configuration equals the current one, including the secrets that a viewer cannot read.
+    CompareConfig: POST "/v1/config/compare", Viewer, ReadOnly, body(CompareRequest) -> 200 Comparison;
     /// Lists the revisions of the configuration. See docs/history.md.
     History: GET "/v1/config/history", Viewer, ReadOnly, -> 200 RevisionList;
     /// Returns an earlier revision of the configuration.
@@ -140,12 +144,16 @@ routes! {
     Confirm: POST "/v1/config/confirm", Editor, Refused, body(ConfirmRequest) -> 200 ChangeResponse;
 
     "Listeners, groups and backends":
+    /// Lists the listeners.
+    Listeners: GET "/v1/listeners", Viewer, ReadOnly, -> 200 ItemList<ListenerSpec>;
     /// Returns a listener.
     Listener: GET "/v1/listeners/{name}", Viewer, ReadOnly, -> 200 ItemDocument<ListenerSpec>;
     /// Creates or replaces a listener.
     PutListener: PUT "/v1/listeners/{name}", Editor, Honoured, body(ItemChange<ListenerSpec>) -> 200 EditResponse;
     /// Removes a listener.
     RemoveListener: DELETE "/v1/listeners/{name}", Editor, Honoured, body(Option<EditOptions>) -> 200 EditResponse;
+    /// Lists the groups.
+    Groups: GET "/v1/groups", Viewer, ReadOnly, -> 200 ItemList<GroupSpec>;
     /// Returns a group with its backends and discovery sources.
     Group: GET "/v1/groups/{group}", Viewer, ReadOnly, -> 200 ItemDocument<GroupSpec>;
     /// Creates or replaces a group with its backends and discovery sources.
@@ -154,8 +162,12 @@ routes! {
     RemoveGroup: DELETE "/v1/groups/{group}", Editor, Honoured, body(Option<EditOptions>) -> 200 EditResponse;
     /// Drains, undrains or weights some backends of a group. A deployer's token must name the group.
     AdjustBackends: PATCH "/v1/groups/{group}/backends", Deployer, Honoured, body(BackendAdjustments) -> 200 EditResponse;
+    /// Lists a group's backends, including the discovered ones.
+    Backends: GET "/v1/groups/{group}/backends", Viewer, ReadOnly, -> 200 ItemList<BackendSpec>;
     /// Returns a backend, which may be a discovered one.
     Backend: GET "/v1/groups/{group}/backends/{name}", Viewer, ReadOnly, -> 200 ItemDocument<BackendSpec>;
+    /// Runs a backend's health check now. A deployer's token must name the group.
+    CheckBackend: POST "/v1/groups/{group}/backends/{name}/check", Deployer, ReadOnly, -> 200 CheckResult;
     /// Creates or replaces a backend.
     PutBackend: PUT "/v1/groups/{group}/backends/{name}", Editor, Honoured, body(ItemChange<BackendSpec>) -> 200 EditResponse;
     /// Removes a backend.
@@ -198,6 +210,8 @@ routes! {
     AddCertificate: POST "/v1/certificates", Admin, Refused, body(CertificateAddRequest) -> 200 CertificateChanged;
     /// Replaces a certificate.
     ReplaceCertificate: PUT "/v1/certificates/{name}", Admin, Refused, body(CertificateReplaceRequest) -> 200 CertificateChanged;
+    /// Validates and describes a new certificate or a replacement, without storing it.
+    CheckCertificate: POST "/v1/certificates/{name}/check", Admin, ReadOnly, body(CertificateReplaceRequest) -> 200 CertificateChanged;
     /// Removes a certificate.
     RemoveCertificate: DELETE "/v1/certificates/{name}", Admin, Refused, -> 200 CertificateChanged;
 

@@ -150,6 +150,9 @@ pub struct ClusterStatus {
     /// The BGP peers of the active directors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routers: Vec<super::RouterStatus>,
+    /// The recent HTTP traffic of all proxies; `None` if no proxy reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http: Option<super::HttpTraffic>,
     /// The member that votes in the control group of a pair, but forwards nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tie_breaker: Option<NodeStatus>,

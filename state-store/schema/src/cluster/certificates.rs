@@ -117,6 +117,9 @@ pub struct AcmeSettings {
     /// The settings of the DNS-01 challenge. They need format 7. Without them, HTTP-01 is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<DnsSettings<Sealed>>,
+    /// The external account binding, which needs format 10.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub binding: Option<AccountBinding<Sealed>>,
 }
 
 /// The key level of the first release that supports [`DnsSettings`].
@@ -137,31 +140,57 @@ pub struct DnsSettings<K> {
     pub wait_ms: Option<u32>,
 }
 
+/// The credentials that bind a new ACME account to a customer's account at the CA (RFC 8555 section 7.3.4).
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct AccountBinding<K> {
+    /// The key identifier.
+    pub id: String,
+    /// The HMAC key, in base64url.
+    pub key: K,
+}
+
 impl Encode for AcmeSettings {
     fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
-        let layout = if self.dns.is_some() { Format::SEVENTH } else { Format::FIRST };
-        layout::write_marker(layout, to)?;
+        layout::write_marker(self.layout(), to)?;
         (&self.hosts, &self.directory, &self.directory_ca, &self.contact).encode(to)?;
-        self.dns.as_ref().map_or(Ok(()), |dns| dns.encode(to))
+        match &self.binding {
+            Some(binding) => (&self.dns, binding).encode(to),
+            None => self.dns.as_ref().map_or(Ok(()), |dns| dns.encode(to)),
+        }
     }
 }
 
 impl<Context> Decode<Context> for AcmeSettings {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (layout, count) = layout::read_marker(Format::SEVENTH, "an ACME certificate", from)?;
+        let (layout, count) = layout::read_marker(Format::TENTH, "an ACME certificate", from)?;
         let hosts = (0..count).map(|_| String::decode(from)).collect::<Result<_, _>>()?;
         let (directory, directory_ca, contact) = Decode::decode(from)?;
-        let dns = (layout == Format::SEVENTH).then(|| Decode::decode(from)).transpose()?;
-        Ok(AcmeSettings { hosts, directory, directory_ca, contact, dns })
+        let (dns, binding) = match layout {
+            Format::TENTH => (Decode::decode(from)?, Some(Decode::decode(from)?)),
+            Format::SEVENTH => (Some(Decode::decode(from)?), None),
+            _ => (None, None),
+        };
+        Ok(AcmeSettings { hosts, directory, directory_ca, contact, dns, binding })
     }
 }
 
 bincode::impl_borrow_decode!(AcmeSettings);
 
 impl AcmeSettings {
+    fn layout(&self) -> Format {
+        match (&self.binding, &self.dns) {
+            (Some(_), _) => Format::TENTH,
+            (None, Some(_)) => Format::SEVENTH,
+            (None, None) => Format::FIRST,
+        }
+    }
+
     /// The name of the account. Certificates with the same directory and contact share an account.
     pub fn account(&self) -> String {
-        format!("{} {}", self.directory, self.contact.as_deref().unwrap_or_default())
+        let binding =
+            self.binding.as_ref().map(|binding| format!(" {}", binding.id)).unwrap_or_default();
+        format!("{} {}{binding}", self.directory, self.contact.as_deref().unwrap_or_default())
     }
 }
 
@@ -274,15 +303,15 @@ impl CertificateChange {
     pub fn layout(&self) -> Format {
         use CertificateChange::{Add, Replace};
         match self {
-            Add { content, .. } | Replace { content, .. } if content.uses_dns() => Format::SEVENTH,
+            Add { content, .. } | Replace { content, .. } => content.layout().max(Format::FIFTH),
             _ => Format::FIFTH,
         }
     }
 }
 
 impl CertificateContent {
-    fn uses_dns(&self) -> bool {
-        self.acme().is_some_and(|acme| acme.settings.dns.is_some())
+    fn layout(&self) -> Format {
+        self.acme().map_or(Format::FIRST, |acme| acme.settings.layout())
     }
 
     /// Whether this is a CA and not a server certificate.
@@ -322,9 +351,9 @@ impl CertificateContent {
 }
 
 impl Certificates {
-    /// Whether a certificate is obtained with the DNS-01 challenge.
-    pub fn uses_dns(&self) -> bool {
-        self.items.values().any(|item| item.content.uses_dns())
+    /// The oldest format that can represent the ACME settings of all certificates.
+    pub fn layout(&self) -> Format {
+        self.items.values().map(|item| item.content.layout()).max().unwrap_or(Format::FIRST)
     }
 
     /// The storage keys that the secrets are sealed with, in ascending order.
@@ -334,6 +363,9 @@ impl Certificates {
         let orders = contents().filter_map(|content| Some(&content.acme()?.order.as_ref()?.key));
         let secrets = chains.chain(orders).chain(self.accounts.values()).chain(&self.proxy_secret);
         let secrets = secrets.chain(contents().filter_map(CertificateContent::dns_key));
+        let secrets = secrets.chain(
+            contents().filter_map(|content| Some(&content.acme()?.settings.binding.as_ref()?.key)),
+        );
         let mut keys: Vec<StorageKeyId> = secrets.map(|sealed| sealed.key).collect();
         keys.sort_unstable();
         keys.dedup();

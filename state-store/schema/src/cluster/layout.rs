@@ -15,7 +15,7 @@ use crate::layout;
 impl ClusterState {
     /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
-        if !self.extensions.is_empty() {
+        if !self.extensions.is_empty() || self.certificates.layout() == Format::TENTH {
             return Format::TENTH;
         }
         if self.placement.version > 0 || !self.spec.session_copies.is_default() {
@@ -25,7 +25,7 @@ impl ClusterState {
         if self.services.version > 0 || !self.spec.owners.is_empty() || has_owner_token {
             return Format::EIGHTH;
         }
-        if !self.access.is_empty() || self.certificates.uses_dns() {
+        if !self.access.is_empty() || self.certificates.layout() == Format::SEVENTH {
             return Format::SEVENTH;
         }
         if self.pending.is_some() {

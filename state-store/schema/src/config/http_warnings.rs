@@ -11,7 +11,7 @@ use super::{
 
 /// The paths that a rule matches.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Paths<'r> {
+pub(super) enum Paths<'r> {
     Exact(&'r str),
     /// A prefix without its final `/`. The empty prefix matches every path.
     Below(&'r str),
@@ -19,7 +19,7 @@ enum Paths<'r> {
 }
 
 impl<'r> Paths<'r> {
-    fn of(rule: &'r RuleSpec) -> Paths<'r> {
+    pub(super) fn of(rule: &'r RuleSpec) -> Paths<'r> {
         match (&rule.path, &rule.path_start, &rule.path_prefix) {
             (Some(path), ..) => Paths::Exact(path),
             (_, Some(start), _) => Paths::Start(start),
@@ -28,7 +28,7 @@ impl<'r> Paths<'r> {
     }
 
     /// The conditions that match at least these paths, without the shorter values of `path-start`.
-    fn supersets(self) -> impl Iterator<Item = Paths<'r>> {
+    pub(super) fn supersets(self) -> impl Iterator<Item = Paths<'r>> {
         let (Paths::Exact(path) | Paths::Below(path) | Paths::Start(path)) = self;
         let parents = path.match_indices('/').map(move |(at, _)| Paths::Below(&path[..at]));
         let below = (self != Paths::Start(path)).then_some(Paths::Below(path));
@@ -217,7 +217,17 @@ impl Validator<'_> {
 
     fn warn_about_shadowed_rules(&mut self, index: usize, listener: &ListenerSpec) {
         let rules = &listener.options.http.rules;
-        for (position, earlier) in shadowed_rules(&rules[..rules.len().min(limits::RULES)]) {
+        let rules = &rules[..rules.len().min(limits::RULES)];
+        for (position, later) in super::bypassed_rules(rules) {
+            let (rule, later) = (rule_text(listener, position), rules[later].label(later));
+            let message = format!(
+                "{rule} bypasses the restriction of rule {} for requests that match both",
+                later.escape_debug()
+            );
+            let hint = "put the restricted rule first, or give this rule a login or an `allow` list of its own";
+            self.add(Location::Rule(index, position, ""), message, hint);
+        }
+        for (position, earlier) in shadowed_rules(rules) {
             let message = format!(
                 "{} never matches, because rule {} matches its requests first",
                 rule_text(listener, position),

@@ -20,6 +20,7 @@ mod group_rules;
 mod health;
 mod health_rules;
 mod http;
+mod http_bypass;
 mod http_condition;
 mod http_dependencies;
 mod http_owned;
@@ -28,6 +29,7 @@ mod http_rules;
 mod http_syntax;
 mod http_template;
 mod http_warnings;
+pub mod json_defaults;
 pub mod keys;
 pub mod limits;
 mod list_warnings;
@@ -66,6 +68,7 @@ pub use http::{
     AccessLog, BackendProtocol, BackendSni, CookieMode, Corrections, HttpOptions, LogFormat,
     PROXIED_IDLE_TIMEOUT_MS, RuleSpec, SameSite, SplitSpec,
 };
+pub use http_bypass::bypassed_rules;
 pub use http_condition::{FieldCondition, FieldTest};
 pub use http_request::{ErrorPage, RequestOptions, parse_size};
 pub use http_syntax::split_header;

@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::schemas::with_null;
 use super::values::{Name, named_schema};
+use crate::config::json_defaults::has_default;
 use crate::config::keys::{BACKEND, CLUSTER, HEALTH, Key, Kind, LISTENER, Only, Presence, Section};
 use crate::config::{
     BackendSpec, CheckStep, ClusterSpec, DiscoverySpec, GroupSpec, HealthCheck, HealthSpec, Keys,
@@ -61,7 +62,7 @@ named_schema!(HealthSpec, "Health", |generator| {
         settings::<HealthSpec>(text, &Vec::from_iter(HEALTH.parts[1]), &HEALTH, generator);
     schema["properties"]["check"] = generator.subschema_for::<HealthCheck>().into();
     schema["properties"]["check"]["description"] = "The check.".into();
-    schema["required"].as_array_mut().unwrap().push("check".into());
+    schema["required"] = json!(["check"]);
     schema.try_into().unwrap()
 });
 
@@ -131,7 +132,9 @@ fn settings<T: Keys + Serialize + DeserializeOwned>(
         if is_nullable {
             schema = with_null(schema);
         }
-        if accepts(key, None) && !matches!(key.presence, Presence::Required) {
+        if has_default(key) && section.title != crate::config::keys::OWNER.title
+            || accepts(key, None) && !matches!(key.presence, Presence::Required)
+        {
             text.extend(key.only.iter().map(|only| condition(only, section)));
             match (&key.presence, T::default().get(key.name)) {
                 (Presence::Absent(behaviour), _) => text += &format!(" If not set: {behaviour}."),

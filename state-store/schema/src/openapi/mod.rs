@@ -84,8 +84,9 @@ impl Operation {
                 })
             })
         });
-        let dry_run = (self.route.dry_run() == DryRun::Honoured).then_some("DryRun");
-        let common = dry_run.into_iter().chain(["Strict"]);
+        let dry_run =
+            (self.route.dry_run() == DryRun::Honoured).then_some(["DryRun", "KeepServing"]);
+        let common = dry_run.into_iter().flatten().chain(["Strict"]);
         let common =
             common.map(|name| json!({ "$ref": format!("#/components/parameters/{name}") }));
         in_path.chain(in_query).chain(common).collect()
@@ -156,6 +157,7 @@ fn description() -> Value {
     let switch = |name: &str, text: &str| json!({ "name": name, "in": "query", "description": text, "schema": { "type": "boolean" } });
     let dry_run =
         "Validates the change without making it. Releases before 0.5.0 ignore this parameter.";
+    let keep_serving = "Refuses a change that leaves a listener without a serving backend. Releases before 0.5.0 ignore this parameter.";
     let strict = "Refuses unknown fields and parameters, instead of listing them in the response's `request_warnings`.";
     json!({
         "openapi": "3.1.0",
@@ -164,7 +166,11 @@ fn description() -> Value {
         "paths": paths,
         "components": {
             "schemas": schemas,
-            "parameters": { "DryRun": switch("dry_run", dry_run), "Strict": switch("strict", strict) },
+            "parameters": {
+                "DryRun": switch("dry_run", dry_run),
+                "KeepServing": switch("keep_serving", keep_serving),
+                "Strict": switch("strict", strict),
+            },
             "responses": responses,
             "securitySchemes": {
                 "token": {

@@ -80,6 +80,8 @@ pub enum ProxyMessage {
     Enrol(Enrolment),
     /// The proxy's current state. The first report starts the feed.
     Report(ProxyReport),
+    /// The recent requests. It is sent with a report, if it has changed.
+    Traffic(crate::admin::HttpTraffic),
     /// This proxy's latest charges.
     Charges(Charges),
     /// The answer to [`DirectorMessage::Explain`].

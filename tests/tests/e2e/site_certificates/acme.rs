@@ -10,6 +10,9 @@ use super::{Files, add_listeners, fetch, key_file, listed, wait_until_presented}
 /// The lifetime of Pebble's certificates. They are renewed after two thirds of it.
 const LIFETIME_S: u32 = 45;
 
+/// The key of the external account `kid-1`.
+const EAB_KEY: &str = "aG9sZGZhc3QtdGVzdC1rZXktb2YtMzItYnl0ZXMtLS0";
+
 /// The address of the lab's first client.
 pub(super) const CLIENT: &str = "10.72.1.2";
 
@@ -30,11 +33,16 @@ impl Pebble {
     pub fn start(lab: &Lab, vip: IpAddr, lifetime_s: u32) -> Result<Pebble> {
         let record = format!("--host-record=site.test,www.site.test,{vip}");
         let dnsmasq = net::dnsmasq(lab.client(), [127, 0, 0, 1].into(), &record)?;
-        Pebble::with_name_server(lab, dnsmasq, lifetime_s)
+        Pebble::with_name_server(lab, dnsmasq, lifetime_s, false)
     }
 
     /// Starts a CA that uses the name server on the client's loopback interface.
-    pub fn with_name_server(lab: &Lab, server: Background, lifetime_s: u32) -> Result<Pebble> {
+    pub fn with_name_server(
+        lab: &Lab,
+        server: Background,
+        lifetime_s: u32,
+        needs_binding: bool,
+    ) -> Result<Pebble> {
         let (netns, address) = (lab.client(), CLIENT);
         let own = Files::create(lab, "pebble", address)?;
         let [config, log, root] =
@@ -43,6 +51,8 @@ impl Pebble {
             "listenAddress": format!("{address}:14000"), "managementListenAddress": format!("{address}:15000"),
             "certificate": own.chain, "privateKey": own.key, "httpPort": 80, "tlsPort": 443,
             "certificateValidityPeriod": lifetime_s,
+            "externalAccountBindingRequired": needs_binding,
+            "externalAccountMACKeys": { "kid-1": EAB_KEY },
         }});
         std::fs::write(&config, settings.to_string())?;
         let mut pebble = command_in(netns, "sh");
@@ -57,10 +67,16 @@ impl Pebble {
             web::get(curl, &format!("https://{address}:15000/roots/0"), &[])
         })?;
         std::fs::write(&root, pem)?;
-        let options = format!(
+        let mut options = format!(
             "--directory https://{address}:14000/dir --directory-ca {}",
             own.chain.display()
         );
+        if needs_binding {
+            options += &format!(
+                " --eab-id kid-1 --eab-key {}",
+                lab.write("eab.key", format!("{EAB_KEY}\r\n"))?
+            );
+        }
         Ok(Pebble { options, root, own, log, _processes: [server, pebble] })
     }
 

@@ -53,7 +53,7 @@ impl Zone<'_> {
         named.args(["-g", "-n", "1", "-c", "named.conf"]).current_dir(self.dir);
         let mut named = Background::start(&mut named)?;
         named.wait_for_line(TIMEOUT, |line| line.ends_with(" running").then_some(()))?;
-        Pebble::with_name_server(self.lab, named, 86_400)
+        Pebble::with_name_server(self.lab, named, 86_400, true)
     }
 
     fn wait_for_values(&self, name: &str, count: usize) -> Result<()> {

@@ -85,12 +85,16 @@ impl Link {
         mut answers: mpsc::Receiver<ProxyMessage>,
     ) -> Result<Infallible> {
         let mut outgoing = self.outgoing.clone();
-        let mut next_charges = Instant::now();
+        let (mut next_charges, mut reported) = (Instant::now(), None);
         loop {
             let Outgoing { mut report, source } = outgoing.borrow_and_update().clone();
             let is_source = source == Some(self.director.address);
             report.wants_config = is_source;
             send(&mut writer, &ProxyMessage::Report(report)).await?;
+            let traffic = self.server.traffic();
+            if reported.replace(traffic.clone()).as_ref() != Some(&traffic) {
+                send(&mut writer, &ProxyMessage::Traffic(Arc::unwrap_or_clone(traffic))).await?;
+            }
             let next_report = Instant::now() + REPORT_INTERVAL;
             loop {
                 let charges = async move {

@@ -135,6 +135,7 @@ impl Proxy {
             Options {
                 threads,
                 limits,
+                log_limit: u64::MAX,
                 log_dir: logs.path().into(),
                 files_dir: files.path().into(),
             },

@@ -1,7 +1,8 @@
 //! Checks the names in a request's query and body before its handler runs, so that no input is dropped unnoticed. This
 //! module does no I/O.
 //!
-//! Every route has the switches `dry_run` and `strict`, in the query or at the top of the body. They are removed here.
+//! Every route has the switches `dry_run` and `strict`, in the query or at the top of the body, and a change also has
+//! `keep_serving`. They are removed here, and omitted fields get their defaults.
 
 mod shapes;
 #[cfg(test)]
@@ -11,8 +12,8 @@ mod unique;
 use std::collections::HashSet;
 
 use axum::body::Bytes;
-use holdfast_schema::admin::{ErrorCode, Route};
-use holdfast_schema::config::closest;
+use holdfast_schema::admin::{DryRun, ErrorCode, Route};
+use holdfast_schema::config::{closest, json_defaults};
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
@@ -23,8 +24,9 @@ use shapes::Shape;
 const MAX_UNKNOWN: usize = 100;
 
 /// The switches, each with a spelling that suggests it. Other products' APIs use the last two.
-const SWITCHES: [(&str, &str); 4] = [
+const SWITCHES: [(&str, &str); 5] = [
     ("strict", "strict"),
+    ("keep_serving", "keepserving"),
     ("dry_run", "dryrun"),
     ("dry_run", "validateonly"),
     ("dry_run", "onlyvalidate"),
@@ -39,6 +41,8 @@ pub struct Input {
     pub body: Bytes,
     /// Whether the client has requested a dry run.
     pub dry_run: bool,
+    /// Whether the request has the switch `keep_serving`.
+    pub keep_serving: bool,
     /// Describes each field or parameter that is ignored. A field that several items of one type have appears once.
     pub warnings: Vec<String>,
 }
@@ -67,6 +71,10 @@ impl Input {
         let sent = fields.len();
         let dry_run = take_switch("dry_run", &mut parameters, &mut fields)?;
         let is_strict = take_switch("strict", &mut parameters, &mut fields)?;
+        let keep_serving = take_switch("keep_serving", &mut parameters, &mut fields)?;
+        if keep_serving && route.dry_run() == DryRun::Refused {
+            return Err(refusal("this route does not support `keep_serving`"));
+        }
         let mut walk = Walk { is_strict, ..Walk::default() };
         for name in &shapes.read_only {
             if fields.remove(name).is_some() && name != "version" {
@@ -76,11 +84,17 @@ impl Input {
         walk.object(&shapes.query, &parameters, Place::Query(&shapes.body))?;
         walk.object(&shapes.body, &fields, Place::Body(&shapes.query))?;
         let warnings = walk.warnings;
-        if fields.len() != sent {
+        let complete = match route {
+            Route::PutListener => json_defaults::listener,
+            Route::PutGroup => json_defaults::group,
+            Route::PutBackend => json_defaults::backend,
+            _ => json_defaults::all,
+        };
+        if fields.get_mut("spec").is_some_and(complete) || fields.len() != sent {
             body = serde_json::to_vec(&fields).map_err(|e| refusal(e.to_string()))?.into();
         }
         let query = serde_urlencoded::to_string(&parameters).map_err(|e| refusal(e.to_string()))?;
-        Ok(Input { query, body, dry_run, warnings })
+        Ok(Input { query, body, dry_run, keep_serving, warnings })
     }
 }
 

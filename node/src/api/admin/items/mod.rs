@@ -8,6 +8,7 @@ use axum::extract::rejection::{BytesRejection, JsonRejection};
 use axum::extract::{Path, State};
 use holdfast_schema::admin::{
     BackendAdjustment, BackendAdjustments, EditOptions, EditResponse, ErrorCode, ItemDocument,
+    ItemList,
 };
 use holdfast_schema::cluster::{ClusterState, Edit, source_of};
 use holdfast_schema::config::keys::KEY_LEVEL;
@@ -29,6 +30,49 @@ type Body = Result<Bytes, BytesRejection>;
 
 fn document<T>(cluster: &ClusterState, version: String, spec: T) -> Document<T> {
     Ok(Json(ItemDocument { revision: cluster.revision, version, spec, key_level: KEY_LEVEL }))
+}
+
+type List<T> = Result<Json<ItemList<T>>, ApiError>;
+
+fn list<T>(documents: impl Iterator<Item = Document<T>>) -> List<T> {
+    Ok(Json(ItemList {
+        items: documents.map(|item| item.map(|json| json.0)).collect::<Result<_, _>>()?,
+    }))
+}
+
+/// `GET /v1/listeners`
+pub async fn listeners(State(api): State<Api>) -> List<ListenerSpec> {
+    let cluster = latest(&api).await?;
+    list(
+        cluster
+            .spec
+            .listeners
+            .iter()
+            .map(|spec| document(&cluster, version(&cluster, spec), spec.clone())),
+    )
+}
+
+/// `GET /v1/groups`
+pub async fn groups(State(api): State<Api>) -> List<GroupSpec> {
+    let cluster = latest(&api).await?;
+    list(
+        cluster
+            .spec
+            .groups
+            .iter()
+            .map(|spec| document(&cluster, version(&cluster, spec), spec.clone())),
+    )
+}
+
+/// `GET /v1/groups/{group}/backends`
+pub async fn backends(State(api): State<Api>, Path(name): Path<String>) -> List<BackendSpec> {
+    let cluster = latest(&api).await?;
+    let backends = cluster.declared_group(&name).ok_or_else(|| unknown("group", &name))?.in_order();
+    list(
+        backends
+            .iter()
+            .map(|b| document(&cluster, version(&cluster, &b.spec), BackendSpec::clone(&b.spec))),
+    )
 }
 
 fn bad_request(message: String, hint: &str) -> ApiError {

@@ -17,7 +17,7 @@ use crate::api::admin::caller::Caller;
 use crate::api::admin::change_summary::summarise;
 use crate::api::admin::cluster::COMMAND_TIMEOUT;
 use crate::api::admin::error::ApiError;
-use crate::api::admin::{change, config};
+use crate::api::admin::{change, config, forecast};
 use crate::api::features::Api;
 
 /// The longest pause before another attempt, in milliseconds. Pauses are random, so that competing requests separate.
@@ -43,9 +43,12 @@ pub async fn submit(
             return Ok(Json(EditResponse { unchanged: true, message, ..same }));
         }
         let ended_sessions = check(api, caller, &cluster, (&edit, &scope), options).await?;
-        let notes = notes(&cluster, &scope, message.is_some());
+        let mut notes = notes(&cluster, &scope, message.is_some());
         // An adjustment is valid for any state of its backends, so it needs no basis of its own.
-        let is_based = !is_adjustment(&edit) || options.expected_version.is_some();
+        let is_based =
+            !is_adjustment(&edit) || options.expected_version.is_some() || caller.keep_serving;
+        let adjusted =
+            if let Edit::AdjustBackends { group, .. } = &edit { Some(group.clone()) } else { None };
         let new = NewEdit {
             basis: is_based.then(|| basis(&cluster, &edit)),
             edit,
@@ -54,10 +57,19 @@ pub async fn submit(
             message: message.clone().unwrap_or_else(|| summarise(&scope.old, &scope.new)),
             force: options.force.clone(),
         };
-        match change::make(api, caller, &cluster, command(&cluster, new)?).await {
+        match change::make(api, caller, &cluster, command(&cluster, new, caller.keep_serving)?)
+            .await
+        {
             Ok(made) => {
                 let done = config::response(caller, made.revision, ended_sessions);
-                return Ok(Json(EditResponse { notes, ..done }));
+                if made.forecast.is_none() {
+                    notes.extend(
+                        adjusted.and_then(|group| {
+                            forecast::note(api, [&cluster, &made.cluster], &group)
+                        }),
+                    );
+                }
+                return Ok(Json(EditResponse { notes, forecast: made.forecast, ..done }));
             }
             Err(error)
                 if error.0.code == ErrorCode::RevisionConflict
@@ -143,8 +155,13 @@ fn require_version(
 }
 
 /// The command for an edit. Before format 7, it holds the whole configuration and conflicts with any other change.
-fn command(cluster: &ClusterState, new: NewEdit) -> Result<ControlCommand, ApiError> {
-    if cluster.format >= Format::SEVENTH {
+fn command(
+    cluster: &ClusterState,
+    new: NewEdit,
+    keep_serving: bool,
+) -> Result<ControlCommand, ApiError> {
+    // A forecast depends on other items too, so it must conflict with their changes. An adjustment's basis is its group.
+    if cluster.format >= Format::SEVENTH && (!keep_serving || is_adjustment(&new.edit)) {
         return Ok(ControlCommand::Revision(RevisionCommand::Edit(Box::new(new))));
     }
     let NewEdit { edit, author, message, force, .. } = new;
@@ -197,7 +214,7 @@ mod tests {
         let new = NewEdit { edit, basis: None, validated: None, author, message, force: None };
         for format in [Format::FIFTH, Format::SIXTH, Format::SEVENTH] {
             cluster.format = format;
-            assert_eq!(command(&cluster, new.clone()).unwrap().required_format(), format);
+            assert_eq!(command(&cluster, new.clone(), false).unwrap().required_format(), format);
         }
     }
 }

@@ -4,10 +4,11 @@
 //! A backend that uses direct server return also gets a reachability check, which follows the path of the clients'
 //! packets.
 
+mod on_request;
 mod state;
 #[cfg(test)]
 mod tests;
-mod tracking;
+pub(crate) mod tracking;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};

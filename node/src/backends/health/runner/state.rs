@@ -80,6 +80,10 @@ impl BackendState {
         self.checks.as_ref().map(|checks| &*checks.target)
     }
 
+    pub(super) fn shared_target(&self) -> Option<Arc<Target>> {
+        self.checks.as_ref().map(|checks| checks.target.clone())
+    }
+
     pub(super) fn healthy(&self) -> Option<bool> {
         self.tracker.healthy().filter(|_| !self.uncheckable || self.fails_partial_check())
     }

@@ -12,8 +12,8 @@ use crate::backends::health::target::Target;
 
 /// The backend whose check decides for another backend.
 #[derive(PartialEq)]
-pub(super) struct Tracked {
-    pub(super) id: BackendId,
+pub(crate) struct Tracked {
+    pub(crate) id: BackendId,
     /// The name in the form `GROUP/BACKEND`, if the backend is at the end of a chain of `track` keys.
     name: Option<String>,
 }
@@ -28,7 +28,7 @@ impl Tracked {
 }
 
 /// Maps each backend that has `track` to the backend whose check decides.
-pub(super) fn resolve(cluster: &ClusterState) -> BTreeMap<BackendId, Tracked> {
+pub(crate) fn resolve(cluster: &ClusterState) -> BTreeMap<BackendId, Tracked> {
     let backends = cluster.groups.values().flat_map(|g| g.backends.values().map(move |b| (g, b)));
     backends
         .filter_map(|(g, b)| Some((b.id, follow(cluster, g.spec.tracked_by(&b.spec)?)?)))

@@ -18,12 +18,12 @@ use tokio::time::Instant;
 
 use super::client::CaClient;
 use super::dns::Publisher;
-use super::request::MAX_URL_LEN;
+use super::request::{MAX_URL_LEN, external_key};
 use super::{advice, schedule};
 use crate::cluster::Node;
 use crate::http::proxies::Proxies;
 use crate::http::site_certificates::{
-    ACME_ACCOUNT, PRIVATE_KEY, applied, commit, inspect, keys, now_s, printable,
+    ACME_ACCOUNT, EAB_KEY, PRIVATE_KEY, applied, commit, inspect, keys, now_s, printable,
 };
 
 /// The time in which all serving proxies must have received the challenges.
@@ -169,7 +169,18 @@ impl<'n> Attempt<'n> {
             terms_of_service_agreed: true,
             only_return_existing: false,
         };
-        let created = client.account().create(&new, settings.directory.clone(), None).await;
+        let binding = settings.binding.as_ref().map(|binding| {
+            let key = self
+                .node
+                .store
+                .keyring()
+                .unseal(EAB_KEY, &binding.key)
+                .map_err(|error| anyhow!("cannot decrypt the EAB key: {error}"))?;
+            external_key(&binding.id, &key).map_err(|problem| anyhow!(problem.message))
+        });
+        let binding = binding.transpose()?;
+        let created =
+            client.account().create(&new, settings.directory.clone(), binding.as_ref()).await;
         let (account, credentials) = created.context("cannot create an account")?;
         let sealed = self.seal(ACME_ACCOUNT, &serde_json::to_string(&credentials)?).await?;
         self.record(AcmeStep::Registered(sealed)).await?;

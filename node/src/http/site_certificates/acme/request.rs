@@ -2,10 +2,12 @@
 
 use std::net::IpAddr;
 
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use holdfast_schema::admin::Blob;
 use holdfast_schema::cluster::{AcmeSettings, DnsSettings};
 use holdfast_schema::config::{TextError, check_name, decode};
 use http::Uri;
+use instant_acme::ExternalAccountKey;
 
 use super::dns;
 use crate::cluster::text::printable;
@@ -34,7 +36,12 @@ pub fn validate(mut settings: AcmeSettings, agree_terms: bool) -> Result<AcmeSet
             hosts.push(host);
         }
     }
-    settings.hosts = hosts;
+    // Let's Encrypt refuses an order with a name that one of its wildcards covers.
+    let is_covered = |host: &String| {
+        host.split_once('.')
+            .is_some_and(|(label, domain)| label != "*" && hosts.contains(&format!("*.{domain}")))
+    };
+    settings.hosts = hosts.iter().filter(|host| !is_covered(host)).cloned().collect();
     let directory = &settings.directory;
     let is_https = |uri: Uri| uri.scheme_str() == Some("https") && uri.host().is_some();
     if directory.len() > MAX_URL_LEN || !directory.parse().is_ok_and(is_https) {
@@ -76,6 +83,25 @@ pub fn validate_dns(given: DnsSettings<Blob>) -> Result<DnsSettings<String>, Pro
     let key = key.map_err(|error| Problem::new(error.in_file("the TSIG key"), TextError::HINT))?;
     key.as_deref().map(dns::key_file::parse).transpose()?;
     Ok(DnsSettings { server, key, program, wait_ms })
+}
+
+/// Decodes the credentials of an external account binding. CAs print the key in either alphabet of base64.
+pub fn external_key(id: &str, key: &str) -> Result<ExternalAccountKey, Problem> {
+    let key = BASE64_URL_SAFE_NO_PAD
+        .decode(key.trim().trim_end_matches('=').replace('+', "-").replace('/', "_"));
+    let fault = match key {
+        _ if !(1..=MAX_URL_LEN).contains(&id.len()) || id.contains(char::is_whitespace) => {
+            "identifier is not one word"
+        }
+        Ok(key) if (1..=MAX_URL_LEN).contains(&key.len()) => {
+            return Ok(ExternalAccountKey::new(id.to_owned(), &key));
+        }
+        _ => "is not base64",
+    };
+    Err(Problem::new(
+        format!("the EAB key {fault}"),
+        "copy both values from your account at the CA",
+    ))
 }
 
 fn is_dns_name(name: &str) -> bool {

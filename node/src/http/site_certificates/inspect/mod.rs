@@ -29,7 +29,6 @@ const CLOCK_TOLERANCE_S: i64 = 300;
 const MAX_NAME_CHARS: usize = 253;
 
 const REISSUE: &str = "obtain a new certificate";
-const ORDER: &str = "put the server's certificate first, and after each certificate its issuer";
 
 /// The reason why an upload is refused.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -63,37 +62,22 @@ pub fn server(chain: &[u8], key: Option<&[u8]>, now_s: i64) -> Result<(Chain, Se
         Some(bytes) => pem::blocks(bytes, key_file).and_then(|b| PrivateKey::read(&b, key_file)),
         None => PrivateKey::read(&blocks, chain_file),
     };
-    let leaf = &certificates[0];
+    let leaf =
+        certificates.iter().find(|certificate| !certificate.is_ca()).unwrap_or(&certificates[0]);
     // The certificate names the algorithm of an unsupported key, so its error is the more precise one.
     let key = key.or_else(|problem| key::check_supported(leaf).and(Err(problem)))?;
-    match certificates.iter().position(|certificate| key.matches(certificate)) {
-        Some(0) => {}
-        Some(index) => {
-            let message = format!(
-                "the chain is in the wrong order: the key belongs to {}",
-                describe(&certificates, index)
-            );
-            return Err(Problem::new(message, ORDER));
-        }
-        None => {
+    let first =
+        certificates.iter().position(|certificate| key.matches(certificate)).ok_or_else(|| {
             let message = format!("the key does not match the certificate of {}", subject(leaf));
-            return Err(Problem::new(
-                message,
-                "use the key with which the certificate was requested",
-            ));
-        }
-    }
-    for (index, der) in ders.iter().enumerate() {
-        if let Some(first) = ders[..index].iter().position(|earlier| earlier == der) {
-            let this = describe(&certificates, index);
-            let message = format!("{this} repeats certificate {}", first + 1);
-            return Err(Problem::new(message, "remove the second copy from the chain"));
-        }
-    }
-    check_order(&certificates)?;
+            Problem::new(message, "use the key with which the certificate was requested")
+        })?;
+    let order = chain_order(&certificates, first)?;
     for index in 0..certificates.len() {
         check_validity(&certificates, index, now_s)?;
     }
+    let ders: Vec<Vec<u8>> = order.into_iter().map(|index| ders[index].clone()).collect();
+    let certificates = parse(&ders, chain_file)?;
+    let leaf = &certificates[0];
     let names = alternative_names(leaf);
     if names.is_empty() {
         let message =
@@ -181,28 +165,29 @@ fn is_issued_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>)
             != Err(X509Error::SignatureVerificationError)
 }
 
-fn check_order(chain: &[X509Certificate<'_>]) -> Result<(), Problem> {
-    let Some(index) = chain.windows(2).position(|pair| !is_issued_by(&pair[0], &pair[1])) else {
-        return Ok(());
-    };
-    let (this, next) = (describe(chain, index), describe(chain, index + 1));
-    let issuer = (index + 2..chain.len()).find(|other| is_issued_by(&chain[index], &chain[*other]));
-    Err(match issuer {
-        Some(issuer) => Problem::new(
-            format!(
-                "the chain is in the wrong order: {this} was issued by {}",
-                describe(chain, issuer)
-            ),
-            ORDER,
-        ),
-        None => Problem::new(
-            format!("the chain is broken: {this} was not issued by {next}"),
-            format!(
-                "remove the latter, or put the certificate of {} there",
-                name(chain[index].issuer())
-            ),
-        ),
-    })
+/// Returns the indexes of the different certificates: `first`, and after each certificate its issuer.
+fn chain_order(all: &[X509Certificate<'_>], first: usize) -> Result<Vec<usize>, Problem> {
+    let (mut order, mut rest, mut last) = (Vec::new(), Vec::from_iter(0..all.len()), first);
+    loop {
+        order.push(last);
+        rest.retain(|other| all[*other] != all[last]);
+        let Some(next) = rest.first() else { return Ok(order) };
+        last = *rest.iter().find(|other| is_issued_by(&all[last], &all[**other])).ok_or_else(
+            || {
+                Problem::new(
+                    format!(
+                        "the chain is broken: {} was not issued by {}",
+                        describe(all, last),
+                        describe(all, *next)
+                    ),
+                    format!(
+                        "remove the latter, or add the certificate of {}",
+                        name(all[last].issuer())
+                    ),
+                )
+            },
+        )?;
+    }
 }
 
 fn check_validity(all: &[X509Certificate<'_>], index: usize, now_s: i64) -> Result<(), Problem> {

@@ -189,18 +189,11 @@ fn foreign_key_and_wrong_order_are_distinguished() {
     let namesake = ca("middle", Some(&root));
     for (chain, key, expected) in [
         (&[&leaf, &middle][..], &root, "the key does not match the certificate of www.test"),
-        (&[&middle, &leaf], &leaf, "wrong order: the key belongs to certificate 2 (www.test)"),
-        (
-            &[&leaf, &root, &middle],
-            &leaf,
-            "wrong order: certificate 1 (www.test) was issued by certificate 3",
-        ),
         (
             &[&leaf, &root],
             &leaf,
             "broken: certificate 1 (www.test) was not issued by certificate 2 (root)",
         ),
-        (&[&leaf, &leaf, &middle], &leaf, "certificate 2 (www.test) repeats certificate 1"),
         (&[&leaf, &namesake], &leaf, "broken: certificate 1 (www.test) was not issued by"),
     ] {
         let error = check(chain, key).unwrap_err();
@@ -268,4 +261,11 @@ fn corrupted_certificate_does_not_panic() {
         let _ = server(text.as_bytes(), Some(leaf.key.as_bytes()), NOW_S);
         let _ = authority(text.as_bytes(), "", NOW_S);
     });
+}
+
+#[test]
+fn chain_is_sorted_and_loses_its_duplicates() {
+    let (root, middle, leaf) = family();
+    let chain = check(&[&root, &leaf, &middle, &leaf, &root], &leaf).unwrap();
+    assert_eq!((chain.pem, &*chain.names[0]), (leaf.pem + &middle.pem + &root.pem, "www.test"));
 }

@@ -40,6 +40,7 @@ pub(crate) fn settings() -> AcmeSettings {
         directory_ca: Some("root".into()),
         contact: Some("contact".into()),
         dns: None,
+        binding: None,
     }
 }
 

@@ -16,15 +16,30 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{Change, Committed, MAX_ATTEMPTS, Options, changed_spec, commit_whole, pause};
-use crate::args::BackendId;
+use super::{Change, Committed, MAX_ATTEMPTS, Options, changed_spec, pause};
 use crate::client::{Client, Response};
-use crate::coverage;
 use crate::failure::Failure;
-use crate::output::Output;
+use crate::operations::coverage;
+use crate::values;
 
 /// The key level of the first release that has the routes for single items.
 const FIRST_KEY_LEVEL: u16 = 6;
+
+#[derive(clap::Args, Debug)]
+pub struct BackendId {
+    /// The backend's group
+    #[arg(value_parser = values::backend_group)]
+    pub group: String,
+    /// The backend's name
+    #[arg(value_parser = values::declared_backend)]
+    pub name: String,
+}
+
+impl std::fmt::Display for BackendId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.group, self.name)
+    }
+}
 
 /// The item that a command changes.
 #[derive(Clone, Copy)]
@@ -113,7 +128,7 @@ impl Excerpt {
 }
 
 impl Item<'_> {
-    fn path(self) -> String {
+    pub fn path(self) -> String {
         match self {
             Item::Listener(name) => format!("/v1/listeners/{}", segment(name)),
             Item::Group(name) => format!("/v1/groups/{}", segment(name)),
@@ -135,25 +150,23 @@ impl Item<'_> {
 
 /// Makes changes of single items for one command.
 pub struct Editor<'c> {
-    client: &'c Client,
-    output: Output,
-    options: Options,
+    pub(super) client: &'c Client,
+    pub(super) options: Options,
+    /// The remarks about the changes that were made.
+    pub notes: Vec<String>,
 }
 
 impl<'c> Editor<'c> {
-    /// Creates an editor that prints notes to `output`.
-    pub fn new(client: &'c Client, output: Output, options: Options) -> Editor<'c> {
-        Editor { client, output, options }
+    pub fn new(client: &'c Client, options: Options) -> Editor<'c> {
+        Editor { client, options, notes: Vec::new() }
     }
 
-    /// Applies `change` to an item, and prints `message` as the command's result. After a concurrent change of that item,
-    /// `change` is applied again.
+    /// Applies `change` to an item. After a concurrent change of that item, `change` is applied again.
     pub async fn edit(
-        &self,
+        &mut self,
         item: Item<'_>,
-        message: &str,
         change: impl Change,
-    ) -> Result<(), Failure> {
+    ) -> Result<Committed, Failure> {
         let mut attempt = 1;
         let committed = loop {
             match self.try_edit(item, &change).await {
@@ -165,10 +178,14 @@ impl<'c> Editor<'c> {
                 Err(failure) => break self.recover(failure, &change).await?,
             }
         };
-        committed.print(self.output, message)
+        Ok(committed)
     }
 
-    async fn try_edit(&self, item: Item<'_>, change: &impl Change) -> Result<Committed, Failure> {
+    async fn try_edit(
+        &mut self,
+        item: Item<'_>,
+        change: &impl Change,
+    ) -> Result<Committed, Failure> {
         let old = Excerpt::of(self.client, item).await?;
         let mut new = old.spec.clone();
         change(&mut new)?;
@@ -177,7 +194,7 @@ impl<'c> Editor<'c> {
         }
         // The director would ignore a key that it does not support. The whole configuration names its key level.
         if !new.keys_above(old.key_level).is_empty() {
-            return commit_whole(self.client, self.output, &self.options, change).await;
+            return self.edit_whole(change).await;
         }
         let uncovered = coverage::notes(self.client, &old.spec, &new, false).await;
         let (path, options) = (item.path(), self.request_options(Some(old.version)));
@@ -188,14 +205,14 @@ impl<'c> Editor<'c> {
             }
             None => self.send(Method::DELETE, &path, &options).await?,
         };
-        coverage::print(self.output, &uncovered);
+        self.notes.extend(uncovered);
         Ok(committed)
     }
 
     /// Drains, undrains or weights a backend, which is all that a deployer may do. A drain without a deadline keeps the
     /// deadline of a running drain. `change` must have the same effect on a configuration.
     pub async fn adjust(
-        &self,
+        &mut self,
         id: &BackendId,
         mut adjustment: BackendAdjustment,
         change: impl Change,
@@ -223,14 +240,15 @@ impl<'c> Editor<'c> {
     }
 
     async fn send(
-        &self,
+        &mut self,
         method: Method,
         path: &str,
         request: &impl Serialize,
     ) -> Result<Committed, Failure> {
-        let Response { json, value } = self.client.send(method, path, request).await?;
+        let path = self.options.path(self.client, path).await?;
+        let Response { json, value } = self.client.send(method, &path, request).await?;
         let EditResponse { revision, message, unchanged, notes, .. } = value;
-        coverage::print(self.output, &notes);
+        self.notes.extend(notes);
         Ok(match unchanged {
             true => Committed::Unchanged(revision),
             false => {
@@ -241,9 +259,13 @@ impl<'c> Editor<'c> {
 
     /// Makes the change through the whole configuration if the director lacks the route. Otherwise returns the failure,
     /// with the suggestions and hints that only the whole configuration yields.
-    async fn recover(&self, failure: Failure, change: &impl Change) -> Result<Committed, Failure> {
+    async fn recover(
+        &mut self,
+        failure: Failure,
+        change: &impl Change,
+    ) -> Result<Committed, Failure> {
         if lacks_route(&failure) {
-            return commit_whole(self.client, self.output, &self.options, change).await;
+            return self.edit_whole(change).await;
         }
         if matches!(failure.code(), "not-found" | "invalid")
             && let Ok(current) = super::current(self.client).await

@@ -4,9 +4,11 @@
 use std::collections::HashSet;
 
 use holdfast_schema::admin::{
-    Announcement, BackendStatus, ClusterStatus, ListenerStatus, NodeStatus, ProxyCondition, Status,
+    Announcement, BackendStatus, ClusterStatus, ListenerStatus, NodeStatus, PendingStatus,
+    ProxyCondition, ProxyStatus, Status,
 };
 use holdfast_schema::cluster::MemberState;
+use holdfast_schema::config::format_millis;
 
 /// Maximum number of backend warnings to list. Further warnings are only counted.
 const MAX_BACKEND_WARNINGS: usize = 5;
@@ -171,4 +173,55 @@ pub fn switch_off_advice(cluster: &ClusterStatus, name: &str) -> String {
         ),
         _ => format!("{name} may be switched off"),
     }
+}
+
+/// Describes the change that awaits confirmation.
+pub fn pending_text(pending: &PendingStatus) -> String {
+    let PendingStatus { revision, rolls_back_to: to, remaining_ms, problem } = pending;
+    let left = match remaining_ms.div_ceil(1_000) {
+        _ if problem.is_some() => {
+            return format!("revision {revision} was not confirmed; ROLLBACK TO {to} OVERDUE");
+        }
+        0 => return format!("revision {revision} was not confirmed; rolling back to {to}"),
+        seconds if seconds < 60 || seconds % 60 == 0 => format_millis(seconds * 1_000),
+        seconds => format!("{}m{}s", seconds / 60, seconds % 60),
+    };
+    format!("revision {revision} awaits `holdfast config confirm`; rollback to {to} in {left}")
+}
+
+/// Lists the proxies' problems.
+pub fn proxy_warnings(proxies: &[ProxyStatus]) -> impl Iterator<Item = String> {
+    proxies.iter().flat_map(|proxy| {
+        proxy.problems.iter().map(move |problem| format!("proxy {}: {problem}", proxy.name))
+    })
+}
+
+/// Lists the listeners with many server errors.
+pub fn http_problems(cluster: &ClusterStatus) -> impl Iterator<Item = String> {
+    cluster.listeners.iter().flatten().filter_map(|l| {
+        Some(format!("{} fails requests: {}", listener_text(l), http_errors(cluster, &l.name)?))
+    })
+}
+
+/// Describes a listener's server errors, if there are many.
+pub fn http_errors(cluster: &ClusterStatus, listener: &str) -> Option<String> {
+    cluster.http.as_ref()?.listeners.get(listener)?.errors()
+}
+
+/// The problems and warnings that `holdfast status` shows.
+pub fn all(status: &Status) -> [Vec<String>; 2] {
+    let outages = status.cluster.iter().flat_map(|cluster| cluster.outages.iter().flatten());
+    let mut found: Vec<String> = outages.map(ToString::to_string).collect();
+    let mut warnings = status.warnings.clone();
+    warnings.retain(|warning| !found.contains(warning));
+    found.extend(director_problems(status));
+    if let Some(cluster) = &status.cluster {
+        found.extend(service_problems(cluster).unwrap_or_default());
+        found.extend(http_problems(cluster).chain(domain_problems(cluster)));
+        warnings.extend(cluster.pending.iter().map(pending_text));
+        warnings.extend(proxy_warnings(&cluster.proxies));
+        warnings.extend(backup_warnings(cluster));
+        warnings.extend(backend_warnings(cluster));
+    }
+    [found, warnings]
 }

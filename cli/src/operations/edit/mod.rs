@@ -6,53 +6,55 @@ mod item;
 use std::collections::HashSet;
 use std::time::Duration;
 
-use holdfast_schema::admin::{ChangeNote, ChangeResponse, ConfigChange, ConfigDocument, Status};
+use holdfast_schema::admin::{
+    ChangeNote, ChangeResponse, ConfigChange, ConfigDocument, EditResponse, Status,
+};
 use holdfast_schema::cluster::check_message;
 use holdfast_schema::config::keys::{KEY_LEVEL, UNREPORTED_KEY_LEVEL};
 use holdfast_schema::config::{ClusterSpec, SpecError, validate, warnings};
 use hyper::Method;
-pub use item::{Editor, Item};
+pub use item::{BackendId, Editor, Item};
 
-use crate::args::{Force, Note};
 use crate::client::{Client, Response};
-use crate::coverage;
 use crate::failure::Failure;
-use crate::output::Output;
+use crate::operations::coverage;
+
+/// The key level of the first release with forecasts and with external account binding.
+pub const FORECAST_KEY_LEVEL: u16 = 7;
 
 /// Maximum number of attempts when other clients change the configuration concurrently.
 const MAX_ATTEMPTS: u32 = 5;
 
 /// The options of a command that changes the configuration.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Options {
-    force: Option<String>,
-    message: Option<String>,
+    pub force: Option<String>,
+    pub message: Option<String>,
+    /// Whether the director must refuse to leave a listener unserved.
+    pub keep_serving: bool,
     /// The time within which the change must be confirmed.
     pub confirm_within_ms: Option<u32>,
 }
 
 impl Options {
-    /// The options of a command without `--force`.
-    pub fn new(note: Note) -> Options {
-        Options { force: None, message: note.message, confirm_within_ms: None }
-    }
-
-    /// The options of a command that has `--force`.
-    pub fn forcible(note: Note, force: Force) -> Options {
-        Options { force: force.force, ..Options::new(note) }
-    }
-
-    fn note(&self) -> ChangeNote {
+    pub fn note(&self) -> ChangeNote {
         ChangeNote { message: self.message.clone(), sudo_user: sudo_user() }
     }
 
-    /// Prints a note if the cluster cannot record the message.
-    pub fn warn_if_unrecorded(&self, output: Output, current: &ConfigDocument) {
-        if self.message.is_some() && !current.keeps_history && !output.is_json() {
-            output.note(
-                "note: the message is not recorded: the cluster keeps a history only from format 6",
-            );
+    /// A note, if the cluster cannot record the message.
+    pub fn unrecorded(&self, current: &ConfigDocument) -> Option<String> {
+        (self.message.is_some() && !current.keeps_history).then(|| {
+            "the message is not recorded: the cluster keeps a history only from format 6".to_owned()
+        })
+    }
+
+    /// Adds the switches to the path of a request.
+    pub async fn path(&self, client: &Client, path: &str) -> Result<String, Failure> {
+        if !self.keep_serving {
+            return Ok(path.to_owned());
         }
+        require_level(client, FORECAST_KEY_LEVEL, "--keep-serving").await?;
+        Ok(format!("{path}?keep_serving=true"))
     }
 }
 
@@ -64,6 +66,17 @@ pub fn sudo_user() -> Option<String> {
 /// Fetches the current configuration.
 pub async fn current(client: &Client) -> Result<Response<ConfigDocument>, Failure> {
     client.get("/v1/config").await
+}
+
+/// Fails if the director is older than a feature, whose fields it would ignore.
+pub async fn require_level(client: &Client, level: u16, feature: &str) -> Result<(), Failure> {
+    if client.get_parsed::<ConfigDocument>("/v1/config").await?.key_level >= Some(level) {
+        return Ok(());
+    }
+    Err(Failure::precondition(
+        format!("this director does not support {feature}"),
+        "upgrade all directors first; nothing was changed",
+    ))
 }
 
 /// Builds the request that replaces the configuration in `current`. Fails if the director does not support one of the
@@ -108,21 +121,23 @@ pub async fn put(
     spec: ClusterSpec,
     options: Options,
 ) -> Result<Response<ChangeResponse>, Failure> {
-    client.send(Method::PUT, "/v1/config", &request(client, current, spec, options).await?).await
+    let path = options.path(client, "/v1/config").await?;
+    client.send(Method::PUT, &path, &request(client, current, spec, options).await?).await
 }
 
 /// Asks the cluster whether it would accept this configuration. A rejection is returned as the same error that [`put`]
-/// would return. Returns `Ok(false)` if the director's version of Holdfast does not support this check.
+/// would return. Returns `Ok(None)` if the director's version of Holdfast does not support this check.
 pub async fn validate_on_cluster(
     client: &Client,
     current: &ConfigDocument,
     spec: ClusterSpec,
     options: Options,
-) -> Result<bool, Failure> {
+) -> Result<Option<EditResponse>, Failure> {
+    let path = options.path(client, "/v1/config/check").await?;
     let change = request(client, current, spec, options).await?;
-    match client.send::<ChangeResponse>(Method::POST, "/v1/config/check", &change).await {
-        Ok(_) => Ok(true),
-        Err(failure) if failure.code() == "not-found" => Ok(false),
+    match client.send(Method::POST, &path, &change).await {
+        Ok(response) => Ok(Some(response.value)),
+        Err(failure) if failure.code() == "not-found" => Ok(None),
         Err(failure) => Err(failure),
     }
 }
@@ -148,20 +163,6 @@ impl Committed {
             Committed::Changed(response) => response.value.revision,
         }
     }
-
-    /// Prints the command's result. `message` describes the change.
-    pub fn print(self, output: Output, message: &str) -> Result<(), Failure> {
-        match self {
-            Committed::Unchanged(revision) => {
-                let done = ChangeResponse { revision, message: "nothing to change".into() };
-                let json = serde_json::to_value(&done).unwrap_or_default();
-                output.result(&json, || done.message.clone())
-            }
-            Committed::Changed(Response { value, json, .. }) => {
-                output.result(&json, || format!("{message} (revision {})", value.revision))
-            }
-        }
-    }
 }
 
 /// Applies `change` to a copy of a whole configuration, and validates the result.
@@ -177,38 +178,36 @@ async fn pause(attempt: u32) {
     tokio::time::sleep(Duration::from_millis(20) * attempt).await;
 }
 
-/// Applies `change` to the whole configuration. After a concurrent change by another client, `change` is applied again
-/// to the new configuration.
-pub async fn commit_whole(
-    client: &Client,
-    output: Output,
-    options: &Options,
-    change: &impl Change,
-) -> Result<Committed, Failure> {
-    for attempt in 1.. {
-        let document: ConfigDocument = client.get_parsed("/v1/config").await?;
-        let spec = changed_spec(&document.spec, change)?;
-        if spec == document.spec {
-            return Ok(Committed::Unchanged(document.revision));
-        }
-        let notes = new_errors(warnings, &document.spec, &spec);
-        let uncovered = coverage::notes(client, &document.spec, &spec, false).await;
-        match put(client, &document, spec, options.clone()).await {
-            Ok(response) => {
-                options.warn_if_unrecorded(output, &document);
-                for note in notes.iter().filter(|_| !output.is_json()) {
-                    output.note(&format!("note: {} ({})", note.message, note.hint));
+impl Editor<'_> {
+    /// Applies `change` to the whole configuration. After a concurrent change by another client, `change` is applied again
+    /// to the new configuration.
+    pub async fn edit_whole(&mut self, change: &impl Change) -> Result<Committed, Failure> {
+        let (client, options) = (self.client, &self.options);
+        for attempt in 1.. {
+            let document: ConfigDocument = client.get_parsed("/v1/config").await?;
+            let spec = changed_spec(&document.spec, change)?;
+            if spec == document.spec {
+                return Ok(Committed::Unchanged(document.revision));
+            }
+            let notes = new_errors(warnings, &document.spec, &spec);
+            let uncovered = coverage::notes(client, &document.spec, &spec, false).await;
+            match put(client, &document, spec, options.clone()).await {
+                Ok(response) => {
+                    let notes =
+                        notes.iter().map(|note| format!("{} ({})", note.message, note.hint));
+                    self.notes.extend(
+                        options.unrecorded(&document).into_iter().chain(notes).chain(uncovered),
+                    );
+                    return Ok(Committed::Changed(response));
                 }
-                coverage::print(output, &uncovered);
-                return Ok(Committed::Changed(response));
+                Err(failure) if failure.code() == "revision-conflict" && attempt < MAX_ATTEMPTS => {
+                    pause(attempt).await;
+                }
+                Err(failure) => return Err(failure),
             }
-            Err(failure) if failure.code() == "revision-conflict" && attempt < MAX_ATTEMPTS => {
-                pause(attempt).await;
-            }
-            Err(failure) => return Err(failure),
         }
+        unreachable!("the last attempt always returns")
     }
-    unreachable!("the last attempt always returns")
 }
 
 /// Returns the errors that a change introduced. Existing errors are ignored, so that a newer CLI can still repair a
@@ -224,4 +223,16 @@ fn new_errors(
         errors.retain(|error| !known.contains(&error.message));
     }
     errors
+}
+
+/// Fails if a listener or one of its rules uses the group.
+pub fn require_unused(spec: &ClusterSpec, name: &str) -> Result<(), Failure> {
+    let users = spec.listeners.iter().filter(|listener| listener.groups().contains(&name));
+    match users.map(|listener| listener.name.as_str()).collect::<Vec<_>>() {
+        none if none.is_empty() => Ok(()),
+        users => Err(Failure::precondition(
+            format!("group \"{name}\" is used by listener {}", users.join(", ")),
+            "remove the listener first, or give it and its rules another group",
+        )),
+    }
 }

@@ -11,8 +11,8 @@ use holdfast_schema::admin::{
 
 use super::verdict::method_name;
 use super::{age, shown, wrap};
-use crate::commands::node::yes_no;
-use crate::commands::syn_floods;
+use crate::describe::syn_floods;
+use crate::describe::yes_no;
 use crate::table::Table;
 
 /// The maximum number of backends in the table. `--output json` has all.

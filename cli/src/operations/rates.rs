@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use holdfast_schema::admin::{Traffic, TrafficCounters};
+use holdfast_schema::admin::{HttpCounts, HttpTraffic, Traffic, TrafficCounters};
 
 /// The headings of a row's numbers.
 pub const NUMBERS: [&str; 6] = ["SESSIONS", "NEW/S", "FAIL/S", "IN BIT/S", "OUT BIT/S", "PKT/S"];
@@ -104,4 +104,31 @@ impl Sums {
     pub fn get(&self, name: &str) -> Numbers {
         self.by_name.get(name).copied().unwrap_or(self.idle)
     }
+}
+
+/// The headings of the numbers that [`http`] returns.
+pub const HTTP_NUMBERS: [&str; NUMBERS.len()] =
+    ["REQ/S", "5XX/S", "AVG MS", "2XX/S", "3XX/S", "4XX/S"];
+
+/// The rates and the mean duration of an item's recent requests.
+pub fn http(counts: &HttpCounts) -> Numbers {
+    let rate = |count| Some(count as f64 / HttpTraffic::WINDOW_S as f64);
+    let [upgrades, ok, redirects, refused, failed] = counts.classes;
+    let mean_ms =
+        counts.time_us.checked_div(counts.total() - upgrades).map(|us| us as f64 / 1_000.0);
+    [rate(counts.total()), rate(failed), mean_ms, rate(ok), rate(redirects), rate(refused)]
+}
+
+/// The kind, the name and the counts of each item with recent requests.
+pub fn http_items(
+    traffic: &HttpTraffic,
+) -> impl Iterator<Item = (&'static str, &str, &HttpCounts)> {
+    let kinds = [
+        ("listener", &traffic.listeners),
+        ("rule", &traffic.rules),
+        ("backend", &traffic.backends),
+    ];
+    kinds.into_iter().flat_map(|(kind, items)| {
+        items.iter().map(move |(name, counts)| (kind, name.as_str(), counts))
+    })
 }

@@ -7,7 +7,6 @@ use holdfast_schema::cluster::{Coverage, name_list};
 use holdfast_schema::config::{ClusterSpec, ListenerSpec};
 
 use crate::client::Client;
-use crate::output::Output;
 
 /// Returns the notes about a change from `old` to `new`. An error is ignored, because notes must not prevent a change.
 /// The notes about listeners that do not change are included only with `unchanged`.
@@ -41,11 +40,4 @@ pub async fn notes(
         notes.extend(has.warning(after));
     }
     notes
-}
-
-/// Prints notes, unless the output is JSON.
-pub fn print(output: Output, notes: &[String]) {
-    for note in notes.iter().filter(|_| !output.is_json()) {
-        output.note(&format!("note: {note}"));
-    }
 }

@@ -1,0 +1,101 @@
+//! Defines the options that all changes of the configuration have, and prints their results.
+
+use clap::Args;
+use holdfast_schema::admin::{BackendAdjustment, ChangeResponse, Forecast};
+use serde_json::json;
+
+use super::Context;
+use crate::client::Response;
+use crate::describe::forecast;
+use crate::failure::Failure;
+use crate::operations::edit::{self, BackendId, Change, Committed, Item, Options};
+use crate::output::Output;
+use crate::values;
+
+#[derive(Args, Debug)]
+pub struct Force {
+    /// Proceed even if a precondition fails; the reason is recorded
+    #[arg(long, value_name = "REASON", value_parser = values::reason)]
+    pub force: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct Note {
+    /// The reason for the change, for `holdfast config history` [default: a summary of the change]
+    #[arg(long, short = 'm', value_name = "TEXT", value_parser = values::message)]
+    pub message: Option<String>,
+    /// Refuse the change if a listener would lose its last serving backend; new health checks are run first
+    #[arg(long)]
+    pub keep_serving: bool,
+}
+
+impl Note {
+    /// The options of a command without `--force`.
+    pub fn options(self) -> Options {
+        Options { message: self.message, keep_serving: self.keep_serving, ..Options::default() }
+    }
+
+    /// The options of a command that has `--force`.
+    pub fn forcible(self, force: Force) -> Options {
+        Options { force: force.force, ..self.options() }
+    }
+}
+
+/// Makes one change, and prints its notes.
+pub struct Editor<'c>(edit::Editor<'c>, Output);
+
+impl<'c> Editor<'c> {
+    pub fn new(context: &'c Context, options: Options) -> Editor<'c> {
+        Editor(edit::Editor::new(&context.client, options), context.output)
+    }
+
+    /// Changes an item, and prints `message` as the command's result.
+    pub async fn edit(
+        mut self,
+        item: Item<'_>,
+        message: &str,
+        change: impl Change,
+    ) -> Result<(), Failure> {
+        let committed = self.0.edit(item, change).await?;
+        self.1.notes(&self.0.notes);
+        committed.print(self.1, message)
+    }
+
+    pub async fn edit_whole(mut self, change: impl Change) -> Result<Committed, Failure> {
+        self.0.edit_whole(&change).await.inspect(|_| self.1.notes(&self.0.notes))
+    }
+
+    pub async fn adjust(
+        mut self,
+        id: &BackendId,
+        adjustment: BackendAdjustment,
+        change: impl Change,
+    ) -> Result<Committed, Failure> {
+        self.0.adjust(id, adjustment, change).await.inspect(|_| self.1.notes(&self.0.notes))
+    }
+}
+
+impl Committed {
+    /// Prints the command's result. `message` describes the change.
+    pub fn print(self, output: Output, message: &str) -> Result<(), Failure> {
+        match self {
+            Committed::Unchanged(revision) => {
+                let done = ChangeResponse { revision, message: "nothing to change".into() };
+                let json = serde_json::to_value(&done).unwrap_or_default();
+                output.result(&json, || done.message.clone())
+            }
+            Committed::Changed(Response { value, json, .. }) => {
+                output.result(&json, || format!("{message} (revision {})", value.revision))
+            }
+        }
+    }
+}
+
+/// Adds a preview's forecast to a JSON report, or prints it to standard error.
+pub fn show_forecast(output: Output, forecast: Option<&Forecast>, report: &mut serde_json::Value) {
+    let Some(forecast) = forecast else { return };
+    report["forecast"] = json!(forecast);
+    for (is_warning, line) in forecast::lines(forecast).into_iter().filter(|_| !output.is_json()) {
+        output.note(&format!("{}{line}", if is_warning { "warning: " } else { "" }));
+    }
+}

@@ -1,0 +1,193 @@
+//! Plans the changes of certificates. The director validates and describes a certificate for its review.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use holdfast_schema::admin::{
+    Blob, CertificateChanged, CertificateList, CertificateSource, Secret, StoredCertificate,
+};
+use holdfast_schema::cluster::AccountBinding;
+use hyper::Method;
+use serde_json::json;
+
+use super::operations::change;
+use super::{Force, Plan};
+use crate::console::problem::Problem;
+use crate::console::visit::{Parameters, Visit, child};
+use crate::diff::{Change, ChangeKind};
+use crate::operations::certificate_files::{DEFAULT_DIRECTORY, Unreadable, to_pem};
+use crate::values;
+
+/// The maximum number of files in one field.
+const MAX_FILES: usize = 12;
+
+async fn stored(visit: &Visit, name: &str) -> Result<Option<StoredCertificate>, Problem> {
+    let list: CertificateList = visit.get("/v1/certificates").await?;
+    Ok(list.certificates.into_iter().find(|certificate| certificate.name == name))
+}
+
+fn summary(certificate: &StoredCertificate) -> String {
+    format!(
+        "{}, valid until {}",
+        certificate.names.join(", "),
+        certificate.expires.as_deref().unwrap_or("an unknown time")
+    )
+}
+
+/// Converts a field's pasted text, and its chosen files, which the browser sends in base64.
+fn pem(form: &Parameters, field: &str) -> Result<Option<Blob>, Problem> {
+    let files = form
+        .text(&format!("{field}.files"))
+        .split_whitespace()
+        .map(|file| BASE64_STANDARD.decode(file).ok());
+    let files = files.collect::<Option<Vec<_>>>().filter(|files| files.len() <= MAX_FILES);
+    let files = files
+        .ok_or_else(|| Problem::in_field(field, format!("choose at most {MAX_FILES} files")))?;
+    let mut all = Vec::new();
+    for bytes in files.iter().map(Vec::as_slice).chain([form.text(field).as_bytes()]) {
+        let pem = to_pem(bytes, form.0.get("passphrase").map_or("", String::as_str));
+        all.extend(
+            pem.map_err(|cause| {
+                Problem::in_field(
+                    if cause == Unreadable::Passphrase { "passphrase" } else { field },
+                    cause.to_string(),
+                )
+            })?
+            .0,
+        );
+    }
+    Ok((!all.is_empty()).then_some(Blob(all)))
+}
+
+pub fn hosts(form: &Parameters) -> Vec<String> {
+    form.text("hosts").replace([',', ';'], " ").split_whitespace().map(str::to_lowercase).collect()
+}
+
+fn source(form: &Parameters) -> Result<CertificateSource, Problem> {
+    let chain = || {
+        pem(form, "chain")?
+            .ok_or_else(|| Problem::in_field("chain", "choose a file, or paste a certificate"))
+    };
+    Ok(match form.text("type") {
+        "ca" => CertificateSource::Ca { certificates: chain()? },
+        "acme" if hosts(form).is_empty() => {
+            return Err(Problem::in_field("hosts", "ACME needs at least one host name"));
+        }
+        "acme" if form.text("terms").is_empty() => {
+            return Err(Problem::in_field("terms", "the CA requires your agreement"));
+        }
+        "acme" => CertificateSource::Acme {
+            hosts: hosts(form),
+            agree_terms: true,
+            directory: form.parse("directory")?.unwrap_or_else(|| DEFAULT_DIRECTORY.to_owned()),
+            directory_ca: pem(form, "directory-ca")?,
+            contact: form.parse("contact")?,
+            dns: None,
+            binding: Some(["eab-id", "eab-key"].map(|field| form.text(field)))
+                .filter(|pair| *pair != ["", ""])
+                .map(|[id, key]| AccountBinding { id: id.to_owned(), key: Secret(key.to_owned()) }),
+        },
+        _ => CertificateSource::Uploaded { chain: chain()?, key: pem(form, "key")? },
+    })
+}
+
+/// Reads the form's certificate, and has the director check it.
+pub async fn read(
+    visit: &Visit,
+    name: &str,
+    is_new: bool,
+) -> Result<(CertificateSource, Change), Problem> {
+    let (source, old) = (source(&visit.parameters)?, stored(visit, name).await?);
+    if is_new && old.is_some() {
+        return Err(Problem::in_field("name", format!("certificate \"{name}\" already exists")));
+    }
+    let (path, mut body) = (child("/v1/certificates", name) + "/check", json!(source));
+    body["force"] = "preview in the console".into();
+    let new = match visit.login.client.send::<CertificateChanged>(Method::POST, &path, &body).await
+    {
+        Ok(response) => response.value.message,
+        Err(failure)
+            if matches!(failure.code(), "not-found" | "unsupported")
+                && body["binding"].is_null() =>
+        {
+            "this director checks it only when it is applied".to_owned()
+        }
+        Err(failure)
+            if failure.code() == "invalid" && !matches!(source, CertificateSource::Acme { .. }) =>
+        {
+            return Err(Problem::in_field(
+                "chain",
+                format!("{}; {}", failure.message(), failure.hint()),
+            ));
+        }
+        Err(failure) => return Err(failure.into()),
+    };
+    let details = old.iter().map(|old| format!("before: {}", summary(old))).chain([new]).collect();
+    Ok((
+        source,
+        change(
+            if is_new { ChangeKind::Added } else { ChangeKind::Changed },
+            "certificate",
+            name,
+            details,
+        ),
+    ))
+}
+
+fn flags(source: &CertificateSource) -> Vec<String> {
+    let flags = match source {
+        CertificateSource::Ca { .. } => "--ca ca.pem".to_owned(),
+        CertificateSource::Uploaded { key: None, .. } => "--chain chain.pem".to_owned(),
+        CertificateSource::Uploaded { .. } => "--chain chain.pem --key key.pem".to_owned(),
+        CertificateSource::Acme { hosts, directory, directory_ca, contact, binding, .. } => {
+            let mut flags =
+                format!("--acme {} --agree-terms --directory {directory}", hosts.join(","));
+            flags.extend(directory_ca.iter().map(|_| " --directory-ca ca.pem"));
+            flags.extend(contact.iter().map(|address| format!(" --contact {address}")));
+            flags.extend(
+                binding.iter().map(|binding| format!(" --eab-id {} --eab-key eab.txt", binding.id)),
+            );
+            flags
+        }
+    };
+    flags.split(' ').map(str::to_owned).collect()
+}
+
+pub async fn store(visit: &Visit) -> Result<Plan, Problem> {
+    let is_new = visit.text("replaces").is_empty();
+    let name = visit.parameters.read(if is_new { "name" } else { "replaces" }, values::name)?;
+    let name = name.ok_or_else(|| Problem::in_field("name", "the name is required"))?;
+    let (source, change) = read(visit, &name, is_new).await?;
+    let mut plan = Plan::new(
+        format!("Add certificate {name}"),
+        Method::POST,
+        "/v1/certificates".to_owned(),
+        json!(source),
+    );
+    if is_new {
+        plan.body["name"] = name.as_str().into();
+    } else {
+        (plan.title, plan.force) = (format!("Replace certificate {name}"), Force::IfRefused);
+        (plan.method, plan.path) = (Method::PUT, child("/v1/certificates", &name));
+    }
+    plan.changes.push(change);
+    Ok(plan
+        .command(&["certificate", if is_new { "add" } else { "replace" }, &name], &flags(&source))
+        .then("/certificates".to_owned()))
+}
+
+pub async fn remove(visit: &Visit) -> Result<Plan, Problem> {
+    let name = visit.text("name");
+    let old = stored(visit, name).await?.ok_or_else(|| Problem::missing("certificate", name))?;
+    if !old.used_by.is_empty() {
+        let message = format!("certificate {name} is used by {}", old.used_by.join(", "));
+        return Err(Problem::new("precondition", message, "remove it from their settings first"));
+    }
+    let mut plan = Plan::new(
+        format!("Remove certificate {name}"),
+        Method::DELETE,
+        child("/v1/certificates", name),
+        json!({}),
+    );
+    plan.changes.push(change(ChangeKind::Removed, "certificate", name, vec![summary(&old)]));
+    plan.warnings.push("a rollback cannot restore a certificate".to_owned());
+    Ok(plan.command(&["certificate", "remove", name], &[]))
+}

@@ -1,0 +1,119 @@
+//! Plans a new site, and the addition of pasted servers.
+
+use std::num::NonZeroU16;
+
+use holdfast_schema::admin::CertificateAddRequest;
+use holdfast_schema::config::{CheckType, GroupSpec, ListenerProtocol};
+use serde_json::json;
+
+use super::draft::Draft;
+use super::items::within_group;
+use super::{Plan, certificates};
+use crate::console::problem::Problem;
+use crate::console::visit::{Parameters, Visit, child};
+use crate::operations::servers;
+use crate::operations::site::Site;
+use crate::values;
+
+fn paste(
+    form: &Parameters,
+    group: &mut GroupSpec,
+    default_port: Option<u16>,
+) -> Result<(), Problem> {
+    let port = form.read("port", |text| {
+        text.parse::<NonZeroU16>().map_err(|_| "a port is a number from 1 to 65535".to_owned())
+    })?;
+    servers::add(group, form.text("servers"), port.map(u16::from).or(default_port))
+        .map_err(|cause| Problem::in_field("servers", cause))
+}
+
+pub async fn add_servers(visit: &Visit) -> Result<Plan, Problem> {
+    let (mut draft, index, path) = within_group(visit, None).await?;
+    let (group, name) = (&mut draft.spec.groups[index], visit.text("group"));
+    let port = group.backends.last().map(|backend| backend.address.port()).filter(|port| *port > 0);
+    paste(
+        &visit.parameters,
+        group,
+        port.or(group.discovery.last().and_then(|source| source.port)),
+    )?;
+    let item = json!(group);
+    Ok(draft
+        .put(visit, format!("Add servers to group {name}"), path, item)
+        .await?
+        .then(child("/groups", name)))
+}
+
+fn required<T>(
+    form: &Parameters,
+    field: &str,
+    parse: impl Fn(&str) -> Result<T, String>,
+) -> Result<T, Problem> {
+    form.read(field, parse)?.ok_or_else(|| Problem::in_field(field, "this field is required"))
+}
+
+/// Reads everything but the certificate.
+fn read(form: &Parameters) -> Result<Site, Problem> {
+    let mut group = GroupSpec::new(&required(form, "name", values::name)?);
+    let protocol = required(form, "protocol", |word| {
+        serde_json::from_value::<ListenerProtocol>(word.into()).map_err(|e| e.to_string())
+    })?;
+    let mut address = required(form, "address", values::endpoint)?;
+    address.set_port(match (address.port(), protocol) {
+        (0, ListenerProtocol::Https) => 443,
+        (0, ListenerProtocol::Http) => 80,
+        (0, _) => return Err(Problem::in_field("address", "add a port, as in 192.0.2.10:5432")),
+        (port, _) => port,
+    });
+    paste(form, &mut group, Some(if protocol.is_proxied() { 80 } else { address.port() }))?;
+    let check = &mut group.health.check;
+    if protocol == ListenerProtocol::Udp {
+        check.kind = CheckType::Udp;
+    } else if let Some(path) = form.parse("check")? {
+        (check.kind, check.path) =
+            (if group.backend_tls { CheckType::Https } else { CheckType::Http }, path);
+    }
+    Ok(Site { group, protocol, address, hosts: certificates::hosts(form), certificate: None })
+}
+
+pub async fn add(visit: &Visit) -> Result<Plan, Problem> {
+    let (form, name) = (&visit.parameters, visit.text("name"));
+    let (mut site, mut draft) = (read(form)?, Draft::begin(visit, None).await?);
+    if draft.spec.groups.iter().any(|group| group.name == name)
+        || draft.spec.listeners.iter().any(|l| l.name == name)
+    {
+        return Err(Problem::in_field("name", "a listener or a group already has this name"));
+    }
+    if draft.spec.lip_pool.is_empty() {
+        let prefixes = |text: &str| {
+            text.replace(',', " ")
+                .split_whitespace()
+                .map(|prefix| prefix.parse().map_err(|error| format!("{prefix}: {error}")))
+                .collect()
+        };
+        draft.spec.lip_pool = required(form, "pool", prefixes)?;
+    }
+    let (mut trial, mut certificate) = (draft.spec.clone(), None);
+    let in_use = |cause| Problem::in_field("address", cause);
+    site.certificate = form.text("type").strip_prefix("stored.").map(str::to_owned);
+    site.add_to(&mut trial).map_err(in_use)?;
+    if site.protocol == ListenerProtocol::Https && site.certificate.is_none() {
+        (certificate, site.certificate) =
+            (Some(certificates::read(visit, name, true).await?), Some(name.to_owned()));
+    }
+    let listener = site.add_to(&mut draft.spec).map_err(in_use)?;
+    let mut plan = draft.replace(visit, format!("Add site {name}"), trial).await?;
+    if let Some((source, change)) = certificate {
+        // The stored certificates do not include the new one yet.
+        plan.warnings.retain(|warning| !warning.contains("no certificate"));
+        plan.changes.push(change);
+        plan.certificate = Some(CertificateAddRequest { name: name.to_owned(), source });
+    }
+    if site.protocol.is_proxied()
+        && !visit.cluster()?.proxies.iter().any(|proxy| proxy.state.receives_connections())
+    {
+        plan.warnings.push(
+            "the site needs a proxy, and none is serving; run `holdfast proxy add NAME`".to_owned(),
+        );
+    }
+    Ok(plan.then(child("/listeners", &listener)))
+}

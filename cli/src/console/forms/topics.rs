@@ -1,0 +1,68 @@
+//! Gives each key a topic and a label. A key that is not listed appears under "Other", labelled with its words.
+
+/// Each topic, with the beginnings of its keys. The longest match decides.
+pub const TOPICS: [(&str, &str); 15] = [
+    ("Matching", "path- method header query client"),
+    ("Actions", "split redirect rewrite body content-type"),
+    (
+        "Request and reply",
+        "send expect reject digest status steps service program arguments user password database writable",
+    ),
+    (
+        "Scheduling",
+        "kind min-healthy failback slow-start single-active backup priority retr no-backend drain quic server-id",
+    ),
+    ("Cookies and persistence", "cookie persistence"),
+    ("Access and logins", "allow deny public basic-auth forward-auth client-ca trusted"),
+    ("Limits", "max- request rate- client-prefix syn-"),
+    ("Headers and responses", "set- remove- header-variables gzip error-page"),
+    ("Timing", "idle- header-timeout connect- response- reset-dead timeout rise fall"),
+    ("TLS", "tls starttls ca server-name alpn certificate- key-"),
+    ("Connections to backends", "backend- client-address proxy-header"),
+    ("Logs", "access-log"),
+    ("Addresses", "port address preferred- return- outside- family resolvers"),
+    ("Forwarding and failover", "mode tunnel mss fast-lane replicate unknown new-udp"),
+    ("Other", ""),
+];
+
+pub fn topic(key: &str) -> &'static str {
+    let starts = TOPICS
+        .iter()
+        .flat_map(|(topic, starts)| starts.split(' ').map(move |start| (*topic, start)));
+    starts
+        .filter(|(_, start)| key.starts_with(start))
+        .max_by_key(|(_, start)| start.len())
+        .unwrap_or_default()
+        .0
+}
+
+pub fn label(key: &str) -> String {
+    let phrase = match key {
+        "vip" => "address (VIP)",
+        "mode" => "forwarding mode",
+        "mss" => "maximum segment size",
+        "allow" => "allowed clients",
+        "deny" => "denied clients",
+        "gzip" => "compress responses",
+        "rise" => "successes until healthy",
+        "fall" => "failures until unhealthy",
+        "basic-auth" => "password file",
+        "forward-auth" => "authentication servers",
+        "no-backend" => "without a backend",
+        "new-udp" => "new UDP flows",
+        "ports" => "several ports",
+        "reset-dead-after" => "reset connections to a dead backend after",
+        "track" => "follow another backend",
+        "client-address" => "pass the client's address",
+        other => other,
+    };
+    let word = |word: &str| match word {
+        "tls" | "ca" | "sni" | "alpn" | "quic" | "id" | "syn" | "vip" | "starttls" => {
+            word.to_uppercase()
+        }
+        "max" | "min" => format!("{word}imum"),
+        "prefix6" => "prefix (IPv6)".to_owned(),
+        _ => word.to_owned(),
+    };
+    crate::console::html::sentence(&Vec::from_iter(phrase.split('-').map(word)).join(" "))
+}

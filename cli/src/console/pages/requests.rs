@@ -1,0 +1,42 @@
+//! Renders the recent HTTP requests of listeners, rules and backends.
+
+use holdfast_schema::admin::HttpTraffic;
+use maud::{Markup, html};
+
+use crate::console::html::listing::Pager;
+use crate::console::html::{card, table};
+use crate::console::visit::{Visit, child};
+use crate::describe::number_text;
+use crate::operations::rates;
+
+/// The table of the items that `is_shown` selects by their kind, and by the name of their listener or group.
+pub fn section(visit: &Visit, is_shown: impl Fn(&str, &str) -> bool) -> Markup {
+    let Some(traffic) = visit.view.cluster().and_then(|cluster| cluster.http.as_ref()) else {
+        return html! {};
+    };
+    let items = rates::http_items(traffic)
+        .map(|(kind, name, counts)| (kind, name.split('/').next().unwrap_or(name), name, counts));
+    let mut items: Vec<_> = items.filter(|(kind, parent, ..)| is_shown(kind, parent)).collect();
+    items.sort_by_key(|(.., counts)| counts.errors().is_none());
+    let pager = Pager::new(visit, "requests", items.len());
+    let rows = html! {
+        @for (kind, parent, name, counts) in pager.select(items.iter()) {
+            @let [all, failed, mean_ms, ok, redirects, refused] = rates::http(counts).map(number_text);
+            @let section = if *kind == "backend" { "/groups" } else { "/listeners" };
+            tr {
+                th scope="row" { a href=(child(section, parent)) { (name) } span.tag { (kind) } }
+                td.number { (all) }
+                @for rate in [ok, redirects, refused] { td.number.wide { (rate) } }
+                td.number.failing[counts.classes[4] > 0] { (failed) }
+                td.number { (mean_ms) " ms" }
+            }
+        }
+    };
+    let headings = ["Item", ">Requests/s", ">2xx/s~", ">3xx/s~", ">4xx/s~", ">5xx/s", ">Mean time"];
+    let scope = html! {
+        span.muted { "Last " (HttpTraffic::WINDOW_S) " s" @if traffic.truncated { ", only the busiest items" } }
+    };
+    html! {
+        @if !items.is_empty() { (card("HTTP requests", scope, html! { (table(&headings, rows)) (pager.render("item")) })) }
+    }
+}

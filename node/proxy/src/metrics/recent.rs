@@ -1,0 +1,139 @@
+//! Derives the requests of the last seconds from the counters, for the directors' status.
+
+use std::cmp::Reverse;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use holdfast_schema::admin::{HttpCounts, HttpTraffic};
+
+use super::counters::{Counters, Histogram};
+use super::{Metrics, NO_RULE};
+
+const WINDOW: Duration = Duration::from_secs(HttpTraffic::WINDOW_S);
+
+/// The minimum time between two readings of the counters.
+const INTERVAL: Duration = Duration::from_millis(900);
+
+/// This many items with the longest names fit into a message to a director.
+const MAX_ITEMS: usize = 1_000;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Kind {
+    Listener,
+    Rule,
+    Backend,
+}
+
+/// The counters of the rules and backends that have ever had a request.
+type Reading = HashMap<(Kind, String, String), HttpCounts>;
+
+#[derive(Default)]
+pub(super) struct Window {
+    readings: VecDeque<(Instant, Reading)>,
+    traffic: Arc<HttpTraffic>,
+}
+
+fn counts<const N: usize>(classes: &Counters<N>, time: &Histogram) -> HttpCounts {
+    HttpCounts {
+        classes: std::array::from_fn(|class| classes.get(class + 1)),
+        time_us: time.sum_us(),
+    }
+}
+
+impl Metrics {
+    /// The requests that have ended shortly before `now`. The caller must call this method regularly.
+    pub fn recent(&self, now: Instant) -> Arc<HttpTraffic> {
+        let Window { readings, traffic } = &mut *self.recent.lock();
+        if readings.back().is_none_or(|(at, _)| now - *at >= INTERVAL) {
+            readings.push_back((now, self.read()));
+            while readings.get(1).is_some_and(|(at, _)| now - *at >= WINDOW) {
+                readings.pop_front();
+            }
+            let ((since, old), (_, new)) = (&readings[0], &readings[readings.len() - 1]);
+            *traffic =
+                Arc::new(between(old, new, WINDOW.div_duration_f64(WINDOW.max(now - *since))));
+        }
+        traffic.clone()
+    }
+
+    fn read(&self) -> Reading {
+        let rules = self.listeners.live().into_iter().flat_map(|(listener, metrics)| {
+            let rules = metrics.rules.live().into_iter();
+            rules.map(move |(name, rule)| {
+                ((Kind::Rule, listener.clone(), name), counts(&rule.counts, &rule.time))
+            })
+        });
+        let backends = self.backends.live().into_iter();
+        let backends = backends
+            .map(|((group, name), b)| ((Kind::Backend, group, name), counts(&b.counts, &b.time)));
+        rules.chain(backends).filter(|(_, counts)| counts.total() > 0).collect()
+    }
+}
+
+fn between(old: &Reading, new: &Reading, scale: f64) -> HttpTraffic {
+    let mut items: HashMap<(Kind, String), HttpCounts> = HashMap::new();
+    for (key @ (kind, parent, name), now) in
+        new.iter().filter(|(key, now)| old.get(key) != Some(now))
+    {
+        // An item that was removed and added again counts from zero.
+        let before = old
+            .get(key)
+            .filter(|before| before.total() <= now.total())
+            .copied()
+            .unwrap_or_default();
+        let counts = now.combine(before, |now, before| {
+            (now.saturating_sub(before) as f64 * scale).round() as u64
+        });
+        if *kind == Kind::Rule {
+            let sum = items.entry((Kind::Listener, parent.clone())).or_default();
+            *sum = sum.combine(counts, u64::saturating_add);
+        }
+        items.extend((name != NO_RULE).then(|| ((*kind, format!("{parent}/{name}")), counts)));
+    }
+    let mut items = Vec::from_iter(items);
+    items.sort_by_key(|((kind, _), counts)| {
+        Reverse((*kind == Kind::Listener, counts.classes[4], counts.total()))
+    });
+    let mut traffic = HttpTraffic { truncated: items.len() > MAX_ITEMS, ..HttpTraffic::default() };
+    for ((kind, name), counts) in items.into_iter().take(MAX_ITEMS) {
+        [&mut traffic.listeners, &mut traffic.rules, &mut traffic.backends][kind as usize]
+            .insert(name, counts);
+    }
+    traffic
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_are_reported_until_the_window_has_passed() {
+        let (metrics, start) = (Metrics::new(), Instant::now());
+        let listener = metrics.listener("web");
+        let rules = [listener.rule("api"), listener.rule(NO_RULE)];
+        metrics.recent(start);
+        rules[0].request(500, Duration::from_millis(2), 0, 0);
+        rules[1].request(200, Duration::from_millis(1), 0, 0);
+        let traffic = metrics.recent(start + INTERVAL);
+        assert_eq!(
+            traffic.listeners["web"],
+            HttpCounts { classes: [0, 1, 0, 0, 1], time_us: 3_000 }
+        );
+        assert_eq!(Vec::from_iter(traffic.rules.keys()), ["web/api"]);
+        assert_eq!(*metrics.recent(start + INTERVAL + WINDOW), HttpTraffic::default());
+    }
+
+    #[test]
+    fn largest_report_fits_into_a_message() {
+        let counts = HttpCounts { classes: [9_999_999; 5], time_us: 1 << 50 };
+        let new = (0..2 * MAX_ITEMS)
+            .map(|n| ((Kind::Backend, "g".repeat(63), format!("{n:111}")), counts));
+        let traffic = between(&Reading::new(), &new.collect(), 1.0);
+        assert!(traffic.truncated);
+        assert!(
+            serde_json::to_vec(&traffic).unwrap().len() + 100
+                < holdfast_schema::proxy::MAX_PROXY_MESSAGE_BYTES
+        );
+    }
+}

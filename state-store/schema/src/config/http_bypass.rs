@@ -1,0 +1,102 @@
+//! Finds the rules that forward requests for which a later rule demands a login or an address.
+
+use std::collections::HashSet;
+
+use super::RuleSpec;
+use super::http_warnings::Paths;
+
+fn is_restricted(rule: &RuleSpec) -> bool {
+    let has_login = rule.request.basic_auth.is_some() || rule.request.forward_auth.is_some();
+    has_login || !rule.allow.is_empty() || !rule.deny.is_empty()
+}
+
+/// Whether a rule forwards without a restriction. A rule for one path or for certain clients is an intended exception.
+fn is_open(rule: &RuleSpec) -> bool {
+    let is_exception = rule.public || rule.path.is_some() || !rule.clients.is_empty();
+    rule.redirect.is_none() && rule.status.is_none() && !is_exception && !is_restricted(rule)
+}
+
+/// The requests that a rule may match.
+struct Scope<'r> {
+    rule: &'r RuleSpec,
+    /// The hosts, of which a wildcard lacks its `*`.
+    hosts: HashSet<&'r str>,
+    /// The hosts, and all wildcards that include one of them.
+    patterns: HashSet<&'r str>,
+}
+
+impl<'r> Scope<'r> {
+    fn of(rule: &'r RuleSpec) -> Scope<'r> {
+        let hosts = rule.hosts.iter().map(|host| host.trim_start_matches('*'));
+        let patterns = hosts
+            .clone()
+            .flat_map(|host| host.match_indices('.').map(|(at, _)| &host[at..]).chain([host]));
+        Scope { rule, hosts: hosts.collect(), patterns: patterns.collect() }
+    }
+
+    fn includes_a_host_of(&self, other: &Scope<'_>) -> bool {
+        self.hosts.is_empty() || !self.hosts.is_disjoint(&other.patterns)
+    }
+
+    /// A regular expression is not analysed, so it includes no other rule's paths.
+    fn includes_the_paths_of(&self, other: &Scope<'_>) -> bool {
+        self.rule.path_regex.is_none()
+            && Paths::of(other.rule).supersets().any(|paths| match (Paths::of(self.rule), paths) {
+                (Paths::Start(start), Paths::Start(path)) => path.starts_with(start),
+                (own, paths) => own == paths,
+            })
+    }
+
+    fn overlaps(&self, other: &Scope<'_>) -> bool {
+        let (own, others) = (&self.rule.methods, &other.rule.methods);
+        (self.includes_the_paths_of(other) || other.includes_the_paths_of(self))
+            && (self.includes_a_host_of(other) || other.includes_a_host_of(self))
+            && (own.is_empty()
+                || others.is_empty()
+                || own.iter().any(|method| others.contains(method)))
+    }
+}
+
+/// Returns the index of each such rule, with that of the first rule whose restriction it bypasses.
+pub fn bypassed_rules(rules: &[RuleSpec]) -> Vec<(usize, usize)> {
+    // A restriction without a host or a path is meant for the requests that remain.
+    let is_specific = |rule: &RuleSpec| {
+        !rule.hosts.is_empty() || rule.path_regex.is_some() || Paths::of(rule) != Paths::Below("")
+    };
+    let restricted =
+        rules.iter().enumerate().filter(|(_, rule)| is_restricted(rule) && is_specific(rule));
+    let restricted: Vec<_> = restricted.map(|(index, rule)| (index, Scope::of(rule))).collect();
+    let earlier = rules[..restricted.last().map_or(0, |(index, _)| *index)].iter().enumerate();
+    let bypass = |(index, rule)| {
+        let open = Scope::of(rule);
+        Some((
+            index,
+            restricted.iter().find(|(later, scope)| *later > index && scope.overlaps(&open))?.0,
+        ))
+    };
+    earlier.filter(|(_, rule)| is_open(rule)).filter_map(bypass).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_open_overlapping_rule_is_a_bypass() {
+        let later = "host = '*.a.test', path-prefix = '/admin', basic-auth = 'staff'";
+        for (earlier, bypasses) in [
+            ("header = 'X-Canary', group = 'g'", true),
+            ("host = 'www.a.test', group = 'g'", true),
+            ("path-prefix = '/admin/v2', group = 'g'", true),
+            ("path-start = '/ad', group = 'g'", true),
+            ("host = 'b.test', group = 'g'", false),
+            ("path-prefix = '/administration', group = 'g'", false),
+            ("path = '/admin/health', group = 'g'", false),
+            ("header = 'X-Canary', basic-auth = 'staff'", false),
+            ("host = 'old.a.test', status = 410", false),
+        ] {
+            let rules = [earlier, later].map(|text| crate::config::parse_rule(text).unwrap());
+            assert_eq!(bypassed_rules(&rules) == [(0, 1)], bypasses, "{earlier}");
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Adds the defaults of the fields that every response contains, but that a request may omit. Each function returns
+//! whether it has added a field.
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::keys::{Key, Presence};
+use super::{BackendSpec, DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, Settings};
+
+/// Newer keys are optional anyway. A group needs `backends`, because their omission would remove them.
+pub(crate) fn has_default(key: &Key) -> bool {
+    key.since == 1 && key.name != "backend" && !matches!(key.presence, Presence::Required)
+}
+
+fn fill<T: Settings + Serialize>(item: &mut Value, defaults: impl Fn() -> T) -> bool {
+    let Value::Object(fields) = item else { return false };
+    let (given, defaults) = (fields.len(), std::cell::LazyCell::new(|| json!(defaults())));
+    for key in T::section().keys().filter(|key| has_default(key)) {
+        if !fields.contains_key(key.field) {
+            fields
+                .extend(defaults.get(key.field).map(|value| (key.field.to_owned(), value.clone())));
+        }
+    }
+    fields.len() > given
+}
+
+fn each(item: &mut Value, list: &str, complete: fn(&mut Value) -> bool) -> bool {
+    let items = item.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
+    items.map(complete).filter(|added| *added).count() > 0
+}
+
+/// Completes a listener, some of whose defaults depend on its protocol and its rules.
+pub fn listener(item: &mut Value) -> bool {
+    let mut whole = item.clone();
+    fill(&mut whole, ListenerSpec::default) && {
+        let mut defaults: ListenerSpec = serde_json::from_value(whole).unwrap_or_default();
+        defaults.complete(&|key| key == "protocol");
+        fill(item, || defaults.clone())
+    }
+}
+
+/// Completes a backend.
+pub fn backend(item: &mut Value) -> bool {
+    fill(item, BackendSpec::default)
+}
+
+/// Completes a group with its health check, backends and sources.
+pub fn group(item: &mut Value) -> bool {
+    fill(item, GroupSpec::default)
+        | item.get_mut("health").is_some_and(|health| fill(health, HealthSpec::default))
+        | each(item, "backends", backend)
+        | each(item, "discovery", |source| fill(source, DiscoverySpec::default))
+}
+
+/// Completes the listeners and groups of a configuration or a service.
+pub fn all(spec: &mut Value) -> bool {
+    each(spec, "listeners", listener) | each(spec, "groups", group)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_request_equals_the_cluster_file() {
+        let file = "kind = 'cluster'\nlip-pool = ['198.18.0.0/28']\n\
+            listener = [{ name = 'dns', vip = '192.0.2.1', port = 53, protocol = 'udp', group = 'g' }]\n\
+            group = [{ name = 'g', backend = [{ name = 'b', address = '10.0.0.1:53' }] }]";
+        let file = crate::config::parse_cluster(file, "").unwrap();
+        let mut spec = json!({
+            "lip_pool": file.lip_pool, "lips_per_director": file.lips_per_director,
+            "listeners": [{ "name": "dns", "vip": "192.0.2.1", "port": 53, "protocol": "udp", "group": "g" }],
+            "groups": [{ "name": "g", "backends": [{ "name": "b", "address": "10.0.0.1:53" }] }],
+        });
+        assert!(all(&mut spec) && !all(&mut spec));
+        assert_eq!(file, serde_json::from_value(spec).unwrap());
+    }
+}
