@@ -17,6 +17,9 @@ const MEMTABLE_BYTES: usize = 8 << 20;
 /// The maximum number of memtables. More than two exist only while flushes lag behind the writes.
 const MAX_MEMTABLES: i32 = 12;
 
+/// The size of the block cache. A block is rarely read twice, and the default of 32 MiB would take hours to fill.
+const CACHE_BYTES: usize = 1 << 20;
+
 /// An open database.
 pub struct Rocks {
     db: DB,
@@ -40,6 +43,9 @@ impl Rocks {
         options.set_max_total_wal_size(256 << 20);
         options.set_keep_log_file_num(2);
         options.set_max_open_files(256);
+        let mut tables = rocksdb::BlockBasedOptions::default();
+        tables.set_block_cache(&rocksdb::Cache::new_lru_cache(CACHE_BYTES));
+        options.set_block_based_table_factory(&tables);
         // A truncated write at the end of the write-ahead log was never acknowledged, so it can be dropped. Corruption
         // earlier in that log must be an error. By default, RocksDB would silently drop everything after the corrupt
         // record.
