@@ -171,6 +171,16 @@ fn replaced_dnat_session_resets_its_backend() {
     assert_eq!((reset.src, reset.dst, reset.tcp), (case.client, case.server, (RST, 101, 0)));
 }
 
+#[test]
+fn forged_fin_does_not_close_half_open_session() {
+    let mut case = Case::new(ForwardingMode::DsrL2, (false, false), ListenerOptions::default());
+    case.lab.sent(&write(&case.to_vip(Protocol::Tcp, (SYN, 100, 0), b"")));
+    case.lab.advance_ms(1_000);
+    verdict_without_answer(&mut case, (FIN | ACK, 90_000_000, 4_000_000_000), b"");
+    assert!(!case.session(Protocol::Tcp).unwrap().flags.ending());
+    case.lab.sent(&write(&case.to_vip(Protocol::Tcp, (ACK, 101, 901), b"")));
+}
+
 /// When a director has seen no packet of a connection for a while, its recorded sequence numbers may be out of date.
 #[test]
 fn repeated_forged_fin_does_not_close_idle_session() {

@@ -172,8 +172,16 @@ impl World {
         if self.run_until(until_us, |world| world.remaining_state().is_empty()) {
             return;
         }
-        let remaining_state = self.remaining_state();
-        let flow = self.lost_packets().next().and_then(|(_, packet)| self.flow_of(packet));
+        let mut remaining_state = self.remaining_state();
+        let mut flow = self.lost_packets().next().and_then(|(_, packet)| self.flow_of(packet));
+        for (id, process) in self.processes() {
+            let now_ms =
+                self.directors[id as usize - 1].clock.local_us(self.queue.now_us()) / 1_000;
+            process.table.for_each(now_ms, |record, _| {
+                remaining_state.extend(flow.is_none().then(|| format!("the first is {record:?}")));
+                flow.get_or_insert(super::losses::client(record));
+            });
+        }
         self.violate(Rule::Conservation, remaining_state.join("; "), flow);
     }
 

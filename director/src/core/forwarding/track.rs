@@ -64,10 +64,12 @@ impl Core {
             && half_open
             && !follows_syn(isn, segment)
             && !session.had_foreign_syn()
-            && !self.is_remotely_learned(ctx.now_ms, (slot, side))
+            && (segment.flags.has(TcpFlags::FIN)
+                || !self.is_remotely_learned(ctx.now_ms, (slot, side)))
         {
             // The SYN has overtaken a segment of the previous connection from this port. If that segment established
-            // the session, a late reset of the previous connection would match the recorded numbers and end it.
+            // the session, a late reset of the previous connection would match the recorded numbers and end it. A FIN may also
+            // be forged.
             self.counters.add(Count::SegmentsUnbelieved, 1);
             return Ok(());
         }
