@@ -168,7 +168,11 @@ async fn source(args: CertificateArgs) -> Result<CertificateSource, Failure> {
         result.map_err(|cause| {
             Failure::error(
                 format!("{shown}: {cause}"),
-                if cause == Unreadable::Passphrase { "give it with --passphrase-file" } else { "" },
+                if cause == Unreadable::Passphrase {
+                    "--passphrase-file must name a file with the right one"
+                } else {
+                    ""
+                },
             )
         })
     };

@@ -50,7 +50,7 @@ impl Tls {
 }
 
 /// The subject alternative names of a certificate in DER form.
-fn names(der: &[u8]) -> Vec<String> {
+pub fn names(der: &[u8]) -> Vec<String> {
     let Ok((_, certificate)) = x509_parser::parse_x509_certificate(der) else { return Vec::new() };
     let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
     let text = |name: &GeneralName<'_>| match *name {

@@ -8,7 +8,10 @@ const MAX_LINES: usize = 10;
 /// Returns each line, and whether it is a warning.
 pub fn lines(forecast: &Forecast) -> Vec<(bool, String)> {
     let Forecast { listeners, failed_checks, passed_checks, skipped_checks } = forecast;
-    let mut listeners = Vec::from_iter(listeners);
+    // A listener that only redirects has no backends.
+    let mut listeners = Vec::from_iter(
+        listeners.iter().filter(|l| l.before + l.after > 0 || !l.unserved_groups.is_empty()),
+    );
     listeners
         .sort_by_key(|l| (!l.loses_service, l.unserved_groups.is_empty(), l.before <= l.after));
     let describe = |ListenerForecast { name, before, after, unserved_groups, loses_service }: &ListenerForecast| {

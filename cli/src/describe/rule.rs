@@ -1,7 +1,10 @@
 //! Describes a listener's rule as a sentence.
 
 use holdfast_schema::config::keys::RULE;
-use holdfast_schema::config::{Keys, RuleSpec};
+use holdfast_schema::config::{Keys, RuleSpec, Value};
+
+/// A longer list is shown as one value.
+const MAX_ITEMS: usize = 8;
 
 const CONDITIONS: [(&str, &str); 10] = [
     ("host", "the host is"),
@@ -32,7 +35,21 @@ const STEPS: [(&str, &str); 8] = [
 pub fn sentence(rule: &RuleSpec) -> String {
     let phrase = |(key, words): (&str, &str)| {
         let value = rule.get(key).filter(|_| !rule.same(&RuleSpec::default(), key))?;
-        Some(format!("{words} `{}`", RULE.key(key)?.display(Some(&value)).replace('`', "\\u{60}")))
+        let (items, joint) = match &value {
+            Value::List(items)
+                if items.len() <= MAX_ITEMS
+                    && items.iter().all(|item| matches!(item, Value::Text(_))) =>
+            {
+                (
+                    &items[..],
+                    if matches!(key, "host" | "method" | "client") { " or " } else { " and " },
+                )
+            }
+            other => (std::slice::from_ref(other), ""),
+        };
+        let key = RULE.key(key)?;
+        let quote = |item| format!("`{}`", key.display(Some(item)).replace('`', "\\u{60}"));
+        Some(format!("{words} {}", Vec::from_iter(items.iter().map(quote)).join(joint)))
     };
     let conditions = Vec::from_iter(CONDITIONS.into_iter().filter_map(phrase)).join(" and ");
     let mut steps = Vec::from_iter(STEPS.into_iter().filter_map(phrase));

@@ -199,7 +199,11 @@ pub fn proxy_warnings(proxies: &[ProxyStatus]) -> impl Iterator<Item = String> {
 /// Lists the listeners with many server errors.
 pub fn http_problems(cluster: &ClusterStatus) -> impl Iterator<Item = String> {
     cluster.listeners.iter().flatten().filter_map(|l| {
-        Some(format!("{} fails requests: {}", listener_text(l), http_errors(cluster, &l.name)?))
+        Some(format!(
+            "{} fails requests: {}; `holdfast top` shows the rules and backends",
+            listener_text(l),
+            http_errors(cluster, &l.name)?
+        ))
     })
 }
 

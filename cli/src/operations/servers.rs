@@ -30,6 +30,9 @@ enum Column {
 }
 
 fn cells(line: &str) -> Vec<&str> {
+    let item =
+        line.trim_start().strip_prefix(['-', '*', '•']).and_then(|rest| rest.strip_prefix(' '));
+    let line = item.unwrap_or(line).trim_end().trim_end_matches(';');
     let cells: Vec<&str> =
         match ['\t', ';', ','].into_iter().find(|separator| line.contains(*separator)) {
             Some(separator) => line.split(separator).collect(),
@@ -95,6 +98,13 @@ impl Server {
 
     fn set(&mut self, column: Column, text: &str) -> Result<(), String> {
         match (column, BACKEND.key("weight")) {
+            (Column::Name, _)
+                if matches!(text, "backup" | "down" | "disabled") || text.contains('=') =>
+            {
+                return Err(format!(
+                    "{text:?} looks like an option; remove it, and edit the backend afterwards"
+                ));
+            }
             (Column::Name, _) if self.name.is_none() => self.name = Some(text.to_owned()),
             (Column::Port, _) if self.port.is_none_or(|own| port(text) == Ok(own)) => {
                 self.port = Some(port(text)?)
@@ -128,6 +138,18 @@ fn row_with_headings(cells: &[&str], columns: &[Column]) -> Result<Server, Strin
 
 /// Reads a list of servers, or one server with its name. Numbers after a server are its port, and then its weight.
 fn row(cells: &[&str], is_list: bool) -> Result<Vec<Server>, String> {
+    // Only the position shows that a number is a name, or a weight after an empty port.
+    if let [name, address, rest @ ..] = cells
+        && address.contains(['.', ':'])
+        && rest.len() <= 2
+        && rest.iter().all(|cell| is_number(cell))
+        && (is_number(name) || matches!(rest, ["", weight] if !weight.is_empty()))
+    {
+        return Ok(vec![row_with_headings(
+            cells,
+            &[Column::Name, Column::Address, Column::Port, Column::Weight],
+        )?]);
+    }
     let words: Vec<&str> = cells.iter().flat_map(|cell| cell.split_whitespace()).collect();
     let only = |is_address: fn(&str) -> bool| {
         let mut found = words.iter().filter(|word| is_address(word));
@@ -263,7 +285,12 @@ mod tests {
                 "https://[2001:db8::1]/ HTTPS://app.test:8443",
                 "2001-db8--1 [2001:db8::1]:443 100, dns app.test:8443",
             ),
-            ("a, b", "dns a:80, dns b:80"),
+            ("a, b;\n- \"c:81\"", "dns a:80, dns b:80, dns c:81"),
+            ("w\t10.0.0.1\t\t50\n2\t10.0.0.2\t81", "w 10.0.0.1:80 50, 2 10.0.0.2:81 100"),
+            (
+                "10.0.0.1 backup",
+                "line 1: \"backup\" looks like an option; remove it, and edit the backend afterwards",
+            ),
             ("\n10.0.0.256", "line 2: \"10.0.0.256\" is neither an address nor a host name"),
             ("10.0.0.1:70000", "line 1: \"70000\" is not a port"),
             ("http://a.test/app", "line 1: \"http://a.test/app\" has more than a host and a port"),

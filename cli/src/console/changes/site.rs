@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use holdfast_schema::admin::CertificateAddRequest;
+use holdfast_schema::admin::{CertificateAddRequest, CertificateSource};
 use holdfast_schema::config::{CheckType, GroupSpec, ListenerProtocol};
 use serde_json::json;
 
@@ -53,7 +53,9 @@ fn required<T>(
 
 /// Reads everything but the certificate.
 fn read(form: &Parameters) -> Result<Site, Problem> {
-    let mut group = GroupSpec::new(&required(form, "name", values::name)?);
+    let mut group = GroupSpec::new(&required(form, "name", |text| {
+        values::name(text).map_err(|cause| format!("the name {cause}"))
+    })?);
     let protocol = required(form, "protocol", |word| {
         serde_json::from_value::<ListenerProtocol>(word.into()).map_err(|e| e.to_string())
     })?;
@@ -71,8 +73,25 @@ fn read(form: &Parameters) -> Result<Site, Problem> {
     } else if let Some(path) = form.parse("check")? {
         (check.kind, check.path) =
             (if group.backend_tls { CheckType::Https } else { CheckType::Http }, path);
+    } else {
+        check.tls = group.backend_tls;
     }
     Ok(Site { group, protocol, address, hosts: certificates::hosts(form), certificate: None })
+}
+
+/// The first host that an uploaded certificate does not name.
+fn uncovered<'h>(source: &CertificateSource, hosts: &'h [String]) -> Option<&'h String> {
+    let CertificateSource::Uploaded { chain, .. } = source else { return None };
+    let blocks = x509_parser::pem::Pem::iter_from_buffer(&chain.0).map_while(Result::ok);
+    let names =
+        Vec::from_iter(blocks.flat_map(|block| crate::console::site::names(&block.contents)));
+    let covers = |name: &String, host: &String| {
+        name == host
+            || name
+                .strip_prefix("*.")
+                .is_some_and(|domain| host.split_once('.').unzip().1 == Some(domain))
+    };
+    hosts.iter().find(|host| !names.is_empty() && !names.iter().any(|name| covers(name, host)))
 }
 
 pub async fn add(visit: &Visit) -> Result<Plan, Problem> {
@@ -105,6 +124,10 @@ pub async fn add(visit: &Visit) -> Result<Plan, Problem> {
     if let Some((source, change)) = certificate {
         // The stored certificates do not include the new one yet.
         plan.warnings.retain(|warning| !warning.contains("no certificate"));
+        plan.warnings.extend(
+            uncovered(&source, &site.hosts)
+                .map(|host| format!("the certificate is not valid for {host}")),
+        );
         plan.changes.push(change);
         plan.certificate = Some(CertificateAddRequest { name: name.to_owned(), source });
     }

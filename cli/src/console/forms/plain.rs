@@ -65,7 +65,7 @@ impl When<'_> {
             files.files([
                 "chain",
                 "Certificates",
-                "PEM, DER or PFX, with the intermediate certificates in any order.",
+                "PEM, DER or PFX. Select all files together, with the intermediate certificates in any order.",
             ]),
             uploaded.files(["key", "Private key", "Not needed if it is among the files above."]),
             uploaded.input(

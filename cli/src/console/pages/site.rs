@@ -82,7 +82,7 @@ pub async fn page(visit: &Visit) -> Result<Page, Problem> {
         Refresh::Never,
         editor("/review/site", "/listeners", fields),
     );
-    Ok(page.summary(html! { "Nothing changes before you have reviewed the result. Everything can be edited later." }))
+    Ok(page.summary(html! { "Enter an address, the servers and, for HTTPS, a certificate. Nothing changes before your review." }))
 }
 
 pub fn servers(visit: &Visit) -> Result<Page, Problem> {

@@ -12,13 +12,19 @@ pub(crate) fn has_default(key: &Key) -> bool {
     key.since == 1 && key.name != "backend" && !matches!(key.presence, Presence::Required)
 }
 
+/// A key's name in JSON. The field of the key `type` has another name only in Rust, where `type` is a keyword.
+pub(crate) fn field(key: &Key) -> &'static str {
+    if key.name == "type" { key.name } else { key.field }
+}
+
 fn fill<T: Settings + Serialize>(item: &mut Value, defaults: impl Fn() -> T) -> bool {
     let Value::Object(fields) = item else { return false };
     let (given, defaults) = (fields.len(), std::cell::LazyCell::new(|| json!(defaults())));
     for key in T::section().keys().filter(|key| has_default(key)) {
-        if !fields.contains_key(key.field) {
-            fields
-                .extend(defaults.get(key.field).map(|value| (key.field.to_owned(), value.clone())));
+        if !fields.contains_key(field(key)) {
+            fields.extend(
+                defaults.get(field(key)).map(|value| (field(key).to_owned(), value.clone())),
+            );
         }
     }
     fields.len() > given

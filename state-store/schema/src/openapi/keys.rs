@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::schemas::with_null;
 use super::values::{Name, named_schema};
-use crate::config::json_defaults::has_default;
+use crate::config::json_defaults::{field, has_default};
 use crate::config::keys::{BACKEND, CLUSTER, HEALTH, Key, Kind, LISTENER, Only, Presence, Section};
 use crate::config::{
     BackendSpec, CheckStep, ClusterSpec, DiscoverySpec, GroupSpec, HealthCheck, HealthSpec, Keys,
@@ -159,11 +159,6 @@ fn settings<T: Keys + Serialize + DeserializeOwned>(
         schema["required"] = required.into();
     }
     schema
-}
-
-/// A key's name in JSON. The field of the key `type` has another name only in Rust, where `type` is a keyword.
-fn field(key: &Key) -> &'static str {
-    if key.name == "type" { key.name } else { key.field }
 }
 
 /// A sentence that states when a key has an effect.

@@ -114,6 +114,24 @@ fn samples(schema: &Value, description: &Value) -> Vec<Value> {
     }
 }
 
+/// Adds the defaults to an object, as a director does with a request.
+fn with_defaults(name: &str, object: Value) -> Value {
+    let pointer = match name {
+        "ClusterSpec" => "",
+        "Listener" => "/listeners/0",
+        "Group" => "/groups/0",
+        "Health" => "/groups/0/health",
+        "Backend" => "/groups/0/backends/0",
+        "DiscoverySource" => "/groups/0/discovery/0",
+        _ => return object,
+    };
+    let mut spec =
+        json!({ "listeners": [0], "groups": [{ "health": 0, "backends": [0], "discovery": [0] }] });
+    *spec.pointer_mut(pointer).unwrap() = object;
+    crate::config::json_defaults::all(&mut spec);
+    spec.pointer(pointer).unwrap().clone()
+}
+
 /// Checks that a type accepts the samples of each field, and that it writes only described fields.
 fn check_object<T: Default + Serialize + DeserializeOwned>(name: &str, description: &Value) {
     let schema = &description["components"]["schemas"][name];
@@ -126,6 +144,7 @@ fn check_object<T: Default + Serialize + DeserializeOwned>(name: &str, descripti
         for sample in samples(property, description) {
             let mut object = smallest.clone();
             object[field] = sample.clone();
+            let object = with_defaults(name, object);
             let read: T = serde_json::from_value(object)
                 .unwrap_or_else(|error| panic!("{name}.{field} = {sample}: {error}"));
             let written = &json!(read)[field];

@@ -188,6 +188,7 @@ async fn serve(
                     own().reports.insert(received.instance, received.clone());
                     report = Some(received);
                 }
+                ProxyMessage::Traffic(_) => {}
                 _ => anyhow::bail!("unknown message"),
             }
         }

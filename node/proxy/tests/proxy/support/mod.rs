@@ -212,11 +212,14 @@ impl Proxy {
 pub async fn websocket(proxy: &Proxy, backend: &Scripted) -> (Wire, Wire) {
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
     let mut client = proxy.connect().await;
-    client.send(format!("GET / HTTP/1.1\r\nHost: a\r\n{upgrade}up")).await;
+    client.send(format!("GET / HTTP/1.1\r\nHost: a\r\n{upgrade}\x01\0")).await;
     let mut server = backend.accept().await;
     assert_eq!(server.head().await.field("upgrade"), Some("websocket"));
-    server.send(format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}down")).await;
+    server.send(format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}\x01\x02ok")).await;
     assert_eq!(client.head().await.status(), 101);
-    assert_eq!((server.bytes(2).await, client.bytes(4).await), (b"up".into(), b"down".into()));
+    assert_eq!(
+        (server.bytes(2).await, client.bytes(4).await),
+        (b"\x01\0".into(), b"\x01\x02ok".into())
+    );
     (client, server)
 }

@@ -179,7 +179,14 @@ pub async fn put_backend(
         let backend = Box::new(item.complete(cluster, &group));
         Ok(Edit::PutBackend { group: group.clone(), backend })
     };
-    submit(&api, &caller, &item.change.options, edit).await
+    let was_draining = api
+        .node
+        .cluster()
+        .is_some_and(|c| c.backend_named(&group, &name).is_some_and(|b| b.spec.draining));
+    let mut done = submit(&api, &caller, &item.change.options, edit).await?;
+    let ends_drain = was_draining && !item.change.spec.draining;
+    done.notes.extend(ends_drain.then(|| format!("this change ends the drain of {group}/{name}")));
+    Ok(done)
 }
 
 /// `DELETE /v1/groups/GROUP/backends/NAME`
