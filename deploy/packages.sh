@@ -71,6 +71,7 @@ bench|wrk|wrk|opens connections and sends requests in the benchmarks
 bench|ipvsadm|ipvsadm|configures IPVS, a baseline in the benchmarks
 kernels|qemu-system-x86|qemu-system-x86_64|boots the guests
 kernels|mmdebstrap|mmdebstrap|builds the disk images of the guests
+test|iptables|iptables|is one of the two modes of kube-proxy
 kernels|cpio|cpio|packs the initial RAM disk of the guests
 kernels|curl|curl|is the client of the quick start
 '

@@ -49,19 +49,25 @@ podLabels: {"yes": "no"}
 podAnnotations: {note: "{{ .Chart }}\n---\nkind: Secret"}
 priorityClassName: "1e3"
 tolerations: [{operator: Exists}]
+pools: [{name: a, addresses: [192.0.2.1-192.0.2.9, "2001:db8::/64"], namespaces: [b], autoAssign: false}]
+defaultAnnotations: {health.expect: \$(HOME)}
+nodes: {selector: "!edge", addressType: ExternalIP, drainCordoned: true}
+podMonitor: true
 global: {}
 END
 release=true render --namespace 123 --values values.yaml
 contains 'secretName: "123"' '"--address=[2001:db8::1]:7402"' '"--address=lb.example:7402"' --class=example.com/inner \
     --default-class '[::]:10000"' '"lb@sha256:0' '"yes": "no"' '"{{ .Chart }}\n---\nkind: Secret"' \
     'priorityClassName: "1e3"' 'tolerations: [{"operator":"Exists"}]' --lease-name=true-kubernetes
-lacks 'type: Opaque' 'namespace: 123' 'instance: true'
+contains =name=a,addresses=192.0.2.1-192.0.2.9,addresses=2001:db8::/64,namespace=b,auto-assign=false,share-across-namespaces=true \
+    "health.expect=\$\$(HOME)" '"--node-selector=!edge"' --node-address-type=ExternalIP '"--drain-cordoned"' PodMonitor
+lacks --ignore-exclusion-label 'type: Opaque' 'namespace: 123' 'instance: true'
 
 for pair in a/b-c a-b/c a/c; do
     release=${pair#*/} render --namespace "${pair%/*}" "${valid[@]}"
     awk '/^kind:/ { id = $2 } /^  name(space)?:/ { id = id $2 } /^  labels:/ { print id }' output
 done >objects
-[ "$(sort -u objects | wc -l)" = 21 ] || fail "three releases do not have seven objects each: $(<objects)"
+[ "$(sort -u objects | wc -l)" = 24 ] || fail "three releases do not have eight objects each: $(<objects)"
 
 refused 'make image' --set-file token=token
 refused 'holdfast token add' "${valid[@]::2}"

@@ -5,7 +5,7 @@
 set -euo pipefail
 [ $# = 1 ] || { echo "usage: $0 TARGET_DIR" >&2; exit 2; }
 
-PROGRAMS=(etcd kube-apiserver kube-controller-manager kube-proxy kubectl helm)
+PROGRAMS=(etcd kube-apiserver kube-controller-manager kube-scheduler kube-proxy kubelet kubectl helm)
 VERSION=1.34
 PACKAGES=(etcd kubernetes-{server,node,client}="$VERSION" kubernetes-helm)
 tools=$(realpath -m "$1")/tools

@@ -7,13 +7,14 @@
 #   cards      a cluster of one director, on each of the KERNELS with each of the CARDS
 #   packages   the life cycle of all packages on one machine
 #   lan, frr   the quick start, with one guest for each director
+#   kubelet    the Kubernetes controller from its chart and from its unit, with a real node
 #
 # The guests' disks stay in CACHE, and their logs in CACHE/logs. LIMIT is how long a run may take.
 set -uo pipefail
 for name in $RUNS; do
     case $name in
-        cards | packages | lan | frr) ;;
-        *) echo "error: there is no run \`$name'; RUNS may contain cards, packages, lan and frr" >&2; exit 2 ;;
+        cards | packages | lan | frr | kubelet) ;;
+        *) echo "error: there is no run \`$name'; RUNS may contain cards, packages, lan, frr and kubelet" >&2; exit 2 ;;
     esac
 done
 packages=$(realpath "$1") || exit 1
@@ -73,6 +74,8 @@ for name in $RUNS; do
         continue
     elif [ "$name" = packages ]; then
         check packages ./boot.sh "$cache/bookworm" virtio-net packages "$work/payload.img" "$LIMIT"
+    elif [ "$name" = kubelet ]; then
+        check kubelet timeout --kill-after=20 "$LIMIT" kubelet/run.sh "$packages" "$cache"
     else
         check "quickstart-$name" timeout --kill-after=20 "$LIMIT" \
             quickstart/run.sh "$name" "$cache/bookworm" "$work/payload.img"

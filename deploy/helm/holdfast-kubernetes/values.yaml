@@ -14,6 +14,24 @@ class: holdfast.internal/lb
 # Whether to serve the Services without a class too. Only one load balancer of a Kubernetes cluster may serve them.
 defaultClass: false
 
+# Named parts of the owner's pool. Only `name` and `addresses` are required.
+#   - name: public
+#     addresses: [203.0.113.130-203.0.113.139]
+#     namespaces: [shop]
+#     autoAssign: false
+#     shareAcrossNamespaces: false
+pools: []
+# Annotations for the Services that lack them, such as `scheduler: round-robin`.
+defaultAnnotations: {}
+# The nodes that receive traffic.
+nodes:
+  # Terms of the forms KEY=VALUE, KEY!=VALUE, KEY and !KEY, separated by commas.
+  selector: ""
+  # InternalIP or ExternalIP. By default, the controller finds the address that works.
+  addressType: ""
+  ignoreExclusionLabel: false
+  drainCordoned: false
+
 image:
   # The repository to which you copied the archive from `make image`, without a tag. No image is published.
   repository: ""
@@ -27,6 +45,8 @@ image:
 replicas: 2
 # The port of /livez, /readyz and /metrics. Its name in the pod is `status`.
 statusPort: 9610
+# Whether to create a PodMonitor, which needs the Prometheus operator.
+podMonitor: false
 
 # There is no memory limit, because the use grows with the number of Services, endpoints and nodes.
 resources:
@@ -38,7 +58,7 @@ resources:
 podAnnotations: {}
 podLabels: {}
 imagePullSecrets: []
-priorityClassName: ""
+priorityClassName: system-cluster-critical
 nodeSelector:
   kubernetes.io/os: linux
 tolerations: []

@@ -167,12 +167,7 @@ impl ForwardingTables {
     }
 
     /// Whether a session of this listener and backend must end.
-    pub(crate) fn ends_sessions(
-        &self,
-        listener: ListenerId,
-        backend: BackendId,
-        now_ms: u64,
-    ) -> bool {
+    pub fn ends_sessions(&self, listener: ListenerId, backend: BackendId, now_ms: u64) -> bool {
         matches!(self.fence(listener, backend, now_ms), Some(Fence::Ended { .. }))
     }
 }

@@ -7,6 +7,7 @@ use clap::Parser;
 use holdfast_schema::access_token::check_address;
 use holdfast_schema::config::{DEFAULT_ADMIN_SOCKET, check_name};
 
+use crate::core::options::Options;
 use crate::core::scope::DEFAULT_CLASS;
 
 /// Serves Kubernetes Services of type LoadBalancer with a Holdfast cluster.
@@ -46,6 +47,8 @@ pub struct Arguments {
     /// Serve /livez, /readyz and /metrics at this address
     #[arg(long, value_name = "IP:PORT")]
     pub status_address: Option<SocketAddr>,
+    #[command(flatten)]
+    pub options: Options,
 }
 
 fn owner(text: &str) -> Result<String, String> {
@@ -98,6 +101,12 @@ mod tests {
             "--owner k8s --socket s --address d1:7443",
             "--owner k8s --class a/b/c",
             "--owner k8s --lease-name ../x",
+            "--owner k8s --pool name=a",
+            "--owner k8s --pool name=a,addresses=192.0.2.9-192.0.2.1",
+            "--owner k8s --pool name=a,addresses=192.0.2.1,namespaces=b",
+            "--owner k8s --default-annotation scheduler=fastest",
+            "--owner k8s --default-annotation sharing-key=all",
+            "--owner k8s --node-selector =a",
         ] {
             assert!(!parses(line), "{line}");
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_schema::admin;
-use holdfast_schema::cluster::{ClusterState, name_list};
+use holdfast_schema::cluster::{ClusterState, PROXY_GROUP, name_list};
 
 use super::features::Api;
 use super::notifications::{Event, Receivers};
@@ -63,10 +63,12 @@ fn states(api: &Api) -> States {
 }
 
 fn backend_states(cluster: &ClusterState, health: &HealthVersion) -> States {
-    let backends = cluster
-        .groups
-        .iter()
-        .flat_map(|(group, g)| g.backends.iter().map(move |(name, b)| (group, name, b.id)));
+    let backends = cluster.groups.iter().flat_map(|(group, g)| {
+        g.backends
+            .iter()
+            .filter(|(_, b)| !b.spec.is_spare(group))
+            .map(move |(name, b)| (group, name, b.id))
+    });
     backends
         .filter_map(|(group, name, id)| {
             Some(((Subject::Backend, format!("{group}/{name}")), *health.healthy.get(&id)?))
@@ -137,7 +139,8 @@ fn log(api: &Api, cluster: &ClusterState, mut events: Vec<Event>) {
         api.events.record(admin::Event {
             time_s: first.time_s,
             is_failure,
-            text: format!("{subject} {names} {verb} {state}{holder}"),
+            text: format!("{subject} {names} {verb} {state}{holder}")
+                .replace(&format!("backend {PROXY_GROUP}/"), "proxy "),
             reason: reason(api, cluster, first),
             directors: vec![director.clone()],
         });

@@ -117,14 +117,19 @@ impl Prefix {
 }
 
 /// Lists the prefixes that cover a range of the form `FIRST-LAST`.
-fn prefixes_of_range(text: &str) -> Option<String> {
+fn prefixes_of_range(text: &str) -> Option<Vec<Prefix>> {
     let (first, last) = text.split_once('-')?;
     let subnets: ipnet::IpSubnets = match (first.trim().parse().ok()?, last.trim().parse().ok()?) {
         (IpAddr::V4(a), IpAddr::V4(b)) if a <= b => ipnet::Ipv4Subnets::new(a, b, 1).into(),
         (IpAddr::V6(a), IpAddr::V6(b)) if a <= b => ipnet::Ipv6Subnets::new(a, b, 1).into(),
         _ => return None,
     };
-    Some(subnets.map(|subnet| subnet.to_string()).collect::<Vec<_>>().join(","))
+    Some(subnets.map(|subnet| Prefix::containing(subnet.addr(), subnet.prefix_len())).collect())
+}
+
+/// Parses a prefix, an address, or a range of the form `FIRST-LAST`.
+pub fn parse_range(text: &str) -> Result<Vec<Prefix>, PrefixError> {
+    prefixes_of_range(text).map_or_else(|| Ok(vec![text.parse()?]), Ok)
 }
 
 impl FromStr for Prefix {
@@ -134,7 +139,8 @@ impl FromStr for Prefix {
     fn from_str(text: &str) -> Result<Prefix, PrefixError> {
         let syntax = || PrefixError::Syntax(text.to_owned());
         if let Some(prefixes) = prefixes_of_range(text) {
-            return Err(PrefixError::Range(text.to_owned(), prefixes));
+            let prefixes = Vec::from_iter(prefixes.iter().map(Prefix::to_string));
+            return Err(PrefixError::Range(text.to_owned(), prefixes.join(",")));
         }
         match text.split_once('/') {
             None => Ok(Prefix::host(text.parse().map_err(|_| syntax())?)),

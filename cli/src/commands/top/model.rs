@@ -149,6 +149,7 @@ fn listener(cluster: &ClusterStatus, listener: &ListenerStatus, numbers: Numbers
 fn backend(backend: &BackendStatus) -> Row {
     let (severity, state) = match (backend.healthy, backend.draining) {
         (_, true) => (Severity::Warning, "draining"),
+        (Some(false), _) if backend.active == Some(false) => (Severity::Good, "standby"),
         (Some(false), _) => (Severity::Problem, "UNHEALTHY"),
         (None, _) => (Severity::Warning, "unknown"),
         (Some(true), _) if backend.backup => (Severity::Good, "backup"),

@@ -60,7 +60,11 @@ fn totals(view: &View, cluster: &ClusterStatus) -> Markup {
             "Backends healthy",
             "/backends",
             cluster.backends.iter().filter(|b| b.healthy == Some(true)).count(),
-            cluster.backends.len(),
+            cluster
+                .backends
+                .iter()
+                .filter(|b| b.healthy == Some(true) || b.active != Some(false))
+                .count(),
         ),
     ];
     html! {

@@ -30,3 +30,20 @@ labels: {{- include "holdfast-kubernetes.labels" . | nindent 2 }}
 {{- define "holdfast-kubernetes.token" -}}
 {{ .Values.token | default "" | trimPrefix "\ufeff" | trim }}
 {{- end }}
+
+{{/* The flags for pools, defaults and nodes, as a list. The kubelet would expand `$(NAME)` in an argument. */}}
+{{- define "holdfast-kubernetes.options" -}}
+{{- range .Values.pools }}
+  {{- $pool := printf "--pool=name=%s,addresses=%s" .name (join ",addresses=" .addresses) }}
+  {{- range .namespaces }}{{ $pool = printf "%s,namespace=%s" $pool . }}{{ end }}
+- {{ printf "%s,auto-assign=%t,share-across-namespaces=%t" $pool (dig "autoAssign" true .) (dig "shareAcrossNamespaces" true .) | quote }}
+{{- end }}
+{{- range $key, $value := .Values.defaultAnnotations }}
+- {{ printf "--default-annotation=%s=%s" $key $value | replace "$" "$$" | quote }}
+{{- end }}
+{{- range $key, $value := .Values.nodes }}
+  {{- if $value }}
+- {{ kindIs "bool" $value | ternary (print "--" (kebabcase $key)) (printf "--node-%s=%v" (kebabcase $key) $value) | quote }}
+  {{- end }}
+{{- end }}
+{{- end }}

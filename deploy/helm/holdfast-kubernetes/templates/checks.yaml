@@ -3,6 +3,9 @@
   {{- if or .Values.token .Values.existingSecret .Values.addresses .Values.image.repository }}
     {{- fail "external=true starts no pods; remove the values token, existingSecret, addresses and image" }}
   {{- end }}
+  {{- if or .Values.podMonitor (include "holdfast-kubernetes.options" .) }}
+    {{- fail "external=true starts no pods; remove podMonitor, and give pools, defaultAnnotations and nodes as the controllers' flags" }}
+  {{- end }}
 {{- else if not .Values.image.repository }}
   {{- fail "image.repository is not set; copy the archive from `make image` to your registry, and pass --set image.repository=REGISTRY/holdfast-kubernetes" }}
 {{- else if and .Values.token .Values.existingSecret }}

@@ -47,6 +47,7 @@ spec:
             {{- if .Values.defaultClass }}
             - --default-class
             {{- end }}
+            {{- include "holdfast-kubernetes.options" . | indent 12 }}
             - {{ printf "--lease-name=%s" $name | quote }}
             - "--status-address=[::]:{{ int .Values.statusPort }}"
           ports:
@@ -89,4 +90,29 @@ spec:
       {{ $key }}: {{ toJson $value }}
       {{- end }}
       {{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ quote $name }}
+  {{- include "holdfast-kubernetes.metadata" . | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  # Pods that cannot reach the directors must not block a node's drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {{- include "holdfast-kubernetes.selector" . | nindent 6 }}
+{{- if .Values.podMonitor }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ quote $name }}
+  {{- include "holdfast-kubernetes.metadata" . | nindent 2 }}
+spec:
+  podMetricsEndpoints:
+    - port: status
+  selector:
+    matchLabels: {{- include "holdfast-kubernetes.selector" . | nindent 6 }}
+{{- end }}
 {{- end }}

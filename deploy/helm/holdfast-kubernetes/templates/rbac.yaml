@@ -27,7 +27,7 @@ rules:
     verbs: [list, watch]
   - apiGroups: [events.k8s.io]
     resources: [events]
-    verbs: [create]
+    verbs: [create, patch]
   # The UID of this namespace identifies the Kubernetes cluster.
   - apiGroups: [""]
     resources: [namespaces]

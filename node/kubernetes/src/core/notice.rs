@@ -7,6 +7,15 @@ const NOTE_BYTES: usize = 1_024;
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Reason {
     AddressAssigned,
+    PathChanged,
+    Recovered,
+    AddressChanged,
+    Pending,
+    NoEndpoints,
+    BackendsUnhealthy,
+    Outage,
+    DirectorsUnavailable,
+    WriteFailed,
     InvalidSettings,
     Refused,
     NameInUse,
@@ -34,6 +43,6 @@ impl Notice {
     }
 
     pub fn is_warning(&self) -> bool {
-        self.reason != Reason::AddressAssigned
+        !matches!(self.reason, Reason::AddressAssigned | Reason::PathChanged | Reason::Recovered)
     }
 }

@@ -42,6 +42,7 @@ pub struct Metadata {
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
     pub finalizers: Vec<String>,
+    pub creation_timestamp: String,
     pub deletion_timestamp: Option<String>,
 }
 
@@ -92,6 +93,7 @@ impl Port {
 #[serde(default, rename_all = "camelCase")]
 struct ServiceStatus {
     load_balancer: LoadBalancerStatus,
+    conditions: Vec<serde_json::Value>,
 }
 
 #[derive(Default, Deserialize)]
@@ -106,6 +108,9 @@ struct LoadBalancerStatus {
 pub struct Ingress {
     pub ip: String,
     pub ip_mode: String,
+    /// The ports, if one of them has an error.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<serde_json::Value>,
 }
 
 impl Service {
@@ -118,6 +123,14 @@ impl Service {
         let seconds = self.spec.session_affinity_config["clientIP"]["timeoutSeconds"].as_u64();
         (self.spec.session_affinity == "ClientIP")
             .then(|| seconds.unwrap_or(10_800).min(86_400) as u32 * 1_000)
+    }
+
+    pub fn conditions(&self) -> &[serde_json::Value] {
+        &self.status.conditions
+    }
+
+    pub fn condition(&self, kind: &str) -> Option<&serde_json::Value> {
+        self.conditions().iter().find(|condition| condition["type"] == kind)
     }
 
     pub fn ingress(&self) -> &[Ingress] {
@@ -139,6 +152,10 @@ pub enum Family {
 impl Family {
     pub fn of(address: IpAddr) -> Family {
         if address.is_ipv4() { Family::IPv4 } else { Family::IPv6 }
+    }
+
+    pub fn first(self, addresses: &[IpAddr]) -> Option<IpAddr> {
+        addresses.iter().copied().find(|address| self.has(*address))
     }
 
     pub fn has(self, address: IpAddr) -> bool {
@@ -172,43 +189,44 @@ pub struct Conditions {
 #[serde(from = "serde_json::Value")]
 pub struct Node {
     pub name: String,
-    /// The internal addresses, followed by the external ones.
-    pub addresses: Vec<IpAddr>,
-    /// Whether the node is cordoned or about to be deleted.
+    pub internal: Vec<IpAddr>,
+    pub external: Vec<IpAddr>,
+    pub labels: BTreeMap<String, String>,
+    pub is_ready: bool,
+    pub is_cordoned: bool,
+    /// Whether the node is about to be deleted.
     pub is_leaving: bool,
-    /// Whether the node has the label [`Node::EXCLUDED`].
+    /// Whether the labels exclude the node. The controller's options decide this.
     pub is_excluded: bool,
 }
 
 impl Node {
     pub const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-
-    /// The node's primary address of a family. By default, kube-proxy's nftables mode serves node ports only there.
-    pub fn address(&self, family: Family) -> Option<IpAddr> {
-        self.addresses.iter().copied().find(|address| family.has(*address))
-    }
 }
 
 impl From<serde_json::Value> for Node {
     fn from(node: serde_json::Value) -> Node {
         let list = |path| node.pointer(path).and_then(|list| list.as_array()).into_iter().flatten();
-        let addresses =
-            |kind: &'static str| list("/status/addresses").filter(move |item| item["type"] == kind);
+        let addresses = |kind: &str| {
+            let items = list("/status/addresses").filter(|item| item["type"] == kind);
+            items
+                .filter_map(|item| item["address"].as_str()?.parse().ok())
+                .filter(|ip| holdfast_schema::config::is_unicast(*ip))
+                .collect()
+        };
         let metadata = &node["metadata"];
         Node {
             name: metadata["name"].as_str().unwrap_or_default().to_owned(),
-            addresses: addresses("InternalIP")
-                .chain(addresses("ExternalIP"))
-                .filter_map(|item| item["address"].as_str()?.parse().ok())
-                .filter(|address| holdfast_schema::config::is_unicast(*address))
-                .collect(),
-            is_leaving: node["spec"]["unschedulable"] == true
-                || metadata["deletionTimestamp"].is_string()
+            internal: addresses("InternalIP"),
+            external: addresses("ExternalIP"),
+            labels: Deserialize::deserialize(&metadata["labels"]).unwrap_or_default(),
+            is_ready: list("/status/conditions")
+                .any(|item| item["type"] == "Ready" && item["status"] == "True"),
+            is_cordoned: node["spec"]["unschedulable"] == true,
+            is_leaving: metadata["deletionTimestamp"].is_string()
                 || list("/spec/taints")
                     .any(|taint| taint["key"] == "ToBeDeletedByClusterAutoscaler"),
-            is_excluded: metadata["labels"]
-                .get(Node::EXCLUDED)
-                .is_some_and(|value| value != "false"),
+            is_excluded: false,
         }
     }
 }

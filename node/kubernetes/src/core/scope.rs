@@ -4,11 +4,13 @@ use holdfast_schema::admin::ServiceDocument;
 use holdfast_schema::config::limits::NAME_CHARS;
 use sha2::{Digest, Sha256};
 
+use super::mapping::detour::Detour;
 use super::objects::Service;
 
 pub const DEFAULT_CLASS: &str = "holdfast.internal/lb";
 
 const FINALIZER: &str = "holdfast.internal/load-balancer";
+const CONDITION: &str = "holdfast.internal/Served";
 
 /// One class of Services in one Kubernetes cluster.
 pub struct Scope {
@@ -18,17 +20,18 @@ pub struct Scope {
     mark: String,
     /// Each class has its own finalizer, so that no controller removes another controller's.
     pub finalizer: String,
+    /// The type of the condition, which also differs between classes.
+    pub condition: String,
 }
 
 impl Scope {
     /// `cluster` is the UID of the namespace kube-system.
     pub fn new(cluster: &str, class: &str, is_default: bool) -> Scope {
-        let finalizer = match class {
-            DEFAULT_CLASS => FINALIZER.to_owned(),
-            _ => format!("{FINALIZER}-{}", digest(class)),
-        };
+        let suffix =
+            if class == DEFAULT_CLASS { String::new() } else { format!("-{}", digest(class)) };
+        let [finalizer, condition] = [FINALIZER, CONDITION].map(|name| format!("{name}{suffix}"));
         let mark = format!(" cluster={cluster} class={}", shorten(class));
-        Scope { class: class.to_owned(), is_default, mark, finalizer }
+        Scope { class: class.to_owned(), is_default, mark, finalizer, condition }
     }
 
     /// Whether the Service should have a service. A Service without a class stays served once it has the finalizer, so
@@ -49,8 +52,8 @@ impl Scope {
         service.metadata.finalizers.contains(&self.finalizer)
     }
 
-    pub fn origin(&self, service: &Service) -> String {
-        format!("{}/{}{}", service.metadata.namespace, service.metadata.name, self.mark)
+    pub fn origin(&self, service: &Service, detour: Detour) -> String {
+        format!("{}/{}{detour}{}", service.metadata.namespace, service.metadata.name, self.mark)
     }
 
     /// Whether a controller with this scope has created the service.
@@ -73,6 +76,6 @@ pub fn shorten(name: &str) -> String {
     format!("{name:.kept$}_{digest}", kept = NAME_CHARS - 1 - digest.len())
 }
 
-fn digest(text: &str) -> String {
+pub fn digest(text: &str) -> String {
     format!("{:.16x}", Sha256::digest(text))
 }

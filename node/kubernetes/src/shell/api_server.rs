@@ -1,8 +1,10 @@
 //! Sends requests to Kubernetes' API server. They use untyped JSON, because the controller needs few fields, and the
 //! generated types are slow to compile.
 
+use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -19,16 +21,22 @@ use crate::core::reconcile::action::{Outcome, Write};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
+const MAX_SERIES: usize = 4_096;
+
+type Series = HashMap<(String, String), (String, u32)>;
+
 /// A failed request.
 pub struct Error {
     /// The HTTP status, if the server responded.
     pub status: Option<u16>,
     pub message: String,
+    /// The pause that the server demands.
+    pub retry_after: Duration,
 }
 
 impl Error {
     pub fn other(message: impl ToString) -> Error {
-        Error { status: None, message: message.to_string() }
+        Error { status: None, message: message.to_string(), retry_after: Duration::ZERO }
     }
 }
 
@@ -39,7 +47,15 @@ impl From<kube::Error> for Error {
                 "the API server rejects the credentials; renew the kubeconfig or the service account, and restart",
             ),
             kube::Error::Api(status) => {
-                Error { status: Some(status.code), message: status.message }
+                let seconds = status
+                    .details
+                    .as_ref()
+                    .map_or(0, |details| details.retry_after_seconds.min(60));
+                Error {
+                    status: Some(status.code),
+                    message: status.message,
+                    retry_after: Duration::from_secs(seconds.into()),
+                }
             }
             error => Error::other(format!(
                 "the request to the API server failed: {}",
@@ -73,16 +89,22 @@ pub struct ApiServer {
     client: kube::Client,
     /// The name of this process in the Lease and in Events.
     pub instance: String,
+    /// The name and the count of recent Events, by the UID of the Service and the note.
+    series: Arc<Mutex<Series>>,
 }
 
 impl ApiServer {
     pub async fn new(kubeconfig: Option<&Path>) -> anyhow::Result<ApiServer> {
+        let mut proxies = Vec::new();
         let mut config = match kubeconfig {
             Some(path) => {
                 let unusable = |error| {
                     anyhow!("cannot use the kubeconfig {}: {}", path.display(), describe(error))
                 };
                 let file = Kubeconfig::read_from(path).map_err(unusable)?;
+                proxies.extend(file.clusters.iter().filter_map(|named| {
+                    named.cluster.as_ref()?.proxy_url.as_ref()?.parse::<http::Uri>().ok()
+                }));
                 Config::from_custom_kubeconfig(file, &KubeConfigOptions::default())
                     .await
                     .map_err(unusable)?
@@ -92,13 +114,17 @@ impl ApiServer {
             })?,
         };
         // kube would apply $HTTPS_PROXY without regard to $NO_PROXY.
-        config.proxy_url = None;
+        config.proxy_url.take_if(|url| !proxies.contains(url));
         let agent = concat!("holdfast-kubernetes/", env!("CARGO_PKG_VERSION"));
         config.headers.push((USER_AGENT, HeaderValue::from_static(agent)));
         tracing::info!(server = %config.cluster_url, "connecting to Kubernetes");
         let client = config.try_into().context("cannot use the credentials for Kubernetes")?;
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        Ok(ApiServer { client, instance: format!("{}_{:016x}", host.trim(), random()) })
+        Ok(ApiServer {
+            client,
+            instance: format!("{}_{:016x}", host.trim(), random()),
+            series: Arc::default(),
+        })
     }
 
     pub fn default_namespace(&self) -> &str {
@@ -138,27 +164,63 @@ impl ApiServer {
         let Metadata { namespace, name, resource_version, .. } = service;
         let path = format!("/api/v1/namespaces/{namespace}/services/{name}");
         let mut patch = json!({ "metadata": { "resourceVersion": resource_version } });
-        let (method, path, body) = match write {
+        let result = match write {
             Write::Finalizers(finalizers) => {
                 patch["metadata"]["finalizers"] = json!(finalizers);
-                (Method::PATCH, path, patch)
+                self.send(Method::PATCH, &path, Some(&patch)).await
             }
-            Write::Status(ingress) => {
-                patch["status"]["loadBalancer"]["ingress"] = json!(ingress);
-                (Method::PATCH, path + "/status", patch)
+            Write::Status(ingress, conditions) => {
+                let mut conditions = conditions.clone();
+                for time in conditions
+                    .iter_mut()
+                    .filter_map(|c| c.get_mut("lastTransitionTime"))
+                    .filter(|time| time.is_null())
+                {
+                    *time = timestamp();
+                }
+                patch["status"]["conditions"] = conditions.into();
+                if let Some(ingress) = ingress {
+                    patch["status"]["loadBalancer"]["ingress"] = json!(ingress);
+                }
+                self.send(Method::PATCH, &(path + "/status"), Some(&patch)).await
             }
-            Write::Event(notice) => (
-                Method::POST,
-                format!("/apis/events.k8s.io/v1/namespaces/{namespace}/events"),
-                self.event(service, notice),
-            ),
+            Write::Event(notice) => self.record(service, notice).await,
         };
-        match self.send(method, &path, Some(&body)).await {
+        match result {
             Ok(_) => Outcome::Done(None),
             Err(Error { status: Some(404 | 409), .. }) => Outcome::Conflict,
-            Err(Error { status: Some(400 | 403 | 422), message }) => Outcome::Refused(message),
-            Err(error) => Outcome::Failed(error.message),
+            Err(Error { status: Some(400 | 403 | 422), message, .. }) => Outcome::Refused(message),
+            Err(error) => {
+                tokio::time::sleep(error.retry_after).await;
+                Outcome::Failed(error.message)
+            }
         }
+    }
+
+    /// Continues the series of an equal Event, or else creates an Event.
+    async fn record(&self, service: &Metadata, notice: &Notice) -> Result<Value, Error> {
+        let path = format!("/apis/events.k8s.io/v1/namespaces/{}/events", service.namespace);
+        let (key, series) = ((service.uid.clone(), notice.note.clone()), || {
+            self.series.lock().unwrap_or_else(PoisonError::into_inner)
+        });
+        let earlier = series().remove(&key);
+        if let Some((name, count)) = earlier {
+            let patch =
+                json!({ "series": { "count": count + 1, "lastObservedTime": timestamp() } });
+            if let Ok(event) =
+                self.send(Method::PATCH, &format!("{path}/{name}"), Some(&patch)).await
+            {
+                series().insert(key, (name, count + 1));
+                return Ok(event);
+            }
+        }
+        let event = self.send(Method::POST, &path, Some(&self.event(service, notice))).await?;
+        let mut series = series();
+        if series.len() >= MAX_SERIES {
+            series.clear();
+        }
+        series.extend(event["metadata"]["name"].as_str().map(|name| (key, (name.to_owned(), 1))));
+        Ok(event)
     }
 
     fn event(&self, service: &Metadata, notice: &Notice) -> Value {

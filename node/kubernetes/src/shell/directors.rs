@@ -10,7 +10,7 @@ use holdfast_client::{Client, parse_token};
 use holdfast_schema::admin::{ErrorCode, Identity, OwnerDocument, Route, ServiceRemoval};
 use holdfast_schema::config::{TextError, decode};
 use http::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The admin API has no watch, so only a listing reveals a lost service or a changed grant.
 const LISTING_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum time between two listings.
+/// The minimum time between two listings. The pause is also at least four times as long as a listing takes.
 const LISTING_PAUSE: Duration = Duration::from_millis(100);
 const MAX_TOKEN_BYTES: u64 = 64 << 10;
 
@@ -86,7 +86,7 @@ impl Directors {
         loop {
             // The previous token stays in use while the file is damaged.
             status.report(Part::TokenFile, self.load_token().err().as_ref().map(describe));
-            let listing = limited(self.list()).await;
+            let (began, listing) = (Instant::now(), limited(self.list()).await);
             let problem = listing
                 .as_ref()
                 .err()
@@ -94,8 +94,9 @@ impl Directors {
             let interval = if problem.is_none() { LISTING_INTERVAL } else { RETRY_INTERVAL };
             status.report(Part::Directors, problem);
             listings.send_replace(listing.ok());
-            sleep(LISTING_PAUSE).await;
-            let _ = timeout(interval - LISTING_PAUSE, requests.recv()).await;
+            let pause = (began.elapsed() * 4).clamp(LISTING_PAUSE, interval);
+            sleep(pause).await;
+            let _ = timeout(interval - pause, requests.recv()).await;
         }
     }
 
@@ -132,6 +133,11 @@ impl Writer {
             match change {
                 Change::Put(change) => {
                     Ok(Some(self.client.send(Method::PUT, &path, change).await?.value))
+                }
+                // A director of release 0.4.0 refuses this field, whereas it would ignore a parameter and make the change.
+                Change::Try(change) => {
+                    let body = json!({ "spec": change.spec, "dry_run": true });
+                    Ok(Some(self.client.send(Method::PUT, &path, &body).await?.value))
                 }
                 Change::Delete { generation } => {
                     let removal = ServiceRemoval { expected_generation: Some(*generation) };

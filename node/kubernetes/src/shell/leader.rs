@@ -18,7 +18,7 @@ use crate::core::reconcile::Reconciler;
 use crate::core::reconcile::action::{Action, Change, Outcome, Write};
 
 /// A leader that cannot work for this time resigns. For example, its own director may have stopped.
-const MAX_IMPAIRMENT: Duration = Duration::from_secs(10);
+pub const MAX_IMPAIRMENT: Duration = Duration::from_secs(10);
 
 const QUEUED_UPDATES: usize = 256;
 
@@ -51,10 +51,9 @@ impl Controller {
             if now >= authority.get() {
                 return Ok("the Lease was not renewed in time");
             }
-            if let Some(writer) = &writer {
-                for (name, action) in reconciler.actions(now) {
-                    requests.spawn(perform(self.api.clone(), writer.clone(), name, action));
-                }
+            reconciler.set_outage(self.status.problem(Part::Directors));
+            for (name, action) in reconciler.actions(now) {
+                requests.spawn(perform(self.api.clone(), writer.clone(), name, action));
             }
             if reconciler.take_listing_request() {
                 self.request_listing();
@@ -70,8 +69,11 @@ impl Controller {
             if resign_at.is_some_and(|at| at <= now) {
                 return Ok("it cannot work, and another instance may be able to");
             }
-            let timer = reconciler.deadline().filter(|_| writer.is_some());
-            let deadline = timer.into_iter().chain(resign_at).fold(authority.get(), Instant::min);
+            let deadline = reconciler
+                .deadline()
+                .into_iter()
+                .chain(resign_at)
+                .fold(authority.get(), Instant::min);
             tokio::select! {
                 _ = updates.recv_many(&mut batch, QUEUED_UPDATES) => {
                     batch.drain(..).for_each(|update| reconciler.update(update));
@@ -102,13 +104,14 @@ impl Controller {
 
 async fn perform(
     api: ApiServer,
-    writer: Writer,
+    writer: Option<Writer>,
     service: String,
     action: Action,
 ) -> (String, Action, Outcome) {
-    let outcome = match &action {
-        Action::Holdfast(change) => writer.change(&service, change).await,
-        Action::Kubernetes(metadata, write) => api.write(metadata, write).await,
+    let outcome = match (&action, writer) {
+        (Action::Holdfast(change), Some(writer)) => writer.change(&service, change).await,
+        (Action::Holdfast(_), None) => Outcome::Conflict,
+        (Action::Kubernetes(metadata, write), _) => api.write(metadata, write).await,
     };
     log(&service, &action, &outcome);
     (service, action, outcome)
@@ -124,6 +127,9 @@ fn log(service: &str, action: &Action, outcome: &Outcome) {
         }
         (Action::Holdfast(Change::Delete { .. }), Outcome::Done(_)) => {
             tracing::info!(service, "deleted the service")
+        }
+        (Action::Holdfast(Change::Try(_)), Outcome::Done(Some(new))) => {
+            tracing::debug!(service, new.spec.origin, ?new.problem, "tried a path")
         }
         (_, Outcome::Done(Some(new))) => {
             tracing::debug!(service, new.generation, "changed the service")

@@ -26,7 +26,10 @@ use crate::core::reconcile::Reconciler;
 use crate::core::scope::Scope;
 
 /// The verb, API group, resource and subresource of each permission without which a leader could not serve a Service.
-const PERMISSIONS: [(&str, &str, &str, &str); 5] = [
+const PERMISSIONS: [(&str, &str, &str, &str); 8] = [
+    ("list", "", "services", ""),
+    ("list", "", "nodes", ""),
+    ("list", "discovery.k8s.io", "endpointslices", ""),
     ("watch", "", "services", ""),
     ("watch", "", "nodes", ""),
     ("watch", "discovery.k8s.io", "endpointslices", ""),
@@ -38,6 +41,7 @@ const PERMISSIONS: [(&str, &str, &str, &str); 5] = [
 pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let (mut terminate, mut interrupt) =
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    arguments.options.check().map_err(|error| anyhow!(error))?;
     let directors = Directors::new(&arguments).map_err(|error| anyhow!(error))?;
     let api = ApiServer::new(arguments.kubeconfig.as_deref()).await?;
     let listen = |address| {
@@ -82,8 +86,10 @@ impl Controller {
             sleep(lease::INTERVAL).await;
         };
         self.status.report(Part::ApiServer, None);
-        let mut reconciler =
-            Reconciler::new(Scope::new(&cluster, &arguments.class, arguments.default_class));
+        let mut reconciler = Reconciler::new(
+            Scope::new(&cluster, &arguments.class, arguments.default_class),
+            arguments.options.clone(),
+        );
         loop {
             let authority = Cell::new(self.stand_by(lease).await?);
             tracing::info!(
@@ -127,10 +133,13 @@ impl Controller {
     }
 
     /// Waits until this instance holds the Lease, and returns the end of its authority. An instance that cannot reach
-    /// the directors does not compete.
+    /// the directors competes rarely. As the leader, it only reports that problem in Events.
     async fn stand_by(&mut self, lease: &mut Lease) -> anyhow::Result<Instant> {
         loop {
-            self.listings.wait_for(Option::is_some).await?;
+            tokio::time::timeout(leader::MAX_IMPAIRMENT, self.listings.wait_for(Option::is_some))
+                .await
+                .ok()
+                .transpose()?;
             match lease.claim().await {
                 Ok(Some(until)) => return Ok(until),
                 Ok(None) => self.status.set_role(Role::Standby),

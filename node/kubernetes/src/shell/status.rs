@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 
 use crate::core::objects::Kind;
 use crate::core::reconcile::Counts;
-use crate::core::reconcile::action::{Action, Outcome};
+use crate::core::reconcile::action::{Action, Change, Outcome};
 
 const READY: Metric<'_> = Metric {
     name: "holdfast_kubernetes_ready",
@@ -120,6 +120,10 @@ impl Status {
         problems.extend(problem.map(|problem| (part, problem)));
     }
 
+    pub fn problem(&self, part: Part) -> Option<String> {
+        self.state().problems.get(&part).cloned()
+    }
+
     pub fn set_role(&self, role: Role) {
         let mut state = self.state();
         if role == Role::Standby && state.role != role {
@@ -139,6 +143,7 @@ impl Status {
 
     pub fn count(&self, action: &Action, outcome: &Outcome) {
         let result = match outcome {
+            _ if matches!(action, Action::Holdfast(Change::Try(_))) => return,
             Outcome::Done(_) => 0,
             Outcome::Conflict => 1,
             Outcome::Refused(_) => 2,

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::api_server::{ApiServer, Error, within};
+use super::api_server::{ApiServer, Error, random, within};
 use super::status::{Part, Status};
 use crate::core::objects::Kind;
 use crate::core::reconcile::action::Update;
@@ -29,6 +29,11 @@ fn path(kind: Kind) -> &'static str {
         Kind::EndpointSlice => "/apis/discovery.k8s.io/v1/endpointslices",
         Kind::Node => "/api/v1/nodes",
     }
+}
+
+/// The label selector. The slices of headless Services can be large, and never belong to a load balancer.
+fn selector(kind: Kind) -> Option<&'static str> {
+    (kind == Kind::EndpointSlice).then_some("!service.kubernetes.io/headless")
 }
 
 pub struct Watch {
@@ -51,7 +56,7 @@ impl Watch {
             );
             pause =
                 if started.elapsed() > MAX_PAUSE { MIN_PAUSE } else { MAX_PAUSE.min(pause * 2) };
-            sleep(pause).await;
+            sleep(pause.max(error.retry_after) + pause * (random() % 50) as u32 / 100).await;
         }
     }
 
@@ -64,7 +69,11 @@ impl Watch {
         let mut version = self.list().await?;
         loop {
             let earliest = Instant::now() + MIN_PAUSE;
-            within(WATCH_TIMEOUT, self.watch(&mut version)).await?;
+            match within(WATCH_TIMEOUT, self.watch(&mut version)).await {
+                // The expiry of a resource version is an ordinary event.
+                Err(Error { status: Some(410), .. }) => version = self.list().await?,
+                result => result?,
+            }
             sleep_until(earliest).await;
         }
     }
@@ -72,6 +81,7 @@ impl Watch {
     /// Sends the listing once all its pages have arrived, and returns its resource version.
     async fn list(&self) -> Result<String, Error> {
         let (mut objects, mut parameters) = (Vec::new(), ListParams::default().limit(PAGE_SIZE));
+        parameters.label_selector = selector(self.kind).map(str::to_owned);
         loop {
             let request = kube::core::Request::new(path(self.kind))
                 .list(&parameters)
@@ -93,7 +103,8 @@ impl Watch {
 
     async fn watch(&self, version: &mut String) -> Result<(), Error> {
         let query = format!(
-            "watch=true&allowWatchBookmarks=true&timeoutSeconds={WATCH_SECONDS}&resourceVersion={version}"
+            "watch=true&allowWatchBookmarks=true&timeoutSeconds={WATCH_SECONDS}&resourceVersion={version}&labelSelector={}",
+            selector(self.kind).unwrap_or_default()
         );
         let mut lines =
             pin!(self.api.stream(&format!("{}?{query}", path(self.kind))).await?.lines());
@@ -106,7 +117,11 @@ impl Watch {
                 Some("ADDED" | "MODIFIED") => self.send(Update::Changed(object()?)).await,
                 Some("DELETED") => self.send(Update::Deleted(object()?)).await,
                 Some("BOOKMARK") => {}
-                _ => return Err(Error::other(&event["object"]["message"])),
+                _ => {
+                    let status =
+                        event["object"]["code"].as_u64().and_then(|code| code.try_into().ok());
+                    return Err(Error { status, ..Error::other(&event["object"]["message"]) });
+                }
             }
             *version = version_of(&event["object"])?;
         }
@@ -189,8 +204,9 @@ mod tests {
             ("resourceVersion=2", 200, event("BOOKMARK", "3")),
             ("resourceVersion=3", 200, event("DELETED", "4")),
             ("resourceVersion=4", 200, json!({ "type": "ERROR", "object": { "code": 410 } })),
-            ("limit=500", 200, Value::Null),
+            ("limit=500", 200, page("")),
+            ("resourceVersion=1", 200, Value::Null),
         ];
-        assert_eq!(updates(&script).await, ["listed 1", "changed", "deleted", "interrupted"]);
+        assert_eq!(updates(&script).await, ["listed 1", "changed", "deleted", "listed 1"]);
     }
 }

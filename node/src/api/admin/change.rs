@@ -49,7 +49,7 @@ pub async fn make(
             }
         }
         // A forecast runs the new checks, so it must follow the check of the caller's rights.
-        if caller.dry_run || caller.keep_serving {
+        if caller.keep_serving || caller.dry_run && !matches!(command, ControlCommand::Service(_)) {
             forecast = Some(forecast::of(api, cluster, &new).await);
         }
         forecast.iter().filter(|_| caller.keep_serving).try_for_each(forecast::require_service)?;

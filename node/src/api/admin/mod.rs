@@ -31,6 +31,7 @@ mod proxies;
 mod quorum;
 mod recovery;
 pub mod server;
+mod service_problems;
 mod services;
 mod sessions;
 pub mod settled;

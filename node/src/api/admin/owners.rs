@@ -13,7 +13,7 @@ use holdfast_schema::admin::{
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, Service, ServiceCommand, ServiceName,
 };
-use holdfast_schema::config::ClusterSpec;
+use holdfast_schema::config::{ClusterSpec, limits};
 use holdfast_schema::prefix::Prefix;
 use holdfast_state_store::StoreError;
 use holdfast_state_store::control::services::{self, checks};
@@ -24,7 +24,7 @@ use super::cluster::body;
 use super::config::{latest, tunnel_mtu_problems};
 use super::error::ApiError;
 use super::omitted_keys::{read_bytes, unmap_prefixes};
-use super::{changed_items, key_support, quorum};
+use super::{changed_items, key_support, quorum, service_problems};
 use crate::api::features::Api;
 
 /// `status` warns this long before an owner's last token expires.
@@ -32,13 +32,26 @@ const EXPIRY_WARNING_DAYS: u64 = 14;
 
 fn service_document(name: &ServiceName, service: &Service) -> ServiceDocument {
     let Service { generation, spec, vips, .. } = service.clone();
-    ServiceDocument { name: name.name.clone(), generation, vips, spec }
+    ServiceDocument { name: name.name.clone(), generation, vips, spec, problem: None }
 }
 
 fn owner_document(cluster: &ClusterState, owner: &str) -> OwnerDocument {
     let (grant, members) = (cluster.spec.owner(owner), || cluster.members.values());
     let is_common = |p: &Prefix| p.size() > 1 && members().all(|m| m.connected.contains(p));
+    let others = cluster
+        .groups
+        .iter()
+        .filter(|(name, _)| name.split_once(':').is_none_or(|(first, _)| first != owner));
+    let used = others.map(|(_, group)| group.counted_backends()).sum();
+    let deleted = cluster
+        .services
+        .all
+        .iter()
+        .filter(|(name, service)| service.deleted && name.owner == owner);
     OwnerDocument {
+        backend_subnets: grant.map(|grant| grant.backend_subnets.to_vec()).unwrap_or_default(),
+        max_backends: Some(limits::BACKENDS.saturating_sub(used) as u32),
+        draining_vips: deleted.flat_map(|(_, service)| service.vips.clone()).collect(),
         name: owner.to_owned(),
         vip_pool: grant.map(|grant| grant.vip_pool.to_vec()).unwrap_or_default(),
         max_listeners: grant.map_or(0, |grant| grant.max_listeners),
@@ -70,10 +83,16 @@ pub async fn read(
     // A controller must not act on the outdated list of a director that has no leader.
     quorum::require(&api.node).await?;
     let cluster = latest(&api).await?;
-    match cluster.owner_names().contains(owner.as_str()) {
-        true => Ok(Json(owner_document(&cluster, &owner))),
-        false => Err(unknown(&owner)),
+    if !cluster.owner_names().contains(owner.as_str()) {
+        return Err(unknown(&owner));
     }
+    let (mut document, mut problems) =
+        (owner_document(&cluster, &owner), service_problems::observed(&api, &cluster, &owner));
+    document
+        .services
+        .iter_mut()
+        .for_each(|service| service.problem = problems.remove(&service.name));
+    Ok(Json(document))
 }
 
 /// `PUT /v1/owners/OWNER/services/NAME`
@@ -102,7 +121,11 @@ pub async fn put_service(
         cluster = make(&api, &caller, &cluster, ControlCommand::Service(command)).await?.cluster;
     }
     let service = cluster.services.get(&name).ok_or_else(|| services::unknown(&name))?;
-    Ok(Json(service_document(&name, service)))
+    let mut document = service_document(&name, service);
+    if caller.dry_run {
+        document.problem = service_problems::predicted(&api, &cluster, &name, service).await;
+    }
+    Ok(Json(document))
 }
 
 /// `DELETE /v1/owners/OWNER/services/NAME`

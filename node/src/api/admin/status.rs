@@ -383,7 +383,9 @@ fn backends(
                 address: backend.spec.address,
                 backup: backend.spec.backup,
                 priority: Some(backend.tier(&version.transitions).priority).filter(|p| *p > 0),
-                active: active.map(|active| active == Some(backend.id)),
+                active: active
+                    .map(|active| active == Some(backend.id))
+                    .or(backend.spec.is_spare(group).then_some(healthy == Some(true))),
                 weight: backend.spec.weight,
                 draining: backend.spec.draining,
                 healthy,

@@ -369,7 +369,9 @@ fn backends_of(
         let mut eligible = 0u64;
         for (name, backend) in &g.backends {
             let healthy = health.healthy.get(&backend.id) == Some(&true);
-            out.flag("holdfast_backend_healthy", &[group, name], healthy);
+            if healthy || !backend.spec.is_spare(group) {
+                out.flag("holdfast_backend_healthy", &[group, name], healthy);
+            }
             eligible += u64::from(healthy && backend.spec.weight > 0 && !backend.spec.draining);
         }
         available.insert(group.as_str(), eligible);

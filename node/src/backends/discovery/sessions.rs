@@ -66,9 +66,12 @@ pub(super) fn vanished(cluster: &ClusterState) -> BTreeSet<BackendId> {
 }
 
 /// Whether a session may still carry data. With direct server return, a session counts as closed after the client's
-/// FIN, although the backend may still be sending.
-fn needs_backend(mode: ForwardingMode, flags: SessionFlags) -> bool {
-    !flags.closing() || (mode.is_direct() && !flags.has(SessionFlags::RESET))
+/// FIN, although the backend may still be sending. After the drain's deadline, only connections that await their reset count.
+fn needs_backend(mode: ForwardingMode, flags: SessionFlags, is_overdue: bool) -> bool {
+    match is_overdue {
+        true => flags.established() && !flags.ending(),
+        false => !flags.closing() || (mode.is_direct() && !flags.has(SessionFlags::RESET)),
+    }
 }
 
 /// Responds with those of `backends` that have no open session on this director and no request at a proxy. Tables that
@@ -83,12 +86,16 @@ pub fn respond(discovery: &Discovery, request: Request) -> Response {
     let table = forwarder.map(|forwarder| &**forwarder.sessions());
     let lacking = coverage::lacking_during(cluster.as_deref(), table, |table| {
         backends = &backends - &discovery.proxies.busy_backends();
-        let candidates = backends.clone();
+        let (candidates, tables, now_ms) =
+            (backends.clone(), forwarder.map(|f| f.tables()), mono_ms());
         table.for_each_of(
-            mono_ms(),
+            now_ms,
             |_, backend| candidates.contains(&backend),
             |record| {
-                if needs_backend(record.mode, record.flags) {
+                let is_overdue = tables
+                    .as_ref()
+                    .is_some_and(|t| t.ends_sessions(record.listener, record.backend, now_ms));
+                if needs_backend(record.mode, record.flags, is_overdue) {
                     backends.remove(&record.backend);
                 }
             },
@@ -159,9 +166,14 @@ mod tests {
         let closed = SessionFlags::CLIENT_FIN.with(SessionFlags::BACKEND_FIN);
         let needs = |mode| {
             [SessionFlags::CLIENT_FIN, closed, SessionFlags::RESET]
-                .map(|flags| needs_backend(mode, flags))
+                .map(|flags| needs_backend(mode, flags, false))
         };
         assert_eq!(needs(ForwardingMode::FullNat), [true, false, false]);
         assert_eq!(needs(ForwardingMode::DsrL2), [true, true, false]);
+        assert!(!needs_backend(
+            ForwardingMode::DsrL2,
+            closed.with(SessionFlags::ESTABLISHED),
+            true
+        ));
     }
 }

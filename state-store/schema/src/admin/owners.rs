@@ -63,6 +63,20 @@ pub struct ServiceDocument {
     pub vips: Vec<IpAddr>,
     /// The service as its owner sent it.
     pub spec: ServiceSpec,
+    /// Why new connections fail. Only the listing of one owner and a dry run report it. A dry run checks up to three
+    /// backends of each group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<ServiceProblem>,
+}
+
+/// The reason why a service's clients fail.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ServiceProblem {
+    /// The listener that has no healthy backend. It is absent for an outage of the network.
+    pub listener: Option<String>,
+    /// The result of a health check, or the outage.
+    pub message: String,
 }
 
 /// An owner's grant and services.
@@ -79,6 +93,15 @@ pub struct OwnerDocument {
     pub lip_pool: Vec<Prefix>,
     /// The subnets to which every director is connected. `dsr-l2` needs backends in these subnets.
     pub subnets: Vec<Prefix>,
+    /// The prefixes in which the owner's backends must lie. An empty list permits all addresses.
+    #[serde(default)]
+    pub backend_subnets: Vec<Prefix>,
+    /// The number of backends that the cluster's limit leaves for this owner's services.
+    #[serde(default)]
+    pub max_backends: Option<u32>,
+    /// The VIPs of deleted services that still drain.
+    #[serde(default)]
+    pub draining_vips: Vec<IpAddr>,
     /// The services, ordered by name. Deleted services are not listed, even while they drain.
     pub services: Vec<ServiceDocument>,
 }

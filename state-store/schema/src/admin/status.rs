@@ -322,7 +322,7 @@ pub struct BackendStatus {
     /// The backend's priority, unless it is 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority: Option<u16>,
-    /// In a group with `single-active`, whether the responding director forwards to this backend.
+    /// In a group with `single-active`, and for an owner's spare backend, whether the responding director forwards to this backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub active: Option<bool>,
     /// The backend's weight.

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::{BackendId, ClusterState, source_of};
+use super::{BackendId, ClusterState, Group, source_of};
 use crate::admin::{OwnerList, ServiceChange, ServiceSpec};
-use crate::config::{ClusterSpec, GroupSpec, ListenerSpec};
+use crate::config::{BackendSpec, ClusterSpec, GroupSpec, ListenerSpec};
 
 /// The source in the name of a departed backend, which has the form of a discovered backend's name.
 pub const DEPARTED: &str = "departed";
@@ -82,6 +82,14 @@ impl std::fmt::Display for ServiceName {
 /// Whether a running listener or group belongs to an owner's service.
 pub fn is_owned(item: &str) -> bool {
     item.contains(':')
+}
+
+impl BackendSpec {
+    /// Whether this backend of `group` is a *spare*: an owner's backup in the last tier. A spare fails its check until it is
+    /// needed, so that failure is not reported.
+    pub fn is_spare(&self, group: &str) -> bool {
+        self.backup && self.priority == u16::MAX && is_owned(group)
+    }
 }
 
 impl ServiceSpec {
@@ -154,6 +162,13 @@ impl Services {
         ServiceName::of(item)
             .and_then(|name| self.all.get(&name))
             .is_some_and(|service| service.deleted)
+    }
+}
+
+impl Group {
+    /// The number of backends that count towards the cluster's limit. Departed backends do not count.
+    pub fn counted_backends(&self) -> usize {
+        if is_owned(&self.spec.name) { self.spec.backends.len() } else { self.backends.len() }
     }
 }
 

@@ -4,10 +4,10 @@ use toml::de::DeValue;
 
 use super::keys::{HEALTH, Key, Kind, RULE};
 use super::numbers::joined;
+use super::owner::parse_prefixes;
 use super::read::read_inline;
 use super::values::{ValueError, check_name, parse_address, parse_endpoint, parse_socket};
 use super::{NumberSet, Setting, Settings, Value, format_millis, parse_rule};
-use crate::prefix::Prefix;
 
 /// A list with more items than this is displayed as a count.
 const SHOWN_ITEMS: usize = 8;
@@ -48,12 +48,10 @@ impl Key {
                 parse_endpoint(text).map_err(hint)?.to_value().ok_or("it is empty")?
             }
             Kind::Prefixes => {
-                let prefix = |item: &str| {
-                    item.parse::<Prefix>()
-                        .map(|p| Value::text(p.unmapped()))
-                        .map_err(|e| e.to_string())
-                };
-                Value::List(items().map(prefix).collect::<Result<_, _>>()?)
+                let ranges: Result<Vec<_>, _> =
+                    items().map(|item| parse_prefixes(self.name, item)).collect();
+                let prefixes = ranges.map_err(|error| error.to_string())?.into_iter().flatten();
+                Value::List(prefixes.map(|prefix| Value::text(prefix.unmapped())).collect())
             }
             // The flag of a rule is repeated, so its argument is one item of the key's value.
             Kind::Tables(section) if std::ptr::eq(*section, &RULE) => {

@@ -7,7 +7,7 @@ use super::keys::{Kind, Section};
 use super::settings::{section, settings};
 use super::validate::{Location, Validator};
 use super::{ClusterSpec, Fields, Keys, Settings, is_unicast, limits};
-use crate::prefix::{Prefix, PrefixList};
+use crate::prefix::{Prefix, PrefixError, PrefixList, parse_range};
 
 /// The keys of an `[[owner]]` in a cluster file.
 pub static OWNER: Section = Section {
@@ -23,7 +23,7 @@ settings! {
         /// The owner's name, unique among the owners.
         "name" name: String = String::new() => Kind::Name, required();
         /// The prefixes from which the VIPs of the owner's services are allocated. Nothing else may use them. In LAN mode
-        /// they lie in the directors' subnet, and with BGP outside it.
+        /// they lie in the directors' subnet, and with BGP outside it. Files and flags also accept ranges: `FIRST-LAST`.
         "vip-pool" vip_pool: PrefixList = PrefixList::default() => Kind::Prefixes, required();
         /// The number of listeners that the owner's services may have together.
         "max-listeners" max_listeners: u32 = 100 => Kind::Integer(limits::OWNER_LISTENERS);
@@ -41,6 +41,11 @@ settings! {
         #[serde(skip)]
         unknown: Fields,
     }
+}
+
+/// Parses an item of a list of prefixes. Only `vip-pool` accepts ranges, which could multiply the size of an access list.
+pub(super) fn parse_prefixes(key: &str, text: &str) -> Result<Vec<Prefix>, PrefixError> {
+    if key == "vip-pool" { parse_range(text) } else { Ok(vec![text.parse()?]) }
 }
 
 impl Settings for OwnerSpec {
@@ -162,7 +167,7 @@ mod tests {
             ("'203.0.113.0/30'", "contains the VIP of listener \"web\""),
             ("'10.0.0.0/24'", "contains the backend 10.0.0.1"),
             ("'0.0.0.0/0'", "is not a unicast prefix"),
-            ("'192.0.2.10-192.0.2.15'", "192.0.2.10/31,192.0.2.12/30"),
+            ("'203.0.113.10-203.0.113.16'", "203.0.113.16/32"),
             ("", "is empty"),
         ] {
             let text = format!("{FILE}[[owner]]\nname = 'b'\nvip-pool = [{pool}]\n");

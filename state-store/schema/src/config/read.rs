@@ -594,14 +594,14 @@ impl<'r, 'd> Table<'r, 'd> {
         let mut prefixes = Vec::new();
         for item in items.iter() {
             let read = string(item.get_ref()).and_then(|text| {
-                text.parse::<Prefix>().map_err(|e| {
+                super::owner::parse_prefixes(name, text).map_err(|e| {
                     let example = "for example \"198.51.100.0/28\"";
                     let hint = if text.starts_with('@') { LIST_FILE_HINT } else { example };
                     problem(format!("contains an invalid prefix: {e}"), hint)
                 })
             });
             match read {
-                Ok(prefix) => prefixes.push((prefix, item.span())),
+                Ok(read) => prefixes.extend(read.into_iter().map(|prefix| (prefix, item.span()))),
                 Err(p) => {
                     let message = format!("`{name}`{} {}", self.context, p.message);
                     self.report.invalid(&item.span(), message, p.hint);

@@ -83,14 +83,22 @@ pub fn check_service(
             return refuse(RefusalCode::Invalid, message, hint);
         }
     }
-    // Departed backends count until they are removed.
-    let backends = |group: &GroupSpec| {
-        let old = cluster.groups.get(&name.qualify(&group.name));
-        let old = old.into_iter().flat_map(|old| old.backends.values().map(|b| &*b.spec));
-        old.chain(&group.backends).map(|b| b.address).collect::<HashSet<_>>().len()
-    };
     let prefix = name.qualify("");
-    check_totals(cluster, &|item| item.starts_with(&prefix), &scope, &backends)
+    check_totals(cluster, &|item| item.starts_with(&prefix), &scope, &|group| {
+        group.backends.len()
+    })?;
+    // Departed backends have a limit of their own, so that a full cluster accepts replacements.
+    let departed: usize =
+        cluster.groups.values().map(|g| g.backends.len() - g.counted_backends()).sum();
+    if departed >= limits::BACKENDS {
+        let message = format!("{departed} departed backends are still draining");
+        return refuse(
+            RefusalCode::Precondition,
+            message,
+            "wait for `drain-deadline`, or lower it",
+        );
+    }
+    Ok(())
 }
 
 /// Returns the reason why the leader refuses to propose a service. An outdated generation alone is no such reason,
@@ -157,7 +165,8 @@ fn check_totals(
 ) -> Result<(), Refusal> {
     let listeners = cluster.all_listeners().filter(|l| !is_replaced(&l.name)).chain(&new.listeners);
     let kept = cluster.groups.values().filter(|group| !is_replaced(&group.spec.name));
-    let sizes = kept.map(|group| group.backends.len()).chain(new.groups.iter().map(backends_of));
+    let sizes =
+        kept.map(|group| group.counted_backends()).chain(new.groups.iter().map(backends_of));
     let prefixes = |l: &ListenerSpec| l.options.allow.len() + l.options.deny.len();
     for (items, count, max) in [
         ("listeners", listeners.clone().count(), limits::LISTENERS),

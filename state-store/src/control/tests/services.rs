@@ -292,7 +292,7 @@ fn service_beyond_its_grant_is_refused() {
 }
 
 #[test]
-fn departed_backends_count_towards_the_limit() {
+fn departed_backends_have_their_own_limit() {
     let mut cluster = cluster();
     let large = |port| {
         let backend = |n: u16| {
@@ -302,8 +302,10 @@ fn departed_backends_count_towards_the_limit() {
         change.spec.groups[0].backends = (0..5_000).map(backend).collect();
         change
     };
-    assert_eq!([cluster.put("a/s", large(80)), cluster.put("a/s", large(80))], ["[192.0.2.1]"; 2]);
-    assert!(cluster.put("a/s", large(81)).contains("10002 backends"));
+    assert_eq!([cluster.put("a/s", large(80)), cluster.put("a/s", large(81))], ["[192.0.2.1]"; 2]);
+    assert!(cluster.put("a/t", large(81)).contains("10002 backends"));
+    assert_eq!(cluster.put("a/s", large(82)), "[192.0.2.1]");
+    assert!(cluster.put("a/s", large(83)).contains("10000 departed"));
 }
 
 #[test]

@@ -126,6 +126,8 @@ pub fn cordoned_and_excluded_nodes_drain(bed: &Testbed) -> Result<()> {
     wait_until_used(3)?;
     let connections = concurrently([&cluster, &local], |service| open_connections(bed, service))?;
     cordon(true)?;
+    bed.take_controller()?.stop()?;
+    bed.start_controller("--drain-cordoned")?;
     wait_until_used(2)?;
     exclude("".into())?;
     wait_until_used(1)?;

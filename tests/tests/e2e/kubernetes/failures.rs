@@ -174,3 +174,35 @@ pub fn connections_survive_holder_of_vip(bed: &Testbed) -> Result<()> {
     })?;
     bed.service("holder", Policy::Cluster)?.wait_until_served().map(drop)
 }
+
+/// As with k3s and an overlay network, the directors reach neither kube-proxy's health port nor the pods.
+pub fn blocked_path_is_explained_and_bypassed(bed: &Testbed) -> Result<()> {
+    let _pod = bed.pod("blocked", 1)?;
+    let filter = |hook, rule: &str| {
+        bed.lab.backends.iter().try_for_each(|node| net::filter(&node.netns, hook, rule))
+    };
+    filter("input", "tcp dport 10256 reject with tcp reset")?;
+    filter("forward", "ct state new drop")?;
+    let cluster = bed.service("blocked", Policy::Cluster)?;
+    cluster.wait_for_warning(&["has no healthy backend", ":10256"])?;
+    cluster.wait_for_condition("BackendsUnhealthy")?;
+    filter("forward", "ip saddr != 10.73.0.0/16 ct state new ct status & dnat == 0 drop")?;
+    for service in [bed.service("blocked", Policy::Pods)?, cluster] {
+        service.wait_for_condition("Served")?;
+        service.wait_until_served()?;
+    }
+    ["input", "forward"].into_iter().try_for_each(|hook| filter(hook, ""))
+}
+
+pub fn local_service_follows_its_pod_without_controller(bed: &Testbed) -> Result<()> {
+    let (old, service) = (bed.pod("alone", 1)?, bed.service("alone", Policy::Local)?);
+    service.wait_for_pods([&old])?;
+    let status = bed.lab.directors[0].text("status")?;
+    ensure!(
+        !status.lines().any(|line| line.contains(&service.name) && line.contains("is unhealthy")),
+        "{status}"
+    );
+    bed.take_controller()?.stop()?;
+    drop(old);
+    service.wait_for_pods([&bed.pod("alone", 2)?]).and(bed.start_controller(""))
+}

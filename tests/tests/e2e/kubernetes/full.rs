@@ -7,7 +7,11 @@ use super::{addresses, changes, draining, failures, scale, traffic};
 
 #[test]
 fn services_behave_as_kubernetes_specifies() -> Result<()> {
-    let bed = Testbed::start(Network::Lan, 3)?;
+    ["nftables", "iptables"].into_iter().try_for_each(check_behaviour)
+}
+
+fn check_behaviour(proxy_mode: &str) -> Result<()> {
+    let bed = Testbed::start(Network::Lan, 3, proxy_mode)?;
     bed.run(
         4,
         cases![
@@ -32,6 +36,8 @@ fn services_behave_as_kubernetes_specifies() -> Result<()> {
     bed.run(
         1,
         cases![
+            failures::blocked_path_is_explained_and_bypassed,
+            failures::local_service_follows_its_pod_without_controller,
             draining::cordoned_and_excluded_nodes_drain,
             addresses::only_selected_classes_are_served,
         ],
@@ -40,8 +46,21 @@ fn services_behave_as_kubernetes_specifies() -> Result<()> {
 }
 
 #[test]
+fn rollouts_work_with_bgp_and_iptables() -> Result<()> {
+    let bed = Testbed::start(Network::Bgp, 3, "iptables")?;
+    bed.run(
+        1,
+        cases![
+            traffic::every_policy_serves_both_protocols_and_families,
+            draining::moving_replica_fails_no_request
+        ],
+    );
+    bed.finish()
+}
+
+#[test]
 fn services_survive_rollouts_and_failures() -> Result<()> {
-    let bed = Testbed::start(Network::Lan, 3)?;
+    let bed = Testbed::start(Network::Lan, 3, "nftables")?;
     bed.run(
         2,
         cases![draining::rollout_fails_no_request, draining::moving_replica_fails_no_request],
@@ -62,7 +81,7 @@ fn services_survive_rollouts_and_failures() -> Result<()> {
 
 #[test]
 fn changes_are_fast_with_many_services() -> Result<()> {
-    let bed = Testbed::start(Network::Bgp, 3)?;
+    let bed = Testbed::start(Network::Bgp, 3, "nftables")?;
     bed.run(
         1,
         cases![

@@ -9,6 +9,7 @@ use super::testbed::Protocol::Tcp;
 use super::testbed::{Pod, Policy, SERVICES, Testbed, annotation, ip, ports, throughout};
 
 const SERVICE_COUNT: usize = 500;
+const NODE_COUNT: usize = 500;
 const FIRST_REQUEST_TARGET: Duration = Duration::from_secs(2);
 const POD_CHANGE_TARGET: Duration = Duration::from_millis(300);
 
@@ -86,6 +87,12 @@ fn controller_restart_changes_nothing(bed: &Testbed) -> Result<()> {
         })?;
         Ok(installed)
     })?;
+    until("all conditions are true", TIMEOUT, || {
+        Ok(bed.api().list(SERVICES)?.iter().all(|s| {
+            s["spec"]["selector"]["app"] != "many"
+                || s["status"]["conditions"][0]["status"] == "True"
+        }))
+    })?;
     let (services, objects) = (bed.owner()?.services, bed.api().list(SERVICES)?);
 
     bed.take_controller()?.stop()?;
@@ -115,6 +122,18 @@ fn controller_restart_changes_nothing(bed: &Testbed) -> Result<()> {
 /// ten has the policy `Local`. Returns their pods.
 fn fill_cluster(bed: &Testbed) -> Result<Vec<Pod<'_>>> {
     let pods = bed.pods("many", [1, 2, 3])?;
+    // The further nodes are only API objects. The router refuses their checks.
+    ip(&bed.lab, bed.lab.router(), "route add local 10.99.0.0/22 dev lo")?;
+    for n in bed.lab.backends.len() + 1..=NODE_COUNT {
+        let address =
+            json!({"type": "InternalIP", "address": format!("10.99.{}.{}", n / 250, n % 250 + 1)});
+        let status =
+            json!({"addresses": [address], "conditions": [{"type": "Ready", "status": "True"}]});
+        bed.api().create(
+            "/api/v1/nodes",
+            json!({"metadata": {"name": format!("n{n}")}, "status": status}),
+        )?;
+    }
     let started = Instant::now();
     let create = |index| {
         let policy = if index % 10 == 0 { Policy::Local } else { Policy::Cluster };
@@ -124,7 +143,10 @@ fn fill_cluster(bed: &Testbed) -> Result<Vec<Pod<'_>>> {
         let to = service.address()?;
         service.wait("a pod replies", || service.probe(&bed.client, Tcp, to))?;
     }
-    println!("figure: {SERVICE_COUNT} new Services are served after {:.1?}", started.elapsed());
+    println!(
+        "figure: {SERVICE_COUNT} new Services on {NODE_COUNT} nodes are served after {:.1?}",
+        started.elapsed()
+    );
     Ok(pods)
 }
 

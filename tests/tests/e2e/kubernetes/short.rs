@@ -7,7 +7,7 @@ use super::{addresses, changes, draining, failures, traffic};
 
 #[test]
 fn services_are_served_with_charts_permissions() -> Result<()> {
-    let bed = Testbed::start(Network::Lan, 2)?;
+    let bed = Testbed::start(Network::Lan, 2, "nftables")?;
     bed.run(
         3,
         cases![
@@ -21,6 +21,7 @@ fn services_are_served_with_charts_permissions() -> Result<()> {
     bed.run(
         1,
         cases![
+            failures::blocked_path_is_explained_and_bypassed,
             failures::restarted_controller_catches_up,
             failures::connections_survive_holder_of_vip
         ],

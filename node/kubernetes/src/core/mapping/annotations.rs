@@ -1,13 +1,13 @@
 //! Parses a Service's annotations, and the fields that have an annotation as their alternative.
 
-use std::net::IpAddr;
-
+use holdfast_schema::admin::ServiceSpec;
 use holdfast_schema::config::keys::{HEALTH, LISTENER};
-use holdfast_schema::config::{Fields, Settings, check_name, closest, is_unicast};
+use holdfast_schema::config::{Fields, HealthSpec, Keys, ListenerSpec, Settings, Value, closest};
 use holdfast_schema::prefix::{Prefix, PrefixList};
 
-use crate::core::notice::{Notice, Reason};
-use crate::core::objects::{Family, Service};
+use super::Inputs;
+use crate::core::addresses::claim;
+use crate::core::objects::Service;
 
 pub const PREFIX: &str = "holdfast.internal/";
 
@@ -17,6 +17,7 @@ const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ran
 /// give a Service's author access to the directors or to other machines.
 pub const PERMITTED: &[&str] = &[
     "vips",
+    "pool",
     "sharing-key",
     "mode",
     "tunnel",
@@ -57,96 +58,119 @@ pub const PERMITTED: &[&str] = &[
     "health.skip-vip-check",
 ];
 
-/// Annotations of other load balancers that determine a Service's address, and their equivalents.
-const FOREIGN: [(&str, &str); 5] = [
-    ("metallb.io/loadBalancerIPs", "vips"),
-    ("metallb.universe.tf/loadBalancerIPs", "vips"),
-    ("kube-vip.io/loadbalancerIPs", "vips"),
-    ("metallb.io/allow-shared-ip", "sharing-key"),
-    ("metallb.universe.tf/allow-shared-ip", "sharing-key"),
-];
-
 #[derive(Default)]
 pub struct Annotations {
-    pub vips: Vec<IpAddr>,
-    pub sharing_key: Option<String>,
     pub allow: PrefixList,
     pub listener: Fields,
     pub health: Fields,
+    /// The keys that keep their running values.
+    inherited: Vec<String>,
 }
 
 impl Annotations {
-    /// Parses all annotations. The error describes every wrong one.
-    pub fn parse(service: &Service) -> Result<Annotations, String> {
-        let (mut parsed, mut errors) = (Annotations::default(), Vec::new());
-        for (name, text) in &service.metadata.annotations {
-            if let Some(key) = name.strip_prefix(PREFIX)
-                && let Err(error) = parsed.add(service, key, text.trim())
-            {
-                errors.push(format!("annotation {name}: {error}"));
+    /// Parses the annotations other than those for addresses. A wrong or misspelt one keeps its running value.
+    pub fn parse(inputs: &Inputs<'_>, errors: &mut Vec<String>) -> Annotations {
+        let (mut parsed, mut wrong) = (Annotations::default(), Vec::new());
+        errors.extend(
+            inputs.options.defaults.iter().filter_map(|(key, text)| parsed.add(key, text).err()),
+        );
+        let all = &inputs.service.metadata.annotations;
+        let own = all.iter().filter_map(|(name, text)| Some((name.strip_prefix(PREFIX)?, text)));
+        for (key, text) in own.filter(|(key, _)| !claim::KEYS.contains(key)) {
+            if let Err(error) = parsed.add(key, text) {
+                errors.push(format!("annotation {PREFIX}{key}: {error}"));
+                // Whatever was meant, a mistake must not admit denied clients.
+                let meant = closest(key, PERMITTED.iter().copied()).into_iter().chain(["deny"]);
+                wrong.extend(
+                    meant.filter(|key| !all.contains_key(&format!("{PREFIX}{key}"))).chain([key]),
+                );
+            } else if inputs.withheld.annotations {
+                wrong.push(key);
             }
         }
-        let requested = &service.spec.load_balancer_ip;
-        if !requested.is_empty()
-            && let Err(error) = parsed.request(service, requested)
-        {
-            errors.push(format!("loadBalancerIP: {error}"));
+        wrong.extend(
+            inputs
+                .options
+                .defaults
+                .iter()
+                .filter(|_| inputs.withheld.annotations)
+                .map(|(key, _)| key.as_str()),
+        );
+        if let Some(running) = inputs.running {
+            wrong
+                .into_iter()
+                .filter(|key| PERMITTED.contains(key))
+                .for_each(|key| parsed.inherit(key, running));
         }
-        match source_ranges(service) {
-            Ok(ranges) => parsed.allow = ranges.into(),
-            Err(error) => errors.push(error),
-        }
-        if errors.is_empty() { Ok(parsed) } else { Err(errors.join("; ")) }
+        parsed.allow =
+            source_ranges(inputs.service).map(PrefixList::from).unwrap_or_else(|error| {
+                errors.push(error);
+                inputs
+                    .running
+                    .and_then(|spec| spec.listeners.first())
+                    .map(|l| l.options.allow.clone())
+                    .unwrap_or_default()
+            });
+        parsed
     }
 
-    fn add(&mut self, service: &Service, name: &str, text: &str) -> Result<(), String> {
-        let (key, fields) = match (name, name.strip_prefix("health.")) {
-            ("vips", _) => return text.split(',').try_for_each(|item| self.request(service, item)),
-            ("sharing-key", _) => {
-                self.sharing_key = Some(text.to_owned());
-                return check_name(text).map_err(|error| format!("it {error}"));
+    pub fn add(&mut self, name: &str, text: &str) -> Result<(), String> {
+        let (key, fields) = match name.strip_prefix("health.") {
+            _ if claim::KEYS.contains(&name) => {
+                return Err("an annotation for addresses cannot have a default".into());
             }
-            ("mode", _) if text == "dnat" => {
+            _ if (name, text.trim()) == ("mode", "dnat") => {
                 return Err("use full-nat, dsr-l2 or dsr-tunnel".into());
             }
-            (_, Some(key)) => (HEALTH.key(key), &mut self.health),
-            (_, None) => (LISTENER.key(name), &mut self.listener),
+            Some(key) => (HEALTH.key(key), &mut self.health),
+            None => (LISTENER.key(name), &mut self.listener),
         };
         let key = key.filter(|_| PERMITTED.contains(&name)).ok_or_else(|| not_permitted(name))?;
-        fields.insert(key.name.to_owned(), key.parse_flag(text)?);
+        fields.insert(key.name.to_owned(), key.parse_flag(text.trim())?);
         Ok(())
     }
 
-    fn request(&mut self, service: &Service, text: &str) -> Result<(), String> {
-        let Some(vip) = text.trim().parse().ok().filter(|vip| is_unicast(*vip)) else {
-            return Err(format!(
-                "{text:?} is not a unicast address; write an address from the owner's `vip-pool`"
-            ));
+    /// Restores the inherited values from a listener of the same protocol, on which some defaults depend.
+    pub fn restore(&self, listener: &mut ListenerSpec, running: &ServiceSpec) {
+        let Some(old) = running.listeners.iter().find(|old| old.protocol == listener.protocol)
+        else {
+            return;
         };
-        let family = Family::of(vip);
-        if !service.spec.ip_families.contains(&family) {
-            return Err(format!(
-                "{vip} is an {family:?} address; remove it, or add that family to ipFamilies"
-            ));
+        for key in self.inherited.iter().filter_map(|name| LISTENER.key(name)) {
+            if listener.objection(key).is_none() {
+                listener.set(key.name, old.get(key.name).as_ref());
+            }
         }
-        if let Some(other) = self.vips.iter().find(|other| family.has(**other) && **other != vip) {
-            return Err(format!(
-                "both {other} and {vip} are requested; request one address of each family"
-            ));
-        }
-        self.vips.push(vip);
-        Ok(())
     }
-}
 
-/// Warns of each annotation of another load balancer whose equivalent is missing.
-pub fn ignored(service: &Service) -> Vec<Notice> {
-    let has = |name: &str| service.metadata.annotations.contains_key(name);
-    let ignored =
-        FOREIGN.into_iter().filter(|(name, key)| has(name) && !has(&format!("{PREFIX}{key}")));
-    let texts = ignored
-        .map(|(name, key)| format!("annotation {name} has no effect; set {PREFIX}{key} instead"));
-    texts.map(|text| Notice::new(Reason::IgnoredAnnotation, &text)).collect()
+    fn inherit(&mut self, name: &str, running: &ServiceSpec) {
+        /// A key has its default in the items that it does not suit.
+        fn value<'t, T: Keys + Default + 't>(
+            key: &str,
+            items: impl Iterator<Item = &'t T>,
+        ) -> Option<Value> {
+            items.min_by_key(|item| item.same(&T::default(), key))?.get(key)
+        }
+        let (key, fields, old) = match name.strip_prefix("health.") {
+            Some(key) => {
+                // The check of kube-proxy must follow the Service's fields.
+                let is_own = |health: &&HealthSpec| {
+                    !matches!(key, "type" | "port" | "path") || health.check.path != "/healthz"
+                };
+                (
+                    key,
+                    &mut self.health,
+                    value(key, running.groups.iter().map(|group| &group.health).filter(is_own)),
+                )
+            }
+            None => {
+                (name, &mut self.listener, value::<ListenerSpec>(name, running.listeners.iter()))
+            }
+        };
+        self.inherited.push(name.to_owned());
+        fields.remove(key);
+        fields.extend(old.map(|old| (key.to_owned(), old)));
+    }
 }
 
 fn not_permitted(name: &str) -> String {
@@ -181,8 +205,14 @@ fn source_ranges(service: &Service) -> Result<Vec<Prefix>, String> {
 }
 
 /// Sets each key in the items for which it has an effect, so that a key for TCP suits a Service that also has UDP
-/// ports. A key that suits no item is an error. `table` precedes the key in the annotation's name.
-pub fn apply<T: Settings>(fields: &Fields, table: &str, items: Vec<&mut T>) -> Result<(), String> {
+/// ports. An annotation that suits no item is an error. `table` precedes the key in the annotation's name.
+pub fn apply<T: Settings>(
+    service: &Service,
+    fields: &Fields,
+    table: &str,
+    items: Vec<&mut T>,
+    errors: &mut Vec<String>,
+) {
     let keys = T::section().keys().filter(|key| fields.contains_key(key.name));
     let (count, mut objections) = (items.len(), Vec::new());
     for item in items {
@@ -191,14 +221,13 @@ pub fn apply<T: Settings>(fields: &Fields, table: &str, items: Vec<&mut T>) -> R
         for (key, error) in keys.clone().filter_map(|key| Some((key.name, trial.objection(key)?))) {
             effective.remove(key);
             objections.push(key);
-            if objections.iter().filter(|other| **other == key).count() == count {
-                return Err(format!(
-                    "annotation {PREFIX}{table}{key}: it {} ({})",
-                    error.message, error.hint
-                ));
+            let name = format!("{PREFIX}{table}{key}");
+            if objections.iter().filter(|other| **other == key).count() == count
+                && service.metadata.annotations.contains_key(&name)
+            {
+                errors.push(format!("annotation {name}: it {} ({})", error.message, error.hint));
             }
         }
         item.update(&effective);
     }
-    Ok(())
 }

@@ -5,26 +5,30 @@ use std::net::SocketAddr;
 
 use holdfast_schema::admin::ServiceSpec;
 use holdfast_schema::config::{
-    BackendSpec, CheckType, Fields, HealthSpec, ListenerSpec, NumberSet, Value, is_unicast, limits,
+    BackendSpec, CheckType, Fields, GroupSpec, HealthSpec, ListenerSpec, NumberSet, Value,
+    is_unicast, limits,
 };
+use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 
-use super::{Inputs, Members, has_family};
+use super::{Inputs, Members, has_family, subset};
 use crate::core::notice::{Notice, Reason};
 use crate::core::objects::{Endpoint, Family, Node};
 use crate::core::scope::shorten;
 
 /// How suitable a pod or a node is for new sessions, from best to worst.
 ///
-/// The two middle states become backup tiers. The directors then leave such a backend exactly when a better one has
+/// The middle states become backup tiers. The directors then leave such a backend exactly when a better one has
 /// passed its check, which the controller cannot observe.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
     Ready,
-    /// The node is cordoned or about to be deleted.
+    /// The node is about to be deleted.
     Leaving,
     /// The pods are terminating, but still serving.
     Terminating,
+    /// The node has no serving pod. Its check finds a new pod without the controller.
+    Spare,
     /// Only existing sessions continue.
     Draining,
 }
@@ -49,8 +53,12 @@ impl State {
 
     fn backend(self, name: &str, address: SocketAddr) -> BackendSpec {
         BackendSpec {
-            backup: matches!(self, State::Leaving | State::Terminating),
-            priority: (self == State::Terminating).into(),
+            backup: matches!(self, State::Leaving | State::Terminating | State::Spare),
+            priority: if self == State::Spare {
+                u16::MAX
+            } else {
+                (self == State::Terminating).into()
+            },
             draining: self == State::Draining,
             ..BackendSpec::new(shorten(name), address)
         }
@@ -67,12 +75,17 @@ pub fn fill(mut spec: ServiceSpec, inputs: &Inputs<'_>, warnings: &mut Vec<Notic
         let family = backend_family(inputs, listener, members);
         let is_direct = listener.mode == ForwardingMode::DsrL2;
         let address = |node: &Node| {
-            let ip =
-                node.address(family).filter(|_| !is_direct || inputs.is_adjacent(node, family))?;
+            let ip = inputs
+                .address(node, family)
+                .filter(|_| !is_direct || inputs.is_adjacent(node, family))?;
             Some(SocketAddr::new(ip, 0))
         };
-        let mut backends: Vec<BackendSpec> = match members {
-            Members::AllNodes => all_nodes(inputs, &address, warnings),
+        let running =
+            inputs.running.iter().flat_map(|spec| &spec.groups).find(|old| old.name == group.name);
+        let known: BTreeSet<_> =
+            running.iter().flat_map(|old| &old.backends).map(|backend| backend.address).collect();
+        let mut backends = match members {
+            Members::AllNodes => some_nodes(inputs, running, &address, warnings),
             Members::NodesWithPods => nodes_with_pods(
                 inputs,
                 &pods(inputs, listener, family),
@@ -80,30 +93,21 @@ pub fn fill(mut spec: ServiceSpec, inputs: &Inputs<'_>, warnings: &mut Vec<Notic
                 &address,
                 warnings,
             ),
-            Members::Pods => pods(inputs, listener, family)
-                .into_iter()
-                .map(|(address, (state, _))| {
-                    state.backend(
-                        &format!("pod-{}-{}", address.ip(), address.port()).replace(':', "."),
-                        address,
-                    )
-                })
-                .collect(),
+            Members::Pods => routable_pods(inputs, listener, family, warnings),
         };
         // A backend that Holdfast does not have has no sessions to drain.
-        let running = inputs
-            .running
-            .iter()
-            .flat_map(|spec| &spec.groups)
-            .filter(|old| old.name == group.name);
-        let known: BTreeSet<_> =
-            running.flat_map(|old| &old.backends).map(|backend| backend.address).collect();
         backends.retain(|backend| !backend.draining || known.contains(&backend.address));
         // The Node of a replaced machine may still have the address of its successor.
         backends.sort_by_key(|backend| {
             (backend.address, backend.draining, backend.backup, backend.priority)
         });
         backends.dedup_by_key(|backend| backend.address);
+        if inputs.withheld.further_backends {
+            backends
+                .sort_by_key(|b| (b.draining, b.backup, b.priority, !known.contains(&b.address)));
+            backends.truncate(known.len().max(1));
+            backends.sort_by_key(|backend| backend.address);
+        }
         group.backends = backends.into();
     }
     spec
@@ -115,7 +119,7 @@ fn backend_family(inputs: &Inputs<'_>, listener: &ListenerSpec, members: Members
     let is_reachable = |family: &Family| {
         has_family(&inputs.grant.lip_pool, *family)
             && (members == Members::Pods
-                || inputs.nodes.values().any(|node| node.address(*family).is_some()))
+                || inputs.nodes.values().any(|node| inputs.address(node, *family).is_some()))
     };
     let reachable =
         [own].iter().chain(&inputs.service.spec.ip_families).copied().find(is_reachable);
@@ -160,18 +164,54 @@ fn pods<'a>(inputs: &Inputs<'a>, listener: &ListenerSpec, family: Family) -> Pod
     pods
 }
 
-fn all_nodes(
+fn routable_pods(
     inputs: &Inputs<'_>,
+    listener: &ListenerSpec,
+    family: Family,
+    warnings: &mut Vec<Notice>,
+) -> Vec<BackendSpec> {
+    let mut pods = pods(inputs, listener, family);
+    if pods.keys().any(|address| !inputs.permits(address.ip())) {
+        warnings.push(Notice::new(
+            Reason::Refused,
+            "pods outside the owner's `backend-subnets` receive no traffic; extend that list",
+        ));
+    }
+    // Like kube-proxy, move the UDP flows of a pod that does not serve.
+    pods.retain(|address, (state, _)| {
+        inputs.permits(address.ip())
+            && (*state, listener.transport()) != (State::Draining, Protocol::Udp)
+    });
+    let name =
+        |address: SocketAddr| format!("pod-{}-{}", address.ip(), address.port()).replace(':', ".");
+    pods.into_iter().map(|(address, (state, _))| state.backend(&name(address), address)).collect()
+}
+
+fn some_nodes(
+    inputs: &Inputs<'_>,
+    running: Option<&GroupSpec>,
     address: &dyn Fn(&Node) -> Option<SocketAddr>,
     warnings: &mut Vec<Notice>,
 ) -> Vec<BackendSpec> {
+    let (hosts, is_usable) = (serving_nodes(inputs), |node: &&Node| address(node).is_some());
+    let names: BTreeSet<_> =
+        running.iter().flat_map(|group| &group.backends).map(|backend| &backend.name).collect();
+    let in_use =
+        names.iter().filter_map(|name| inputs.nodes.get(*name)).filter(is_usable).collect();
+    let others = inputs
+        .nodes
+        .iter()
+        .filter(|(name, _)| !names.contains(name))
+        .map(|(_, node)| node)
+        .filter(is_usable);
     let backend = |node| Some(State::of_node(node).backend(&node.name, address(node)?));
-    let mut backends: Vec<_> = inputs.nodes.values().filter_map(backend).collect();
+    let mut backends: Vec<_> =
+        subset::choose(inputs, in_use, others, &hosts).into_iter().filter_map(backend).collect();
     if backends.iter().all(|backend| backend.draining) {
         warnings.push(unusable("no node can receive traffic"));
     }
     // kube-proxy's check also passes without pods, so Holdfast would report a healthy service that refuses every client.
-    if serving_nodes(inputs).is_empty() {
+    if hosts.is_empty() {
         backends.iter_mut().for_each(|backend| backend.draining = true);
     }
     backends
@@ -191,7 +231,9 @@ fn nodes_with_pods(
     let (mut backends, mut unreachable) = (Vec::new(), None);
     for (name, mut counts) in hosts {
         // kube-proxy uses only those of a node's pods that are in the best state.
-        let (Some(node), Some((best, count))) = (inputs.nodes.get(name), counts.pop_first()) else {
+        let (Some(node), Some((best, count))) =
+            (inputs.nodes.get(&shorten(name)), counts.pop_first())
+        else {
             continue;
         };
         match address(node) {
@@ -211,7 +253,34 @@ fn nodes_with_pods(
     {
         warnings.push(unusable("no node with a ready pod can receive traffic"));
     }
+    let included = || inputs.nodes.iter().filter(|(_, node)| !node.is_excluded);
+    if finds_pods(inputs, check)
+        && !inputs.withheld.further_backends
+        && included().nth(subset::quota(inputs)).is_none()
+    {
+        // The caller keeps the best backend of each address.
+        let health = check_overrides(inputs, check, State::Spare);
+        let spare = |(name, node): (&String, _)| {
+            Some(BackendSpec {
+                health: health.clone(),
+                ..State::Spare.backend(name, address(node)?)
+            })
+        };
+        backends.extend(included().filter_map(spare));
+    }
     backends
+}
+
+/// Whether the check passes only on the nodes that have a pod.
+fn finds_pods(inputs: &Inputs<'_>, HealthSpec { check, .. }: &HealthSpec) -> bool {
+    let spec = &inputs.service.spec;
+    match check.kind {
+        CheckType::Http if check.port == spec.health_check_node_port => check.status.is_none(),
+        kind => {
+            kind.protocol() == Some(Protocol::Tcp)
+                && (check.port.is_none() || spec.ports.iter().any(|p| p.node_port == check.port))
+        }
+    }
 }
 
 /// Adapts the check of `healthCheckNodePort` to the state of a node's pods.
@@ -227,7 +296,7 @@ fn check_overrides(inputs: &Inputs<'_>, health: &HealthSpec, pods: State) -> Fie
             NumberSet::parse("200,503", &limits::HTTP_STATUS).ok().map(|set| ("status", set.into()))
         }
         // The node must pass a new check before it returns. Adding and removing this key restarts the check at once.
-        State::Draining => Some(("fall", Value::Number(1))),
+        State::Spare | State::Draining => Some(("fall", Value::Number(1))),
         State::Ready | State::Leaving => None,
     };
     field.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
@@ -235,8 +304,8 @@ fn check_overrides(inputs: &Inputs<'_>, health: &HealthSpec, pods: State) -> Fie
 
 fn unusable(fact: &str) -> Notice {
     let text = format!(
-        "{fact}; a node must not have the label {}, and needs an address of the Service's family, which with dsr-l2 \
-         must be in the directors' subnets",
+        "{fact}; a node must match --node-selector, lack the label {} (see --ignore-exclusion-label), and have an address of \
+         the Service's family in the owner's `backend-subnets`, which with dsr-l2 must also be in the directors' subnets",
         Node::EXCLUDED
     );
     Notice::new(Reason::NodesUnusable, &text)

@@ -1,38 +1,94 @@
 //! Maps a Service, its EndpointSlices and the Nodes to a service.
 //!
-//! [`settings`] derives listeners and empty groups, and [`backends`] fills the groups. The second stage also accepts a
-//! running service, whose backends thus follow the pods while the Service's new settings cannot be applied.
+//! [`settings`] derives listeners and empty groups, and [`backends`] fills the groups.
 
 pub mod annotations;
 pub mod backends;
+pub mod detour;
 pub mod settings;
+mod subset;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use self::detour::Detour;
 use holdfast_schema::admin::{OwnerDocument, ServiceSpec};
 use holdfast_schema::config::ListenerSpec;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
+use serde_json::json;
 
-use super::objects::{EndpointSlice, Family, Ingress, Node, Service};
+use super::addresses::Assignment;
+use super::objects::{EndpointSlice, Family, Ingress, Node, Port, Service};
+use super::options::Options;
 
 /// Everything on which one service depends.
+#[derive(Clone, Copy)]
 pub struct Inputs<'a> {
     pub service: &'a Service,
     pub slices: &'a [&'a EndpointSlice],
+    /// The nodes by the names of their backends.
     pub nodes: &'a BTreeMap<String, Node>,
     pub grant: &'a OwnerDocument,
     /// The service that Holdfast has now.
     pub running: Option<&'a ServiceSpec>,
+    pub options: &'a Options,
+    pub assignment: &'a Assignment,
+    pub detour: Detour,
+    pub withheld: Withheld,
+    /// Whether other services need the room of this one's surplus nodes.
+    pub is_crowded: bool,
+}
+
+/// The changes that are left out after a refusal, so that the others take effect.
+#[derive(Clone, Copy, PartialEq, Default)]
+pub struct Withheld {
+    pub new_ports: bool,
+    pub annotations: bool,
+    pub further_backends: bool,
+}
+
+impl Withheld {
+    /// All combinations, beginning with the empty one.
+    pub fn all() -> [Withheld; 8] {
+        [0, 1, 2, 4, 3, 5, 6, 7].map(|n| Withheld {
+            new_ports: n & 1 != 0,
+            annotations: n & 2 != 0,
+            further_backends: n & 4 != 0,
+        })
+    }
 }
 
 impl Inputs<'_> {
+    /// Whether Holdfast accepts a backend at this address.
+    fn permits(&self, ip: IpAddr) -> bool {
+        let OwnerDocument { backend_subnets, vip_pool, lip_pool, .. } = self.grant;
+        (backend_subnets.is_empty() || contains(backend_subnets, ip))
+            && !contains(vip_pool, ip)
+            && !contains(lip_pool, ip)
+    }
+
+    /// The node's address. The first is preferred, because kube-proxy's nftables mode serves node ports only there by default.
+    fn address(&self, node: &Node, family: Family) -> Option<IpAddr> {
+        let usable = node
+            .internal
+            .iter()
+            .chain(&node.external)
+            .copied()
+            .filter(|ip| family.has(*ip) && self.permits(*ip));
+        usable.min_by_key(|ip| {
+            self.detour.has(Detour::ADJACENT) && !contains(&self.grant.subnets, *ip)
+        })
+    }
+
     /// Whether `dsr-l2` can reach the node.
     fn is_adjacent(&self, node: &Node, family: Family) -> bool {
-        node.address(family)
-            .is_some_and(|ip| self.grant.subnets.iter().any(|subnet| subnet.contains(ip)))
+        self.address(node, family).is_some_and(|ip| contains(&self.grant.subnets, ip))
     }
+}
+
+fn contains(prefixes: &[Prefix], ip: IpAddr) -> bool {
+    prefixes.iter().any(|prefix| prefix.contains(ip))
 }
 
 /// The members of a group.
@@ -67,11 +123,19 @@ fn mode_of(spec: &ServiceSpec, family: Family) -> Option<ForwardingMode> {
 pub fn ingress(service: &Service, vips: &[IpAddr], specs: &[&ServiceSpec]) -> Vec<Ingress> {
     let mut vips = vips.to_vec();
     vips.sort_by_key(|vip| service.spec.ip_families.first() != Some(&Family::of(*vip)));
+    let describe = |port: &Port| match port.protocol.as_str() {
+        "SCTP" => {
+            json!({ "port": port.number(), "protocol": "SCTP", "error": "holdfast.internal/UnsupportedProtocol" })
+        }
+        protocol => json!({ "port": port.number(), "protocol": protocol }),
+    };
+    let has_error = service.spec.ports.iter().any(|port| port.protocol == "SCTP");
+    let ports: Vec<_> = service.spec.ports.iter().filter(|_| has_error).map(describe).collect();
     let entry = |vip: IpAddr| {
         let mut modes = specs.iter().filter_map(|spec| mode_of(spec, Family::of(vip)));
         let ip_mode =
             if modes.all(|mode| mode == ForwardingMode::FullNat) { "Proxy" } else { "VIP" };
-        Ingress { ip: vip.to_string(), ip_mode: ip_mode.to_owned() }
+        Ingress { ip: vip.to_string(), ip_mode: ip_mode.to_owned(), ports: ports.clone() }
     };
     vips.into_iter().map(entry).collect()
 }

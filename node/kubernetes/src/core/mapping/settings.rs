@@ -10,32 +10,55 @@ use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode::{self, DsrL2, FullNat};
 
 use super::annotations::{self, Annotations, PREFIX};
-use super::{Inputs, Members, backends, has_family, mode_of};
+use super::detour::Detour;
+use super::{Inputs, Members, backends, mode_of};
 use crate::core::notice::{Notice, Reason};
 use crate::core::objects::{Family, Port};
 
 /// The port of kube-proxy's own health endpoint.
 const KUBE_PROXY_PORT: u16 = 10_256;
 
-/// Returns the service without backends and without an origin, or the reason why the Service's settings are invalid.
-pub fn derive(inputs: &Inputs<'_>, warnings: &mut Vec<Notice>) -> Result<ServiceSpec, String> {
-    let given = Annotations::parse(inputs.service)?;
-    warnings.extend(annotations::ignored(inputs.service));
-    let ports = supported_ports(inputs, warnings)?;
-    let mut spec = ServiceSpec { sharing_key: given.sharing_key.clone(), ..Default::default() };
-    for family in families(inputs, &given) {
-        let path = Path::choose(inputs, &given, family);
+/// Returns the service without backends and without an origin. Wrong settings are left out, and added to `errors`.
+pub fn derive(
+    inputs: &Inputs<'_>,
+    errors: &mut Vec<String>,
+    warnings: &mut Vec<Notice>,
+) -> ServiceSpec {
+    let (given, service) = (Annotations::parse(inputs, errors), inputs.service);
+    let ports =
+        supported_ports(inputs, warnings).map_err(|error| errors.push(error)).unwrap_or_default();
+    let mut spec =
+        ServiceSpec { sharing_key: inputs.assignment.sharing_key.clone(), ..Default::default() };
+    let is_new = |new: &ListenerSpec| {
+        inputs.running.is_some_and(|old| old.listeners.iter().all(|l| l.name != new.name))
+    };
+    for vip in
+        service.spec.ip_families.iter().filter_map(|family| family.first(&inputs.assignment.vips))
+    {
+        let path = Path::choose(inputs, &given, Family::of(vip));
         warnings.extend(path.limitations(inputs, &given));
         for (protocol, port) in &ports {
-            let listener = path.listener(inputs, &given, *protocol, port)?;
-            let health = default_check(inputs, &listener);
-            spec.groups.push(GroupSpec { health, ..GroupSpec::new(&listener.group) });
-            spec.listeners.push(listener);
+            let listener = path
+                .listener(inputs, &given, vip, *protocol, port)
+                .map_err(|error| errors.push(error));
+            if let Some(listener) =
+                listener.ok().filter(|listener| !(inputs.withheld.new_ports && is_new(listener)))
+            {
+                let health = default_check(inputs, &given, &listener, port);
+                spec.groups.push(GroupSpec { health, ..GroupSpec::new(&listener.group) });
+                spec.listeners.push(listener);
+            }
         }
     }
-    annotations::apply(&given.listener, "", spec.listeners.iter_mut().collect())?;
-    annotations::apply(&given.health, "health.", annotated_checks(&mut spec, &given, &ports)?)?;
-    Ok(spec)
+    annotations::apply(service, &given.listener, "", spec.listeners.iter_mut().collect(), errors);
+    if let Some(running) = inputs.running {
+        spec.listeners.iter_mut().for_each(|listener| given.restore(listener, running));
+    }
+    match annotated_checks(&mut spec, &given, &ports) {
+        Ok(checks) => annotations::apply(service, &given.health, "health.", checks, errors),
+        Err(error) => errors.push(error),
+    }
+    spec
 }
 
 /// The checks to which the annotations apply. With `health.type`, they go to the application instead of kube-proxy.
@@ -53,9 +76,7 @@ fn annotated_checks<'s>(
     let pairs = spec.listeners.iter().zip(&mut spec.groups);
     for (listener, group) in pairs.filter(|(l, _)| protocol.is_none_or(|p| l.transport() == p)) {
         let check = &mut group.health.check;
-        if kind.is_some() {
-            (check.port, check.path) = (None, "/".to_owned());
-        }
+        let mut node_port = None;
         // A node serves the listener's own port only at the VIP.
         if implied.is_some() && listener.mode != FullNat {
             let port = ports.iter().find(|(p, port)| {
@@ -66,7 +87,10 @@ fn annotated_checks<'s>(
                     "annotation {PREFIX}health.type: there is no node port to check; set {PREFIX}health.port"
                 )
             };
-            check.port = Some(port.and_then(|(_, port)| port.node_port).ok_or_else(missing)?);
+            node_port = Some(port.and_then(|(_, port)| port.node_port).ok_or_else(missing)?);
+        }
+        if kind.is_some() {
+            (check.port, check.path) = (node_port, "/".to_owned());
         }
         checks.push(&mut group.health);
     }
@@ -91,18 +115,6 @@ fn supported_ports<'a>(
     warnings
         .extend((ports.len() < all.len()).then(|| Notice::new(Reason::UnsupportedProtocol, text)));
     Ok(ports)
-}
-
-/// The families of the VIPs. A Service that only prefers dual stack does without a family that the pool lacks.
-fn families(inputs: &Inputs<'_>, given: &Annotations) -> Vec<Family> {
-    let spec = &inputs.service.spec;
-    let mut families = spec.ip_families.clone();
-    families.retain(|family| {
-        spec.ip_family_policy != "PreferDualStack"
-            || has_family(&inputs.grant.vip_pool, *family)
-            || given.vips.iter().any(|vip| family.has(*vip))
-    });
-    if families.is_empty() { spec.ip_families.clone() } else { families }
 }
 
 fn sends_client_address(given: &Annotations) -> bool {
@@ -141,7 +153,7 @@ impl Path {
             service.is_local() || (has_node_ports && service.affinity_ms().is_some());
         let mode = match given.listener.get("mode").and_then(ForwardingMode::from_value) {
             Some(mode) => mode,
-            None if needs_source
+            None if (needs_source || !has_node_ports && inputs.detour.has(Detour::NODES))
                 && !sends_client_address(given)
                 && suits_direct_return(inputs, family) =>
             {
@@ -159,7 +171,7 @@ impl Path {
         if self.mode == FullNat && service.is_local() && !is_chosen {
             let text = format!(
                 "pods do not see the addresses of {family:?} clients, because not all nodes are in the directors' \
-                 subnets; set {PREFIX}client-address to proxy-v2 if the pods accept that header, or set {PREFIX}mode \
+                 subnets; leave out the others with --node-selector, set {PREFIX}client-address to proxy-v2 if the pods accept that header, or set {PREFIX}mode \
                  to full-nat to accept this"
             );
             warnings.push(Notice::new(Reason::ClientAddressHidden, &text));
@@ -177,15 +189,15 @@ impl Path {
         &self,
         inputs: &Inputs<'_>,
         given: &Annotations,
+        vip: IpAddr,
         protocol: Protocol,
         port: &Port,
     ) -> Result<ListenerSpec, String> {
-        let vip = given.vips.iter().copied().find(|vip| self.family.has(*vip)).unwrap_or(
-            match self.family {
-                Family::IPv4 => IpAddr::from(Ipv4Addr::UNSPECIFIED),
-                Family::IPv6 => IpAddr::from(Ipv6Addr::UNSPECIFIED),
-            },
-        );
+        let vip = match self.family {
+            _ if !inputs.assignment.is_pinned => vip,
+            Family::IPv4 => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+            Family::IPv6 => IpAddr::from(Ipv6Addr::UNSPECIFIED),
+        };
         let number = port.number().unwrap_or_default();
         // Renaming a listener or a group would end its sessions, so the name does not depend on the policy.
         let name = format!("{}-{number}-v{}", protocol.word(), if vip.is_ipv4() { 4 } else { 6 });
@@ -212,11 +224,26 @@ impl Path {
     }
 }
 
-fn default_check(inputs: &Inputs<'_>, listener: &ListenerSpec) -> HealthSpec {
+fn default_check(
+    inputs: &Inputs<'_>,
+    given: &Annotations,
+    listener: &ListenerSpec,
+    port: &Port,
+) -> HealthSpec {
     // One success is enough, because Kubernetes has already applied the pods' readiness thresholds.
     let mut health = HealthSpec { rise: 1, fall: 2, ..Default::default() };
     let check = &mut health.check;
+    let is_timing = |key: &String| matches!(key.as_str(), "interval" | "timeout" | "rise" | "fall");
+    let is_plain = inputs.detour.has(Detour::PLAIN_CHECK) && given.health.keys().all(is_timing);
+    let node_port = [port]
+        .into_iter()
+        .chain(&inputs.service.spec.ports)
+        .find_map(|p| p.node_port.filter(|_| p.protocol == "TCP"));
     (check.kind, check.port) = match (Members::of(listener, inputs.service), listener.transport()) {
+        (Members::AllNodes | Members::NodesWithPods, _) if is_plain && node_port.is_some() => {
+            (CheckType::Tcp, node_port)
+        }
+        (Members::AllNodes, _) if is_plain => (CheckType::Icmp, None),
         (Members::AllNodes, _) => (CheckType::Http, Some(KUBE_PROXY_PORT)),
         (Members::NodesWithPods, _) => {
             (CheckType::Http, inputs.service.spec.health_check_node_port)

@@ -25,19 +25,24 @@ pub enum Action {
 /// A change of a service.
 pub enum Change {
     Put(ServiceChange),
-    Delete { generation: u64 },
+    /// A dry run, which checks some backends.
+    Try(ServiceChange),
+    Delete {
+        generation: u64,
+    },
 }
 
 /// A write to the API server.
 pub enum Write {
     Finalizers(Vec<String>),
-    Status(Vec<Ingress>),
+    /// The addresses, unless they stay as they are, and all conditions.
+    Status(Option<Vec<Ingress>>, Vec<serde_json::Value>),
     Event(Notice),
 }
 
 /// The result of an [`Action`].
 pub enum Outcome {
-    /// The action succeeded. [`Change::Put`] returns the service.
+    /// The action succeeded. [`Change::Put`] and [`Change::Try`] return the service.
     Done(Option<ServiceDocument>),
     /// The object has changed since it was read.
     Conflict,

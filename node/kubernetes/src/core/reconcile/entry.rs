@@ -5,8 +5,13 @@ use std::time::{Duration, Instant};
 use holdfast_schema::admin::{ServiceDocument, ServiceSpec};
 
 use super::action::{Action, Change, Outcome, Write};
+use super::events::Events;
 use super::pace::{Budget, Requests};
-use super::plan::Plan;
+use super::search::Search;
+use crate::core::addresses::Assignment;
+use crate::core::addresses::claim::Claim;
+use crate::core::mapping::Withheld;
+use crate::core::mapping::detour::Detour;
 use crate::core::notice::{Notice, Reason};
 use crate::core::objects::Service;
 
@@ -14,50 +19,75 @@ use crate::core::objects::Service;
 const REFUSAL_RETRY: Duration = Duration::from_secs(30);
 /// By default, kube-proxy updates its rules at most once a second.
 const KUBE_PROXY_DELAY: Duration = Duration::from_millis(1_100);
-/// A lasting warning is repeated, because the API server deletes Events after an hour.
-const WARNING_REPEAT: Duration = Duration::from_secs(30 * 60);
 const EVENT_INTERVAL: Duration = Duration::from_secs(60);
 /// This interval limits a contest with another controller that writes the same status.
 const PATCH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The time that the directors get to check new backends before their results are requested.
+const CHECK_DELAY: Duration = Duration::from_millis(1_200);
+
+/// The next steps for one Service.
+#[derive(Default)]
+pub struct Plan {
+    pub change: Option<Change>,
+    /// Whether Holdfast lacks a part of the Service.
+    pub is_incomplete: bool,
+    /// The parts that `change` leaves out.
+    pub withheld: Withheld,
+    pub write: Option<Write>,
+    /// Whether kube-proxy must apply `write` before the next change.
+    pub prepares_nodes: bool,
+    pub warnings: Vec<Notice>,
+    /// A problem that becomes a warning if it lasts.
+    pub obstacle: Option<Notice>,
+    pub is_served: bool,
+}
 
 #[derive(Default)]
 pub struct Entry {
     pub service: Option<Box<Service>>,
     pub running: Option<ServiceDocument>,
+    /// It has no families unless the Service should be served.
+    pub claim: Claim,
+    pub assignment: Assignment,
     /// The time of the last successful change. An earlier listing of the services is outdated for this entry.
     pub changed_at: Option<Instant>,
-    /// The time since which the entry has been waiting for permission to allocate an address.
-    pub waiting_since: Option<Instant>,
-    /// Whether the last plan needed no change in Holdfast, or had none that could succeed.
-    pub is_settled: bool,
-    pub has_warnings: bool,
+    /// The variants that Holdfast has refused recently, and the reason for which it refused the whole service.
     pub refused: Vec<ServiceSpec>,
     pub refusal: Option<String>,
     /// The time and the reason of the last change, if it failed.
     pub failure: Option<(Instant, String)>,
+    pub write_failure: Option<Notice>,
     pub holdfast: Requests,
     pub kubernetes: Requests,
+    pub search: Search,
+    pub events: Events,
+    /// A dry run can take seconds, so changes do not wait for it.
+    is_trying: bool,
+    sent_whole: bool,
     retry_at: Option<Instant>,
+    list_at: Option<Instant>,
     /// The version of the Service that a patch has replaced. The next patch waits until the watch delivers a newer one.
     outdated_version: Option<String>,
     prepares_nodes: bool,
-    assigned: Option<Notice>,
-    reported: Vec<Notice>,
-    repeat_at: Option<Instant>,
-    patches: Budget,
-    events: Budget,
+    patch_budget: Budget,
+    event_budget: Budget,
 }
 
 impl Entry {
-    pub fn set_service(&mut self, service: Option<Box<Service>>) {
+    /// Returns whether the addresses must be allocated again.
+    pub fn set_service(&mut self, service: Option<Box<Service>>, claim: Claim) -> bool {
         if self.service.as_ref().map(|old| &old.metadata.uid)
             != service.as_ref().map(|new| &new.metadata.uid)
         {
-            (self.refusal, self.assigned) = (None, None);
-            self.refused.clear();
-            self.reported.clear();
+            (self.refusal, self.refused, self.events, self.write_failure) = Default::default();
         }
-        (self.service, self.is_settled) = (service, false);
+        let [old, new] = [&self.service, &service]
+            .map(|s| s.as_ref().map(|s| s.published()).unwrap_or_default());
+        let is_expected = old == new
+            || old.is_empty() && new.iter().all(|vip| self.assignment.vips.contains(vip));
+        self.service = service;
+        std::mem::replace(&mut self.claim, claim) != self.claim || !is_expected
     }
 
     pub fn is_empty(&self) -> bool {
@@ -67,70 +97,96 @@ impl Entry {
             && !self.kubernetes.in_progress
     }
 
-    fn timers(&mut self) -> [&mut Option<Instant>; 6] {
+    fn timers(&mut self) -> [&mut Option<Instant>; 9] {
         [
             &mut self.retry_at,
-            &mut self.repeat_at,
+            &mut self.list_at,
+            &mut self.search.next_round,
+            &mut self.events.repeat_at,
+            &mut self.events.grace_until,
             &mut self.holdfast.not_before,
             &mut self.kubernetes.not_before,
-            &mut self.patches.not_before,
-            &mut self.events.not_before,
+            &mut self.patch_budget.not_before,
+            &mut self.event_budget.not_before,
         ]
     }
 
     /// The time of the next timer.
     pub fn deadline(&mut self) -> Option<Instant> {
-        self.timers().into_iter().filter_map(|timer| *timer).min()
+        let is_trying = self.is_trying;
+        self.timers().into_iter().filter_map(|timer| *timer).min().filter(|_| !is_trying)
     }
 
-    /// Ends the timers that have expired.
-    pub fn expire(&mut self, now: Instant) {
+    /// Ends the timers that have expired, and returns whether a listing is due.
+    pub fn expire(&mut self, now: Instant) -> bool {
+        let (wants_listing, round) = (
+            self.list_at.is_some_and(|at| at <= now),
+            self.search.next_round.filter(|_| self.is_trying),
+        );
         for timer in self.timers() {
             timer.take_if(|at| *at <= now);
         }
+        self.search.next_round = self.search.next_round.or(round);
         if self.retry_at.is_none() {
             self.refused.clear();
         }
-        if self.repeat_at.is_none() {
-            self.reported.clear();
-        }
+        wants_listing
     }
 
     /// Returns the parts of a plan that may be sent now. A write that hangs or fails does not delay a change of
     /// backends.
-    pub fn start(&mut self, plan: Plan, may_change: bool, now: Instant) -> Vec<Action> {
-        (self.is_settled, self.has_warnings) = (plan.change.is_none(), !plan.warnings.is_empty());
-        self.reported.retain(|notice| plan.warnings.contains(notice));
-        self.refusal.take_if(|_| self.refused.is_empty() && self.is_settled || !self.has_warnings);
-        self.failure.take_if(|_| self.is_settled);
-        let mut actions = Vec::new();
-        if let Some(change) =
-            plan.change.filter(|_| may_change && self.holdfast.may_send() && !self.prepares_nodes)
-        {
-            self.holdfast.in_progress = true;
-            actions.push(Action::Holdfast(change));
-        }
+    pub fn start(&mut self, mut plan: Plan, now: Instant) -> Vec<Action> {
+        self.refusal.take_if(|_| !plan.is_incomplete);
+        self.failure.take_if(|_| matches!(plan.change, None | Some(Change::Try(_))));
+        self.write_failure.take_if(|_| plan.write.is_none());
+        plan.warnings.extend(self.write_failure.clone());
+        self.events.update(plan.warnings, plan.obstacle, plan.is_served, now);
+        // While a change is in progress, the service's existence and addresses are uncertain.
+        let is_certain = !self.holdfast.in_progress;
+        let change = plan.change.filter(|change| match change {
+            _ if !self.holdfast.may_send() || self.prepares_nodes => false,
+            Change::Try(_) => !std::mem::replace(&mut self.is_trying, true),
+            Change::Put(_) | Change::Delete { .. } => {
+                (self.holdfast.in_progress, self.sent_whole) =
+                    (true, plan.withheld == Withheld::default());
+                true
+            }
+        });
+        let mut actions = Vec::from_iter(change.map(Action::Holdfast));
         if let Some(service) = self.service.as_ref().filter(|_| self.kubernetes.may_send()) {
-            // While a change is in progress, the service's existence and addresses are uncertain.
-            let is_certain = !self.holdfast.in_progress || !actions.is_empty();
             let is_current =
                 self.outdated_version.as_ref() != Some(&service.metadata.resource_version);
-            let patch = plan
-                .write
-                .filter(|_| is_certain && is_current && self.patches.take(PATCH_INTERVAL, now));
-            self.prepares_nodes = plan.prepares_nodes && patch.is_some();
-            let write = patch.or_else(|| {
-                let unreported =
-                    plan.warnings.into_iter().find(|notice| !self.reported.contains(notice));
-                let notice = self.assigned.clone().or(unreported)?;
-                self.events.take(EVENT_INTERVAL, now).then_some(Write::Event(notice))
+            let patch = plan.write.filter(|_| {
+                is_certain && is_current && self.patch_budget.take(PATCH_INTERVAL, now)
             });
+            // These warnings concern the patch, so they precede it.
+            let mut urgent = self
+                .events
+                .pending()
+                .filter(|n| matches!(n.reason, Reason::AddressChanged | Reason::WriteFailed));
+            let write = patch
+                .map(|patch| urgent.next().cloned().map_or(patch, Write::Event))
+                .or_else(|| {
+                    let notice = self.events.pending().next()?;
+                    self.event_budget
+                        .take(EVENT_INTERVAL, now)
+                        .then(|| Write::Event(notice.clone()))
+                });
+            self.prepares_nodes = plan.prepares_nodes && matches!(write, Some(Write::Status(..)));
             self.kubernetes.in_progress = write.is_some();
             actions.extend(
                 write.map(|write| Action::Kubernetes(Box::new(service.metadata.clone()), write)),
             );
         }
         actions
+    }
+
+    pub fn finish_trial(&mut self, detour: Detour, outcome: &Outcome, now: Instant) {
+        let has_passed =
+            matches!(outcome, Outcome::Done(Some(ServiceDocument { problem: None, .. })));
+        self.search.record(detour, has_passed, now);
+        (self.is_trying, self.list_at) =
+            (false, has_passed.then(|| now + CHECK_DELAY).or(self.list_at));
     }
 
     pub fn finish_change(&mut self, change: Change, outcome: Outcome, now: Instant) {
@@ -142,27 +198,17 @@ impl Entry {
         self.failure = None;
         match (change, outcome) {
             (_, Outcome::Done(running)) => {
-                if let Some(new) = &running
-                    && self.running.as_ref().is_none_or(|old| old.vips != new.vips)
-                {
-                    let vips: Vec<_> = new.vips.iter().map(ToString::to_string).collect();
-                    let text = format!("Holdfast service {} has {}", new.name, vips.join(" and "));
-                    self.assigned = Some(Notice::new(Reason::AddressAssigned, &text));
-                }
-                // Clients connect as soon as the status has an address, so kube-proxy first gets time to open the node ports.
-                let uses_node_ports = |new: &ServiceDocument| {
-                    new.spec.listeners.iter().all(|l| l.options.backend_port.is_some())
-                };
-                if self.running.is_none() && running.as_ref().is_some_and(uses_node_ports) {
-                    self.kubernetes.not_before = Some(now + KUBE_PROXY_DELAY);
+                match &running {
+                    Some(new) => self.accept(new, now),
+                    None => self.search = Search::default(),
                 }
                 (self.running, self.changed_at) = (running, Some(now));
             }
             (Change::Put(change), Outcome::Refused(reason)) => {
-                // A plan has two candidates: the new settings, and the previous ones with new backends.
-                self.refused.truncate(1);
                 self.refused.insert(0, change.spec);
-                (self.refusal, self.retry_at) = (Some(reason), Some(now + REFUSAL_RETRY));
+                self.refused.truncate(2 * Withheld::all().len());
+                self.refusal = self.refusal.take().filter(|_| !self.sent_whole).or(Some(reason));
+                self.retry_at = Some(now + REFUSAL_RETRY);
             }
             (_, Outcome::Refused(reason) | Outcome::Failed(reason)) => {
                 self.failure = Some((now, reason))
@@ -171,31 +217,60 @@ impl Entry {
         }
     }
 
+    fn accept(&mut self, new: &ServiceDocument, now: Instant) {
+        let (old, detour) = (self.running.as_ref(), Detour::of(&new.spec));
+        if old.is_none_or(|old| old.vips != new.vips) {
+            let vips: Vec<_> = new.vips.iter().map(ToString::to_string).collect();
+            self.events.queue(
+                Reason::AddressAssigned,
+                &format!("Holdfast service {} has {}", new.name, vips.join(" and ")),
+            );
+        }
+        if old.is_some_and(|old| Detour::of(&old.spec) != detour) {
+            self.events.queue(Reason::PathChanged, &detour.describe());
+        }
+        // Clients connect as soon as the status has an address, so kube-proxy first gets time to open the node ports.
+        if old.is_none() && new.spec.listeners.iter().all(|l| l.options.backend_port.is_some()) {
+            self.kubernetes.not_before = Some(now + KUBE_PROXY_DELAY);
+        }
+        if old.is_none_or(|old| old.spec.listeners != new.spec.listeners)
+            || self.search.problem().is_some()
+        {
+            self.list_at = Some(now + CHECK_DELAY);
+        }
+        (self.search.is_current, self.search.chosen) =
+            (false, self.search.chosen.filter(|chosen| *chosen != detour));
+    }
+
     pub fn finish_write(&mut self, version: String, write: Write, outcome: &Outcome, now: Instant) {
-        // A refused Event is dropped. For example, a namespace that is being deleted accepts none.
-        let failed = matches!(
-            (&write, outcome),
-            (_, Outcome::Failed(_))
-                | (Write::Finalizers(_) | Write::Status(_), Outcome::Refused(_))
-        );
+        let mut failed = matches!(outcome, Outcome::Failed(_));
+        match (write, outcome) {
+            // A refused Event is dropped. For example, a namespace that is being deleted accepts none.
+            (Write::Event(_), Outcome::Failed(_)) => {}
+            (Write::Event(notice), _) => self.events.finish(notice, now),
+            (_, Outcome::Refused(reason) | Outcome::Failed(reason)) => {
+                let text = format!(
+                    "the controller cannot update the Service: {reason}; check its permissions and the admission policies"
+                );
+                failed = true;
+                self.write_failure.get_or_insert(Notice::new(Reason::WriteFailed, &text));
+            }
+            _ => (self.outdated_version, self.write_failure) = (Some(version), None),
+        }
         self.kubernetes.finish(failed, now);
         if std::mem::take(&mut self.prepares_nodes) {
             self.holdfast.not_before = Some(now + KUBE_PROXY_DELAY);
         }
-        match write {
-            _ if failed => {}
-            Write::Event(notice) if notice.is_warning() => {
-                self.reported.push(notice);
-                self.repeat_at.get_or_insert(now + WARNING_REPEAT);
-            }
-            Write::Event(notice) => drop(self.assigned.take_if(|pending| *pending == notice)),
-            Write::Finalizers(_) | Write::Status(_) => self.outdated_version = Some(version),
-        }
     }
 
-    /// Forgets the requests in progress.
+    /// Forgets the requests in progress, and what another leader may decide differently.
     pub fn abandon(&mut self) {
-        (self.holdfast.in_progress, self.kubernetes.in_progress, self.prepares_nodes) =
-            (false, false, false);
+        (
+            self.holdfast.in_progress,
+            self.kubernetes.in_progress,
+            self.prepares_nodes,
+            self.is_trying,
+            self.search,
+        ) = Default::default();
     }
 }

@@ -4,10 +4,13 @@
 //! including that of a former leader, is therefore refused.
 
 pub mod action;
+mod condition;
 mod entry;
+mod events;
 mod pace;
 mod plan;
 mod queue;
+mod search;
 mod slices;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,16 +18,22 @@ use std::time::Instant;
 
 use holdfast_schema::admin::{OwnerDocument, ServiceDocument};
 
-use self::action::{Action, Outcome, Update};
-use self::entry::Entry;
-use self::plan::{Plan, Situation};
+use self::action::{Action, Change, Outcome, Update};
+use self::entry::{Entry, Plan};
+use self::plan::Situation;
 use self::queue::Queue;
 use self::slices::Slices;
+use super::addresses::claim::Claim;
+use super::addresses::{self, Claimant};
+use super::mapping::detour::Detour;
 use super::objects::{Kind, Node, Object};
-use super::scope::{Scope, service_name};
+use super::options::Options;
+use super::scope::{Scope, service_name, shorten};
 
 /// The number of requests in progress at which ordinary work waits. Urgent work may use twice as many.
 const MAX_REQUESTS: usize = 6;
+/// The number of dry runs in progress. They do not count as requests.
+const MAX_TRIALS: usize = 4;
 
 /// The numbers of Services by their state.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
@@ -36,6 +45,7 @@ pub struct Counts {
 
 pub struct Reconciler {
     scope: Scope,
+    options: Options,
     /// The entries by the name of their service.
     entries: BTreeMap<String, Entry>,
     slices: Slices,
@@ -50,16 +60,23 @@ pub struct Reconciler {
     /// The Services whose pods have changed or whose work has begun. They overtake changes that affect all Services.
     urgent: Queue,
     ordinary: Queue,
-    /// The Services that wait for [`Reconciler::allocation_horizon`].
-    waiting: BTreeSet<String>,
+    /// The Services that wait for a dry run.
+    waiting: Queue,
+    trials: usize,
+    needs_allocation: bool,
+    /// Whether Holdfast has refused a service while its backends are nearly used up.
+    is_crowded: bool,
+    /// The reason why the services cannot be listed.
+    outage: Option<String>,
     timers: BTreeSet<(Instant, String)>,
     in_progress: usize,
 }
 
 impl Reconciler {
-    pub fn new(scope: Scope) -> Reconciler {
+    pub fn new(scope: Scope, options: Options) -> Reconciler {
         Reconciler {
             scope,
+            options,
             entries: BTreeMap::new(),
             slices: Slices::default(),
             nodes: BTreeMap::new(),
@@ -69,7 +86,11 @@ impl Reconciler {
             accepted_at: None,
             urgent: Queue::default(),
             ordinary: Queue::default(),
-            waiting: BTreeSet::new(),
+            waiting: Queue::default(),
+            trials: 0,
+            needs_allocation: true,
+            is_crowded: false,
+            outage: None,
             timers: BTreeSet::new(),
             in_progress: 0,
         }
@@ -78,11 +99,11 @@ impl Reconciler {
     /// Ends a term as the leader. The next term needs new listings, because another leader may act in between.
     pub fn suspend(&mut self) {
         self.current.clear();
-        (self.grant, self.in_progress) = (None, 0);
+        (self.grant, self.in_progress, self.trials) = (None, 0, 0);
         self.entries.values_mut().for_each(Entry::abandon);
     }
 
-    /// Whether all listings are complete. No request is sent otherwise.
+    /// Whether all listings are complete. Nothing is changed otherwise.
     pub fn is_current(&self) -> bool {
         self.current.len() == Kind::ALL.len() && self.grant.is_some()
     }
@@ -109,7 +130,9 @@ impl Reconciler {
                 };
                 let listed: BTreeSet<_> = objects.iter().filter_map(name).collect();
                 let absent = self.entries.iter_mut().filter(|(name, _)| !listed.contains(*name));
-                absent.for_each(|(_, entry)| entry.set_service(None));
+                absent.for_each(|(_, entry)| {
+                    self.needs_allocation |= entry.set_service(None, Claim::default())
+                });
             }
         }
         self.current.remove(&kind);
@@ -127,13 +150,20 @@ impl Reconciler {
                 let is_relevant = exists
                     && (is_running
                         || self.scope.serves(&service)
-                        || self.scope.has_finalizer(&service));
+                        || self.scope.has_finalizer(&service)
+                        || service.condition(&self.scope.condition).is_some());
                 if is_relevant || self.entries.contains_key(&name) {
                     self.ordinary.push(&name);
-                    self.entries
+                    let claim = if exists && self.scope.serves(&service) {
+                        Claim::of(&service)
+                    } else {
+                        Claim::default()
+                    };
+                    self.needs_allocation |= self
+                        .entries
                         .entry(name)
                         .or_default()
-                        .set_service(is_relevant.then_some(service));
+                        .set_service(is_relevant.then_some(service), claim);
                 }
             }
             Object::EndpointSlice(slice) => {
@@ -147,13 +177,14 @@ impl Reconciler {
                     }
                 }
             }
-            Object::Node(node) => {
-                if self.nodes.remove(&node.name).as_ref() != exists.then_some(&node)
+            Object::Node(mut node) => {
+                self.options.adapt(&mut node);
+                if self.nodes.remove(&shorten(&node.name)).as_ref() != exists.then_some(&node)
                     && self.current.contains(&Kind::Node)
                 {
                     self.plan_all();
                 }
-                self.nodes.extend(exists.then(|| (node.name.clone(), node)));
+                self.nodes.extend(exists.then(|| (shorten(&node.name), node)));
             }
         }
     }
@@ -165,20 +196,34 @@ impl Reconciler {
         for name in listed.keys() {
             self.entries.entry(name.clone()).or_default();
         }
-        let grant_changed = self.grant.as_ref().is_none_or(|(grant, _)| *grant != owner);
-        let mut has_room = grant_changed;
+        let used: usize = listed
+            .values()
+            .flat_map(|service| &service.spec.groups)
+            .map(|group| group.backends.len())
+            .sum();
+        let is_full = owner.max_backends.is_some_and(|max| used > max as usize / 100 * 98);
+        let is_crowded = is_full && self.entries.values().any(|entry| entry.refusal.is_some());
+        let mut has_room = std::mem::replace(&mut self.is_crowded, is_crowded) != is_crowded
+            || self.grant.as_ref().is_none_or(|(old, _)| {
+                *old != OwnerDocument { draining_vips: old.draining_vips.clone(), ..owner.clone() }
+            });
+        if has_room {
+            self.plan_all();
+        }
         for (name, entry) in &mut self.entries {
-            let running = listed.remove(name);
-            let is_outdated =
-                entry.holdfast.in_progress || entry.changed_at.is_some_and(|at| at >= requested_at);
-            if !is_outdated && entry.running != running {
-                has_room |= frees_resources(entry.running.as_ref(), running.as_ref());
-                (entry.running, entry.is_settled) = (running, false);
-                self.ordinary.push(name);
-            } else if grant_changed || entry.running.is_none() {
+            let mut running = listed.remove(name);
+            if entry.holdfast.in_progress || entry.changed_at.is_some_and(|at| at >= requested_at) {
+                continue;
+            }
+            if running.as_mut().is_none_or(|new| entry.search.observe(new.problem.take()))
+                || entry.running != running
+            {
                 self.ordinary.push(name);
             }
+            has_room |= frees_resources(entry.running.as_ref(), running.as_ref());
+            entry.running = running;
         }
+        self.needs_allocation = true;
         self.grant = Some((owner, requested_at));
         if has_room {
             self.retry_refused();
@@ -198,20 +243,56 @@ impl Reconciler {
         for (name, entry) in self.entries.iter_mut().filter(|(_, entry)| !entry.refused.is_empty())
         {
             entry.refused.clear();
-            entry.is_settled = false;
+
             self.ordinary.push(name);
         }
     }
 
-    /// Services that began to wait by this time may allocate an address. Holdfast can lose services in a recovery, so
-    /// an allocation waits for a new listing, and until the lost services have regained their addresses.
-    fn allocation_horizon(&self) -> Option<Instant> {
-        let is_lost = |entry: &Entry| {
-            entry.running.is_none()
-                && !entry.is_settled
-                && entry.service.as_ref().is_some_and(|service| !service.published().is_empty())
-        };
-        self.grant.as_ref().map(|(_, at)| *at).filter(|_| !self.entries.values().any(is_lost))
+    /// Records why the services cannot be listed. The Services without an address then get an Event.
+    pub fn set_outage(&mut self, reason: Option<String>) {
+        self.outage = reason;
+    }
+
+    fn allocate(&mut self) {
+        let Some((grant, _)) = &self.grant else { return };
+        let mut claimants = Vec::from_iter(
+            self.entries.iter().filter(|(_, entry)| !entry.claim.families.is_empty()).filter_map(
+                |(name, entry)| {
+                    let (published, running) =
+                        (entry.service.as_ref()?.published(), entry.running.as_ref());
+                    let claimant = Claimant {
+                        name,
+                        claim: &entry.claim,
+                        published,
+                        running,
+                        previous: &entry.assignment.vips,
+                    };
+                    running.is_none_or(|running| self.scope.owns(running)).then_some(claimant)
+                },
+            ),
+        );
+        claimants.sort_by_key(|claimant| &claimant.claim.created);
+        let services = self
+            .entries
+            .values()
+            .flat_map(|entry| &entry.running)
+            .map(|service| (service, self.scope.owns(service)));
+        let results = claimants.iter().zip(addresses::allocate(
+            grant,
+            &self.options.pools,
+            &claimants,
+            services,
+        ));
+        for (name, assignment) in Vec::from_iter(
+            results.map(|(claimant, assignment)| (claimant.name.to_owned(), assignment)),
+        ) {
+            if let Some(entry) =
+                self.entries.get_mut(&name).filter(|entry| entry.assignment != assignment)
+            {
+                entry.assignment = assignment;
+                self.ordinary.push(&name);
+            }
+        }
     }
 
     /// Returns the requests to send now, each with the name of its service. Each needs a call of
@@ -222,10 +303,13 @@ impl Reconciler {
         {
             self.ordinary.push(&name);
         }
+        if self.is_current() && std::mem::take(&mut self.needs_allocation) {
+            self.allocate();
+        }
         let mut actions = Vec::new();
         while let Some(name) = self.next_name() {
             for action in self.advance(&name, now).unwrap_or_default() {
-                self.in_progress += 1;
+                *self.counter(&action) += 1;
                 actions.push((name.clone(), action));
             }
         }
@@ -233,37 +317,38 @@ impl Reconciler {
     }
 
     fn next_name(&mut self) -> Option<String> {
-        if !self.is_current() || self.in_progress >= 2 * MAX_REQUESTS {
+        let reports_outage =
+            self.grant.is_none() && self.outage.is_some() && self.current.contains(&Kind::Service);
+        if !(self.is_current() || reports_outage) || self.in_progress >= 2 * MAX_REQUESTS {
             return None;
         }
         let urgent = self.urgent.pop();
         if urgent.is_some() || self.in_progress >= MAX_REQUESTS {
             return urgent;
         }
-        self.ordinary.pop().or_else(|| {
-            let horizon = self.waiting.first().and_then(|_| self.allocation_horizon())?;
-            let is_due = |name: &&String| self.entries[*name].waiting_since <= Some(horizon);
-            self.waiting.iter().find(is_due).cloned()
-        })
+        self.ordinary.pop().or_else(|| (self.trials < MAX_TRIALS).then(|| self.waiting.pop())?)
+    }
+
+    fn counter(&mut self, action: &Action) -> &mut usize {
+        if matches!(action, Action::Holdfast(Change::Try(_))) {
+            &mut self.trials
+        } else {
+            &mut self.in_progress
+        }
     }
 
     fn advance(&mut self, name: &str, now: Instant) -> Option<Vec<Action>> {
-        self.waiting.remove(name);
-        self.entries.get_mut(name)?.expire(now);
-        let plan = self.plan(name)?;
-        let entry = self.entries.get(name)?;
-        let allocates = plan.change.is_some()
-            && entry.running.is_none()
-            && entry.holdfast.may_send()
-            && entry.service.as_ref().is_some_and(|service| service.published().is_empty());
-        let since = entry.waiting_since.unwrap_or(now);
-        let waits = allocates && self.allocation_horizon().is_none_or(|horizon| horizon < since);
-        self.wants_listing |= waits && entry.waiting_since.is_none();
-        self.waiting.extend(waits.then(|| name.to_owned()));
-
+        self.wants_listing |= self.entries.get_mut(name)?.expire(now);
+        let mut plan = self.plan(name)?;
+        if plan
+            .change
+            .take_if(|change| matches!(change, Change::Try(_)) && self.trials >= MAX_TRIALS)
+            .is_some()
+        {
+            self.waiting.push(name);
+        }
         let entry = self.entries.get_mut(name)?;
-        entry.waiting_since = waits.then_some(since);
-        let actions = entry.start(plan, !waits, now);
+        let actions = entry.start(plan, now);
         self.timers.extend(entry.deadline().map(|at| (at, name.to_owned())));
         // The entry of a deleted service stays until the next listing, because an earlier listing would revive it.
         if entry.is_empty() && entry.changed_at < self.grant.as_ref().map(|(_, at)| *at) {
@@ -274,33 +359,42 @@ impl Reconciler {
 
     fn plan(&self, name: &str) -> Option<Plan> {
         let entry = self.entries.get(name)?;
-        let situation = Situation {
-            scope: &self.scope,
-            grant: &self.grant.as_ref()?.0,
-            nodes: &self.nodes,
-            slices: &self.slices.of(name),
-            service: entry.service.as_deref(),
-            running: entry.running.as_ref(),
-            refused: &entry.refused,
-            refusal: entry.refusal.as_deref(),
-            is_allocated: &|vip| {
-                self.entries
-                    .values()
-                    .flat_map(|e| &e.running)
-                    .any(|other| other.vips.contains(&vip))
-            },
+        let Some((grant, _)) = &self.grant else {
+            entry
+                .service
+                .as_ref()
+                .filter(|service| service.ingress().is_empty() || !self.scope.serves(service))?;
+            return Some(Plan {
+                warnings: vec![plan::unavailable(self.outage.as_ref()?)],
+                ..Plan::default()
+            });
         };
-        Some(situation.plan())
+        let Reconciler { scope, options, nodes, .. } = self;
+        Some(
+            Situation {
+                scope,
+                options,
+                grant,
+                nodes,
+                slices: &self.slices.of(name),
+                entry,
+                is_crowded: self.is_crowded,
+            }
+            .plan(),
+        )
     }
 
     /// Records the result of a request.
     pub fn finish(&mut self, name: &str, action: Action, outcome: Outcome, now: Instant) {
-        self.in_progress -= 1;
+        *self.counter(&action) -= 1;
         self.urgent.push(name);
         let Some(entry) = self.entries.get_mut(name) else { return };
         match action {
             Action::Kubernetes(service, write) => {
                 entry.finish_write(service.resource_version, write, &outcome, now)
+            }
+            Action::Holdfast(Change::Try(change)) => {
+                entry.finish_trial(Detour::of(&change.spec), &outcome, now)
             }
             Action::Holdfast(change) => {
                 let mut has_room = false;
@@ -308,6 +402,15 @@ impl Reconciler {
                     Outcome::Done(new) => {
                         has_room = frees_resources(entry.running.as_ref(), new.as_ref());
                         self.accepted_at = Some(now);
+                        self.needs_allocation |= has_room
+                            || new.as_ref().is_some_and(|new| {
+                                new.vips != entry.assignment.vips || entry.claim.families.is_empty()
+                            });
+                        if let (Some((grant, _)), Some(old), None) =
+                            (&mut self.grant, &entry.running, new)
+                        {
+                            grant.draining_vips.extend(&old.vips);
+                        }
                     }
                     Outcome::Conflict => self.wants_listing = true,
                     Outcome::Refused(_) | Outcome::Failed(_) => {}
@@ -342,7 +445,7 @@ impl Reconciler {
                 || !entry.running.as_ref().is_some_and(|running| self.scope.owns(running))
             {
                 counts.pending += 1;
-            } else if entry.has_warnings || entry.failure.is_some() {
+            } else if !entry.events.warnings.is_empty() || entry.failure.is_some() {
                 counts.warning += 1;
             } else {
                 counts.served += 1;

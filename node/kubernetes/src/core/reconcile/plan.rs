@@ -1,47 +1,40 @@
 //! Compares one Service with its service, and determines the next change on each side.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
-use holdfast_schema::admin::{OwnerDocument, ServiceChange, ServiceDocument, ServiceSpec};
+use holdfast_schema::admin::{OwnerDocument, ServiceChange, ServiceSpec};
 
 use super::action::{Change, Write};
-use crate::core::mapping::{Inputs, backends, ingress, settings};
+use super::condition;
+use super::entry::{Entry, Plan};
+use crate::core::addresses::Assignment;
+use crate::core::mapping::detour::Detour;
+use crate::core::mapping::{Inputs, Withheld, backends, ingress, settings};
 use crate::core::notice::{Notice, Reason};
-use crate::core::objects::{EndpointSlice, Node, Service};
+use crate::core::objects::{EndpointSlice, Family, Ingress, Node, Service};
+use crate::core::options::Options;
 use crate::core::scope::Scope;
 
 /// The state on which a plan is based.
 pub struct Situation<'a> {
     pub scope: &'a Scope,
+    pub options: &'a Options,
     pub grant: &'a OwnerDocument,
     pub nodes: &'a BTreeMap<String, Node>,
     pub slices: &'a [&'a EndpointSlice],
-    pub service: Option<&'a Service>,
-    pub running: Option<&'a ServiceDocument>,
-    /// The services that Holdfast has refused recently, and that must not be sent again yet.
-    pub refused: &'a [ServiceSpec],
-    /// The reason for the last refusal.
-    pub refusal: Option<&'a str>,
-    /// Returns whether any service of the owner has this VIP.
-    pub is_allocated: &'a dyn Fn(IpAddr) -> bool,
-}
-
-#[derive(Default)]
-pub struct Plan {
-    pub change: Option<Change>,
-    pub write: Option<Write>,
-    /// Whether kube-proxy must apply `write` before the next change.
-    pub prepares_nodes: bool,
-    pub warnings: Vec<Notice>,
+    pub entry: &'a Entry,
+    pub is_crowded: bool,
 }
 
 impl Situation<'_> {
     pub fn plan(&self) -> Plan {
-        let Some(service) = self.service.filter(|service| self.scope.serves(service)) else {
+        let Some(service) =
+            self.entry.service.as_deref().filter(|service| self.scope.serves(service))
+        else {
             return self.release();
         };
-        let Some(foreign) = self.running.filter(|running| !self.scope.owns(running)) else {
+        let Some(foreign) = self.entry.running.as_ref().filter(|running| !self.scope.owns(running))
+        else {
             return self.serve(service);
         };
         let name = format!("{}/{}", self.grant.name, foreign.name);
@@ -50,113 +43,238 @@ impl Situation<'_> {
              owner, or run `holdfast service remove {name}` if that cluster no longer exists",
             foreign.spec.origin
         );
+        let warnings = vec![Notice::new(Reason::NameInUse, &text)];
+        // A cluster that was restored from a backup still shows the address, and regains it after the removal.
         Plan {
-            write: self.withdrawal(service),
-            warnings: vec![Notice::new(Reason::NameInUse, &text)],
+            write: self.status(service, None, warnings.first(), None),
+            warnings,
             ..Plan::default()
         }
     }
 
     /// Removes the status, the service and the finalizer, in this order. The service shows which addresses in the
-    /// status are Holdfast's.
+    /// status are Holdfast's. A status that cannot be written does not keep the service.
     fn release(&self) -> Plan {
-        let mut plan = Plan::default();
-        match (self.service, self.running.filter(|running| self.scope.owns(running))) {
-            (Some(service), Some(running))
-                if service.published().iter().any(|ip| running.vips.contains(ip)) =>
-            {
-                plan.write = Some(Write::Status(Vec::new()));
-            }
-            (_, Some(running)) => {
-                plan.change = Some(Change::Delete { generation: running.generation })
-            }
-            (Some(service), None) if self.scope.has_finalizer(service) => {
-                let others = service
-                    .metadata
-                    .finalizers
-                    .iter()
-                    .filter(|name| **name != self.scope.finalizer);
-                plan.write = Some(Write::Finalizers(others.cloned().collect()));
-            }
-            (_, None) => {}
+        let (service, running) = (
+            self.entry.service.as_deref(),
+            self.entry.running.as_ref().filter(|r| self.scope.owns(r)),
+        );
+        let status = service.and_then(|service| {
+            let is_published =
+                running.is_some_and(|r| service.published().iter().any(|ip| r.vips.contains(ip)));
+            condition::write(service, is_published.then(Vec::new), &self.scope.condition, None)
+        });
+        let may_delete = status.is_none() || self.entry.write_failure.is_some();
+        let finalizers = service
+            .filter(|s| may_delete && running.is_none() && self.scope.has_finalizer(s))
+            .map(|service| {
+                Write::Finalizers(
+                    service
+                        .metadata
+                        .finalizers
+                        .iter()
+                        .filter(|name| **name != self.scope.finalizer)
+                        .cloned()
+                        .collect(),
+                )
+            });
+        let change = running
+            .filter(|_| may_delete)
+            .map(|running| Change::Delete { generation: running.generation });
+        Plan { change, write: finalizers.or(status), obstacle: self.failure(), ..Plan::default() }
+    }
+
+    fn failure(&self) -> Option<Notice> {
+        self.entry.failure.as_ref().map(|(_, reason)| unavailable(reason))
+    }
+
+    fn status(
+        &self,
+        service: &Service,
+        ingress: Option<Vec<Ingress>>,
+        obstacle: Option<&Notice>,
+        warning: Option<&Notice>,
+    ) -> Option<Write> {
+        let kind = &self.scope.condition;
+        condition::write(
+            service,
+            ingress,
+            kind,
+            Some(condition::build(service, kind, obstacle, warning)),
+        )
+    }
+
+    fn inputs<'s>(&'s self, service: &'s Service) -> Inputs<'s> {
+        let Situation { options, grant, nodes, slices, entry, is_crowded, .. } = *self;
+        let running = entry.running.as_ref().map(|running| &running.spec);
+        // No check would show that the pods of such a Service are unreachable.
+        let is_uncheckable = service.spec.allocate_load_balancer_node_ports == Some(false)
+            && service.spec.ports.iter().all(|p| p.protocol != "TCP");
+        let detour = entry
+            .search
+            .chosen
+            .or(running.map(Detour::of))
+            .or(is_uncheckable.then_some(Detour::NODES))
+            .unwrap_or_default();
+        Inputs {
+            service,
+            slices,
+            nodes,
+            grant,
+            running,
+            options,
+            assignment: &entry.assignment,
+            detour,
+            withheld: Withheld::default(),
+            is_crowded,
         }
-        plan
     }
 
     fn serve(&self, service: &Service) -> Plan {
-        let mut plan = Plan::default();
-        let mut next = self.next_spec(service, &mut plan.warnings);
-        if let Some(running) = self.running {
+        let (entry, inputs, mut plan) = (self.entry, self.inputs(service), Plan::default());
+        let (mut next, has_pods) =
+            (self.next_spec(inputs, &mut plan), !backends::serving_nodes(&inputs).is_empty());
+        if let Some(running) = &entry.running {
             // Nodes accept a VIP's packets only with `ipMode: VIP`. That mode therefore enters the status before direct
             // server return begins, and leaves it afterwards.
             let upcoming =
-                next.as_ref().filter(|_| self.refusal.is_none()).unwrap_or(&running.spec);
+                next.as_ref().filter(|_| entry.refusal.is_none()).unwrap_or(&running.spec);
             let status = ingress(service, &running.vips, &[&running.spec, upcoming]);
-            if status != service.ingress() {
-                plan.prepares_nodes = status != ingress(service, &running.vips, &[&running.spec]);
-                plan.write = Some(Write::Status(status));
-            }
-        } else if next.is_none() {
-            plan.write = self.withdrawal(service);
-            return plan;
+            plan.prepares_nodes = status != service.ingress()
+                && status != ingress(service, &running.vips, &[&running.spec]);
+            plan.obstacle = condition::obstacle(has_pods, entry.search.observed.as_ref());
+            plan.is_served = plan.obstacle.is_none() && status == service.ingress();
+            plan.write =
+                self.status(service, Some(status), plan.obstacle.as_ref(), plan.warnings.first());
+            plan.warnings.extend(service.published().into_iter().find_map(|old| {
+                let new = Family::of(old).first(&running.vips).filter(|new| *new != old && !entry.claim.requested.contains(new))?;
+                let text = format!("the address changes from {old} to {new}; update DNS, or request {old} to return to it or to see what prevents that");
+                Some(Notice::new(Reason::AddressChanged, &text))
+            }));
+        } else if next.is_none() || entry.failure.is_some() {
+            // The Service keeps its status, so that it can regain its address, until another service has that address.
+            let cause = plan
+                .warnings
+                .iter()
+                .find(|notice| matches!(notice.reason, Reason::InvalidSettings | Reason::Refused));
+            let waiting =
+                || Notice::new(Reason::Pending, "another service is still releasing the address");
+            plan.obstacle = self.failure().or(cause.cloned()).or_else(|| Some(waiting()));
+            plan.write = self.status(
+                service,
+                entry.assignment.has_stale_status.then(Vec::new),
+                plan.obstacle.as_ref(),
+                None,
+            );
+            plan.warnings.extend(service.published().first().filter(|_| entry.assignment.has_stale_status).map(|old| {
+Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old}, because another service has that address"))
+}));
         }
-        if !self.scope.has_finalizer(service) {
+        plan.obstacle = self.failure().or(plan.obstacle);
+        if !self.scope.has_finalizer(service) && (next.is_some() || entry.running.is_some()) {
             let finalizers = service.metadata.finalizers.iter().chain([&self.scope.finalizer]);
             plan.write = Some(Write::Finalizers(finalizers.cloned().collect()));
             // A new address is allocated only after the finalizer guarantees its release.
-            next.take_if(|_| self.running.is_none() && service.published().is_empty());
+            next.take_if(|_| entry.running.is_none() && service.published().is_empty());
         }
-        plan.change = next.filter(|_| !plan.prepares_nodes).map(|spec| {
-            let expected_generation = Some(self.running.map_or(0, |running| running.generation));
-            Change::Put(ServiceChange {
-                spec,
-                expected_generation,
-                preferred_vips: service.published(),
-            })
-        });
+        let expected_generation =
+            Some(entry.running.as_ref().map_or(0, |running| running.generation));
+        let request =
+            |spec| ServiceChange { spec, expected_generation, preferred_vips: Vec::new() };
+        plan.change = match next {
+            Some(spec) => (!plan.prepares_nodes).then(|| Change::Put(request(spec))),
+            None => has_pods
+                .then(|| self.trial(Inputs { withheld: plan.withheld, ..inputs }))
+                .flatten()
+                .map(|spec| Change::Try(request(spec))),
+        };
         plan
     }
 
-    /// The service to send, if any. If the Service's settings are invalid or refused, only the backends change.
-    fn next_spec(&self, service: &Service, warnings: &mut Vec<Notice>) -> Option<ServiceSpec> {
-        let running = self.running.map(|running| &running.spec);
+    fn build(
+        &self,
+        inputs: Inputs<'_>,
+        errors: &mut Vec<String>,
+        warnings: &mut Vec<Notice>,
+    ) -> ServiceSpec {
+        let previous =
+            self.entry.running.as_ref().filter(|_| inputs.withheld.annotations).map(|running| {
+                Assignment {
+                    vips: running.vips.clone(),
+                    sharing_key: running.spec.sharing_key.clone(),
+                    ..inputs.assignment.clone()
+                }
+            });
         let inputs =
-            Inputs { service, slices: self.slices, nodes: self.nodes, grant: self.grant, running };
-        let effect = if running.is_some() {
-            "the previous settings stay in use"
+            Inputs { assignment: previous.as_ref().unwrap_or(inputs.assignment), ..inputs };
+        let origin = self.scope.origin(inputs.service, inputs.detour);
+        backends::fill(
+            ServiceSpec { origin, ..settings::derive(&inputs, errors, warnings) },
+            &inputs,
+            warnings,
+        )
+    }
+
+    /// The service to send, if any. After a refusal, it is the most complete variant that Holdfast has not refused.
+    fn next_spec(&self, inputs: Inputs<'_>, plan: &mut Plan) -> Option<ServiceSpec> {
+        let (entry, mut errors) = (self.entry, self.entry.claim.errors.clone());
+        plan.warnings.clone_from(&entry.assignment.warnings);
+        let whole = self.build(inputs, &mut errors, &mut plan.warnings);
+        let effect = if inputs.running.is_some() {
+            "a part of the Service's settings is not applied"
         } else {
             "the Service is not served"
         };
-        match settings::derive(&inputs, warnings) {
-            Ok(spec) => {
-                let spec = backends::fill(
-                    ServiceSpec { origin: self.scope.origin(service), ..spec },
-                    &inputs,
-                    warnings,
-                );
-                if running == Some(&spec) {
-                    return None;
-                }
-                warnings
-                    .extend(self.refusal.map(|reason| {
-                        Notice::new(Reason::Refused, &format!("{effect}: {reason}"))
-                    }));
-                if !self.refused.contains(&spec) {
-                    return Some(spec);
-                }
-            }
-            Err(error) => {
-                *warnings =
-                    vec![Notice::new(Reason::InvalidSettings, &format!("{effect}: {error}"))]
-            }
+        if !errors.is_empty() {
+            plan.warnings.insert(
+                0,
+                Notice::new(Reason::InvalidSettings, &format!("{effect}: {}", errors.join("; "))),
+            );
+            inputs.running?;
         }
-        let spec = backends::fill(running?.clone(), &inputs, warnings);
-        (running != Some(&spec) && !self.refused.contains(&spec)).then_some(spec)
+        if inputs.running == Some(&whole) || whole.listeners.is_empty() {
+            return None;
+        }
+        plan.warnings.extend(
+            entry
+                .refusal
+                .iter()
+                .map(|reason| Notice::new(Reason::Refused, &format!("{effect}: {reason}"))),
+        );
+        plan.is_incomplete = true;
+        let reduce = |withheld| {
+            (withheld, self.build(Inputs { withheld, ..inputs }, &mut Vec::new(), &mut Vec::new()))
+        };
+        let mut variants = [(Withheld::default(), whole)]
+            .into_iter()
+            .chain(Withheld::all().into_iter().skip(1).map(reduce));
+        let (withheld, spec) = variants
+            .find(|(_, spec)| !spec.listeners.is_empty() && !entry.refused.contains(spec))?;
+        plan.withheld = withheld;
+        Some(spec).filter(|spec| inputs.running != Some(spec))
     }
 
-    /// A Service without a service keeps its status, so that it can regain its address, until another service has that
-    /// address.
-    fn withdrawal(&self, service: &Service) -> Option<Write> {
-        service.published().into_iter().any(self.is_allocated).then(|| Write::Status(Vec::new()))
+    /// The service with the next path to try. A path that gives the same service as an earlier one is skipped.
+    fn trial(&self, inputs: Inputs<'_>) -> Option<ServiceSpec> {
+        let mut earlier = Vec::<ServiceSpec>::new();
+        for detour in self.entry.search.candidates(Detour::of(inputs.running?)) {
+            let spec = self.build(Inputs { detour, ..inputs }, &mut Vec::new(), &mut Vec::new());
+            if !self.entry.search.has_tried(detour)
+                && earlier
+                    .iter()
+                    .all(|old| (&old.listeners, &old.groups) != (&spec.listeners, &spec.groups))
+            {
+                return Some(spec);
+            }
+            earlier.push(spec);
+        }
+        None
     }
+}
+
+pub fn unavailable(reason: &str) -> Notice {
+    Notice::new(
+        Reason::DirectorsUnavailable,
+        &format!("the Service's changes cannot be applied: {reason}"),
+    )
 }

@@ -30,7 +30,7 @@ fn moving_replica_always_has_a_usable_node() {
         ("n1", "n1", false),
         ("n1 n2:unready", "n1", false),
         ("n1:terminating n2", "n1:backup1 n2", true),
-        ("n1:unready n2", "n1:drain n2", false),
+        ("n1:unready n2", "n2", false),
         ("n2", "n2", false),
     ] {
         world.pods(pods);
@@ -60,6 +60,8 @@ fn leaving_nodes_remain_the_last_resort() {
     let mut world = World::with(json!({}));
     world.pods("n2");
     world.patch(Kind::Node, "n1", cordon());
+    assert!(!world.backends().contains("backup0"));
+    world.configure("--drain-cordoned");
     world.patch(
         Kind::Node,
         "n2",
@@ -75,6 +77,8 @@ fn cordoned_ready_pod_precedes_terminating_pod() {
     let mut world = World::with(local());
     world.pods("n1 n2:terminating");
     world.patch(Kind::Node, "n1", cordon());
+    assert!(!world.backends().contains("backup0"));
+    world.configure("--drain-cordoned");
     assert_eq!(world.backends(), "n1:backup0 n2:backup1");
 }
 
@@ -97,6 +101,8 @@ fn replaced_node_yields_its_address() {
     let mut world = World::with(json!({}));
     world.pods("n2");
     world.patch(Kind::Node, "n1", cordon());
+    assert!(!world.backends().contains("backup0"));
+    world.configure("--drain-cordoned");
     world.node("n9", "10.0.0.1");
     assert_eq!(world.backends(), "n9 n2 n3");
 }
@@ -144,23 +150,88 @@ fn relabelled_slice_leaves_its_service() {
 }
 
 #[test]
-fn backends_follow_pods_despite_wrong_settings() {
-    for (key, value, reason) in
-        [("mss", "big", Reason::InvalidSettings), ("vips", "192.0.2.1", Reason::Refused)]
-    {
-        let mut world = World::with(local());
+fn full_limits_leave_a_service_following_its_pods() {
+    let mut world = World::with(local());
+    world.pods("n1");
+    (world.owner.max_listeners, world.owner.max_backends) = (1, Some(1));
+    world.edit(json!({ "ports": [port("http", "TCP", 80), port("admin", "TCP", 81)], "loadBalancerSourceRanges": ["10.0.0.0/8"] }));
+    world.pods("n1:terminating n2 n3");
+    assert_eq!((&*world.backends(), world.spec().listeners[0].options.allow.len()), ("n2", 1));
+    (world.owner.max_listeners, world.owner.max_backends) = (2, Some(100));
+    world.list_services();
+    assert_eq!(
+        (&*world.backends(), &world.reasons()[1..]),
+        ("n1:backup1 n2 n3 | ", &[Reason::Refused, Reason::Recovered][..])
+    );
+}
+
+#[test]
+fn nodes_without_pods_are_spares_if_the_check_finds_pods() {
+    let mut world = World::with(local());
+    world.pods("n1");
+    assert_eq!((&*world.backends(), world.spec().groups[0].backends.len()), ("n1", 3));
+    world.annotate("health.type", "icmp");
+    assert_eq!(world.spec().groups[0].backends.len(), 1);
+}
+
+#[test]
+fn udp_flows_leave_an_unready_pod() {
+    let mut world = World::with(
+        json!({ "allocateLoadBalancerNodePorts": false, "ports": [port("dns", "UDP", 53)] }),
+    );
+    world.slice("first", port("dns", "UDP", 53), "n1 n2");
+    assert_eq!(world.backends(), "n1 n2 n3");
+    world.annotate("mode", "full-nat");
+    world.slice("first", port("dns", "UDP", 53), "n1:unready n2");
+    assert_eq!(world.backends(), "pod-10.1.2.2-53");
+}
+
+#[test]
+fn options_select_the_nodes() {
+    for (flags, backends) in [
+        ("", "n2 n3"),
+        ("--ignore-exclusion-label", "n1 n2 n3"),
+        ("--node-selector edge", "n2"),
+        ("--node-selector edge!=yes,!absent", "n3"),
+        ("--node-address-type ExternalIP", ""),
+    ] {
+        let mut world = World::with(json!({}));
+        world.patch(Kind::Node, "n1", exclusion());
+        world.patch(
+            Kind::Node,
+            "n2",
+            json!({ "metadata": { "labels": { "edge": "yes", Node::EXCLUDED: "False" } } }),
+        );
+        world.node("n4", "10.9.0.4");
+        world.owner.backend_subnets = world.owner.subnets.clone();
+        world.configure(flags);
         world.pods("n1");
-        world.annotate("scheduler", "round-robin");
-        let listeners = world.spec().listeners.clone();
-        world.annotate(key, value);
-        world.annotate("scheduler", "maglev");
-        world.pods("n2");
-        assert_eq!((world.warnings(), &*world.backends()), (vec![reason], "n2"));
-        world.restart(scope());
-        world.pods("n3");
-        assert_eq!((&world.spec().listeners, &*world.backends()), (&listeners, "n3"));
-        world.annotate(key, Value::Null);
-        assert_ne!(world.spec().listeners, listeners);
-        assert_eq!((world.warnings(), world.reconciler.counts().served), (vec![reason; 2], 1));
+        assert_eq!(world.backends(), backends, "{flags}");
     }
+}
+
+#[test]
+fn subsets_of_many_nodes_are_stable_and_make_room() {
+    let mut world = World::with(json!({}));
+    (4..100).for_each(|n| world.node(&format!("n{n}"), &format!("10.0.0.{n}")));
+    (world.owner.max_listeners, world.owner.max_backends) = (10, Some(200));
+    world.list_services();
+    world.pods("n77");
+    let first = world.backends();
+    assert!(first.contains("n77") && first.split(' ').count() == 18, "{first}");
+    world.pods("n78");
+    world.node("n100", "10.0.0.100");
+    world.restart(scope());
+    assert_eq!(world.backends(), first);
+    first
+        .split(' ')
+        .for_each(|name| world.patch(Kind::Node, name, json!({ "status": { "conditions": [] } })));
+    assert_eq!(world.spec().groups[0].backends.len(), 27);
+    world.populate(1..10);
+    world.owner.max_listeners = 40;
+    world.list_services();
+    world.populate(10..40);
+    (0..2).for_each(|_| world.list_services());
+    world.wait(2);
+    assert_eq!(world.reconciler.counts().served, 40);
 }

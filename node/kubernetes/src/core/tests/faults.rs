@@ -10,11 +10,7 @@ fn crowded(count: usize) -> World {
     let mut world = World::with(local());
     world.pods("n1 n2");
     world.pods("n1 n2:unready n3:terminating");
-    for name in (1..count).map(|n| format!("s{n}")) {
-        let metadata = json!({ "labels": { "kubernetes.io/service-name": name } });
-        world.store(Kind::EndpointSlice, &name, json!({ "metadata": metadata, "endpoints": [{}] }));
-        world.create(&name, json!({}));
-    }
+    world.populate(1..count);
     world.requests();
     world.events.clear();
     world
@@ -76,25 +72,25 @@ fn lost_services_regain_addresses_before_new_ones() {
     world.owner.services.clear();
     world.fails = |name, _| name == "shop.web";
     world.create("a", json!({}));
-    assert_eq!(world.status("a"), "");
+    assert_eq!(world.status("a"), "198.18.0.4 Proxy");
     world.fails = |_, _| false;
     world.wait(5);
-    for (n, name) in ["web", "s1", "s2", "a"].into_iter().enumerate() {
+    for (n, name) in (1..).zip(["web", "s1", "s2", "a"]) {
         assert!(world.status(name).starts_with(&format!("198.18.0.{n} ")), "{name}");
     }
     assert_eq!(world.owner.services.len(), 4);
 }
 
 #[test]
-fn unrestorable_service_yields_a_reused_address() {
+fn unrestorable_service_keeps_its_address() {
     let mut world = World::with(json!({}));
     world.annotate("mss", "big");
     world.owner.services.clear();
     world.list_services();
-    assert_eq!(world.status("web"), "198.18.0.0 Proxy");
+    assert_eq!(world.status("web"), "198.18.0.1 Proxy");
     world.create("a", json!({}));
     world.list_services();
-    assert_eq!([world.status("web"), world.status("a")], ["", "198.18.0.0 Proxy"]);
+    assert_eq!([world.status("web"), world.status("a")], ["198.18.0.1 Proxy", "198.18.0.2 Proxy"]);
 }
 
 #[test]
@@ -156,7 +152,7 @@ fn failing_change_backs_off_and_is_reported() {
     assert!(world.requests().split(' ').count() < 30);
     assert_eq!(world.reconciler.failure(), Some("no leader"));
     world.create("other", json!({}));
-    assert_eq!(world.status("other"), "198.18.0.1 Proxy");
+    assert_eq!(world.status("other"), "198.18.0.2 Proxy");
     world.fails = |_, _| false;
     world.wait(4);
     assert_eq!((&*world.backends(), world.reconciler.failure()), ("n1", None));

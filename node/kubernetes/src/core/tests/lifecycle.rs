@@ -20,7 +20,7 @@ fn finalizer_spans_the_services_lifetime() {
 
 #[test]
 fn status_waits_for_node_ports_only() {
-    for (spec, at_first) in [(json!({}), ""), (local(), "198.18.0.0 VIP")] {
+    for (spec, at_first) in [(json!({}), ""), (local(), "198.18.0.1 VIP")] {
         let mut world = World::with(json!({ "type": "NodePort" }));
         world.edit(spec);
         world.edit(json!({ "type": "LoadBalancer" }));
@@ -45,7 +45,7 @@ fn type_change_releases_only_our_parts() {
     assert!(world.status("web").is_empty() && world.owner.services.is_empty());
     world.edit(json!({ "type": "LoadBalancer" }));
     world.wait(2);
-    assert_eq!(world.status("web"), "198.18.0.0 Proxy");
+    assert_eq!(world.status("web"), "198.18.0.1 Proxy");
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn classless_services_need_the_flag() {
     assert_eq!(world.requests(), "");
     world.restart(Scope::new("one", DEFAULT_CLASS, true));
     world.wait(2);
-    assert_eq!([world.status("web"), world.status("foreign")], ["198.18.0.0 Proxy", ""]);
+    assert_eq!([world.status("web"), world.status("foreign")], ["198.18.0.1 Proxy", ""]);
 }
 
 #[test]
@@ -87,11 +87,11 @@ fn leader_without_the_flag_keeps_classless_services() {
 fn nodes_accept_the_vip_throughout_direct_return() {
     let mut world = World::with(json!({}));
     world.edit(local());
-    assert_eq!([world.requests(), world.status("web")], ["status", "198.18.0.0 VIP"]);
+    assert_eq!([world.requests(), world.status("web")], ["status", "198.18.0.1 VIP"]);
     world.wait(2);
     assert_eq!(world.requests(), "put");
     world.edit(json!({ "externalTrafficPolicy": "Cluster" }));
-    assert_eq!([world.requests(), world.status("web")], ["put status", "198.18.0.0 Proxy"]);
+    assert_eq!([world.requests(), world.status("web")], ["put status", "198.18.0.1 Proxy"]);
 }
 
 #[test]
@@ -113,6 +113,7 @@ fn policy_change_keeps_groups_and_backends() {
 fn pending_service_gets_a_freed_address() {
     let mut world = World::new();
     world.owner.vip_pool = prefixes("198.18.0.7/32");
+    world.list_services();
     for name in ["web", "a", "b"] {
         world.create(name, json!({}));
     }
@@ -157,7 +158,10 @@ fn other_classes_services_are_untouched() {
 
 #[test]
 fn lasting_refusal_causes_few_events() {
-    let mut world = World::with(json!({ "loadBalancerIP": "192.0.2.1" }));
+    let mut world = World::new();
+    world.owner.max_listeners = 0;
+    world.create("web", json!({}));
+    world.requests();
     world.wait(3_500);
     assert_eq!(world.warnings(), [Reason::Refused; 2]);
     assert_eq!(world.requests().split(' ').count(), 3_500 / 30);
@@ -166,6 +170,7 @@ fn lasting_refusal_causes_few_events() {
 #[test]
 fn changing_warning_is_rate_limited() {
     let mut world = World::with(json!({}));
+    world.pods("n1");
     for n in 0..100 {
         world.annotate("vips", format!("wrong{n}"));
     }
@@ -182,5 +187,5 @@ fn contested_status_is_rate_limited() {
     }
     assert!(world.requests().split(' ').count() <= 20);
     world.wait(3);
-    assert_eq!(world.status("web"), "198.18.0.0 Proxy");
+    assert_eq!(world.status("web"), "198.18.0.1 Proxy");
 }

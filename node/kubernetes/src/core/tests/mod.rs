@@ -1,6 +1,8 @@
 //! Runs the reconciler against models of the API server and of Holdfast.
 
+mod addresses;
 mod backends;
+mod explanations;
 mod faults;
 mod lifecycle;
 mod settings;

@@ -31,7 +31,7 @@ fn default_service_uses_node_ports() {
     );
     assert_eq!(spec.groups[0].health.check.port, Some(10256));
     assert_eq!(world.backends(), "n1 n2 n3 | n1 n2 n3");
-    assert_eq!(world.status("web"), "198.18.0.0 Proxy");
+    assert_eq!(world.status("web"), "198.18.0.1 Proxy");
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn local_policy_keeps_the_clients_address() {
         (world.spec().listeners[0].mode, check.port, check.skip_vip_check),
         (DsrL2, Some(32000), true)
     );
-    assert_eq!(world.status("web"), "198.18.0.0 VIP");
+    assert_eq!(world.status("web"), "198.18.0.1 VIP");
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn distant_nodes_get_full_nat_and_warnings() {
     world.create("web", local());
     world.pods("n1 n4");
     world.edit(json!({ "sessionAffinity": "ClientIP" }));
-    assert_eq!(world.status("web"), "198.18.0.0 Proxy");
+    assert_eq!(world.status("web"), "198.18.0.1 Proxy");
     assert_eq!(world.backends(), "n1 n4");
     assert_eq!(world.warnings(), [Reason::ClientAddressHidden, Reason::AffinityLimited]);
 }
@@ -73,7 +73,7 @@ fn direct_return_lasts_while_a_pod_is_adjacent() {
 fn proxy_header_selects_ip_mode_proxy() {
     let mut world = World::with(local());
     world.annotate("client-address", "proxy-v2");
-    assert_eq!(world.status("web"), "198.18.0.0 Proxy");
+    assert_eq!(world.status("web"), "198.18.0.1 Proxy");
     assert_eq!(world.warnings(), []);
 }
 
@@ -95,7 +95,7 @@ fn affinity_shows_clients_to_kube_proxy() {
 #[test]
 fn ranges_of_one_family_close_the_other() {
     let mut world = World::with(dual_stack("RequireDualStack"));
-    assert_eq!(world.status("web"), "2001:db8:1:: Proxy 198.18.0.0 Proxy");
+    assert_eq!(world.status("web"), "2001:db8:1::1 Proxy 198.18.0.1 Proxy");
     let allows = |world: &World, list| {
         world.spec().listeners.iter().all(|l| *l.options.allow == prefixes(list))
     };
@@ -114,9 +114,10 @@ fn ranges_of_one_family_close_the_other() {
 fn preferred_dual_stack_follows_the_pool() {
     let mut world = World::new();
     let ipv6 = world.owner.vip_pool.pop();
+    world.list_services();
     world.create("web", dual_stack("PreferDualStack"));
     world.create("strict", dual_stack("RequireDualStack"));
-    assert_eq!([world.status("web"), world.status("strict")], ["198.18.0.0 Proxy", ""]);
+    assert_eq!([world.status("web"), world.status("strict")], ["198.18.0.1 Proxy", ""]);
     world.owner.vip_pool.extend(ipv6);
     world.list_services();
     world.wait(2);
@@ -127,6 +128,7 @@ fn preferred_dual_stack_follows_the_pool() {
 fn ipv6_vip_uses_ipv4_without_ipv6_lips() {
     let mut world = World::new();
     world.owner.lip_pool.pop();
+    world.list_services();
     world.pods("n1");
     world.create("web", dual_stack("RequireDualStack"));
     assert_eq!(
@@ -224,7 +226,7 @@ fn wrong_annotation_names_its_remedy() {
 fn permitted_annotations_exist_and_are_documented() {
     for name in PERMITTED {
         let key = name.strip_prefix("health.").map_or(LISTENER.key(name), |name| HEALTH.key(name));
-        assert!(key.is_some() || ["vips", "sharing-key"].contains(name), "{name}");
+        assert!(key.is_some() || ["vips", "pool", "sharing-key"].contains(name), "{name}");
         assert!(
             include_str!("../../../../../docs/kubernetes-reference.md")
                 .contains(&format!("`{name}`")),
@@ -234,11 +236,64 @@ fn permitted_annotations_exist_and_are_documented() {
 }
 
 #[test]
-fn metallbs_annotation_is_reported_until_translated() {
+fn defaults_apply_where_they_suit_unless_overridden() {
     let mut world = World::with(json!({}));
-    let annotations = json!({ "metallb.io/loadBalancerIPs": "198.18.0.6" });
-    world.patch(Kind::Service, "web", json!({ "metadata": { "annotations": annotations } }));
-    assert_eq!(world.warnings(), [Reason::IgnoredAnnotation]);
-    world.annotate("vips", "198.18.0.6");
-    assert_eq!(world.reconciler.counts().served, 1);
+    world.configure("--default-annotation scheduler=round-robin --default-annotation new-udp=ask");
+    assert_eq!(world.spec().listeners[0].options.scheduler, Scheduler::RoundRobin);
+    world.annotate("scheduler", "maglev");
+    assert_eq!(
+        (world.spec().listeners[0].options.scheduler, world.warnings()),
+        (Scheduler::Maglev, vec![])
+    );
+}
+
+#[test]
+fn fields_apply_despite_a_wrong_annotation() {
+    for (key, value, reason) in [
+        ("schedular", "maglev", Reason::InvalidSettings),
+        ("scheduler", "fastest", Reason::InvalidSettings),
+        ("health.port", "http", Reason::InvalidSettings),
+        ("health.timeout", "30s", Reason::Refused),
+        ("vips", "192.0.2.1", Reason::Refused),
+    ] {
+        let mut world = World::with(local());
+        world.pods("n1");
+        world.annotate("scheduler", "round-robin");
+        world.annotate(key, value);
+        world.restart(super::world::scope());
+        world.edit(json!({ "externalTrafficPolicy": "Cluster", "loadBalancerSourceRanges": ["10.0.0.0/8"], "ports": [port("http", "TCP", 81)] }));
+        let (listener, check) = (&world.spec().listeners[0], &world.spec().groups[0].health.check);
+        assert_eq!(
+            (listener.port, listener.options.allow.len(), check.port),
+            (81, 1, Some(10256)),
+            "{key}"
+        );
+        assert_eq!(
+            (listener.options.scheduler, &*world.status("web")),
+            (Scheduler::RoundRobin, "198.18.0.1 Proxy"),
+            "{key}"
+        );
+        assert_eq!(world.warnings()[0], reason, "{key}");
+    }
+}
+
+#[test]
+fn misnamed_deny_list_stays_in_force() {
+    let mut world = World::with(json!({}));
+    world.annotate("deny", "192.0.2.0/24");
+    world.annotate("blocklist", "192.0.2.0/24");
+    world.annotate("deny", Value::Null);
+    assert_eq!(world.spec().listeners[0].options.deny.len(), 1);
+}
+
+#[test]
+fn misspelling_any_key_changes_nothing() {
+    for (key, spec) in PERMITTED.iter().flat_map(|key| [(key, json!({})), (key, local())]) {
+        let mut world = World::with(spec);
+        world.edit(dns());
+        world.pods("n1");
+        let before = world.spec().clone();
+        world.annotate(&format!("{key}x"), "1");
+        assert_eq!(*world.spec(), before, "{key}");
+    }
 }

@@ -1,16 +1,19 @@
 //! Models the API server, Holdfast and the clock.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::{OwnerDocument, ServiceChange, ServiceDocument, ServiceSpec};
+use clap::Parser;
+use holdfast_schema::admin::{
+    OwnerDocument, ServiceChange, ServiceDocument, ServiceProblem, ServiceSpec,
+};
 use holdfast_schema::config::{BackendSpec, ClusterSpec, check_name, validate};
 use holdfast_schema::prefix::Prefix;
 use serde_json::{Value, json};
 
 use crate::core::notice::{Notice, Reason};
-use crate::core::objects::{Family, Kind, Metadata};
+use crate::core::objects::{Kind, Metadata};
+use crate::core::options::Options;
 use crate::core::reconcile::Reconciler;
 use crate::core::reconcile::action::{Action, Change, Outcome, Update, Write};
 use crate::core::scope::{DEFAULT_CLASS, Scope, service_name};
@@ -24,8 +27,11 @@ pub struct World {
     pub objects: BTreeMap<(Kind, String), Value>,
     pub owner: OwnerDocument,
     pub events: Vec<Notice>,
-    /// The kinds of the requests, except for Events.
+    /// The kinds of the requests, except for Events and conditions.
     log: Vec<&'static str>,
+    /// Whether the backends of a service pass their checks.
+    pub works: fn(&ServiceSpec) -> bool,
+    options: Options,
     pub fails: Filter,
     pub hangs: Filter,
     pub hanging: Vec<(String, Action)>,
@@ -63,13 +69,18 @@ impl World {
         let owner = OwnerDocument {
             name: "k8s".into(),
             vip_pool: prefixes("198.18.0.0/22 2001:db8:1::/120"),
-            max_listeners: 1_000,
+            max_listeners: 500,
+            max_backends: Some(10_000),
+            backend_subnets: Vec::new(),
+            draining_vips: Vec::new(),
             lip_pool: prefixes("198.51.100.0/24 2001:db8:2::/120"),
             subnets: prefixes("10.0.0.0/24 fd00::/64"),
             services: Vec::new(),
         };
         let mut world = World {
-            reconciler: Reconciler::new(scope()),
+            reconciler: Reconciler::new(scope(), Options::default()),
+            options: Options::default(),
+            works: |_| true,
             now: Instant::now(),
             objects: BTreeMap::new(),
             owner,
@@ -95,8 +106,33 @@ impl World {
         world
     }
 
+    pub fn configure(&mut self, flags: &str) {
+        self.options = crate::args::Arguments::parse_from(
+            format!("program --owner k8s {flags}").split_whitespace(),
+        )
+        .options;
+        self.restart(scope());
+    }
+
+    /// Stops the controller until the next restart.
+    pub fn stop(&mut self) {
+        self.reconciler.suspend();
+    }
+
+    fn checked(&self, service: ServiceDocument) -> ServiceDocument {
+        let problem =
+            || ServiceProblem { listener: Some("tcp-80-v4".into()), message: "no response".into() };
+        ServiceDocument { problem: (!(self.works)(&service.spec)).then(problem), ..service }
+    }
+
+    fn listing(&self) -> OwnerDocument {
+        let mut owner = self.owner.clone();
+        owner.services = owner.services.into_iter().map(|service| self.checked(service)).collect();
+        owner
+    }
+
     pub fn restart(&mut self, scope: Scope) {
-        self.reconciler = Reconciler::new(scope);
+        self.reconciler = Reconciler::new(scope, self.options.clone());
         Kind::ALL.into_iter().for_each(|kind| self.list(kind));
         self.list_services();
     }
@@ -112,7 +148,7 @@ impl World {
 
     pub fn list_services(&mut self) {
         self.now += Duration::from_micros(1);
-        self.reconciler.list_services(self.owner.clone(), self.now);
+        self.reconciler.list_services(self.listing(), self.now);
         self.settle();
     }
 
@@ -142,11 +178,33 @@ impl World {
     }
 
     pub fn create(&mut self, name: &str, spec: Value) {
-        let ports = [port("http", "TCP", 80)];
-        let base = json!({ "type": "LoadBalancer", "loadBalancerClass": DEFAULT_CLASS, "ipFamilies": ["IPv4"], "ports": ports });
-        self.store(Kind::Service, name, json!({ "spec": base }));
-        self.patch(Kind::Service, name, json!({ "spec": spec }));
+        self.declare(name, json!({ "spec": spec }));
+        self.settle();
         self.wait(2);
+    }
+
+    /// Creates a Service, without running the controller.
+    pub fn declare(&mut self, name: &str, patch: Value) {
+        let spec = json!({ "type": "LoadBalancer", "loadBalancerClass": DEFAULT_CLASS, "ipFamilies": ["IPv4"], "ports": [port("http", "TCP", 80)] });
+        let mut service = json!({ "spec": spec });
+        merge(&mut service, patch);
+        self.store(Kind::Service, name, service);
+    }
+
+    /// Creates Services with one ready pod each.
+    pub fn populate(&mut self, numbers: std::ops::Range<usize>) {
+        for name in numbers.map(|n| format!("s{n}")) {
+            let metadata = json!({ "labels": { "kubernetes.io/service-name": name } });
+            self.store(
+                Kind::EndpointSlice,
+                &name,
+                json!({ "metadata": metadata, "endpoints": [{}] }),
+            );
+            self.declare(&name, json!({}));
+        }
+        self.settle();
+        self.now += Duration::from_secs(2);
+        self.settle();
     }
 
     /// Changes the `spec` of `web`.
@@ -162,7 +220,7 @@ impl World {
     pub fn node(&mut self, name: &str, addresses: &str) {
         let addresses: Value =
             addresses.split(' ').map(|ip| json!({ "type": "InternalIP", "address": ip })).collect();
-        self.patch(Kind::Node, name, json!({ "status": { "addresses": addresses } }));
+        self.patch(Kind::Node, name, json!({ "status": { "addresses": addresses, "conditions": [{ "type": "Ready", "status": "True" }] } }));
     }
 
     /// Sets the pods of `web`. Each word is a pod's node, followed by `:terminating` or `:unready` unless the pod is
@@ -201,7 +259,7 @@ impl World {
             self.now += Duration::from_micros(1);
             let actions = self.reconciler.actions(self.now);
             if self.reconciler.take_listing_request() {
-                self.reconciler.list_services(self.owner.clone(), self.now);
+                self.reconciler.list_services(self.listing(), self.now);
             } else if actions.is_empty() {
                 return;
             }
@@ -227,8 +285,9 @@ impl World {
             Action::Holdfast(Change::Put(_)) => Some("put"),
             Action::Holdfast(Change::Delete { .. }) => Some("delete"),
             Action::Kubernetes(_, Write::Finalizers(_)) => Some("finalizers"),
-            Action::Kubernetes(_, Write::Status(_)) => Some("status"),
-            Action::Kubernetes(_, Write::Event(_)) => None,
+            Action::Kubernetes(_, Write::Status(Some(_), _)) => Some("status"),
+            Action::Holdfast(Change::Try(_)) => Some("try"),
+            Action::Kubernetes(..) => None,
         });
         let outcome = match &action {
             _ if (self.fails)(&name, &action) => Outcome::Failed("no leader".into()),
@@ -241,7 +300,10 @@ impl World {
     fn write(&mut self, service: &Metadata, write: &Write) -> Outcome {
         let patch = match write {
             Write::Finalizers(list) => json!({ "metadata": { "finalizers": list } }),
-            Write::Status(list) => json!({ "status": { "loadBalancer": { "ingress": list } } }),
+            Write::Status(None, conditions) => json!({ "status": { "conditions": conditions } }),
+            Write::Status(list, conditions) => {
+                json!({ "status": { "loadBalancer": { "ingress": list }, "conditions": conditions } })
+            }
             Write::Event(notice) => {
                 self.events.push(notice.clone());
                 return Outcome::Done(None);
@@ -258,6 +320,11 @@ impl World {
         let current =
             self.owner.services.iter().find(|old| old.name == name).map_or(0, |old| old.generation);
         let new = match change {
+            Change::Try(change) => {
+                return self
+                    .admit(name, change)
+                    .map_or_else(Outcome::Refused, |new| Outcome::Done(Some(self.checked(new))));
+            }
             Change::Delete { generation } if *generation == current => None,
             Change::Put(change)
                 if change.expected_generation.is_none_or(|expected| expected == current) =>
@@ -274,30 +341,37 @@ impl World {
         Outcome::Done(new)
     }
 
-    /// Allocates the VIPs, and applies the real rules for listeners and groups.
+    /// Checks the VIPs and the limits, and applies the real rules for listeners and groups.
     fn admit(&mut self, name: &str, change: &ServiceChange) -> Result<ServiceDocument, String> {
         check_name(name)?;
         let spec: ServiceSpec = serde_json::from_value(json!(change.spec)).unwrap();
         let (own, others): (Vec<_>, Vec<_>) =
             self.owner.services.iter().partition(|old| old.name == name);
-        let taken: std::collections::BTreeSet<_> =
-            others.iter().flat_map(|other| &other.vips).collect();
-        let mut listeners = spec.listeners.clone();
-        for listener in &mut listeners {
-            let pool = self.owner.vip_pool.iter().flat_map(|prefix| prefix.addresses(1_024));
-            let mut candidates = own
+        let is_pinned = spec.listeners[0].vip.is_unspecified();
+        let listeners = spec.listeners_at(if is_pinned { &own[0].vips } else { &[] });
+        for (new, other) in listeners.iter().flat_map(|new| {
+            others
                 .iter()
-                .flat_map(|own| &own.vips)
-                .chain(&change.preferred_vips)
-                .copied()
-                .chain(pool);
-            let wanted = listener.vip;
-            let suits = |vip: IpAddr| {
-                vip == wanted || wanted.is_unspecified() && Family::of(wanted).has(vip)
-            };
-            listener.vip = candidates
-                .find(|vip| suits(*vip) && !taken.contains(vip))
-                .ok_or("no free address")?;
+                .filter(|other| other.vips.contains(&new.vip))
+                .map(move |other| (new, &other.spec))
+        }) {
+            if spec.sharing_key.is_none()
+                || spec.sharing_key != other.sharing_key
+                || other.listeners.iter().any(|old| old.name == new.name)
+            {
+                return Err(format!("{} is in use", new.vip));
+            }
+        }
+        let sizes = others
+            .iter()
+            .map(|other| &other.spec)
+            .chain([&spec])
+            .flat_map(|spec| &spec.groups)
+            .map(|group| group.backends.len() as u32);
+        if sizes.clone().count() > self.owner.max_listeners as usize
+            || Some(sizes.sum()) > self.owner.max_backends
+        {
+            return Err("the limit is reached".into());
         }
         let mut vips: Vec<_> = listeners.iter().map(|listener| listener.vip).collect();
         vips.sort();
@@ -313,7 +387,13 @@ impl World {
             return Err(error.text());
         }
         self.version += 1;
-        Ok(ServiceDocument { name: name.into(), generation: self.version, vips, spec })
+        Ok(ServiceDocument {
+            name: name.into(),
+            generation: self.version,
+            vips,
+            spec,
+            problem: None,
+        })
     }
 
     /// The requests since the last call.
@@ -343,7 +423,7 @@ impl World {
         &found.unwrap_or_else(|| panic!("not served: {:?}", self.events)).spec
     }
 
-    /// The backends of `web`, with `|` between its groups.
+    /// The backends of `web` other than spares, with `|` between its groups.
     pub fn backends(&self) -> String {
         let describe = |backend: &BackendSpec| match backend {
             BackendSpec { name, draining: true, .. } => format!("{name}:drain"),
@@ -351,12 +431,26 @@ impl World {
             BackendSpec { name, weight: 1 | 100, .. } => name.clone(),
             BackendSpec { name, weight, .. } => format!("{name}*{weight}"),
         };
-        let groups = self
-            .spec()
-            .groups
-            .iter()
-            .map(|group| group.backends.iter().map(describe).collect::<Vec<_>>().join(" "));
+        let groups = self.spec().groups.iter().map(|group| {
+            group
+                .backends
+                .iter()
+                .filter(|b| !b.is_spare("k8s:"))
+                .map(describe)
+                .collect::<Vec<_>>()
+                .join(" ")
+        });
         groups.collect::<Vec<_>>().join(" | ")
+    }
+
+    /// The status and the reason of the condition of `web`.
+    pub fn condition(&self) -> String {
+        let conditions = self.service("web")["status"]["conditions"].as_array().unwrap();
+        ["status", "reason"].map(|key| conditions.last().unwrap()[key].as_str().unwrap()).join(" ")
+    }
+
+    pub fn reasons(&self) -> Vec<Reason> {
+        self.events.iter().map(|notice| notice.reason).collect()
     }
 
     pub fn warnings(&self) -> Vec<Reason> {

@@ -21,7 +21,7 @@ pub struct ControlPlane {
 
 impl ControlPlane {
     /// Starts a cluster whose nodes `n1`, `n2`, ... are the lab's backends.
-    pub fn start(lab: &Lab, nodes: u32) -> Result<ControlPlane> {
+    pub fn start(lab: &Lab, nodes: u32, proxy_mode: &str) -> Result<ControlPlane> {
         let netns = lab.client().to_owned();
         let server = rcgen::generate_simple_self_signed([ADDRESS.to_owned()])?;
         let api = Api::new(&netns, format!("{ADDRESS}:6443").parse()?, server.cert.der().clone())?;
@@ -49,7 +49,7 @@ impl ControlPlane {
             Process::start(lab, program, command(lab, &plane.netns, program, arguments))?;
         for number in 1..=nodes {
             route_pods(lab, number, nodes)?;
-            plane.add_node(lab, number)?;
+            plane.add_node(lab, number, proxy_mode)?;
         }
         manager.wait_until(|| {
             plane.api.expect_status("/api/v1/namespaces/default/serviceaccounts/default", 200)
@@ -94,7 +94,7 @@ impl ControlPlane {
         Ok(write(lab.dir().join("admin.conf"), config.to_string())?)
     }
 
-    fn add_node(&mut self, lab: &Lab, number: u32) -> Result<()> {
+    fn add_node(&mut self, lab: &Lab, number: u32, proxy_mode: &str) -> Result<()> {
         let [netns, four, six] = machine(lab, number);
         let node = json!({
             "metadata": {"name": format!("n{number}")},
@@ -109,7 +109,7 @@ impl ControlPlane {
 
         // The zeros keep kube-proxy from changing the connection tracking table, which all namespaces share.
         let arguments = format!(
-            "--kubeconfig admin.conf --hostname-override n{number} --proxy-mode nftables --oom-score-adj 0
+            "--kubeconfig admin.conf --hostname-override n{number} --proxy-mode {proxy_mode} --oom-score-adj 0
             --cluster-cidr 10.244.0.0/16,fd00:244::/32 --conntrack-max-per-core 0
             --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0"
         );

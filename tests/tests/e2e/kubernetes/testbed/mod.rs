@@ -47,9 +47,9 @@ pub struct Testbed {
 
 impl Testbed {
     /// Starts three directors, Kubernetes and the controller.
-    pub fn start(network: Network, nodes: u32) -> Result<Testbed> {
+    pub fn start(network: Network, nodes: u32, proxy_mode: &str) -> Result<Testbed> {
         let (topology, clients, pool) = match network {
-            Network::Lan => ("--lan", 1, "10.75.4.0/22,fd00:4b:4::/118"),
+            Network::Lan => ("--lan", 1, "10.75.4.0-10.75.7.255,fd00:4b:4::/118"),
             Network::Bgp => ("--bridge", 2, "198.18.4.0/22,2001:db8:1::400/118"),
         };
         let lab = Lab::serving(3, nodes, clients, &[topology, "--families=both"])?;
@@ -59,7 +59,7 @@ impl Testbed {
             controller: Mutex::default(),
             next_pod: AtomicU32::new(2),
             failed: Mutex::default(),
-            plane: ControlPlane::start(&lab, nodes)?,
+            plane: ControlPlane::start(&lab, nodes, proxy_mode)?,
             lab,
         };
         bed.lab.holdfast(&format!("owner add {OWNER} --vip-pool {pool} --max-listeners 900"))?;
@@ -80,7 +80,10 @@ impl Testbed {
         let get =
             |d: &Director| d.request(&format!("GET /v1/owners/{OWNER}"), None, Value::Null).ok();
         let document = self.lab.directors.iter().find_map(get).context("no director is running")?;
-        Ok(serde_json::from_value(document)?)
+        let mut owner: OwnerDocument = serde_json::from_value(document)?;
+        // The cases compare what the controller has sent.
+        owner.services.iter_mut().for_each(|service| service.problem = None);
+        Ok(owner)
     }
 
     /// Runs the cases in order, `threads` at a time. [`Testbed::finish`] reports their failures.

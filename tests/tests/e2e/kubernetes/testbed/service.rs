@@ -215,6 +215,15 @@ impl Service<'_> {
         })
     }
 
+    /// Waits until the condition has this reason.
+    pub fn wait_for_condition(&self, reason: &str) -> Result<()> {
+        self.wait(&format!("the condition has the reason {reason}"), || {
+            let conditions = &self.object()?["status"]["conditions"];
+            ensure!(conditions[0]["reason"] == reason, "{conditions}");
+            Ok(())
+        })
+    }
+
     pub fn has_finalizer(&self) -> Result<bool> {
         Ok(self.object()?["metadata"]["finalizers"].is_array())
     }

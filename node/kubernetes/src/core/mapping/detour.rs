@@ -1,0 +1,72 @@
+//! Defines the alternatives to a Service's default path. A service's origin stores them, so they survive a restart.
+
+use std::fmt;
+
+use holdfast_schema::admin::ServiceSpec;
+
+/// The word in the origin and the description of each alternative, in the order of their bits.
+const ALTERNATIVES: [(&str, &str); 3] = [
+    (
+        " via=nodes",
+        "packets go to the nodes with dsr-l2, because the directors do not reach the pods",
+    ),
+    (
+        " via=adjacent",
+        "the nodes' addresses in the directors' subnets are used, because their first addresses fail",
+    ),
+    (
+        " via=plain-check",
+        "node ports or pings replace the check of kube-proxy's health port, which fails on all nodes",
+    ),
+];
+
+/// A set of alternatives. A lower value is better.
+#[derive(Clone, Copy, PartialEq, Default)]
+pub struct Detour(u8);
+
+impl Detour {
+    pub const NODES: Detour = Detour(1);
+    pub const ADJACENT: Detour = Detour(2);
+    pub const PLAIN_CHECK: Detour = Detour(4);
+
+    pub fn all() -> impl Iterator<Item = Detour> {
+        (0..1 << ALTERNATIVES.len()).map(Detour)
+    }
+
+    pub fn of(spec: &ServiceSpec) -> Detour {
+        Detour(
+            ALTERNATIVES
+                .iter()
+                .zip(0..)
+                .map(|((word, _), bit)| u8::from(spec.origin.contains(word)) << bit)
+                .sum(),
+        )
+    }
+
+    pub fn has(self, part: Detour) -> bool {
+        self.0 & part.0 != 0
+    }
+
+    pub fn without(self, part: Detour) -> Detour {
+        Detour(self.0 & !part.0)
+    }
+
+    fn parts(self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        ALTERNATIVES
+            .into_iter()
+            .zip(0..)
+            .filter(move |(_, bit)| self.has(Detour(1 << bit)))
+            .map(|(part, _)| part)
+    }
+
+    pub fn describe(self) -> String {
+        let default = (self.0 == 0).then_some("the default path and check work again");
+        Vec::from_iter(self.parts().map(|(_, text)| text).chain(default)).join("; ")
+    }
+}
+
+impl fmt::Display for Detour {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.parts().try_for_each(|(word, _)| f.write_str(word))
+    }
+}

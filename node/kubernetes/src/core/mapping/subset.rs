@@ -1,0 +1,53 @@
+//! Chooses the nodes of a Service with the policy `Cluster`, so that all Services fit into the limit on backends.
+
+use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use holdfast_schema::config::limits;
+
+use super::Inputs;
+use crate::core::objects::Node;
+
+/// More nodes would add neither capacity nor redundancy to one Service.
+const MAX_NODES: usize = 32;
+const MIN_NODES: usize = 3;
+
+/// Each listener's share of the owner's backends. A tenth is left for the Services that need a backend for each pod.
+pub fn quota(inputs: &Inputs<'_>) -> usize {
+    let room = inputs.grant.max_backends.map_or(limits::BACKENDS, |room| room as usize);
+    (room * 9 / 10 / inputs.grant.max_listeners.max(1) as usize).max(MIN_NODES)
+}
+
+/// Returns the nodes in use and enough others. A node leaves only to make room, because its connections then end.
+pub fn choose<'n>(
+    inputs: &Inputs<'_>,
+    mut chosen: Vec<&'n Node>,
+    others: impl Iterator<Item = &'n Node>,
+    hosts: &BTreeSet<&str>,
+) -> Vec<&'n Node> {
+    let size = quota(inputs).min(MAX_NODES);
+    let is_fit = |node: &Node| node.is_ready && !node.is_leaving && !node.is_excluded;
+    // Nodes with pods come first. The hash spreads the Services over the other nodes.
+    let rank = |node: &&Node| {
+        let mut hasher = DefaultHasher::new();
+        (&inputs.service.metadata.uid, &node.name).hash(&mut hasher);
+        (node.is_excluded, !is_fit(node), !hosts.contains(&*node.name), hasher.finish())
+    };
+    if inputs.is_crowded {
+        chosen.sort_by_cached_key(rank);
+        chosen.truncate(size);
+    }
+    let missing = size.saturating_sub(chosen.iter().filter(|node| !node.is_excluded).count());
+    let missing_fit =
+        size.div_ceil(2).saturating_sub(chosen.iter().filter(|node| is_fit(node)).count());
+    if missing + missing_fit > 0 {
+        let mut others = Vec::from_iter(others.filter(|node| !node.is_excluded));
+        others.sort_by_cached_key(rank);
+        let needed = others
+            .into_iter()
+            .zip(0..)
+            .filter(|(node, n)| *n < missing || *n < missing_fit && is_fit(node));
+        chosen.extend(needed.map(|(node, _)| node));
+    }
+    chosen
+}

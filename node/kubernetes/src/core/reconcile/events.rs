@@ -1,0 +1,76 @@
+//! Decides which Event to record next for one Service.
+
+use std::time::{Duration, Instant};
+
+use crate::core::notice::{Notice, Reason};
+
+/// A lasting warning is repeated, because the API server deletes Events after an hour.
+const WARNING_REPEAT: Duration = Duration::from_secs(30 * 60);
+/// An obstacle is reported after this time, which exceeds the interval of the listings. Every new Service has one briefly.
+const GRACE: Duration = Duration::from_secs(8);
+
+#[derive(Default)]
+pub struct Events {
+    pub repeat_at: Option<Instant>,
+    pub grace_until: Option<Instant>,
+    pub warnings: Vec<Notice>,
+    obstacle: Option<Reason>,
+    reported: Vec<Notice>,
+    /// The Events that are no warnings, at most one for each reason.
+    queued: Vec<Notice>,
+    awaits_recovery: bool,
+}
+
+impl Events {
+    pub fn queue(&mut self, reason: Reason, text: &str) {
+        self.queued.retain(|notice| notice.reason != reason);
+        self.queued.push(Notice::new(reason, text));
+    }
+
+    /// Records the warnings and the obstacle of a new plan.
+    pub fn update(
+        &mut self,
+        warnings: Vec<Notice>,
+        obstacle: Option<Notice>,
+        is_served: bool,
+        now: Instant,
+    ) {
+        let reason = obstacle.as_ref().map(|notice| notice.reason);
+        if std::mem::replace(&mut self.obstacle, reason) != reason {
+            self.grace_until = reason.map(|_| now + GRACE);
+        }
+        self.warnings = warnings;
+        self.warnings.extend(obstacle.filter(|_| self.grace_until.is_none()));
+        let has_ended = |old: &Notice| {
+            old.reason != Reason::AddressChanged
+                && self.warnings.iter().all(|new| new.reason != old.reason)
+        };
+        self.awaits_recovery |= self.reported.iter().any(has_ended);
+        self.reported.retain(|notice| self.repeat_at.is_some() && self.warnings.contains(notice));
+        if !is_served {
+            self.queued.retain(|notice| notice.reason != Reason::Recovered);
+        } else if std::mem::take(&mut self.awaits_recovery) {
+            let text = match &Vec::from_iter(self.warnings.iter().map(|notice| notice.reason))[..] {
+                [] => "the Service is served, and no warning applies any more".to_owned(),
+                reasons => format!(
+                    "the Service is served, and only these warnings still apply: {reasons:?}"
+                ),
+            };
+            self.queue(Reason::Recovered, &text);
+        }
+    }
+
+    pub fn pending(&self) -> impl Iterator<Item = &Notice> {
+        self.queued
+            .iter()
+            .chain(self.warnings.iter().filter(|notice| !self.reported.contains(notice)))
+    }
+
+    pub fn finish(&mut self, notice: Notice, now: Instant) {
+        self.queued.retain(|queued| *queued != notice);
+        if notice.is_warning() {
+            self.reported.push(notice);
+            self.repeat_at.get_or_insert(now + WARNING_REPEAT);
+        }
+    }
+}

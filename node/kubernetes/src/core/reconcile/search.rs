@@ -1,0 +1,69 @@
+//! Tracks the search for a path that works. A service changes its path only after the new one has passed a dry run.
+
+use std::time::{Duration, Instant};
+
+use holdfast_schema::admin::ServiceProblem;
+
+use crate::core::mapping::detour::Detour;
+
+#[derive(Default)]
+pub struct Search {
+    /// The directors' last report, if there is one.
+    pub observed: Option<Option<ServiceProblem>>,
+    /// Whether that report is newer than the service.
+    pub is_current: bool,
+    /// The path that has passed a dry run most recently.
+    pub chosen: Option<Detour>,
+    pub next_round: Option<Instant>,
+    tried: Vec<Detour>,
+    rounds: u32,
+}
+
+impl Search {
+    pub fn problem(&self) -> Option<&ServiceProblem> {
+        self.observed.as_ref()?.as_ref()
+    }
+
+    /// Records a report, and returns whether the Service needs a new plan.
+    pub fn observe(&mut self, problem: Option<ServiceProblem>) -> bool {
+        if self.problem().is_some() != problem.is_some() || !self.is_current && problem.is_some() {
+            (self.rounds, self.next_round) = (0, None);
+        }
+        let is_new = !self.is_current || self.observed.as_ref() != Some(&problem);
+        (self.observed, self.is_current) = (Some(problem), true);
+        is_new
+    }
+
+    /// The paths of a round, in order. A working service only returns to a better check, which ends no connection.
+    pub fn candidates(&self, current: Detour) -> Vec<Detour> {
+        match self.problem() {
+            _ if !self.is_current => Vec::new(),
+            Some(ServiceProblem { listener: Some(_), message }) => {
+                // A pod that refuses the check is reachable.
+                let is_useful = |new: &Detour| {
+                    !new.without(current).has(Detour::NODES) || !message.contains("refused")
+                };
+                [current].into_iter().chain(Detour::all().filter(is_useful)).collect()
+            }
+            _ => Vec::from_iter(
+                Some(current.without(Detour::PLAIN_CHECK)).filter(|better| *better != current),
+            ),
+        }
+    }
+
+    pub fn has_tried(&self, detour: Detour) -> bool {
+        self.next_round.is_some() && self.tried.contains(&detour)
+    }
+
+    /// Records the result of a dry run. The pause between two rounds grows from 2 s to about four minutes.
+    pub fn record(&mut self, detour: Detour, has_passed: bool, now: Instant) {
+        if self.next_round.is_none() {
+            (self.tried, self.rounds) = (Vec::new(), (self.rounds + 1).min(8));
+        }
+        self.next_round = Some(now + Duration::from_secs(1 << self.rounds));
+        self.tried.push(detour);
+        if has_passed {
+            (self.chosen, self.tried) = (Some(detour), Detour::all().collect());
+        }
+    }
+}

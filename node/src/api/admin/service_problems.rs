@@ -1,0 +1,125 @@
+//! Finds the reason why the clients of an owner's service fail.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use holdfast_schema::admin::{Outage, OutageKind, ServiceProblem};
+use holdfast_schema::cluster::{Backend, ClusterState, Group, Service, ServiceName};
+use holdfast_schema::session::ForwardingMode;
+
+use crate::api::features::Api;
+use crate::backends::health::target::Listeners;
+
+/// The number of each group's backends that a dry run checks.
+const SAMPLE: usize = 3;
+
+/// Each listener's name, its running group, and the backends that would serve if they were healthy, with the best tier first.
+fn candidates<'c>(
+    cluster: &'c ClusterState,
+    name: &'c ServiceName,
+    service: &'c Service,
+) -> impl Iterator<Item = (&'c str, &'c Group, Vec<&'c Backend>)> {
+    service.spec.listeners.iter().filter_map(|listener| {
+        let group = cluster.groups.get(&name.qualify(&listener.group))?;
+        let mut backends =
+            Vec::from_iter(group.backends.values().filter(|b| b.is_available(&|_| true)));
+        backends.sort_by_key(|backend| (backend.spec.backup, backend.spec.priority));
+        Some((listener.name.as_str(), group, backends))
+    })
+}
+
+fn unhealthy(listener: &str, first: Option<&&Backend>, reason: Option<&String>) -> ServiceProblem {
+    let message = match (first.map(|backend| &backend.spec.name), reason) {
+        (Some(name), Some(reason)) => format!("{name} fails its check: {reason}"),
+        (Some(name), None) => format!("{name} has not passed a check yet"),
+        (None, _) => "it has no backend".to_owned(),
+    };
+    ServiceProblem { listener: Some(listener.to_owned()), message }
+}
+
+/// Describes an outage that affects a service. The outage's own text may name other services, so it is not passed on.
+fn effect(outage: &Outage, name: &ServiceName, service: &Service) -> Option<ServiceProblem> {
+    let kind = *OutageKind::ALL.iter().find(|kind| kind.label() == outage.kind)?;
+    let names_vip = || {
+        let mut words = outage.message.split([' ', ',', ';']);
+        words.any(|word| {
+            [word, word.trim_end_matches(':')]
+                .iter()
+                .any(|w| w.parse().is_ok_and(|ip| service.vips.contains(&ip)))
+        })
+    };
+    let cause = match kind {
+        OutageKind::AddressConflict if names_vip() => "another host answers for the address",
+        OutageKind::Lan if names_vip() => "the directors cannot hold the address on their LAN",
+        // A long list of addresses is cut short.
+        OutageKind::VipUndelivered if names_vip() || outage.message.contains(" more") => {
+            "the routers do not deliver some VIPs"
+        }
+        OutageKind::BgpDown => "a director has no BGP session",
+        OutageKind::LipUndelivered
+            if service.spec.listeners.iter().any(|l| l.mode == ForwardingMode::FullNat) =>
+        {
+            "the routers do not deliver replies to the LIPs"
+        }
+        OutageKind::ListenerUnanswered
+            if outage.message.contains(&format!(" {}", name.qualify(""))) =>
+        {
+            "the backends pass their checks, but connections are refused or get no answer"
+        }
+        _ => return None,
+    };
+    Some(ServiceProblem { listener: None, message: cause.to_owned() })
+}
+
+/// The current problems of an owner's services, by their names.
+pub(super) fn observed(
+    api: &Api,
+    cluster: &ClusterState,
+    owner: &str,
+) -> BTreeMap<String, ServiceProblem> {
+    let (health, local, outages) =
+        (api.health.current(), api.health.runner.local(), api.outages.merged(cluster).outages);
+    let is_healthy = |backend: &&Backend| health.healthy.get(&backend.id) == Some(&true);
+    let problem = |(name, service): (&ServiceName, &Service)| {
+        let mut listeners = candidates(cluster, name, service)
+            .filter(|(.., backends)| !backends.iter().any(is_healthy));
+        let failing = listeners.next().map(|(listener, _, backends)| {
+            unhealthy(
+                listener,
+                backends.first(),
+                backends.first().and_then(|first| local.get(&first.id)?.reason.as_ref()),
+            )
+        });
+        Some((
+            name.name.clone(),
+            failing.or_else(|| outages.iter().find_map(|outage| effect(outage, name, service)))?,
+        ))
+    };
+    cluster.services.of(owner).filter_map(problem).collect()
+}
+
+/// Checks some backends of a service that is not running yet.
+pub(super) async fn predicted(
+    api: &Api,
+    cluster: &ClusterState,
+    name: &ServiceName,
+    service: &Service,
+) -> Option<ServiceProblem> {
+    let (listeners, mut groups) = (Listeners::of(cluster), Vec::new());
+    for (listener, group, backends) in candidates(cluster, name, service) {
+        let mut all = listeners.group(&group.spec.name, group);
+        let targets =
+            Vec::from_iter(backends.iter().take(SAMPLE).map(|backend| all.target(&backend.spec)));
+        groups.push(async move {
+            let mut checks = Vec::new();
+            for target in &targets {
+                checks.push(api.health.runner.try_check(target.as_ref()?));
+            }
+            let results = join_all(checks).await;
+            let reason = results.first().and_then(|result| result.as_ref()?.as_ref().err());
+            (!results.contains(&Some(Ok(()))))
+                .then(|| unhealthy(listener, backends.first(), reason))
+        });
+    }
+    join_all(groups).await.into_iter().flatten().next()
+}

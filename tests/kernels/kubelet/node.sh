@@ -1,0 +1,27 @@
+#!/usr/bin/env bash
+# Makes the guest a node of Kubernetes. As in k3s, kube-proxy serves its health port only on the loopback address.
+set -euo pipefail
+export PATH=/test/bin:$PATH
+start() { systemd-run --unit "$1" --setenv "PATH=$PATH" --property Delegate=yes "$@"; }
+
+modprobe -a overlay nf_conntrack
+sysctl -qw net.ipv4.ip_forward=1
+mkdir -p /etc/cni/net.d /etc/containerd
+: >/etc/resolv.conf
+cat >/etc/cni/net.d/pods.conf <<END
+{"cniVersion": "0.4.0", "name": "pods", "type": "ptp",
+ "ipam": {"type": "host-local", "subnet": "10.244.0.0/24", "routes": [{"dst": "0.0.0.0/0"}]}}
+END
+nft 'table ip pods { chain out { type nat hook postrouting priority 110; ip saddr 10.244.0.0/24 oif eth0 masquerade; }; }'
+cat >/etc/containerd/config.toml <<END
+version = 2
+root = "/test/containerd"
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "localhost/busybox:1"
+cni.bin_dir = "/test/bin"
+END
+start containerd
+until ctr version; do sleep 1; done
+for archive in /test/*.tar; do ctr --namespace k8s.io images import "$archive"; done
+start kubelet --kubeconfig /test/admin.conf --root-dir /test/kubelet --node-ip 192.0.2.12 --make-iptables-util-chains=false
+start kube-proxy --kubeconfig /test/admin.conf --proxy-mode nftables --cluster-cidr 10.244.0.0/24 --healthz-bind-address 127.0.0.1
