@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs every program with `cargo install --git` from this repository's last commit, as docs/install.md describes.
+# Installs every program with `cargo install --git` from this repository's last commit, as docs/how-to/install.md describes.
 # Each program must name the commit, and the installed daemon must find its guard and serve a request in a lab.
 #
 # Usage: tests/cargo-install.sh [OPTION...]

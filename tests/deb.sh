@@ -37,7 +37,7 @@ check() { # PACKAGE "PROGRAM..." FILE...
 units=lib/systemd/system completions=usr/share/bash-completion/completions
 check holdfast bin/holdfast "$completions/holdfast" usr/share/zsh/vendor-completions/_holdfast \
     usr/share/fish/vendor_completions.d/holdfast.fish usr/share/man/man1/holdfast-node-drain.1.gz \
-    usr/share/holdfast/{grafana/holdfast-cluster.json,prometheus/holdfast-rules.yml} usr/share/doc/holdfast/docs/install.md
+    usr/share/holdfast/{grafana/holdfast-cluster.json,prometheus/holdfast-rules.yml} usr/share/doc/holdfast/docs/how-to/install.md
 check holdfast-director "sbin/holdfastd sbin/holdfast-guard" "$completions/holdfastd" \
     "$units"/{holdfastd.service,holdfast-rules.service,bird.service.d/priority.conf}
 check holdfast-proxy sbin/holdfast-proxy "$units/holdfast-proxy.service" usr/lib/sysusers.d/holdfast-proxy.conf

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the programs of a release that upgrades are tested with, and prints their folder.
 #
-# docs/compatibility.md names each release's commit. The default is the first release. With --exact, the release
+# docs/reference/compatibility.md names each release's commit. The default is the first release. With --exact, the release
 # is built with its own lock file and profile. Otherwise it reuses the compiled dependencies of the current version.
 #
 # Usage: tests/older-release.sh TARGET_DIR [VERSION [--exact]]
@@ -9,8 +9,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 target=$(realpath "${1:?usage: tests/older-release.sh TARGET_DIR [VERSION [--exact]]}")
 version=${2:-0.1.0}
-commit=$(sed -n "s/^| [0-9].*\`\([0-9a-f]*\)\` ($version).*/\1/p" docs/compatibility.md)
-[ -n "$commit" ] || { echo "error: docs/compatibility.md names no commit for release $version" >&2; exit 1; }
+commit=$(sed -n "s/^| [0-9].*\`\([0-9a-f]*\)\` ($version).*/\1/p" docs/reference/compatibility.md)
+[ -n "$commit" ] || { echo "error: docs/reference/compatibility.md names no commit for release $version" >&2; exit 1; }
 exact=${3:-}
 out=$target/older/$commit$exact
 bin=$out/target/$([ -n "$exact" ] && echo release || echo lab)

@@ -46,16 +46,16 @@ pub enum Command {
     ///
     /// Detects the interface, its queues and its address, shows the changes, and asks for confirmation. Writes the node
     /// file and BIRD's configuration, and starts the services. Running it again resumes after a failure, and otherwise
-    /// changes nothing. See docs/setup.md.
+    /// changes nothing. See docs/how-to/setup.md.
     Setup(crate::setup::SetupArgs),
     /// Print the configuration of a router in front of this cluster
     ///
-    /// Run it on a director, and again whenever directors, VIPs or the LIP pool change. See docs/routers.md.
+    /// Run it on a director, and again whenever directors, VIPs or the LIP pool change. See docs/how-to/routers.md.
     RouterConfig(crate::router_config::RouterConfigArgs),
     /// Check this machine and its cluster, and give a remedy for each fault
     ///
     /// Also works before the machine is set up. Changes nothing. Exits with 5 if it finds a problem. See
-    /// docs/doctor.md.
+    /// docs/how-to/doctor.md.
     Doctor(crate::doctor::Options),
     /// Create, back up, recover and maintain a cluster
     #[command(subcommand)]
@@ -69,11 +69,11 @@ pub enum Command {
     /// Serve the web console
     ///
     /// Listens on loopback and prints a link that works once. With `--listen` and a certificate it serves a team, whose
-    /// members log in with their tokens. See docs/console.md.
+    /// members log in with their tokens. See docs/how-to/console.md.
     Console(crate::console::ConsoleArgs),
     /// Collect what a bug report needs into one file, without secrets
     ///
-    /// Also works while the daemon is down. Lists the sources that could not be collected. See docs/support-bundle.md.
+    /// Also works while the daemon is down. Lists the sources that could not be collected. See docs/how-to/support-bundle.md.
     SupportBundle(support_bundle::BundleArgs),
     /// Directors: list, add, drain, undrain, remove
     #[command(subcommand)]
@@ -110,7 +110,7 @@ pub enum Command {
     /// Translate a configuration of keepalived, IPVS, haproxy or nginx into a cluster file
     ///
     /// Prints the cluster file to standard output. Standard error lists, by line, every setting that was approximated
-    /// or left out. Exit code 0 means that the file is valid. Needs no director. See docs/import.md.
+    /// or left out. Exit code 0 means that the file is valid. Needs no director. See docs/how-to/import.md.
     Import(import::ImportArgs),
     /// The configuration: check, show, diff, history, rollback, confirm
     #[command(subcommand)]
@@ -122,12 +122,12 @@ pub enum Command {
     ///
     /// Shows the listener, its lists and limits, persistence, the eligible backends, the session on each director, next
     /// hops and the client's recent drops. It also works after a connection has closed. For a URL, it shows the rule,
-    /// the rewritten request and the backend. See docs/explain.md.
+    /// the rewritten request and the backend. See docs/how-to/explain.md.
     Explain(explain::ExplainArgs),
     /// Capture packets on the directors, before and after translation, in a file for Wireshark
     ///
     /// A filter that matches one side of a session captures both sides. Each packet has its session or its drop reason
-    /// as a comment. The file contains payload. See docs/capture.md.
+    /// as a comment. The file contains payload. See docs/how-to/capture.md.
     Capture(capture::CaptureArgs),
     /// Persistence entries, which keep clients on their backends: list, clear
     #[command(subcommand)]

@@ -12,7 +12,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} does not respond, and it was not drained; `holdfast node list` on another director shows whether its peers can reach it."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdirectordown
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastdirectordown
       - alert: HoldfastNotAnnounced
         expr: holdfast_ready == 0 unless last_over_time(holdfast_drained[1w]) == 1
         for: 1m
@@ -20,7 +20,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} is not ready, and it was not drained; `holdfast status` on that director shows the reason."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastnotannounced
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastnotannounced
       - alert: HoldfastRestarted
         expr: |
           changes(holdfast_process_start_time_seconds[15m]) > 0
@@ -29,7 +29,7 @@ groups:
           severity: warning
         annotations:
           summary: "The daemon of {{ $labels.instance }} has restarted {{ $value }} times in 15 minutes, without a drain; `journalctl -u holdfastd` on that director shows the reason."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastrestarted
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastrestarted
       - alert: HoldfastListenerDown
         expr: |
           max by (cluster_id, listener) (
@@ -40,7 +40,7 @@ groups:
           severity: critical
         annotations:
           summary: "Listener {{ $labels.listener }} has no backend for new connections; `holdfast backend list` shows the reason."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastlistenerdown
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastlistenerdown
       - alert: HoldfastBackendUnheard
         expr: |
           sum by (cluster_id, group, backend) (
@@ -60,7 +60,7 @@ groups:
           severity: critical
         annotations:
           summary: "No replies to clients arrive from backend {{ $labels.backend }} of group {{ $labels.group }}, although it passes its health checks; `holdfast status` shows which path to check."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastbackendunheard
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastbackendunheard
       - alert: HoldfastBackendUnhealthy
         expr: |
           max by (cluster_id, group, backend) (
@@ -71,7 +71,7 @@ groups:
           severity: warning
         annotations:
           summary: "Backend {{ $labels.backend }} of group {{ $labels.group }} fails its health checks; `holdfast backend list {{ $labels.group }}` shows the reason."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastbackendunhealthy
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastbackendunhealthy
       - alert: HoldfastBackendUnusable
         expr: |
           max by (cluster_id, group, backend) (
@@ -83,7 +83,7 @@ groups:
           severity: warning
         annotations:
           summary: "Proxies cannot use backend {{ $labels.backend }} of group {{ $labels.group }}, although it passes its health checks; `holdfast backend list {{ $labels.group }}` shows the cause."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastbackendunusable
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastbackendunusable
       - alert: HoldfastCheckCannotRun
         expr: holdfast_uncheckable_backends > 0
         for: 5m
@@ -91,7 +91,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot run the health check of some backends; `holdfast backend list` on that director shows the cause."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastcheckcannotrun
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastcheckcannotrun
       - alert: HoldfastDiscoveryFailing
         expr: |
           max by (cluster_id, group, source) (
@@ -102,7 +102,7 @@ groups:
           severity: warning
         annotations:
           summary: "Discovery source {{ $labels.source }} of group {{ $labels.group }} fails or lists no backends, so its backends may be out of date; `holdfast discovery list` shows the reason."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdiscoveryfailing
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastdiscoveryfailing
       - alert: HoldfastPeerUnreachable
         expr: holdfast_peer_up == 0 unless holdfast_peer_drained == 1
         for: 1m
@@ -110,7 +110,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} receives nothing from director {{ $labels.peer }}."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastpeerunreachable
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastpeerunreachable
       - alert: HoldfastLocalProblem
         expr: holdfast_local_problems > 0 and holdfast_ready == 1
         for: 1m
@@ -118,21 +118,21 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is serving, but has a local problem that would keep it from serving after a restart; `holdfast status` on that director shows the problem."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastlocalproblem
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastlocalproblem
       - alert: HoldfastQueueWithoutWorker
         expr: increase(holdfast_dropped_packets_total{reason="xdp_no_socket"}[5m]) > 0
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} drops packets of receive queues without a worker; `holdfast status` on that director gives the reason."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastqueuewithoutworker
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastqueuewithoutworker
       - alert: HoldfastGuardReleased
         expr: increase(holdfast_guard_releases_total{reason!="command"}[5m]) > 0 or increase(holdfast_stalls_total[5m]) > 0
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} paused, or its guard withdrew the VIPs and LIPs ({{ or $labels.reason `stalled` }}). If the reason is `stalled` or one of the `silent` reasons, the daemon got no CPU time; check the machine's load, CPU pinning and hypervisor."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastguardreleased
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastguardreleased
       - alert: HoldfastNoQuorum
         expr: holdfast_has_quorum == 0
         for: 10s
@@ -140,7 +140,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has no contact with a leader in at least one Raft group; session promotion, session expiry and configuration changes are blocked."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastnoquorum
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastnoquorum
       - alert: HoldfastSessionCopies
         expr: |
           max by (cluster_id, condition) (
@@ -152,7 +152,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} Raft groups tolerate fewer failures than intended ({{ $labels.condition }}); `holdfast status` shows the cause."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastsessioncopies
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastsessioncopies
       - alert: HoldfastUnreplicated
         expr: holdfast_sessions_unreplicated > 0.1 * holdfast_sessions_used and holdfast_sessions_used > 1000
         for: 30s
@@ -160,7 +160,7 @@ groups:
           severity: warning
         annotations:
           summary: "More than 10% of the sessions of {{ $labels.instance }} are not replicated."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastunreplicated
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastunreplicated
       - alert: HoldfastCertificateEnds
         expr: holdfast_certificate_expires_seconds < 30 * 86400
         for: 5m
@@ -168,7 +168,7 @@ groups:
           severity: warning
         annotations:
           summary: "The certificate of the {{ $labels.of }} expires in {{ $value | humanizeDuration }} on {{ $labels.instance }}; `holdfast status` on that director shows the remedy."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastcertificateends
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastcertificateends
       - alert: HoldfastSiteCertificateExpires
         expr: |
           min by (cluster_id, certificate) (
@@ -179,7 +179,7 @@ groups:
           severity: warning
         annotations:
           summary: "Certificate {{ $labels.certificate }} expires in {{ $value | humanizeDuration }}; `holdfast certificate list` shows the remedy."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastsitecertificateexpires
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastsitecertificateexpires
       - alert: HoldfastSiteCertificateExpired
         expr: min by (cluster_id, certificate) (holdfast_site_certificate_expires_seconds * on (job, instance) group_left (cluster_id) holdfast_cluster_info) <= 0
         for: 1m
@@ -187,7 +187,7 @@ groups:
           severity: critical
         annotations:
           summary: "Certificate {{ $labels.certificate }} has expired; `holdfast certificate list` shows the remedy."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastsitecertificateexpired
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastsitecertificateexpired
       - alert: HoldfastCertificateRenewalFails
         expr: max by (cluster_id, certificate) (holdfast_site_certificate_renewal_failures * on (job, instance) group_left (cluster_id) holdfast_cluster_info) >= 3
         for: 5m
@@ -195,7 +195,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} attempts to obtain certificate {{ $labels.certificate }} have failed; `holdfast certificate list` shows the reason."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastcertificaterenewalfails
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastcertificaterenewalfails
       - alert: HoldfastStorageKeyMissing
         expr: holdfast_storage_keys_missing > 0
         for: 2m
@@ -203,7 +203,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot decrypt the private keys of the certificates."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfaststoragekeymissing
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfaststoragekeymissing
       - alert: HoldfastRollbackOverdue
         expr: max by (cluster_id) (holdfast_config_rollback_overdue * on (job, instance) group_left (cluster_id) holdfast_cluster_info) > 0
         for: 30s
@@ -211,7 +211,7 @@ groups:
           severity: critical
         annotations:
           summary: "A change of the configuration was not confirmed and could not be rolled back; `holdfast status` shows the reason."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastrollbackoverdue
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastrollbackoverdue
       - alert: HoldfastTablesDiffer
         expr: |
           max by (cluster_id) (holdfast_table_hash * on (job, instance) group_left (cluster_id) holdfast_cluster_info)
@@ -227,21 +227,21 @@ groups:
           severity: warning
         annotations:
           summary: "Directors of cluster {{ $labels.cluster_id }} use different forwarding tables."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfasttablesdiffer
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfasttablesdiffer
       - alert: HoldfastSessionsNearLimit
         expr: holdfast_sessions_used > 0.9 * holdfast_sessions_capacity
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} uses more than 90% of its session capacity (`max-sessions`)."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastsessionsnearlimit
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastsessionsnearlimit
       - alert: HoldfastPersistenceFull
         expr: increase(holdfast_persistence_events_total{event="refused"}[5m]) > 0
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has no room for new persistence entries (`max-persistence-entries`), so some clients may change their backend."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastpersistencefull
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastpersistencefull
       - alert: HoldfastHalfOpenSessions
         expr: |
           holdfast_half_open_sessions > 0.5 * holdfast_half_open_capacity
@@ -251,7 +251,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is running out of capacity or ports for half-open sessions, probably because of a SYN flood; clients that respond slowly may fail to connect."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfasthalfopensessions
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfasthalfopensessions
       - alert: HoldfastSynFlood
         expr: |
           max by (cluster_id, listener, defence) (
@@ -268,7 +268,7 @@ groups:
           severity: warning
         annotations:
           summary: "Listener {{ $labels.listener }} is under a SYN flood (defence: {{ $labels.defence }}); `holdfast status` shows the counts and any remedy."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastsynflood
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastsynflood
       - alert: HoldfastNoLocalPorts
         expr: |
           rate(holdfast_dropped_packets_total{reason="no_free_port"}[1m]) > 0
@@ -278,7 +278,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has no free local port for some backend: give it more LIPs (`lips-per-director`)."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastnolocalports
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastnolocalports
 
   # Directors confirm an outage for several seconds before they export it, so these rules do not wait again.
   - name: holdfast-outages
@@ -297,7 +297,7 @@ groups:
           severity: warning
         annotations:
           summary: "A BGP session of {{ $labels.instance }} is down; `holdfast status` quotes BIRD's reason. Compare the settings of both ends."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastbgpsessiondown
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastbgpsessiondown
       - alert: HoldfastRouterDown
         expr: holdfast_router_up == 0 and on (job, instance) holdfast_router_up == 1
         for: 30s
@@ -305,7 +305,7 @@ groups:
           severity: warning
         annotations:
           summary: "Router {{ $labels.router }} of {{ $labels.instance }} has failed, and another router works; `holdfast status` shows whether BGP, BFD or the delivery is affected."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastrouterdown
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastrouterdown
       - alert: HoldfastListenerUnanswered
         expr: |
           max by (cluster_id, listener) (
@@ -315,21 +315,21 @@ groups:
           severity: critical
         annotations:
           summary: "Connections through listener {{ $labels.listener }} get no answer from backends that are still counted as healthy; check the backends' firewalls and the route of their answers. `holdfast status` names the backends."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastlistenerunanswered
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastlistenerunanswered
       - alert: HoldfastVipUndelivered
         expr: holdfast_outages{kind="vip_undelivered"} > 0
         labels:
           severity: critical
         annotations:
           summary: "The routers do not deliver a VIP to probes from {{ $labels.instance }}; check that they accept the directors' routes and do not filter the VIP. `holdfast status` names it."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastvipundelivered
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastvipundelivered
       - alert: HoldfastLipUndelivered
         expr: holdfast_outages{kind="lip_undelivered"} > 0
         labels:
           severity: critical
         annotations:
           summary: "The routers do not deliver a LIP of {{ $labels.instance }}, so answers of backends are lost; check routes and filters for the LIP pool. `holdfast status` names it."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastlipundelivered
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastlipundelivered
       - alert: HoldfastMtuMismatch
         expr: |
           max by (cluster_id) (
@@ -339,35 +339,35 @@ groups:
           severity: critical
         annotations:
           summary: "Directors differ in MTU from each other or from their network, so large transfers may hang; give all links the same MTU. `holdfast status` lists the values."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastmtumismatch
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastmtumismatch
       - alert: HoldfastMostPacketsDropped
         expr: holdfast_outages{kind="drops"} > 0
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} drops most of its packets for one reason; `holdfast status` gives the reason and the remedy."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastmostpacketsdropped
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastmostpacketsdropped
       - alert: HoldfastFlood
         expr: holdfast_outages{kind="flood"} > 0
         labels:
           severity: warning
         annotations:
           summary: "Most packets that reach {{ $labels.instance }} are a flood that it drops; `holdfast status` gives the drop reason. Find the sender with `holdfast capture`."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastflood
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastflood
       - alert: HoldfastBfdDown
         expr: holdfast_outages{kind="bfd_down"} > 0
         labels:
           severity: warning
         annotations:
           summary: "BFD of {{ $labels.instance }} is configured but not up, so a failure would last until the BGP hold time expires; enable BFD on the router and allow UDP port 3784."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastbfddown
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastbfddown
       - alert: HoldfastAddressConflict
         expr: holdfast_outages{kind="address_conflict"} > 0
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has found another host that answers for a VIP or LIP; `holdfast status` gives the address and the host's MAC address."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastaddressconflict
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastaddressconflict
       - alert: HoldfastDiskLow
         expr: holdfast_disk_free_bytes < 512 * 1024 * 1024
         for: 1m
@@ -375,28 +375,28 @@ groups:
           severity: warning
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full or read-only; without space, the director can neither replicate sessions nor change its configuration."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdisklow
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastdisklow
       - alert: HoldfastLanFault
         expr: holdfast_outages{kind="lan"} > 0
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} cannot use the LAN or an address on it, or exchanges no heartbeats with a running director; `holdfast status` gives the cause."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastlanfault
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastlanfault
       - alert: HoldfastReplicationStopped
         expr: holdfast_outages{kind="peer_address"} > 0 or holdfast_outages{kind="storage"} > 0
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} replicates no sessions, so a takeover would break connections; `holdfast status` gives the cause."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastreplicationstopped
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastreplicationstopped
       - alert: HoldfastSourceFilter
         expr: holdfast_outages{kind="source_filter"} > 0
         labels:
           severity: warning
         annotations:
           summary: "The router of {{ $labels.instance }} drops packets from other directors' LIPs, so a takeover would break connections; turn off strict reverse-path filtering."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastsourcefilter
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastsourcefilter
   - name: holdfast-proxy
     rules:
       - alert: HoldfastProxyDown
@@ -408,7 +408,7 @@ groups:
           severity: critical
         annotations:
           summary: "Proxy {{ $labels.instance }} does not respond, and it was not drained; `holdfast proxy list` shows whether the directors can reach it."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastproxydown
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastproxydown
       - alert: HoldfastProxyDisconnected
         expr: holdfast_proxy_feed_connected == 0 unless holdfast_proxy_draining == 1
         for: 2m
@@ -416,7 +416,7 @@ groups:
           severity: warning
         annotations:
           summary: "Proxy {{ $labels.instance }} reaches no director, so it misses changes of configuration and backend health; `journalctl -u holdfast-proxy` shows the reason."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastproxydisconnected
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastproxydisconnected
       - alert: HoldfastProxyBehind
         expr: min by (job, proxy) (holdfast_feed_behind) == 1
         for: 5m
@@ -424,7 +424,7 @@ groups:
           severity: warning
         annotations:
           summary: "Proxy {{ $labels.proxy }} receives connections, but does not use the current configuration; see `holdfast proxy list`."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastproxybehind
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastproxybehind
       - alert: HoldfastProxyConfigProblem
         expr: holdfast_proxy_config_problems > 0
         for: 5m
@@ -432,7 +432,7 @@ groups:
           severity: warning
         annotations:
           summary: "Proxy {{ $labels.instance }} cannot use a part of its configuration, such as a certificate; `journalctl -u holdfast-proxy` names it."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastproxyconfigproblem
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastproxyconfigproblem
       - alert: HoldfastHttpErrors
         expr: |
           sum by (job, listener) (rate(holdfast_proxy_requests_total{class="5xx"}[5m])) > 0.1
@@ -442,7 +442,7 @@ groups:
           severity: critical
         annotations:
           summary: "More than 5 % of the requests to listener {{ $labels.listener }} end with a server error; check `holdfast backend list` and the access log."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfasthttperrors
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfasthttperrors
       - alert: HoldfastProxyAtLimit
         expr: |
           sum by (job, instance, reason) (
@@ -453,11 +453,11 @@ groups:
           severity: critical
         annotations:
           summary: "Proxy {{ $labels.instance }} refuses clients because it has reached a limit ({{ $labels.reason }}); add a proxy or raise the limit."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastproxyatlimit
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastproxyatlimit
       - alert: HoldfastAccessLogDrops
         expr: sum by (job, instance, reason) (increase(holdfast_proxy_access_log_dropped_lines_total[5m])) > 0
         labels:
           severity: warning
         annotations:
           summary: "Proxy {{ $labels.instance }} drops access log lines ({{ $labels.reason }}); check the space and the speed of its disk."
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastaccesslogdrops
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastaccesslogdrops

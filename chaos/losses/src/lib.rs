@@ -1,4 +1,4 @@
-//! The table of all losses that the lab and the simulation permit. `docs/limitations.md` is generated from it.
+//! The table of all losses that the lab and the simulation permit. `docs/concepts/limitations.md` is generated from it.
 //!
 //! Every exemption in a verdict or rule names its row. After fixing a known fault, delete the row: the compiler then
 //! lists the exemptions to remove.

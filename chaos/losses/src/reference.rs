@@ -1,8 +1,8 @@
-//! Generates the tables of `docs/limitations.md`.
+//! Generates the tables of `docs/concepts/limitations.md`.
 
 use crate::{Cause, Kind, Row};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/limitations.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/concepts/limitations.md");
 const MARKER: &str = "<!-- `make generate` writes the rest from chaos/losses/src/table.rs. -->\n";
 
 fn tables() -> String {
@@ -30,6 +30,9 @@ fn limitations_reference_is_current() {
     if std::env::var_os("HOLDFAST_WRITE_DOCS").is_some() {
         std::fs::write(PAGE, [introduction, MARKER, &tables()].concat()).unwrap();
     } else {
-        assert!(generated == tables(), "docs/limitations.md is out of date: run `make generate`");
+        assert!(
+            generated == tables(),
+            "docs/concepts/limitations.md is out of date: run `make generate`"
+        );
     }
 }

@@ -341,7 +341,7 @@ pub const IDLE_REASON: &str = "became `idle-timeout`, after which an idle TCP co
 pub const CONNECT_REASON: &str =
     "directors forward the client's own SYN, so the client's connect timeout applies";
 pub const MONITORING_REASON: &str = "logging and monitoring; Holdfast has metrics, alerts and \
-    `holdfast status` (docs/monitoring.md)";
+    `holdfast status` (docs/how-to/monitoring.md)";
 pub const PROCESS_REASON: &str = "concerns the process or its sockets, not the service";
 pub const HTTP_REASON: &str = "has no equivalent in an HTTP listener";
 pub const FORWARDED_REASON: &str =

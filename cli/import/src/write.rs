@@ -62,8 +62,9 @@ pub fn cluster_file(program: Program, built: &Built) -> String {
             .unwrap_or_default()
     };
     let name = program.name();
-    let mut out =
-        format!("# Written by `holdfast import`. See docs/from-{name}.md.\nkind = \"cluster\"\n");
+    let mut out = format!(
+        "# Written by `holdfast import`. See docs/how-to/from-{name}.md.\nkind = \"cluster\"\n"
+    );
     out.extend(spec.lip_pool.last().map(|prefix| comment(prefix.address())));
     out += &format!("lip-pool = {}\n", prefixes(&spec.lip_pool));
     if spec.lips_per_director != ClusterSpec::default().lips_per_director {

@@ -28,7 +28,7 @@ pub enum ContextCommand {
     /// Save a token under a name
     ///
     /// Reads the token from standard input, and verifies it with a director. Replaces a context of the same name. On a
-    /// machine without a director, the first context is selected. See docs/remote-access.md.
+    /// machine without a director, the first context is selected. See docs/how-to/remote-access.md.
     Add {
         /// The context's name
         #[arg(value_parser = values::name)]

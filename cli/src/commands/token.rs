@@ -20,7 +20,7 @@ pub enum TokenCommand {
     List,
     /// Create a token and print it
     ///
-    /// The token is shown only once, because the cluster stores only its hash. See docs/remote-access.md.
+    /// The token is shown only once, because the cluster stores only its hash. See docs/how-to/remote-access.md.
     Add {
         /// The token's name, which appears in the log and in the history
         #[arg(value_parser = values::name)]

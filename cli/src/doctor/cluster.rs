@@ -107,7 +107,7 @@ const MESSAGES: &[(&str, Check, &str)] = &[
 
 /// The remedy for all other messages.
 const GENERAL_REMEDY: &str = "if this persists, see `holdfast status`, `journalctl -u holdfastd` \
-                              and docs/troubleshooting.md";
+                              and docs/how-to/troubleshooting.md";
 
 /// The remedy for a missing director or majority in a cluster of two.
 const PAIR_REMEDY: &str =

@@ -50,7 +50,7 @@ pub fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
         report.warning(
             Check::Firewall,
             "this machine's firewall rules do not apply to the VIPs, because Holdfast forwards before netfilter",
-            "restrict clients with the listeners' `allow` and `deny`; see docs/access-lists.md",
+            "restrict clients with the listeners' `allow` and `deny`; see docs/how-to/access-lists.md",
         );
     }
     if subject.mode == Some(AnnounceMode::Lan) {
@@ -323,7 +323,7 @@ fn routes(facts: &Facts, subject: &Subject, report: &mut Report) {
         report.problem(
             Check::Routes,
             format!("no route on {names} leads to backend {backend} ({ip}){others}"),
-            "add a route, or name the interface towards the backends in the node file (docs/interfaces.md)",
+            "add a route, or name the interface towards the backends in the node file (docs/how-to/interfaces.md)",
         );
     }
 }

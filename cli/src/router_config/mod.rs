@@ -72,7 +72,7 @@ pub async fn run(context: &Context, args: RouterConfigArgs) -> Result<(), Failur
     let status = context.client.get_parsed::<Status>("/v1/status").await?;
     if status.lan.is_some() {
         let message = "this cluster is in LAN mode, in which routers need no configuration";
-        return Err(Failure::precondition(message, "see docs/lan.md"));
+        return Err(Failure::precondition(message, "see docs/how-to/lan.md"));
     }
     let spec = edit::current(&context.client).await?.value.spec;
     let accepted = accepted(&spec, &args.accept);
@@ -96,7 +96,7 @@ pub async fn run(context: &Context, args: RouterConfigArgs) -> Result<(), Failur
                 neighbours::cluster(&args, accepted, &nodes, machines.as_ref(), &mut notes)?;
             if spec.listeners.iter().any(|listener| listener.mode == ForwardingMode::Dnat) {
                 notes.push(
-                    "`dnat` listeners also need a policy route for replies; see docs/dnat.md"
+                    "`dnat` listeners also need a policy route for replies; see docs/how-to/dnat.md"
                         .to_owned(),
                 );
             }

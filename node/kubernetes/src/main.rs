@@ -1,4 +1,4 @@
-//! `holdfast-kubernetes`, the controller for Kubernetes Services of type LoadBalancer. See docs/kubernetes.md.
+//! `holdfast-kubernetes`, the controller for Kubernetes Services of type LoadBalancer. See docs/how-to/kubernetes.md.
 //!
 //! [`core`] makes the decisions, and [`shell`] exchanges requests with the API server and the directors. A *Service* is
 //! Kubernetes' object, and a *service* is its counterpart in Holdfast.

@@ -1,4 +1,4 @@
-//! Defines the limits on the resources that clients and backends can use. docs/http.md lists them for operators.
+//! Defines the limits on the resources that clients and backends can use. docs/reference/http.md lists them for operators.
 
 use std::time::Duration;
 

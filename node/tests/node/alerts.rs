@@ -125,7 +125,7 @@ fn every_alert_has_severity_documentation_and_test() {
         read_file("deploy/prometheus/holdfast-rules.yml"),
         read_file("deploy/prometheus/holdfast-rules-test.yml"),
     );
-    let manual = read_file("docs/alerts.md");
+    let manual = read_file("docs/reference/alerts.md");
     let value = |block: &str, key: &str| {
         let line = block.lines().find_map(|l| l.trim().strip_prefix(key).map(str::trim));
         line.unwrap_or_default().to_owned()
@@ -134,11 +134,11 @@ fn every_alert_has_severity_documentation_and_test() {
     for (name, block) in &alerts {
         let severity = value(block, "severity:");
         assert!(["critical", "warning"].contains(&severity.as_str()), "{name}: {severity:?}");
-        let section = format!("/docs/alerts.md#{}", name.to_lowercase());
+        let section = format!("/docs/reference/alerts.md#{}", name.to_lowercase());
         let link = value(block, "runbook_url:");
         assert!(link.ends_with(&section), "{name} links to {link:?}");
         let explained = format!("\n### {name}\n\n*{severity}.* ");
-        assert!(manual.contains(&explained), "docs/alerts.md lacks {explained:?}");
+        assert!(manual.contains(&explained), "docs/reference/alerts.md lacks {explained:?}");
 
         let test = tests.split("- name: ").find(|t| t.lines().next() == Some(name));
         let test = test.unwrap_or_else(|| panic!("{name} has no test"));
@@ -150,7 +150,11 @@ fn every_alert_has_severity_documentation_and_test() {
         );
     }
     let explained = manual.matches("\n### ").count();
-    assert_eq!(explained, alerts.len(), "docs/alerts.md explains an alert that no longer exists");
+    assert_eq!(
+        explained,
+        alerts.len(),
+        "docs/reference/alerts.md explains an alert that no longer exists"
+    );
 }
 
 #[test]

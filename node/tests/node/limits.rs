@@ -1,4 +1,4 @@
-//! Checks that the table in docs/limits.md matches the limits in the code.
+//! Checks that the table in docs/reference/limits.md matches the limits in the code.
 
 use holdfast_director::core::CoreConfig;
 use holdfast_director::steering::MAX_ADDRESSES;
@@ -51,13 +51,16 @@ fn documented_limits_match_the_code() {
                 .into(),
         ),
         (
-            "prefixes in [allow and deny lists](access-lists.md#limits)",
+            "prefixes in [allow and deny lists](../how-to/access-lists.md#limits)",
             vec![limits::LIST_PREFIXES as u64, limits::ALL_LIST_PREFIXES as u64],
         ),
         ("groups", vec![limits::GROUPS as u64]),
         ("backends", vec![limits::BACKENDS as u64]),
-        ("[discovery](discovery.md) sources", vec![limits::SOURCES as u64]),
-        ("prefixes in the grants of [owners](owners.md)", vec![limits::OWNER_PREFIXES as u64]),
+        ("[discovery](../how-to/discovery.md) sources", vec![limits::SOURCES as u64]),
+        (
+            "prefixes in the grants of [owners](../how-to/owners.md)",
+            vec![limits::OWNER_PREFIXES as u64],
+        ),
         ("ports of a listener", vec![(*limits::PORT.end()).into(), limits::RANGES as u64]),
         (
             "persistence entries",
@@ -88,7 +91,7 @@ fn documented_limits_match_the_code() {
         ),
         ("requests to the admin API", vec![MAX_CONCURRENT_REQUESTS as u64, DEADLINE.as_secs()]),
         (
-            "[remote requests](remote-access.md)",
+            "[remote requests](../how-to/remote-access.md)",
             [MAX_CONCURRENT_REQUESTS, MAX_REQUESTS_OF_TOKEN, tls::MAX_CONNECTIONS]
                 .map(|n| n as u64)
                 .into(),
@@ -99,9 +102,9 @@ fn documented_limits_match_the_code() {
                 .map(|n| n as u64)
                 .into(),
         ),
-        ("[captures](capture.md#limits)", vec![]),
+        ("[captures](../how-to/capture.md#limits)", vec![]),
         (
-            "[revisions in the history](history.md#size)",
+            "[revisions in the history](../how-to/history.md#size)",
             vec![history::MAX_REVISIONS as u64, history::MAX_DELTA_BYTES as u64 >> 20],
         ),
         ("certificates and CAs", vec![MAX_CERTIFICATES as u64, MAX_CERTIFICATE_BYTES as u64 >> 20]),
@@ -110,15 +113,15 @@ fn documented_limits_match_the_code() {
         ("join tokens", vec![MAX_SLOTS as u64, MAX_TOKEN_LIFETIME_S / 86_400]),
     ];
 
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/limits.md");
-    let text = std::fs::read_to_string(path).expect("docs/limits.md can be read");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/limits.md");
+    let text = std::fs::read_to_string(path).expect("docs/reference/limits.md can be read");
     let (_, table) = text
         .split_once("| what | limit |\n|---|---|\n")
-        .expect("docs/limits.md has a table of limits");
+        .expect("docs/reference/limits.md has a table of limits");
     let documented: Vec<(&str, Vec<u64>)> = table
         .lines()
         .map_while(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.split_once(" | "))
         .map(|(name, limit)| (name, numbers(limit)))
         .collect();
-    assert_eq!(documented, rows, "docs/limits.md (left) and the code (right) differ");
+    assert_eq!(documented, rows, "docs/reference/limits.md (left) and the code (right) differ");
 }

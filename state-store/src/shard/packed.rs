@@ -57,7 +57,7 @@ pub(super) struct Packed {
     holders: Holders,
 }
 
-// docs/sizing.md states this size.
+// docs/concepts/sizing.md states this size.
 const _: () = assert!(size_of::<Option<Packed>>() <= 152);
 
 impl Packed {

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Sets up the backend agent as described in docs/backends.md, on an interface of its own.
+# Sets up the backend agent as described in docs/how-to/backends.md, on an interface of its own.
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR
 . "$HERE/functions.sh"

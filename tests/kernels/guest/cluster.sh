@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Creates a cluster of one director, as described in docs/install.md, and waits until it serves.
+# Creates a cluster of one director, as described in docs/how-to/install.md, and waits until it serves.
 set -euo pipefail
 
 case $(cat /proc/cmdline) in

@@ -11,6 +11,6 @@ for unit in holdfast-proxy holdfast-backend; do
     ! systemctl is-active --quiet "$unit" || fail "the installation started $unit"
     [ "$(systemctl is-enabled "$unit")" = disabled ] || fail "the installation enabled $unit"
 done
-# The remainder of the procedure in docs/install.md.
+# The remainder of the procedure in docs/how-to/install.md.
 rm -r /usr/local/bin/holdfast /usr/local/sbin/holdfast* /etc/sysusers.d/holdfast-proxy.conf /etc/systemd/system/bird.service.d
 eventually 60 holdfast status --check

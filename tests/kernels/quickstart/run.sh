@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Follows one section of docs/quickstart.md literally, with a guest for each director. Then a download must survive an
+# Follows one section of docs/tutorials/quickstart.md literally, with a guest for each director. Then a download must survive an
 # upgrade of the packages and a power-off, and purging the packages must leave nothing behind.
 #
 #   run.sh lan|frr IMAGE PAYLOAD LOGS     leaves test.log and each guest's terminal and journal in LOGS

@@ -1,4 +1,4 @@
-//! Runs the commands of docs/lab-tutorial.md as they are written, in one shell, and checks the output that the page
+//! Runs the commands of docs/tutorials/lab-tutorial.md as they are written, in one shell, and checks the output that the page
 //! shows.
 
 use std::os::unix::fs::symlink;
@@ -25,7 +25,7 @@ impl Drop for LabFile<'_> {
 
 /// The two parts of the tutorial, each of which has its own lab.
 fn tutorial() -> Result<[Page; 2]> {
-    let text = std::fs::read_to_string(repository().join("docs/lab-tutorial.md"))?;
+    let text = std::fs::read_to_string(repository().join("docs/tutorials/lab-tutorial.md"))?;
     let parts =
         text.split_once("\n## A lab on a plain LAN\n").context("the LAN section is missing")?;
     Ok([parts.0, parts.1].map(Page::parse))

@@ -122,7 +122,7 @@ fn serve_site(lab: &Lab, cluster: &Cluster) -> Result<Vec<Background>> {
 }
 
 fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) -> Result<()> {
-    let page = Page::read(&repository().join("docs/remote-access.md"))?;
+    let page = Page::read(&repository().join("docs/how-to/remote-access.md"))?;
     let block = page.blocks.iter().find(|block| block.text.starts_with("#!/bin/sh"));
     let folder = laptop.lab.dir();
     script(&folder.join("deploy"), &block.context("the manual has no script")?.text)?;

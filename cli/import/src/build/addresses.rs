@@ -267,7 +267,7 @@ fn note_skipped_checks(
             && !pool.iter().any(|prefix| prefix.address().is_ipv6() == listener.vip.is_ipv6())
         {
             let reason = "without a LIP of the VIP's address family, directors skip the second check, which tests that \
-                          a server accepts the VIP; set `--lip-pool` (docs/health-checks.md)";
+                          a server accepts the VIP; set `--lip-pool` (docs/how-to/health-checks.md)";
             context.note(&origins.listeners[&listener.name], Class::Network, reason);
         }
     }

@@ -88,7 +88,7 @@ pub fn read(context: &mut Context<'_>, proxy: &Proxy<'_>, pool: &mut Pool) -> Te
             check.kind = if check.program.is_some() { CheckType::Program } else { CheckType::Tcp };
             steps.iter().for_each(|step| step.take_all());
             let cause = "the program would receive neither haproxy's arguments nor its variables; adapt it to \
-                         docs/health-checks.md, and install it on every director";
+                         docs/how-to/health-checks.md, and install it on every director";
             pool.close(context, &option.origin(), cause);
         }
     }

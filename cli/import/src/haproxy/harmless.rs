@@ -16,7 +16,11 @@ use crate::values::millis;
 /// The sections that take effect only through a setting of a proxy.
 pub const SECTIONS: &[Explanation] = &[
     ("peers", Class::NotNeeded, "directors always share their sessions and persistence tables"),
-    ("resolvers", Class::Network, "directors resolve host names themselves (docs/discovery.md)"),
+    (
+        "resolvers",
+        Class::Network,
+        "directors resolve host names themselves (docs/how-to/discovery.md)",
+    ),
     ("mailers ring log-forward log-profile traces", Class::NotNeeded, MONITORING_REASON),
     ("crt-store", Class::NotNeeded, "no imported listener uses it"),
     (

@@ -85,7 +85,7 @@ const SERVICE: &[Explanation] = &[
     (
         "notify_up notify_down quorum_up quorum_down",
         Class::LeftOut,
-        "set `notify-program` in the node file; it receives other arguments (docs/monitoring.md)",
+        "set `notify-program` in the node file; it receives other arguments (docs/how-to/monitoring.md)",
     ),
 ];
 

@@ -14,14 +14,14 @@ use crate::statement::Statement;
 use crate::values;
 
 /// The reason for the note on a setting of the VRRP protocol.
-pub const REASON: &str = "LAN mode replaces VRRP, and needs no such setting (docs/lan.md)";
+pub const REASON: &str = "LAN mode replaces VRRP, and needs no such setting (docs/how-to/lan.md)";
 
 /// The settings of an instance that LAN mode does not reproduce.
 const INSTANCE: &[Explanation] = &[
     (
         "notify*",
         Class::LeftOut,
-        "set `notify-program` in the node file; it receives other arguments (docs/monitoring.md)",
+        "set `notify-program` in the node file; it receives other arguments (docs/how-to/monitoring.md)",
     ),
     (
         "track_script track_process track_file track_bfd",
@@ -36,7 +36,7 @@ const INSTANCE: &[Explanation] = &[
     (
         "preempt_delay",
         Class::LeftOut,
-        "set `preferred-holder` to the master's director, and `return-after` to this delay (docs/lan.md)",
+        "set `preferred-holder` to the master's director, and `return-after` to this delay (docs/how-to/lan.md)",
     ),
     ("use_vmac use_ipvlan", Class::Approximated, "each director answers with its own MAC address"),
 ];
@@ -101,7 +101,7 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement], model: &mut Mod
     if let Some(interface) = interfaces.first().filter(|name| is_plain_name(name)) {
         reason += &format!(" --interface {interface}");
     }
-    context.explain(instance, Class::Network, reason + "` (docs/from-keepalived.md)");
+    context.explain(instance, Class::Network, reason + "` (docs/how-to/from-keepalived.md)");
     note_services(context, &all, &lan, model);
     model.lan = Some(Lan { together: together.into_values().collect(), ..lan });
 }
@@ -152,10 +152,10 @@ fn assign_roles<'s>(
             let reason = match interfaces.len() {
                 0 => None,
                 1 => Some(
-                    "is on another interface; name it as `second-interface` in the node file (docs/interfaces.md)",
+                    "is on another interface; name it as `second-interface` in the node file (docs/how-to/interfaces.md)",
                 ),
                 _ => Some(
-                    "is on a further interface, but a director has at most two (docs/interfaces.md)",
+                    "is on a further interface, but a director has at most two (docs/how-to/interfaces.md)",
                 ),
             };
             reason.into_iter().for_each(|reason| context.note(&origin, Class::Network, reason));
@@ -185,7 +185,7 @@ fn note_services(context: &mut Context<'_>, all: &[Floating<'_>], lan: &Lan, mod
         for front in &service.fronts {
             if address_of(&front.host).is_some_and(|vip| !floating.contains(&vip)) {
                 let reason = "the VIP is not a VRRP address; LAN mode needs a free address of the directors' subnet, and \
-                              other VIPs need BGP (docs/routers.md)";
+                              other VIPs need BGP (docs/how-to/routers.md)";
                 context.note(&front.origin, Class::Network, reason);
             }
         }

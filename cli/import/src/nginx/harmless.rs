@@ -12,7 +12,7 @@ use crate::model::{
 use crate::statement::{Statement, is_one_of};
 
 pub const HTTP2_REASON: &str = "an `https` listener always offers HTTP/2";
-const RESOLVER_REASON: &str = "directors resolve host names themselves (docs/discovery.md)";
+const RESOLVER_REASON: &str = "directors resolve host names themselves (docs/how-to/discovery.md)";
 const RESTRICTION_REASON: &str = "has no equivalent, and may decide which clients reach a server";
 
 /// The kinds of block, each of which has its own directives.
@@ -60,7 +60,7 @@ const COMMON: &[Explanation] = &[
     (
         "health_check* match",
         Class::LeftOut,
-        "write the check in the group's `health` (docs/health-checks.md)",
+        "write the check in the group's `health` (docs/how-to/health-checks.md)",
     ),
 ];
 

@@ -152,10 +152,10 @@ fn unanswered_hint(mode: ForwardingMode) -> &'static str {
     match mode {
         ForwardingMode::FullNat => "",
         ForwardingMode::Dnat => {
-            " With dnat, the backend must route its replies through a LIP; check its routes (docs/dnat.md)."
+            " With dnat, the backend must route its replies through a LIP; check its routes (docs/how-to/dnat.md)."
         }
         ForwardingMode::DsrL2 | ForwardingMode::DsrTunnel => {
-            " With direct server return, the backend must accept packets for the VIP (docs/dsr.md)."
+            " With direct server return, the backend must accept packets for the VIP (docs/how-to/dsr.md)."
         }
     }
 }

@@ -13,7 +13,7 @@
 //!   acknowledged the header, the client must acknowledge exactly the SYN-ACK. Also, the client may not send data after
 //!   the connection has ended.
 //!
-//! `docs/security.md` describes the attacks that remain possible with SYN cookies.
+//! `docs/concepts/security.md` describes the attacks that remain possible with SYN cookies.
 
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;

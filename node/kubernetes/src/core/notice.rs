@@ -3,7 +3,7 @@
 /// The API server's limit for an Event's note.
 const NOTE_BYTES: usize = 1_024;
 
-/// The reason of an Event. The variants' names are public; see docs/kubernetes-reference.md.
+/// The reason of an Event. The variants' names are public; see docs/reference/kubernetes-reference.md.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Reason {
     AddressAssigned,

@@ -223,7 +223,7 @@ mod tests {
     fn reference_lists_the_metrics() {
         let table = metrics::markdown(&[READY, LEADER, SERVICES, CHANGES]);
         assert!(
-            include_str!("../../../../docs/kubernetes-reference.md").contains(&table),
+            include_str!("../../../../docs/reference/kubernetes-reference.md").contains(&table),
             "{table}"
         );
     }

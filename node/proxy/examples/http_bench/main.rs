@@ -1,5 +1,5 @@
 //! Compares the CPU time and the memory of `holdfast-proxy` with those of nginx and haproxy, on the loopback interface.
-//! docs/performance.md states the conditions.
+//! docs/concepts/performance.md states the conditions.
 
 mod client;
 #[allow(dead_code)]

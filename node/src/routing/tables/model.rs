@@ -1,4 +1,4 @@
-//! A reference model of the backends that receive a group's new sessions. It restates `docs/groups.md`, and shares no
+//! A reference model of the backends that receive a group's new sessions. It restates `docs/how-to/groups.md`, and shares no
 //! code with the directors.
 
 /// A backend.

@@ -28,7 +28,7 @@ pub struct CertificateReplaceRequest {
     #[serde(flatten)]
     pub source: CertificateSource,
     /// The operator's reason for proceeding although names in use lose their certificate. The reason is logged.
-    /// Without it, such a request fails with `precondition`. See docs/certificates.md#names-in-use.
+    /// Without it, such a request fails with `precondition`. See docs/how-to/certificates.md#names-in-use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<String>,
 }
@@ -103,7 +103,7 @@ pub struct StoredCertificate {
     #[serde(rename = "type")]
     pub kind: String,
     /// `valid`, `expiring` or `expired`. With ACME also `pending` (not issued yet), `renewing` or `failing`. See
-    /// docs/certificates.md#expiry.
+    /// docs/how-to/certificates.md#expiry.
     pub state: String,
     /// The subject alternative names, the subjects of a CA's certificates, or the names that ACME is to certify.
     pub names: Vec<String>,

@@ -30,7 +30,7 @@ crate::labels! {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Outage {
-    /// The kind of outage, such as `bgp_down`. Later releases may add kinds. See docs/troubleshooting.md#outages.
+    /// The kind of outage, such as `bgp_down`. Later releases may add kinds. See docs/how-to/troubleshooting.md#outages.
     pub kind: String,
     /// The affected directors.
     pub directors: Vec<String>,

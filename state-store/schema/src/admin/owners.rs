@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{GroupSpec, ListenerSpec};
 use crate::prefix::Prefix;
 
-/// The listeners and groups that an owner creates, replaces and deletes together. See docs/owners.md.
+/// The listeners and groups that an owner creates, replaces and deletes together. See docs/how-to/owners.md.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

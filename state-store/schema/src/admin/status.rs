@@ -175,7 +175,7 @@ impl ClusterStatus {
     }
 }
 
-/// The placement of the session groups. See docs/session-copies.md.
+/// The placement of the session groups. See docs/concepts/session-copies.md.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct PlacementStatus {
@@ -333,7 +333,7 @@ pub struct BackendStatus {
     pub healthy: Option<bool>,
     /// The reason why the backend is unhealthy or unusable, according to the responding director.
     pub reason: Option<String>,
-    /// The proxies that cannot use the backend, although it is healthy. See docs/proxies.md#unusable-backends.
+    /// The proxies that cannot use the backend, although it is healthy. See docs/how-to/proxies.md#unusable-backends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unusable_by: Vec<String>,
 }
@@ -392,7 +392,7 @@ pub struct DrainStatus {
     /// replicas have moved.
     pub state: MemberState,
     /// The current step: `waiting`, `flushing`, `moving-votes`, `vips-worse`, `lips-worse`, `quiet`, `proxy`,
-    /// `moving-replicas`, `drained`. See docs/maintenance.md#drain-and-undrain.
+    /// `moving-replicas`, `drained`. See docs/how-to/maintenance.md#drain-and-undrain.
     pub step: String,
     /// The number of sessions that the director has not replicated yet.
     pub unreplicated: u64,

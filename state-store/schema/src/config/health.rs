@@ -16,7 +16,7 @@ use crate::flow::Protocol;
 pub static HEALTH: Section = Section {
     title: "health = { ... }",
     intro: "How the backends of a group are checked; also written as a table `[group.health]`. Every director checks \
-            every backend. See docs/health-checks.md.",
+            every backend. See docs/how-to/health-checks.md.",
     parts: &[HealthCheck::KEYS, HealthSpec::KEYS],
     unsupported: &[],
 };

@@ -93,7 +93,7 @@ settings! {
     }
     since 6 {
         /// The addresses of the proxies in front of this listener, such as a CDN, that may name the real client. See
-        /// docs/http-access.md.
+        /// docs/how-to/http-access.md.
         "trusted-proxies" trusted_proxies: PrefixList => Kind::Prefixes, only(&[PROXIED]), absent("none");
         /// The header in which trusted proxies name the client. `"PROXY"` stands for the PROXY protocol.
         "trusted-header" trusted_header: Option<String> => Kind::Text, only(&[Only::With("trusted-proxies")]),
@@ -179,7 +179,7 @@ settings! {
         /// The groups that share the requests by weight.
         "split" split: Vec<SplitSpec> => Kind::Tables(&SPLIT), only(&[Only::Without("group")]), absent("no split");
         /// The target of a redirect. `"https"` stands for the same host, path and query over HTTPS. Any other value is
-        /// a URL or an absolute path, with variables such as `{host}`, `{path}` and `{query}`. See docs/http-rules.md.
+        /// a URL or an absolute path, with variables such as `{host}`, `{path}` and `{query}`. See docs/how-to/http-rules.md.
         "redirect" redirect: Option<String> => Kind::Text, only(&[Only::Without("group"), Only::Without("split")]),
             absent("no redirect");
         /// The status of the redirect, or else of a fixed response.

@@ -59,7 +59,7 @@ settings! {
         /// The port that clients connect to. For several ports, set `ports` instead.
         "port" port: u16 = 0 => Kind::Integer(limits::PORT), required(), only(&[Only::Without("ports")]);
         /// The protocol. Directors forward `tcp` and `udp` to the backends, and the others to the proxies. With `https`
-        /// a proxy terminates TLS; with `tls` it relays the connection, and decrypts it only with `certificates`. See docs/http.md.
+        /// a proxy terminates TLS; with `tls` it relays the connection, and decrypts it only with `certificates`. See docs/reference/http.md.
         "protocol" protocol: ListenerProtocol = ListenerProtocol::Tcp => Kind::OneOf(ListenerProtocol::WORDS);
         /// The server group whose backends receive the sessions. A listener that has `redirect` or rules has no group
         /// unless it names one.
@@ -67,7 +67,7 @@ settings! {
         /// How packets reach the backends. `full-nat`: the source is rewritten to a LIP and the destination to the
         /// backend. `dnat`: only the destination is rewritten, and replies must return through a director. `dsr-l2`:
         /// only the destination MAC address is rewritten. `dsr-tunnel`: the whole packet is sent through a tunnel. In
-        /// both `dsr` modes, backends reply directly to clients. See docs/forwarding.md.
+        /// both `dsr` modes, backends reply directly to clients. See docs/concepts/forwarding.md.
         "mode" mode: ForwardingMode = ForwardingMode::FullNat => Kind::OneOf(ForwardingMode::WORDS);
         /// The age at which an established session is replicated, so that it survives its director. 0 replicates
         /// immediately. `"never"` disables replication, which suits DNS-like UDP; such sessions end when their director
@@ -143,9 +143,9 @@ settings! {
         /// hash of the client's address and port. `source-hash`: by a consistent hash of the address alone.
         /// `round-robin`: in turn. `least-connections`: the backend with the fewest open sessions in the whole cluster.
         /// `first`: the first backend of the group that is below its `max-connections`. `quic-lb`: the backend whose
-        /// `server-id` is in the QUIC connection ID. See docs/scheduling.md.
+        /// `server-id` is in the QUIC connection ID. See docs/concepts/scheduling.md.
         "scheduler" scheduler: Scheduler => Kind::OneOf(Scheduler::WORDS);
-        /// How long a client keeps its backend after its last connection. See docs/persistence.md.
+        /// How long a client keeps its backend after its last connection. See docs/how-to/persistence.md.
         "persistence" persistence_ms: Option<u32> => Kind::Millis(limits::PERSISTENCE_MS),
             only(&[Only::Is("protocol", &["tcp", "udp"])]), absent("each connection is scheduled separately");
         /// The length of the prefix whose IPv4 clients share a backend.
@@ -186,7 +186,7 @@ settings! {
         "no-backend" no_backend: NoBackend => Kind::OneOf(NoBackend::WORDS);
     }
     since 6 {
-        /// In LAN mode, the director that holds the VIP whenever it can. See docs/lan.md.
+        /// In LAN mode, the director that holds the VIP whenever it can. See docs/how-to/lan.md.
         "preferred-holder" preferred_holder: Option<String> => Kind::Name, absent("the VIPs are spread evenly");
         /// How long the preferred holder must be in service before the VIP returns to it.
         "return-after" return_after_ms: Option<u32> => Kind::Millis(limits::RETURN_AFTER_MS),
@@ -196,7 +196,7 @@ settings! {
             absent("the VIPs of all listeners with this listener's `group`");
         /// In LAN mode, whether the VIP may lie outside the directors' subnets. It is then answered on `interface`.
         "outside-subnet" outside_subnet: bool => Kind::Bool;
-        /// The number in the first three bits of the servers' QUIC connection IDs. See docs/quic.md.
+        /// The number in the first three bits of the servers' QUIC connection IDs. See docs/how-to/quic.md.
         "quic-config-id" quic_config_id: u8 => Kind::Integer(limits::QUIC_CONFIG_ID), only(&[QUIC_LB]);
         /// The AES-128 key with which the servers encrypt their connection IDs, as 32 hexadecimal digits.
         "quic-key" quic_key: Option<String> => Kind::Text, only(&[QUIC_LB]), absent("the IDs are not encrypted");
@@ -205,7 +205,7 @@ settings! {
             only(&[QUIC_LB, Only::With("quic-key")]), absent("an error with `quic-key`");
         /// When directors answer SYNs with a cookie, so that forged SYNs cost no session and reach no backend. `auto`:
         /// during a SYN flood. Modes other than `full-nat` cannot use cookies, so `auto` forwards their SYNs without a
-        /// session instead. See docs/floods.md.
+        /// session instead. See docs/how-to/floods.md.
         "syn-cookies" syn_cookies: SynCookies => Kind::OneOf(SynCookies::WORDS), only(&[OVER_TCP]);
     }
     nested {

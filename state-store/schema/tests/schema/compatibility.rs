@@ -1,5 +1,5 @@
 //! Checks that the public names of earlier Holdfast releases still exist: commands, flags, configuration keys, metrics
-//! and API routes. docs/compatibility.md promises that these names stay.
+//! and API routes. docs/reference/compatibility.md promises that these names stay.
 //!
 //! Each file `promised/COMMIT.txt` lists the names that a release added to the reference pages (docs/cli.md,
 //! docs/configuration.md, docs/metrics.md, docs/proxy-metrics.md) and the admin API. `HOLDFAST_WRITE_PROMISED=COMMIT`
@@ -66,7 +66,10 @@ fn public_names_of_earlier_releases_still_exist() {
     let lines = |names: BTreeSet<String>| String::from_iter(names.into_iter().map(|n| n + "\n"));
     assert!(promised.len() >= 1_364, "the list of promised names is incomplete");
     let missing = lines(&promised - &existing);
-    assert!(missing.is_empty(), "names promised in docs/compatibility.md are missing:\n{missing}");
+    assert!(
+        missing.is_empty(),
+        "names promised in docs/reference/compatibility.md are missing:\n{missing}"
+    );
     if let Some(file) = new {
         std::fs::write(file, lines(&existing - &promised)).unwrap();
     }

@@ -1,4 +1,4 @@
-//! Tests the two configurations of docs/quic.md through migrations and a director's death.
+//! Tests the two configurations of docs/how-to/quic.md through migrations and a director's death.
 
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;

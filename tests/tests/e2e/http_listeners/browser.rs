@@ -1,4 +1,4 @@
-//! Publishes the HTTPS site of docs/lab-tutorial.md, and uses it with Chromium while daemons are killed.
+//! Publishes the HTTPS site of docs/tutorials/lab-tutorial.md, and uses it with Chromium while daemons are killed.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ const OPEN_WEBSOCKET: &str = r"new Promise((opened, failed) => {
 
 /// The cluster file that the lab tutorial writes.
 fn documented_file() -> Result<String> {
-    let page = Page::read(&repository().join("docs/lab-tutorial.md"))?;
+    let page = Page::read(&repository().join("docs/tutorials/lab-tutorial.md"))?;
     let mut files = page.blocks.iter().filter_map(|block| block.text.split_once("<<'EOF'\n"));
     let (_, rest) = files.next().context("the lab tutorial writes no file")?;
     Ok(rest.split_once("EOF\n").context("the file has no end")?.0.to_owned())

@@ -178,7 +178,9 @@ fn not_permitted(name: &str) -> String {
         ("allow", _) => "set loadBalancerSourceRanges instead".to_owned(),
         ("persistence", _) => "set sessionAffinity instead".to_owned(),
         (_, Some(similar)) => format!("did you mean {PREFIX}{similar}?"),
-        (_, None) => "remove it; docs/kubernetes-reference.md lists the annotations".to_owned(),
+        (_, None) => {
+            "remove it; docs/reference/kubernetes-reference.md lists the annotations".to_owned()
+        }
     };
     format!("it is not a permitted key ({remedy})")
 }

@@ -228,7 +228,7 @@ fn permitted_annotations_exist_and_are_documented() {
         let key = name.strip_prefix("health.").map_or(LISTENER.key(name), |name| HEALTH.key(name));
         assert!(key.is_some() || ["vips", "pool", "sharing-key"].contains(name), "{name}");
         assert!(
-            include_str!("../../../../../docs/kubernetes-reference.md")
+            include_str!("../../../../../docs/reference/kubernetes-reference.md")
                 .contains(&format!("`{name}`")),
             "{name}"
         );

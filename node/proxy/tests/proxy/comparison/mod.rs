@@ -1,7 +1,7 @@
 //! Sends the same exchanges through Holdfast, nginx and haproxy, and compares what the client and the backend receive.
 //!
 //! `peers.txt` records the outcomes of nginx and haproxy. Where they agree, Holdfast must have the same outcome.
-//! `holdfast.txt` has the exceptions, and Holdfast's outcomes where the peers disagree. docs/http-comparison.md gives
+//! `holdfast.txt` has the exceptions, and Holdfast's outcomes where the peers disagree. docs/reference/http-comparison.md gives
 //! the reasons for the exceptions, and the commands.
 
 mod access_log;
@@ -181,7 +181,7 @@ fn manual_explains_every_departure_from_both_peers() {
             }
         }
     }
-    let manual = read("../../../../../docs/http-comparison.md");
+    let manual = read("../../../../../docs/reference/http-comparison.md");
     let explained = manual.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
     assert_eq!(exceptions, explained.collect());
 }

@@ -78,7 +78,7 @@ pub static NODE: Section = Section {
         Key::new(
             "admin-address",
             Kind::Socket,
-            "The address on which the admin API is served over TLS, to clients with a token. See docs/remote-access.md.",
+            "The address on which the admin API is served over TLS, to clients with a token. See docs/how-to/remote-access.md.",
         ).absent("only `admin-socket` serves the API"),
         Key::new(
             "metrics-address",
@@ -103,7 +103,7 @@ pub static NODE: Section = Section {
             Kind::Integer(limits::MAX_SESSIONS),
             "The maximum number of sessions on this director, including those replicated from other directors. The \
              session table and the fast lane are allocated for this number at startup, and each replicated session \
-             uses additional memory; see [memory](performance.md#memory).",
+             uses additional memory; see [memory](concepts/performance.md#memory).",
         ).default("1000000"),
         Key::new(
             "max-young-sessions",
@@ -133,7 +133,7 @@ pub static NODE: Section = Section {
             "check-programs",
             Kind::Path,
             "The folder of the programs that health checks of type `program` may run. The role `admin` \
-             can run them with any arguments. See docs/health-checks.md.",
+             can run them with any arguments. See docs/how-to/health-checks.md.",
         ).absent("no program is run"),
         Key::new(
             "check-user",
@@ -150,7 +150,7 @@ pub static NODE: Section = Section {
             "notify-program",
             Kind::Name,
             "The program in `check-programs` that runs when an address, a director or a backend changes its state. \
-             See docs/monitoring.md.",
+             See docs/how-to/monitoring.md.",
         ).absent("no program is run"),
         Key::new(
             "notify-url",
@@ -190,7 +190,7 @@ pub static ANNOUNCE: Section = Section {
             "mode",
             Kind::OneOf(&["bgp", "lan"]),
             "`bgp`: BIRD announces the addresses to routers. `lan`: the addresses are in the directors' subnet, and \
-             the directors answer ARP and neighbour solicitations for them; see [a plain LAN](lan.md). All directors \
+             the directors answer ARP and neighbour solicitations for them; see [a plain LAN](how-to/lan.md). All directors \
              of a cluster need the same mode.",
         ).default("\"bgp\""),
         Key::new(
@@ -219,7 +219,7 @@ pub static ANNOUNCE: Section = Section {
             "convergence-time",
             Kind::Millis(0..=300_000),
             "The longest time for which a drain or a stop keeps its BGP routes while probes show that a router has no \
-             route to another director. See [planned changes](routers.md#planned-changes).",
+             route to another director. See [planned changes](how-to/routers.md#planned-changes).",
         ).default("\"90s\""),
         Key::new(
             "local-as",
@@ -244,7 +244,7 @@ pub static ANNOUNCE: Section = Section {
 pub static PEER: Section = Section {
     title: "[[announce.peer]]",
     intro: "A BGP session with a router. `holdfast setup` generates BIRD's configuration from these tables, and \
-            `holdfast router-config` the router's. See [several routers](topologies.md).",
+            `holdfast router-config` the router's. See [several routers](how-to/topologies.md).",
     parts: &[&[
         Key::new(
             "name",
@@ -254,7 +254,7 @@ pub static PEER: Section = Section {
         Key::new(
             "address",
             Kind::Address,
-            "The router's address, or `127.0.0.1` for [FRR on this machine](topologies.md#a-machine-that-runs-frr).",
+            "The router's address, or `127.0.0.1` for [FRR on this machine](how-to/topologies.md#a-machine-that-runs-frr).",
         ).absent("`interface` is required"),
         Key::new(
             "interface",
@@ -285,7 +285,7 @@ pub static PEER: Section = Section {
 pub static POLICY: Section = Section {
     title: "[[announce.policy]]",
     intro: "A policy for the VIPs and LIPs in some prefixes. Every matching policy applies. `holdfast setup` writes \
-            the policies into BIRD's configuration. See [policies](topologies.md#communities-and-limited-vips).",
+            the policies into BIRD's configuration. See [policies](how-to/topologies.md#communities-and-limited-vips).",
     parts: &[&[
         Key::new("prefixes", Kind::Prefixes, "The addresses or prefixes, at most 64.").required(),
         Key::new(
