@@ -124,6 +124,16 @@ deb: cargo $(if $(HOLDFAST_BIN_DIR),,build) ## Build the Debian packages for dir
 	@$(SUDO) deploy/packages.sh deb
 	@deploy/deb.sh "$(BIN)" "$(TARGET_DIR)/deb"
 
+.PHONY: manual
+manual: ## Build the manual as a searchable book, in target/manual
+	@deploy/manual.sh "$(TARGET_DIR)/manual"
+
+.PHONY: release
+release: cargo $(if $(HOLDFAST_BIN_DIR),,build) ## Build the Debian and RPM packages, an archive, the image, an SBOM and checksums, in target/dist
+	@$(SUDO) deploy/packages.sh release
+	@rm -rf "$(TARGET_DIR)/dist" && mkdir -p "$(TARGET_DIR)"
+	@deploy/release.sh "$(BIN)" "$(TARGET_DIR)/dist"
+
 .PHONY: image
 image: cargo $(if $(HOLDFAST_BIN_DIR),,build-kubernetes) ## Build the Kubernetes controller's container image, as target/holdfast-kubernetes.tar
 	@deploy/image.sh "$(BIN)/holdfast-kubernetes" "$(TARGET_DIR)/holdfast-kubernetes.tar"

@@ -42,6 +42,7 @@ mkdir -p "$work/holdfast/bin"
 cd "$work/holdfast"
 cp -r "$root"/{deploy,docs,README.md,CHANGELOG.md} .
 mv deploy/debian .
+"$root/deploy/manual.sh" html >/dev/null
 
 for program in "${programs[@]}"; do
     # Debuggers and Rust's backtraces find the line tables by the program's build ID.

@@ -5,6 +5,7 @@
 #   lab      compile Holdfast and run a lab
 #   fabric   the same for a lab with FRR
 #   deb      build the Debian packages from existing binaries
+#   release  build all packages from existing binaries
 #   watch    show a lab in dashboards
 #   test     run the tests (the default)
 #   bench    run the benchmarks; includes the packages of `test` and `kernels`
@@ -58,6 +59,8 @@ test|prometheus|promtool|scrapes the directors and checks the alert rules in the
 test|tshark|tshark|reads captures in the tests
 test|valgrind|valgrind|counts instructions in the benchmarks
 test|testssl.sh|testssl|scans an HTTPS listener in an optional test
+release|rpm|rpmbuild|builds the RPM packages
+test|rpmlint|rpmlint|checks the RPM packages in the tests, and depends on rpm
 test|lintian|lintian|checks the Debian packages in the tests
 test|umoci|umoci|unpacks the container image in the tests
 test|jq|jq|reads the manifests of the container image in the tests
@@ -83,8 +86,9 @@ case "${1:-test}" in
     watch) wanted=' watch ' ;;
     test) wanted=' build lab fabric deb test ' ;;
     bench) wanted=' build lab fabric deb test bench kernels ' ;;
+    release) wanted=' deb release ' ;;
     kernels) wanted=' build lab fabric deb kernels ' ;;
-    *) echo "usage: $0 [build | lab | fabric | deb | watch | test | bench | kernels]" >&2; exit 2 ;;
+    *) echo "usage: $0 [build | lab | fabric | deb | release | watch | test | bench | kernels]" >&2; exit 2 ;;
 esac
 
 present() {

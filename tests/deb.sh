@@ -37,7 +37,8 @@ check() { # PACKAGE "PROGRAM..." FILE...
 units=lib/systemd/system completions=usr/share/bash-completion/completions
 check holdfast bin/holdfast "$completions/holdfast" usr/share/zsh/vendor-completions/_holdfast \
     usr/share/fish/vendor_completions.d/holdfast.fish usr/share/man/man1/holdfast-node-drain.1.gz \
-    usr/share/holdfast/{grafana/holdfast-cluster.json,prometheus/holdfast-rules.yml} usr/share/doc/holdfast/docs/how-to/install.md
+    usr/share/holdfast/{grafana/holdfast-cluster.json,prometheus/holdfast-rules.yml} \
+    usr/share/doc/holdfast/{docs/how-to/install.md,html/docs/how-to/install.html}
 check holdfast-director "sbin/holdfastd sbin/holdfast-guard" "$completions/holdfastd" \
     "$units"/{holdfastd.service,holdfast-rules.service,bird.service.d/priority.conf}
 check holdfast-proxy sbin/holdfast-proxy "$units/holdfast-proxy.service" usr/lib/sysusers.d/holdfast-proxy.conf
@@ -49,7 +50,15 @@ diff -r "$root/deploy/helm" holdfast/usr/share/holdfast/helm || fail "the packag
 
 "$root/tests/deb-functions.sh"
 
-# No guest installs the controller, so its command line and its maintainer scripts run here, in the unpacked package.
+"$root/deploy/rpm/build.sh" . .
+rpmlint --strict --config "$root/deploy/rpm/rpmlint.toml" ./*.rpm
+for package in holdfast{,-director,-proxy,-backend,-kubernetes}; do
+    diff <(find "$package" -type f -exec sha256sum {} + | grep -E '/(s?bin|systemd)/' | cut -c-64 | sort) \
+        <(rpm --dbpath "$work/db" --query --dump --package "$package"-[0-9]*.rpm | awk '/\/(s?bin|systemd)\// { print $4 }' | sort) ||
+        fail "the RPM package $package has other programs or units than the Debian package"
+done
+
+# The controller's command line and its maintainer scripts run here, in the unpacked package.
 tree=$work/holdfast-kubernetes unit=holdfast-kubernetes@.service
 command=$(sed -n 's/%i/k8s/g; s/^ExecStart=/./p' "$tree/$units/$unit")
 output=$(cd "$tree" && SOCKET=absent.sock CREDENTIALS_DIRECTORY=absent OPTIONS='' timeout 60 sh -c "$command" 2>&1) || true

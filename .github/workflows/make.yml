@@ -7,13 +7,16 @@ on:
       targets:
         type: string
         required: true
+      runner:
+        type: string
+        default: ubuntu-24.04
 
 permissions:
   contents: read
 
 jobs:
   make:
-    runs-on: ubuntu-24.04
+    runs-on: ${{ inputs.runner }}
     timeout-minutes: 360
     container:
       image: rust:1.95-bookworm
@@ -35,3 +38,8 @@ jobs:
         env:
           TARGETS: ${{ inputs.targets }}
           BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
+      - if: inputs.targets == 'release'
+        uses: actions/upload-artifact@v4
+        with:
+          name: release-${{ runner.arch }}
+          path: target/dist

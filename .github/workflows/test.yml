@@ -26,7 +26,20 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [test-all, deb dist]
+        include:
+          - {targets: test-all, runner: ubuntu-24.04}
+          - {targets: release, runner: ubuntu-24.04}
+          - {targets: release, runner: ubuntu-24.04-arm}
     uses: ./.github/workflows/make.yml
     with:
       targets: ${{ matrix.targets }}
+      runner: ${{ matrix.runner }}
+  macos:
+    runs-on: macos-15
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo run --release --locked -p holdfast-cli -- --version
+      - uses: actions/upload-artifact@v4
+        with:
+          name: holdfast-macos
+          path: target/release/holdfast

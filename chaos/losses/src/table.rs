@@ -66,7 +66,7 @@ table! {
         "only the isolated holder has the sessions that it opened before its VIPs moved";
     LinksBlocked: KnownFault, "Unreplicated connections, while all links between directors are down",
         "isolated directors lower their route preference one after another, which moves connections to directors that \
-         cannot query the sessions' owners", one_in: 10;
+         cannot query the directors that have the sessions", one_in: 10;
     ShardUnreachable: Inherent("With fewer copies than directors, a partition can separate a director from all of them."),
         "Connections that time out at a director outside their shard", "the director can reach no copy of the session";
     SplitSyn: Inherent("Directors that cannot communicate agree only on a function of the packet, which turns and loads are not."),

@@ -26,6 +26,12 @@ const HEARTBEAT_ETHER_TYPE: u16 = 0x88b5;
 /// The first bytes of a heartbeat. Other experimental protocols share the EtherType.
 const HEARTBEAT_MAGIC: &[u8] = b"HF";
 
+/// Only Linux has packet sockets. On other systems, this program serves for remote administration.
+#[cfg(target_os = "linux")]
+const PACKET_DOMAIN: Option<Domain> = Some(Domain::PACKET);
+#[cfg(not(target_os = "linux"))]
+const PACKET_DOMAIN: Option<Domain> = None;
+
 /// How long to listen for heartbeats.
 const LISTENING_TIME: Duration = Duration::from_millis(600);
 
@@ -105,7 +111,8 @@ fn request_resolution(link: &Link, neighbour: IpAddr) -> io::Result<usize> {
 /// Listens for the heartbeats of directors in LAN mode, and returns the MAC address of the first sender.
 pub fn lan_director(link: &Link) -> io::Result<Option<String>> {
     let protocol = Protocol::from(i32::from(HEARTBEAT_ETHER_TYPE.to_be()));
-    let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(protocol))?;
+    let socket =
+        Socket::new(PACKET_DOMAIN.ok_or(io::ErrorKind::Unsupported)?, Type::DGRAM, Some(protocol))?;
     socket.set_read_timeout(Some(LISTENING_TIME / 6))?;
     let deadline = Instant::now() + LISTENING_TIME;
     let mut payload = [0; 64];

@@ -24,17 +24,18 @@ fn files_with_extension(extension: &str) -> Vec<PathBuf> {
     found
 }
 
+/// Whether a link in the file `from` leads to an existing file and heading.
+fn resolves(from: &Path, link: &str) -> bool {
+    let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+    let target = if file.is_empty() { from.to_owned() } else { from.with_file_name(file) };
+    target.exists()
+        && (anchor.is_empty() || Page::read(&target).unwrap().anchors.iter().any(|a| a == anchor))
+}
+
 /// Returns a page's relative links that point to a missing file or heading.
 fn broken_links(path: &Path) -> Vec<String> {
-    let resolves = |link: &str| {
-        let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-        let target = if file.is_empty() { path.to_owned() } else { path.with_file_name(file) };
-        target.exists()
-            && (anchor.is_empty()
-                || Page::read(&target).unwrap().anchors.iter().any(|a| a == anchor))
-    };
     let links = Page::read(path).unwrap().links.into_iter();
-    links.filter(|link| !link.contains("://") && !resolves(link)).collect()
+    links.filter(|link| !link.contains("://") && !resolves(path, link)).collect()
 }
 
 /// Applies `check` to every page, and fails if `check` returns any findings.
@@ -65,6 +66,22 @@ fn links_to_missing_files_and_headings_are_detected() {
 #[test]
 fn relative_links_point_to_existing_targets() {
     assert_no_page_has(broken_links);
+}
+
+#[test]
+fn pages_named_in_messages_alerts_and_comments_exist() {
+    let mut links = BTreeSet::new();
+    for text in files(&repository()).iter().flat_map(std::fs::read_to_string) {
+        let words = text.split(|c: char| !c.is_alphanumeric() && !"/_-.#".contains(c));
+        links.extend(
+            words
+                .filter(|word| word.starts_with("docs/") && word.contains(".md"))
+                .map(|word| word.trim_end_matches('.').to_owned()),
+        );
+    }
+    assert!(links.len() > 50, "{links:?}");
+    links.retain(|link| !resolves(&repository().join("README.md"), link));
+    assert!(links.is_empty(), "not found: {links:#?}");
 }
 
 #[test]

@@ -155,7 +155,7 @@ fn assign_roles<'s>(
                     "is on another interface; name it as `second-interface` in the node file (docs/how-to/interfaces.md)",
                 ),
                 _ => Some(
-                    "is on a further interface, but a director has at most two (docs/how-to/interfaces.md)",
+                    "is on a further interface; add it to `extra-interfaces` in the node file (docs/how-to/interfaces.md)",
                 ),
             };
             reason.into_iter().for_each(|reason| context.note(&origin, Class::Network, reason));

@@ -6,7 +6,7 @@ const README: &str = include_str!("../../../../README.md");
 
 /// The lines of the installation's code blocks in this language.
 fn blocks(language: &str) -> Vec<Vec<&'static str>> {
-    let section = README.split_once("## Install on a plain LAN").map_or("", |(_, rest)| rest);
+    let section = README.split_once("## Install").map_or("", |(_, rest)| rest);
     let blocks =
         section.split("```").filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'));
     blocks.map(|block| block.lines().collect()).collect()
