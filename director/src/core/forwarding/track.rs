@@ -75,6 +75,10 @@ impl Core {
         }
         // A reset has passed its own check, and need not have an acknowledgement number.
         let reset = segment.flags.has(TcpFlags::RST);
+        if reset && half_open && flags.has(SessionFlags::RESET.with(SessionFlags::SYN_COOKIE)) {
+            // The client answers each probe with a reset. As activity, these resets would keep the session for ever.
+            return Ok(());
+        }
         let is_bare_reset = reset && !segment.flags.has(TcpFlags::ACK);
         if direct
             && tcp

@@ -180,3 +180,17 @@ fn reply_to_a_probe_completes_the_handshake_of_a_backend_with_cookies() {
         assert_eq!(numbers(&rig.client(reply, b"", &[])), [(ACK, seq, BACKEND_FIRST)]);
     }
 }
+
+#[test]
+fn resets_in_reply_to_probes_do_not_keep_a_failed_session() {
+    let mut rig =
+        Rig::new().configured(CoreConfig { waiting_flows: 1, ..CoreConfig::for_workers(100, 8) });
+    rig.open();
+    rig.after_ms(100);
+    rig.syn_ack(&[]);
+    let mut is_probed = || {
+        rig.client((RST, CLIENT_FIRST, 0), b"", &[]);
+        !rig.sweep().is_empty()
+    };
+    assert!(is_probed() && !(0..120).all(|_| is_probed()));
+}
