@@ -8,6 +8,7 @@ modprobe -a overlay nf_conntrack
 sysctl -qw net.ipv4.ip_forward=1
 mkdir -p /etc/cni/net.d /etc/containerd
 : >/etc/resolv.conf
+echo '127.0.0.1 localhost' >/etc/hosts
 cat >/etc/cni/net.d/pods.conf <<END
 {"cniVersion": "0.4.0", "name": "pods", "type": "ptp",
  "ipam": {"type": "host-local", "subnet": "10.244.0.0/24", "routes": [{"dst": "0.0.0.0/0"}]}}
