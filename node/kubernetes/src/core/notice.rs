@@ -13,6 +13,7 @@ pub enum Reason {
     Pending,
     NoEndpoints,
     BackendsUnhealthy,
+    PortUnreachable,
     Outage,
     DirectorsUnavailable,
     WriteFailed,

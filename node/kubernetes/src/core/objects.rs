@@ -81,6 +81,7 @@ pub struct Port {
     /// The API server accepts any number in an EndpointSlice.
     port: i32,
     pub node_port: Option<u16>,
+    target_port: serde_json::Value,
 }
 
 impl Port {

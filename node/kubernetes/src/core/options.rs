@@ -78,8 +78,16 @@ fn default_annotation(text: &str) -> Result<(String, String), String> {
 }
 
 impl Options {
-    /// Fails if two pools have the same name or address.
+    /// Fails if two pools have the same name or address, or if a default would break the check of kube-proxy.
     pub fn check(&self) -> Result<(), String> {
+        let has = |keys: &[&str]| {
+            self.defaults
+                .iter()
+                .any(|(key, _)| key.strip_prefix("health.").is_some_and(|key| keys.contains(&key)))
+        };
+        if has(&["path", "status", "expect", "proxy-header"]) && !has(&["type", "port"]) {
+            return Err("a default for the contents of a check also needs one for health.type or health.port".to_owned());
+        }
         let mut pairs = self
             .pools
             .iter()

@@ -203,6 +203,10 @@ impl ApiServer {
         let (key, series) = ((service.uid.clone(), notice.note.clone()), || {
             self.series.lock().unwrap_or_else(PoisonError::into_inner)
         });
+        // kubectl lists Events in the order of their creation, so no series continues past a change of state.
+        if !notice.is_warning() {
+            series().retain(|(uid, _), _| *uid != service.uid);
+        }
         let earlier = series().remove(&key);
         if let Some((name, count)) = earlier {
             let patch =
@@ -226,7 +230,7 @@ impl ApiServer {
     fn event(&self, service: &Metadata, notice: &Notice) -> Value {
         let Metadata { namespace, name, uid, .. } = service;
         json!({
-            "metadata": { "name": format!("{name}.{:016x}", random()) },
+            "metadata": { "name": format!("{name}.{:016x}", Timestamp::now().as_nanosecond()) },
             "regarding": { "apiVersion": "v1", "kind": "Service", "namespace": namespace, "name": name, "uid": uid },
             "eventTime": timestamp(),
             "reportingController": "holdfast-kubernetes",

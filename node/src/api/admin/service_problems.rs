@@ -106,7 +106,9 @@ pub(super) async fn predicted(
     service: &Service,
 ) -> Option<ServiceProblem> {
     let (listeners, mut groups) = (Listeners::of(cluster), Vec::new());
-    for (listener, group, backends) in candidates(cluster, name, service) {
+    let health = api.health.current();
+    for (listener, group, mut backends) in candidates(cluster, name, service) {
+        backends.sort_by_key(|backend| health.healthy.get(&backend.id) != Some(&true));
         let mut all = listeners.group(&group.spec.name, group);
         let targets =
             Vec::from_iter(backends.iter().take(SAMPLE).map(|backend| all.target(&backend.spec)));

@@ -260,7 +260,7 @@ impl Allocator<'_> {
         let usable = || self.pools.iter().filter(|pool| pool.admits(&claim.namespace));
         usable().find(|pool| pool.name == *name).map(Some).ok_or_else(|| {
             let names = Vec::from_iter(usable().map(|pool| &pool.name));
-            format!("this namespace has no pool {name:?}; use one of {names:?}, or declare it with the controller's --pool")
+            format!("this namespace has no pool {name:?}; use one of {names:?}, or admit the namespace to it with the controller's --pool")
         })
     }
 

@@ -34,9 +34,10 @@ impl Pool {
                 || value.parse::<bool>().map_err(|_| format!("`{key}` must be true or false"));
             match key {
                 "name" => pool.name = name()?,
-                "addresses" => {
-                    pool.prefixes.extend(parse_range(value).map_err(|cause| cause.to_string())?)
-                }
+                "addresses" => pool.prefixes.extend(
+                    parse_range(value)
+                        .map_err(|cause| format!("{cause}; a range is LOWEST-HIGHEST"))?,
+                ),
                 "namespace" => pool.namespaces.push(name()?),
                 "auto-assign" => pool.needs_request = !switch()?,
                 "share-across-namespaces" => pool.separates_namespaces = !switch()?,

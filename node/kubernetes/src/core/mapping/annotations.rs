@@ -72,7 +72,12 @@ impl Annotations {
     pub fn parse(inputs: &Inputs<'_>, errors: &mut Vec<String>) -> Annotations {
         let (mut parsed, mut wrong) = (Annotations::default(), Vec::new());
         errors.extend(
-            inputs.options.defaults.iter().filter_map(|(key, text)| parsed.add(key, text).err()),
+            inputs
+                .options
+                .defaults
+                .iter()
+                .filter(|(key, _)| !inputs.withheld.annotations || key == "deny")
+                .filter_map(|(key, text)| parsed.add(key, text).err()),
         );
         let all = &inputs.service.metadata.annotations;
         let own = all.iter().filter_map(|(name, text)| Some((name.strip_prefix(PREFIX)?, text)));

@@ -47,6 +47,10 @@ impl Detour {
         self.0 & part.0 != 0
     }
 
+    pub fn with(self, part: Detour) -> Detour {
+        Detour(self.0 | part.0)
+    }
+
     pub fn without(self, part: Detour) -> Detour {
         Detour(self.0 & !part.0)
     }

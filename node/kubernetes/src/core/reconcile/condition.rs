@@ -4,30 +4,60 @@ use holdfast_schema::admin::ServiceProblem;
 use serde_json::{Value, json};
 
 use super::action::Write;
+use super::search::Search;
+use crate::core::mapping::{Inputs, backends};
 use crate::core::notice::{Notice, Reason};
-use crate::core::objects::{Ingress, Service};
+use crate::core::objects::{Ingress, Port, Service};
 
 /// The obstacle of a running service.
-pub fn obstacle(has_pods: bool, observed: Option<&Option<ServiceProblem>>) -> Option<Notice> {
-    Some(match observed {
-        _ if !has_pods => Notice::new(
+pub fn obstacle(inputs: &Inputs<'_>, search: &Search, warnings: &[Notice]) -> Option<Notice> {
+    let has_target = |port: &&Port| {
+        inputs
+            .slices
+            .iter()
+            .flat_map(|slice| slice.ports.iter().flatten())
+            .any(|target| target.name == port.name)
+    };
+    let unmatched =
+        inputs.service.spec.ports.iter().find(|port| !has_target(port)).and_then(Port::number);
+    let (reason, text) = match (unmatched, &search.observed, &search.probe) {
+        _ if backends::serving_nodes(inputs).is_empty() => (
             Reason::NoEndpoints,
-            "no pod is ready, so clients are rejected; check the selector and the pods' readiness",
+            "no pod is ready, so clients are rejected; check the selector and the pods' readiness"
+                .to_owned(),
         ),
-        None => Notice::new(Reason::Pending, "the directors have not checked the backends yet"),
-        Some(None) => return None,
-        Some(Some(ServiceProblem { listener: Some(listener), message })) => {
-            let remedy = "check targetPort and kube-proxy, and that routes and firewalls let the directors reach the backend";
-            Notice::new(
-                Reason::BackendsUnhealthy,
-                &format!("{listener} has no healthy backend: {message}; {remedy}"),
-            )
+        (Some(port), ..) => (
+            Reason::NoEndpoints,
+            format!("no pod has the targetPort of port {port}; correct its name"),
+        ),
+        (_, None, _) => {
+            (Reason::Pending, "the directors have not checked the backends yet".to_owned())
         }
-        Some(Some(ServiceProblem { message, .. })) => Notice::new(
-            Reason::Outage,
-            &format!("{message}; `holdfast status` has the details and the remedy"),
+        (_, Some(Some(ServiceProblem { listener: Some(listener), message })), _) => {
+            match warnings.iter().find(|w| w.reason == Reason::NodesUnusable) {
+                Some(cause) => return Some(cause.clone()),
+                None => {
+                    let remedy = "check the health annotations, targetPort and kube-proxy, and that the directors can reach the backend";
+                    (
+                        Reason::BackendsUnhealthy,
+                        format!("{listener} has no healthy backend: {message}; {remedy}"),
+                    )
+                }
+            }
+        }
+        (.., Some(Err(message))) => (
+            Reason::PortUnreachable,
+            format!(
+                "a node port leads to no pod: {message}; check targetPort, and that no firewall blocks the node ports"
+            ),
         ),
-    })
+        (_, Some(Some(problem)), _) => (
+            Reason::Outage,
+            format!("{}; `holdfast status` has the details and the remedy", problem.message),
+        ),
+        (_, Some(None), _) => return None,
+    };
+    Some(Notice::new(reason, &text))
 }
 
 /// The condition of a Service with this obstacle. The shell adds the time of a transition.
@@ -42,7 +72,12 @@ pub fn build(
         .map_or(("Served".to_owned(), "every port has a healthy backend"), |notice| {
             (format!("{:?}", notice.reason), &notice.note)
         });
-    let status = if obstacle.is_some() { "False" } else { "True" };
+    let status = match obstacle.map(|notice| notice.reason) {
+        None => "True",
+        // The directors may still be forwarding.
+        Some(Reason::DirectorsUnavailable) if !service.ingress().is_empty() => "Unknown",
+        Some(_) => "False",
+    };
     let since = service
         .condition(kind)
         .filter(|old| old["status"] == status)

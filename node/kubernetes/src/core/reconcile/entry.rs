@@ -82,12 +82,36 @@ impl Entry {
         {
             (self.refusal, self.refused, self.events, self.write_failure) = Default::default();
         }
+        if self.service.as_ref().map(|old| &old.spec.ports)
+            != service.as_ref().map(|new| &new.spec.ports)
+        {
+            (self.search.probe, self.search.is_current) = (None, false);
+        }
         let [old, new] = [&self.service, &service]
             .map(|s| s.as_ref().map(|s| s.published()).unwrap_or_default());
         let is_expected = old == new
             || old.is_empty() && new.iter().all(|vip| self.assignment.vips.contains(vip));
         self.service = service;
         std::mem::replace(&mut self.claim, claim) != self.claim || !is_expected
+    }
+
+    /// Continues from the condition that an earlier leader has written.
+    pub fn resume(&mut self, condition: &str) {
+        match self
+            .service
+            .as_ref()
+            .and_then(|service| service.condition(condition)?["reason"].as_str())
+        {
+            Some("Served") => self.search.probe = Some(Ok(())),
+            Some("PortUnreachable") => {
+                self.search.probe =
+                    Some(Err("the last connection to a node port failed".to_owned()))
+            }
+            reason => {
+                self.events.inherited =
+                    reason.filter(|reason| *reason != "Pending").map(str::to_owned)
+            }
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -182,11 +206,26 @@ impl Entry {
     }
 
     pub fn finish_trial(&mut self, detour: Detour, outcome: &Outcome, now: Instant) {
-        let has_passed =
-            matches!(outcome, Outcome::Done(Some(ServiceDocument { problem: None, .. })));
-        self.search.record(detour, has_passed, now);
+        let (is_probe, is_direct) = (
+            self.search.is_probe(detour),
+            self.running.iter().flat_map(|r| &r.spec.listeners).any(|l| l.mode.is_direct()),
+        );
+        // Network policies and firewalls may block a probe on a path that the clients do not take.
+        let may_be_blocked = is_probe
+            && (is_direct || self.service.as_ref().is_some_and(|service| service.is_local()));
+        let result = match outcome {
+            Outcome::Done(Some(ServiceDocument { problem: Some(problem), .. }))
+                if !may_be_blocked || problem.message.contains("refused") =>
+            {
+                Err(problem.message.clone())
+            }
+            Outcome::Done(_) => Ok(()),
+            _ if is_probe => self.search.probe.clone().unwrap_or(Ok(())),
+            _ => Err(String::new()),
+        };
         (self.is_trying, self.list_at) =
-            (false, has_passed.then(|| now + CHECK_DELAY).or(self.list_at));
+            (false, (result.is_ok() && !is_probe).then(|| now + CHECK_DELAY).or(self.list_at));
+        self.search.record(detour, result, now);
     }
 
     pub fn finish_change(&mut self, change: Change, outcome: Outcome, now: Instant) {

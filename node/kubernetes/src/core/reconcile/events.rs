@@ -14,6 +14,8 @@ pub struct Events {
     pub repeat_at: Option<Instant>,
     pub grace_until: Option<Instant>,
     pub warnings: Vec<Notice>,
+    /// The reason of an earlier leader's warning.
+    pub inherited: Option<String>,
     obstacle: Option<Reason>,
     reported: Vec<Notice>,
     /// The Events that are no warnings, at most one for each reason.
@@ -46,6 +48,9 @@ impl Events {
                 && self.warnings.iter().all(|new| new.reason != old.reason)
         };
         self.awaits_recovery |= self.reported.iter().any(has_ended);
+        let inherited = self.inherited.take_if(|_| is_served);
+        self.awaits_recovery |= inherited
+            .is_some_and(|old| self.warnings.iter().all(|new| format!("{:?}", new.reason) != old));
         self.reported.retain(|notice| self.repeat_at.is_some() && self.warnings.contains(notice));
         if !is_served {
             self.queued.retain(|notice| notice.reason != Reason::Recovered);

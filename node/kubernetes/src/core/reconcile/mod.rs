@@ -135,8 +135,12 @@ impl Reconciler {
                 });
             }
         }
-        self.current.remove(&kind);
+        let resumes = !self.current.remove(&kind) && kind == Kind::Service;
         objects.into_iter().for_each(|object| self.store(object, true));
+        self.entries
+            .values_mut()
+            .filter(|_| resumes)
+            .for_each(|entry| entry.resume(&self.scope.condition));
         self.current.insert(kind);
         self.plan_all();
     }
@@ -248,7 +252,7 @@ impl Reconciler {
         }
     }
 
-    /// Records why the services cannot be listed. The Services without an address then get an Event.
+    /// Records why the services cannot be listed. Until the first listing, every Service then reports it.
     pub fn set_outage(&mut self, reason: Option<String>) {
         self.outage = reason;
     }
@@ -360,14 +364,11 @@ impl Reconciler {
     fn plan(&self, name: &str) -> Option<Plan> {
         let entry = self.entries.get(name)?;
         let Some((grant, _)) = &self.grant else {
-            entry
-                .service
-                .as_ref()
-                .filter(|service| service.ingress().is_empty() || !self.scope.serves(service))?;
-            return Some(Plan {
-                warnings: vec![plan::unavailable(self.outage.as_ref()?)],
-                ..Plan::default()
-            });
+            return Some(plan::without_directors(
+                &self.scope,
+                entry.service.as_ref()?,
+                self.outage.as_ref()?,
+            ));
         };
         let Reconciler { scope, options, nodes, .. } = self;
         Some(

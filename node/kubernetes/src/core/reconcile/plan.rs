@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_schema::admin::{OwnerDocument, ServiceChange, ServiceSpec};
+use holdfast_schema::config::CheckType;
 
 use super::action::{Change, Write};
 use super::condition;
@@ -142,7 +143,9 @@ impl Situation<'_> {
             let status = ingress(service, &running.vips, &[&running.spec, upcoming]);
             plan.prepares_nodes = status != service.ingress()
                 && status != ingress(service, &running.vips, &[&running.spec]);
-            plan.obstacle = condition::obstacle(has_pods, entry.search.observed.as_ref());
+            plan.obstacle = self
+                .failure()
+                .or_else(|| condition::obstacle(&inputs, &entry.search, &plan.warnings));
             plan.is_served = plan.obstacle.is_none() && status == service.ingress();
             plan.write =
                 self.status(service, Some(status), plan.obstacle.as_ref(), plan.warnings.first());
@@ -170,7 +173,7 @@ impl Situation<'_> {
 Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old}, because another service has that address"))
 }));
         }
-        plan.obstacle = self.failure().or(plan.obstacle);
+
         if !self.scope.has_finalizer(service) && (next.is_some() || entry.running.is_some()) {
             let finalizers = service.metadata.finalizers.iter().chain([&self.scope.finalizer]);
             plan.write = Some(Write::Finalizers(finalizers.cloned().collect()));
@@ -235,11 +238,15 @@ Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old},
         if inputs.running == Some(&whole) || whole.listeners.is_empty() {
             return None;
         }
+        let defaults = if self.options.defaults.is_empty() {
+            ""
+        } else {
+            "; the controller's --default-annotation applies too"
+        };
         plan.warnings.extend(
-            entry
-                .refusal
-                .iter()
-                .map(|reason| Notice::new(Reason::Refused, &format!("{effect}: {reason}"))),
+            entry.refusal.iter().map(|reason| {
+                Notice::new(Reason::Refused, &format!("{effect}: {reason}{defaults}"))
+            }),
         );
         plan.is_incomplete = true;
         let reduce = |withheld| {
@@ -259,6 +266,14 @@ Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old},
         let mut earlier = Vec::<ServiceSpec>::new();
         for detour in self.entry.search.candidates(Detour::of(inputs.running?)) {
             let spec = self.build(Inputs { detour, ..inputs }, &mut Vec::new(), &mut Vec::new());
+            let checks_node_ports = |spec: &ServiceSpec| {
+                spec.groups
+                    .iter()
+                    .any(|g| g.health.check.kind == CheckType::Tcp && g.health.check.port.is_some())
+            };
+            if self.entry.search.is_probe(detour) && !checks_node_ports(&spec) {
+                return None;
+            }
             if !self.entry.search.has_tried(detour)
                 && earlier
                     .iter()
@@ -272,9 +287,22 @@ Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old},
     }
 }
 
-pub fn unavailable(reason: &str) -> Notice {
+/// The plan of a leader that cannot list the services.
+pub fn without_directors(scope: &Scope, service: &Service, reason: &str) -> Plan {
+    let warnings = vec![unavailable(reason)];
+    let state = scope
+        .serves(service)
+        .then(|| condition::build(service, &scope.condition, warnings.first(), None));
+    Plan {
+        write: condition::write(service, None, &scope.condition, state),
+        warnings,
+        ..Plan::default()
+    }
+}
+
+fn unavailable(reason: &str) -> Notice {
     Notice::new(
         Reason::DirectorsUnavailable,
-        &format!("the Service's changes cannot be applied: {reason}"),
+        &format!("the controller can neither observe nor change the service: {reason}"),
     )
 }

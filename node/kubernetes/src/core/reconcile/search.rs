@@ -1,4 +1,7 @@
 //! Tracks the search for a path that works. A service changes its path only after the new one has passed a dry run.
+//!
+//! kube-proxy's health port does not show whether the pods accept connections. A dry run with the plain check therefore also
+//! serves as a *probe* of the node ports.
 
 use std::time::{Duration, Instant};
 
@@ -14,6 +17,8 @@ pub struct Search {
     pub is_current: bool,
     /// The path that has passed a dry run most recently.
     pub chosen: Option<Detour>,
+    /// The result of the last probe. A failed probe is repeated.
+    pub probe: Option<Result<(), String>>,
     pub next_round: Option<Instant>,
     tried: Vec<Detour>,
     rounds: u32,
@@ -28,6 +33,7 @@ impl Search {
     pub fn observe(&mut self, problem: Option<ServiceProblem>) -> bool {
         if self.problem().is_some() != problem.is_some() || !self.is_current && problem.is_some() {
             (self.rounds, self.next_round) = (0, None);
+            self.probe.take_if(|result| result.is_ok());
         }
         let is_new = !self.is_current || self.observed.as_ref() != Some(&problem);
         (self.observed, self.is_current) = (Some(problem), true);
@@ -45,24 +51,34 @@ impl Search {
                 };
                 [current].into_iter().chain(Detour::all().filter(is_useful)).collect()
             }
+            _ if current.has(Detour::PLAIN_CHECK) => vec![current.without(Detour::PLAIN_CHECK)],
             _ => Vec::from_iter(
-                Some(current.without(Detour::PLAIN_CHECK)).filter(|better| *better != current),
+                (self.probe != Some(Ok(()))).then_some(current.with(Detour::PLAIN_CHECK)),
             ),
         }
+    }
+
+    pub fn is_probe(&self, detour: Detour) -> bool {
+        detour.has(Detour::PLAIN_CHECK)
+            && self.problem().is_none_or(|problem| problem.listener.is_none())
     }
 
     pub fn has_tried(&self, detour: Detour) -> bool {
         self.next_round.is_some() && self.tried.contains(&detour)
     }
 
-    /// Records the result of a dry run. The pause between two rounds grows from 2 s to about four minutes.
-    pub fn record(&mut self, detour: Detour, has_passed: bool, now: Instant) {
+    /// Records the result of a dry run. The pause between two rounds grows from 2 s to about four minutes, or 16 s for probes.
+    pub fn record(&mut self, detour: Detour, result: Result<(), String>, now: Instant) {
         if self.next_round.is_none() {
-            (self.tried, self.rounds) = (Vec::new(), (self.rounds + 1).min(8));
+            (self.tried, self.rounds) =
+                (Vec::new(), (self.rounds + 1).min(if self.is_probe(detour) { 4 } else { 8 }));
         }
         self.next_round = Some(now + Duration::from_secs(1 << self.rounds));
         self.tried.push(detour);
-        if has_passed {
+        if self.is_probe(detour) {
+            self.probe = Some(result);
+        } else if result.is_ok() {
+            self.probe = None;
             (self.chosen, self.tried) = (Some(detour), Detour::all().collect());
         }
     }

@@ -158,10 +158,11 @@ fn full_limits_leave_a_service_following_its_pods() {
     world.pods("n1:terminating n2 n3");
     assert_eq!((&*world.backends(), world.spec().listeners[0].options.allow.len()), ("n2", 1));
     (world.owner.max_listeners, world.owner.max_backends) = (2, Some(100));
+    world.slice("admin", port("admin", "TCP", 8081), "n3");
     world.list_services();
     assert_eq!(
         (&*world.backends(), &world.reasons()[1..]),
-        ("n1:backup1 n2 n3 | ", &[Reason::Refused, Reason::Recovered][..])
+        ("n1:backup1 n2 n3 | n3", &[Reason::Refused, Reason::Recovered][..])
     );
 }
 

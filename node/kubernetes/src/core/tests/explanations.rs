@@ -85,11 +85,36 @@ fn failing_requests_are_explained() {
 }
 
 #[test]
-fn leader_without_directors_explains_pending_services() {
+fn leader_without_directors_explains_all_services() {
     let mut world = World::with(json!({}));
     world.stop();
     world.reconciler.set_outage(Some("no director responds".into()));
     world.list(Kind::Service);
     world.create("new", json!({}));
-    assert_eq!((&*world.requests(), world.warnings()), ("", vec![Reason::DirectorsUnavailable]));
+    assert_eq!((&*world.requests(), world.warnings()), ("", vec![Reason::DirectorsUnavailable; 2]));
+    assert_eq!(world.condition(), "Unknown DirectorsUnavailable");
+    world.pods("n1");
+    world.restart(scope());
+    assert!(world.reasons().contains(&Recovered));
+}
+
+#[test]
+fn wrong_target_port_is_found_without_clients() {
+    let mut world = World::with(json!({}));
+    world.works = |spec| spec.groups[0].health.check.kind == CheckType::Http;
+    world.slice("first", json!({ "name": "other" }), "n1");
+    assert_eq!(world.condition(), "False NoEndpoints");
+    world.pods("n1");
+    world.wait(60);
+    world.restart(scope());
+    assert_eq!(
+        (&*world.condition(), world.reasons().pop()),
+        ("False PortUnreachable", Some(Reason::PortUnreachable))
+    );
+    world.works = |_| true;
+    world.wait(20);
+    assert_eq!(
+        (&*world.condition(), world.spec().groups[0].health.check.kind),
+        ("True Served", CheckType::Http)
+    );
 }

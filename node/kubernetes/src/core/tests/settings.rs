@@ -297,3 +297,14 @@ fn misspelling_any_key_changes_nothing() {
         assert_eq!(*world.spec(), before, "{key}");
     }
 }
+
+#[test]
+fn refused_default_does_not_block_a_new_service() {
+    let mut world = World::new();
+    world.configure("--default-annotation health.timeout=60s --default-annotation deny=10.0.0.0/8");
+    world.create("web", json!({}));
+    assert_eq!(
+        (world.spec().listeners[0].options.deny.len(), world.warnings()[0]),
+        (1, Reason::Refused)
+    );
+}

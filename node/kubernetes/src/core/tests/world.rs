@@ -27,7 +27,7 @@ pub struct World {
     pub objects: BTreeMap<(Kind, String), Value>,
     pub owner: OwnerDocument,
     pub events: Vec<Notice>,
-    /// The kinds of the requests, except for Events and conditions.
+    /// The kinds of the requests, except for Events, conditions and successful dry runs.
     log: Vec<&'static str>,
     /// Whether the backends of a service pass their checks.
     pub works: fn(&ServiceSpec) -> bool,
@@ -198,7 +198,7 @@ impl World {
             self.store(
                 Kind::EndpointSlice,
                 &name,
-                json!({ "metadata": metadata, "endpoints": [{}] }),
+                json!({ "metadata": metadata, "endpoints": [{}], "ports": [{ "name": "http" }] }),
             );
             self.declare(&name, json!({}));
         }
@@ -286,7 +286,7 @@ impl World {
             Action::Holdfast(Change::Delete { .. }) => Some("delete"),
             Action::Kubernetes(_, Write::Finalizers(_)) => Some("finalizers"),
             Action::Kubernetes(_, Write::Status(Some(_), _)) => Some("status"),
-            Action::Holdfast(Change::Try(_)) => Some("try"),
+            Action::Holdfast(Change::Try(change)) => (!(self.works)(&change.spec)).then_some("try"),
             Action::Kubernetes(..) => None,
         });
         let outcome = match &action {
