@@ -43,6 +43,21 @@ impl Notice {
         }
     }
 
+    /// Whether the notice replaces earlier ones, unlike a warning about one setting.
+    pub fn describes_state(&self) -> bool {
+        use Reason::*;
+        matches!(
+            self.reason,
+            Recovered
+                | Pending
+                | NoEndpoints
+                | BackendsUnhealthy
+                | PortUnreachable
+                | Outage
+                | DirectorsUnavailable
+        )
+    }
+
     pub fn is_warning(&self) -> bool {
         !matches!(self.reason, Reason::AddressAssigned | Reason::PathChanged | Reason::Recovered)
     }

@@ -203,10 +203,6 @@ impl ApiServer {
         let (key, series) = ((service.uid.clone(), notice.note.clone()), || {
             self.series.lock().unwrap_or_else(PoisonError::into_inner)
         });
-        // kubectl lists Events in the order of their creation, so no series continues past a change of state.
-        if !notice.is_warning() {
-            series().retain(|(uid, _), _| *uid != service.uid);
-        }
         let earlier = series().remove(&key);
         if let Some((name, count)) = earlier {
             let patch =
@@ -220,6 +216,8 @@ impl ApiServer {
         }
         let event = self.send(Method::POST, &path, Some(&self.event(service, notice))).await?;
         let mut series = series();
+        // kubectl lists Events in the order of their creation, so no series continues past a change of state.
+        series.retain(|(uid, _), _| *uid != service.uid || !notice.describes_state());
         if series.len() >= MAX_SERIES {
             series.clear();
         }

@@ -53,6 +53,7 @@ impl Events {
             .is_some_and(|old| self.warnings.iter().all(|new| format!("{:?}", new.reason) != old));
         self.reported.retain(|notice| self.repeat_at.is_some() && self.warnings.contains(notice));
         if !is_served {
+            self.awaits_recovery |= self.queued.iter().any(|n| n.reason == Reason::Recovered);
             self.queued.retain(|notice| notice.reason != Reason::Recovered);
         } else if std::mem::take(&mut self.awaits_recovery) {
             let text = match &Vec::from_iter(self.warnings.iter().map(|notice| notice.reason))[..] {

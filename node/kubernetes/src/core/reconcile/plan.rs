@@ -191,6 +191,9 @@ Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old},
                 .flatten()
                 .map(|spec| Change::Try(request(spec))),
         };
+        // A recovery is reported only after the dry run, which may contradict it.
+        plan.is_served &= (entry.search.is_current || entry.search.probe.is_some())
+            && !matches!(plan.change, Some(Change::Try(_)));
         plan
     }
 

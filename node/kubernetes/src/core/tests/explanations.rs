@@ -95,6 +95,7 @@ fn leader_without_directors_explains_all_services() {
     assert_eq!(world.condition(), "Unknown DirectorsUnavailable");
     world.pods("n1");
     world.restart(scope());
+    world.list_services();
     assert!(world.reasons().contains(&Recovered));
 }
 
@@ -104,8 +105,13 @@ fn wrong_target_port_is_found_without_clients() {
     world.works = |spec| spec.groups[0].health.check.kind == CheckType::Http;
     world.slice("first", json!({ "name": "other" }), "n1");
     assert_eq!(world.condition(), "False NoEndpoints");
+    world.pods("");
+    world.wait(10);
+    world.stop();
     world.pods("n1");
+    world.restart(scope());
     world.wait(60);
+    assert!(!world.reasons().contains(&Recovered));
     world.restart(scope());
     assert_eq!(
         (&*world.condition(), world.reasons().pop()),
