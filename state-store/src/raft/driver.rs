@@ -230,7 +230,7 @@ impl<M: Machine> Driver<M> {
 
     /// Handles one input. Returns false when the caller should call [`Driver::finish`].
     pub fn handle_input(&mut self, input: Input, now: Duration) -> Result<bool, String> {
-        if !matches!(input, Input::Raft(..) | Input::Steady(_)) {
+        if !matches!(input, Input::Raft(..) | Input::Steady(_) | Input::LogEnd(..)) {
             self.wake();
         }
         match input {

@@ -7,7 +7,7 @@
 //! that index. It returns the index in its response and stops ticking. The leader stops once every follower has
 //! accepted, so a lost message only causes another heartbeat. Older releases neither offer nor accept.
 //!
-//! A heartbeat or response without the index wakes its recipient's replica. Any other input wakes the whole driver. A
+//! A heartbeat or response without the index wakes its recipient's replica. Any other work wakes the whole driver. A
 //! follower that is awake and lacks heartbeats sends a *wake-up request* to its leader before it starts an election.
 
 use raft::StateRole;
