@@ -321,6 +321,12 @@ impl World {
             return;
         }
         if !event.kind.is_fault() {
+            // A client with the whole response loses nothing by a reset, but its backend may still await an ACK.
+            if let (Location::Client(_), EventKind::Reset { .. }, Some(flow)) =
+                (location, &event.kind, flow)
+            {
+                self.losses.note_late_reset(flow, event.connection, self.is_known(flow));
+            }
             return;
         }
         if let (Some(flow), Some(loss)) = (flow, event.kind.loss())

@@ -175,6 +175,11 @@ impl LossTracker {
         (*current != id).then(|| self.lost_at_client.contains(&id))
     }
 
+    /// Records the reset of a client that had completed its work. The permission then outlasts the socket's reuse.
+    pub(super) fn note_late_reset(&mut self, flow: FlowId, id: Option<ConnectionId>, known: bool) {
+        self.lost_at_client.extend(id.filter(|_| !known && self.causes.contains_key(&flow)));
+    }
+
     /// Whether the loss of a connection is permitted, whether or not it has occurred.
     pub(super) fn is_permitted(&self, flow: FlowId) -> bool {
         self.causes.contains_key(&flow) || self.lost.contains_key(&flow)
@@ -427,7 +432,11 @@ mod tests {
             Some(false),
             "the client has not lost the connection"
         );
-        tracker.lost_at_client.insert(first);
+        tracker.note_late_reset(7, Some(first), false);
+        tracker.permit(7, Cause::Stranded);
+        tracker.note_late_reset(7, Some(first), true);
+        assert_eq!(tracker.is_earlier_loss_permitted(7, Some(first)), Some(false));
+        tracker.note_late_reset(7, Some(first), false);
         assert_eq!(tracker.is_earlier_loss_permitted(7, Some(first)), Some(true));
         assert_eq!(tracker.is_earlier_loss_permitted(7, Some(second)), None);
         assert_eq!(tracker.is_earlier_loss_permitted(7, None), None);
