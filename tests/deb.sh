@@ -54,7 +54,7 @@ diff -r "$root/deploy/helm" holdfast/usr/share/holdfast/helm || fail "the packag
 rpmlint --strict --config "$root/deploy/rpm/rpmlint.toml" ./*.rpm
 for package in holdfast{,-director,-proxy,-backend,-kubernetes}; do
     diff <(find "$package" -type f -exec sha256sum {} + | grep -E '/(s?bin|systemd)/' | cut -c-64 | sort) \
-        <(rpm --dbpath "$work/db" --query --dump --package "$package"-[0-9]*.rpm | awk '/\/(s?bin|systemd)\// { print $4 }' | sort) ||
+        <(rpm --dbpath "$work/db" --query --dump --package "$package"-[0-9]*.rpm | awk '/\/(s?bin|systemd)\// && $5 ~ /^010/ { print $4 }' | sort) ||
         fail "the RPM package $package has other programs or units than the Debian package"
 done
 

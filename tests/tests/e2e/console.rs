@@ -209,7 +209,7 @@ fn one_form_serves_https_on_an_empty_cluster() -> Result<()> {
         ensure_contains(console.with("main", "element.innerText")?, &["HTTP requests", "shop/web1"])
     })?;
     console.follow("/events", "Events")?;
-    console.wait_for("main", "listener shop is failing")?;
+    console.wait_for("main", "Listener shop is failing")?;
     console.ensure_no_faults()?;
     drop((console, servers));
     lab.down()
