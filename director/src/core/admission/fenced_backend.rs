@@ -47,15 +47,16 @@ impl Core {
             return self.drop(DropReason::NoRoute);
         };
         let session = self.table.session(slot);
-        session.note_reset(side);
-        // The session outlasts its reset by a few seconds, in which the sweep probes the backend.
+        // The session outlasts its reset by a few seconds, in which the sweep probes both ends.
         if side == Side::Client && !session.flags().has(SessionFlags::RESET) {
             session.note_both_idle(ctx.now_ms);
             session.set_flags(SessionFlags::RESET);
             self.queue_registration(slot);
         }
         if local_reply::reset(frame, &hop).is_none() {
-            return self.drop(DropReason::SessionEnded); // the segment was a reset itself
+            // The segment was a reset itself. Only that ends the probes, because the director's reset may be lost.
+            self.table.session(slot).note_reset(side);
+            return self.drop(DropReason::SessionEnded);
         }
         self.counters.add(Count::AnsweredDead, 1);
         self.table.counter_slots().count_reset(self.table.counter_slot(slot), Sender::Director);

@@ -98,7 +98,7 @@ impl Step<'_> {
         let is_connection = session.key().protocol == Protocol::Tcp && flags.established();
         let is_late = now_ms >= since_ms + self.probe_window_ms();
         if is_connection && (!flags.closing() || flags.has(SessionFlags::RESET) && !is_late) {
-            let client = !flags.closing();
+            let client = !flags.closing() || bits & state::CLIENT_RESET == 0;
             let backend = bits & state::BACKEND_RESET == 0 && !session.mode().is_direct();
             let count = u64::from(client) + u64::from(backend);
             if count == 0 || !self.probe_budget.take(count) {

@@ -109,9 +109,15 @@ fn both_ends_of_idle_connection_are_reset() {
     activate(&mut director, 2);
     assert_eq!(sweep(&mut director), [FROM, backend]);
     let ack = director.ack(FROM);
-    assert_reset(&mut director, &ack);
+    // The first resets are lost.
+    for _ in 0..2 {
+        assert_reset(&mut director, &ack);
+        assert_reset(&mut director, &Packet::tcp(backend, lip, ACK, BACKEND_ISN + 1, ISN + 1));
+        assert_eq!(sweep(&mut director), [FROM, backend]);
+    }
+    let _ = director.send(&director.packet(FROM, RST, ISN + 1, 0));
     assert_eq!(sweep(&mut director), [backend]);
-    assert_reset(&mut director, &Packet::tcp(backend, lip, ACK, BACKEND_ISN + 1, ISN + 1));
+    let _ = director.send(&Packet::tcp(backend, lip, RST, BACKEND_ISN + 1, 0));
     assert_eq!(sweep(&mut director), []);
 }
 
