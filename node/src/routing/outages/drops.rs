@@ -183,6 +183,13 @@ impl Drops {
         })
     }
 
+    /// Whether several rounds had at least `in_round` drops with this reason.
+    fn persists(&self, reason: &str, in_round: u64) -> bool {
+        let rounds = self.0.iter().zip(self.0.iter().skip(1));
+        let rounds = rounds.filter(|(earlier, later)| later.since(earlier, reason) >= in_round);
+        rounds.count() >= MIN_ROUNDS_WITH_DROPS
+    }
+
     /// Returns an outage if the most frequent drop reason accounts for more than half of all packets, and the drops
     /// persist for several rounds.
     pub fn finding(&self) -> Option<Finding> {
@@ -192,6 +199,10 @@ impl Drops {
         let is_fault = FAULTS.iter().any(|(fault, _)| *fault == reason);
         let (kind, in_round, in_window, remedy) = match remedy(&reason) {
             Some(remedy) if is_fault => (OutageKind::Drops, 1, 1, remedy),
+            // While the other directors answer, it takes packets without sessions to exhaust the budget for long.
+            Some(remedy) if reason == "ask_budget" && !self.persists("miss_timeout", 1) => {
+                (OutageKind::Flood, 1, MIN_HARMFUL_DROPS, remedy)
+            }
             Some(remedy) => (OutageKind::Drops, 1, MIN_HARMFUL_DROPS, remedy),
             None => (
                 OutageKind::Flood,
@@ -200,12 +211,7 @@ impl Drops {
                 "find the sender with `holdfast capture`; docs/metrics.md explains each drop reason",
             ),
         };
-        let rounds = self.0.iter().zip(self.0.iter().skip(1));
-        let rounds = rounds.filter(|(earlier, later)| later.since(earlier, &reason) >= in_round);
-        if 2 * packets <= of_packets
-            || rounds.count() < MIN_ROUNDS_WITH_DROPS
-            || packets < in_window
-        {
+        if 2 * packets <= of_packets || !self.persists(&reason, in_round) || packets < in_window {
             return None;
         }
         let help = DropReason::ALL.iter().find(|known| known.label() == reason);
@@ -267,6 +273,23 @@ mod tests {
                 .finding()
                 .unwrap();
         assert!(finding.kind == "flood" && finding.remedy.contains("holdfast capture"));
+    }
+
+    #[test]
+    fn exhausted_query_budget_is_a_flood_unless_queries_time_out() {
+        for (timeouts, kind) in [(0, "flood"), (9, "drops")] {
+            let mut drops = Drops::default();
+            for round in 0..10 {
+                let dropped =
+                    [("ask_budget", round * 5_000), ("miss_timeout", round * timeouts)].into();
+                drops.record(Sample {
+                    packets: round * 5_010,
+                    dropped,
+                    expects_backscatter: false,
+                });
+            }
+            assert_eq!(drops.finding().unwrap().kind, kind);
+        }
     }
 
     #[test]
