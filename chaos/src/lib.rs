@@ -20,7 +20,7 @@
 //! - *Age groups*: at the time of a fault, a connection is *long* (old enough to be replicated), *young*, *newborn*
 //!   (under 50 ms old) or *later* (opened after the fault began).
 //! - *Eligible connection*: a connection that is required to survive a step.
-//! - *Path*: the director to which the router sends a connection. In a *takeover*, another director continues the
+//! - *Path*: the director to which the router sends a connection. In a *failover*, another director continues the
 //!   connection.
 //! - *Exchange*: a request and its reply, or a message of a stream and its echo.
 //! - *Query*: a DNS-like UDP request that is never retried.

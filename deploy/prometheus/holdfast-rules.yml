@@ -388,14 +388,14 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} replicates no sessions, so a takeover would break connections; `holdfast status` gives the cause."
+          summary: "{{ $labels.instance }} replicates no sessions, so a failover would break connections; `holdfast status` gives the cause."
           runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastreplicationstopped
       - alert: HoldfastSourceFilter
         expr: holdfast_outages{kind="source_filter"} > 0
         labels:
           severity: warning
         annotations:
-          summary: "The router of {{ $labels.instance }} drops packets from other directors' LIPs, so a takeover would break connections; turn off strict reverse-path filtering."
+          summary: "The router of {{ $labels.instance }} drops packets from other directors' LIPs, so a failover would break connections; turn off strict reverse-path filtering."
           runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastsourcefilter
   - name: holdfast-proxy
     rules:

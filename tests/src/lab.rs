@@ -88,7 +88,7 @@ impl Lab {
     }
 
     /// Waits for the end of the planned changes that [`Lab::serving`] or [`Cluster::restart`] has left in progress.
-    /// [`Cluster`] and [`Takeover`] call this before they stop a director.
+    /// [`Cluster`] and [`Failover`] call this before they stop a director.
     pub fn settle(&self) -> Result<()> {
         if !self.is_settling.swap(false, Relaxed) {
             return Ok(());

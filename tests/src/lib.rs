@@ -20,6 +20,7 @@ pub mod console;
 pub mod director;
 pub mod download;
 pub mod exchange;
+pub mod failover;
 pub mod http;
 pub mod lab;
 pub mod load;
@@ -33,7 +34,6 @@ pub mod quic;
 pub mod reply_routes;
 pub mod run;
 pub mod site;
-pub mod takeover;
 pub mod traces;
 pub mod web;
 
@@ -50,12 +50,12 @@ pub mod prelude {
     pub use crate::cluster::{Cluster, FAST_CHECKS, Metrics, TIMEOUT};
     pub use crate::director::Director;
     pub use crate::exchange::{Echo, Exchange, wait_for_rounds};
+    pub use crate::failover::Failover;
     pub use crate::lab::{Lab, temp_dir};
     pub use crate::net::Filter;
     pub use crate::netns::in_netns;
     pub use crate::reply_routes::route_replies_via_directors;
     pub use crate::run::*;
-    pub use crate::takeover::Takeover;
     pub use crate::{http, net, proxies, web};
 }
 

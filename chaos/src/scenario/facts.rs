@@ -188,7 +188,7 @@ mod tests {
         );
         assert!(!moved(3, 50_000));
         assert!(moved(4, 16_000), "a connection opened during the step can also move");
-        assert!(facts.taken_over(&record(1, 15_000)), "a brief move is a takeover");
+        assert!(facts.taken_over(&record(1, 15_000)), "a brief move is a failover");
         let director_after =
             |id, ended_ms| facts.director_after(&record(id, ended_ms)).map(String::as_str);
         assert_eq!(

@@ -302,7 +302,7 @@ impl StepName {
 
     /// Whether the step's result is inconclusive unless some connections move to another director. On a LAN,
     /// connections move only if their director stops answering for its addresses.
-    pub fn requires_takeovers(self, is_lan: bool) -> bool {
+    pub fn requires_failovers(self, is_lan: bool) -> bool {
         match self {
             StepName::EndDaemon | StepName::CutOff | StepName::CutOffHolder => true,
             // The target is chosen by its Raft role, and may hold no busy VIP.

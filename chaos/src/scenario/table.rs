@@ -181,7 +181,7 @@ pub fn by_mode<'a>(steps: impl Iterator<Item = (&'a str, &'a [ModeReport])>) -> 
             modes.iter().map(|m| format!("{} of {} ({})", m.lost, m.eligible, m.taken_over));
         rows.push([step.to_owned()].into_iter().chain(cells).collect());
     }
-    let intro = "\nLosses among the connections that had to survive, by forwarding mode. Takeovers are in \
+    let intro = "\nLosses among the connections that had to survive, by forwarding mode. Failovers are in \
                  parentheses.\n\n";
     format!("{intro}{}", aligned(&rows))
 }

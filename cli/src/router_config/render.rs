@@ -284,7 +284,7 @@ pub fn linux(interfaces: &[String], ipv6: bool, is_unnumbered: bool) -> String {
          net.ipv4.ip_forward = 1\n\
          # Select among the directors by addresses and ports.\n\
          net.ipv4.fib_multipath_hash_policy = 1\n\
-         # After a takeover, a director sends from another director's LIP. A strict filter would drop those packets.\n\
+         # After a failover, a director sends from another director's LIP. A strict filter would drop those packets.\n\
          {}\
          # A redirect would pin a client or backend to one director.\n\
          net.ipv4.conf.all.send_redirects = 0\n{}",

@@ -53,7 +53,7 @@ use crate::counter_slots::traffic::Traffic;
 use crate::rate_limit::{PrefixBudget, Rate, TokenBucket};
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};
 use crate::tables::ForwardingTables;
-use cookies::{Claim, PendingCookies};
+use cookies::{CookieOutcome, PendingCookies};
 use hop_cache::HopCache;
 use packet::packet_meta::{Class, Meta};
 use recovery::denials::DenialCache;
@@ -81,7 +81,7 @@ struct BatchContext<'t> {
     waited: Option<&'t Flow>,
     outcome: Option<Outcome>,
     /// The result of claiming the packet's SYN cookie.
-    claim: Option<Claim>,
+    claim: Option<CookieOutcome>,
 }
 
 /// The data that the steps of a batch pass to each other. The vectors are reused to avoid allocation.

@@ -86,7 +86,7 @@ pub struct Locked;
 
 /// A request to bind a client that has no usable binding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Claim {
+pub struct BindingClaim {
     /// The table and the client.
     pub key: BindingKey,
     /// The backend to which the client is bound if it has no usable binding.
@@ -99,7 +99,7 @@ pub struct Claim {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Use {
     /// The client, its session's backend, and the time.
-    pub claim: Claim,
+    pub claim: BindingClaim,
     /// The evidence that the session gives for the client's existence.
     pub evidence: Evidence,
     /// The listener's `persistence`, in milliseconds.
@@ -150,7 +150,7 @@ impl Bindings {
     /// `None` if there is no room.
     pub fn claim(
         &self,
-        claim: &Claim,
+        claim: &BindingClaim,
         now_ms: u64,
         usable: impl Fn(BackendId) -> bool,
     ) -> Option<Binding> {
@@ -160,7 +160,7 @@ impl Bindings {
     /// Like [`Bindings::claim`], but never waits.
     pub fn try_claim(
         &self,
-        claim: &Claim,
+        claim: &BindingClaim,
         now_ms: u64,
         usable: impl Fn(BackendId) -> bool,
     ) -> Result<Option<Binding>, Locked> {
@@ -170,7 +170,7 @@ impl Bindings {
     fn claim_in(
         &self,
         mut set: MutexGuard<'_, Set>,
-        claim: &Claim,
+        claim: &BindingClaim,
         now_ms: u64,
         usable: impl Fn(BackendId) -> bool,
     ) -> Option<Binding> {
@@ -179,7 +179,7 @@ impl Bindings {
             Some(released) => released.generation.saturating_add(1),
             None => 0,
         };
-        let Claim { key, backend, stamp } = *claim;
+        let BindingClaim { key, backend, stamp } = *claim;
         let (evidence, ttl_ms) = (Evidence::Tentative, HALF_OPEN_LINGER_MS);
         self.put(&mut set, Binding { key, backend, generation, stamp, evidence, ttl_ms }, now_ms)
     }
@@ -204,7 +204,7 @@ impl Bindings {
         same_server: impl Fn(BackendId) -> bool,
         usable: impl Fn(BackendId) -> bool,
     ) -> Option<Binding> {
-        let Use { claim: Claim { key, backend, stamp }, evidence, timeout_ms } = *session;
+        let Use { claim: BindingClaim { key, backend, stamp }, evidence, timeout_ms } = *session;
         let mut set = self.set(&key).lock();
         let new = Binding {
             key,

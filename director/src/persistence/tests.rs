@@ -12,13 +12,18 @@ fn bindings(capacity: u32) -> Bindings {
     Bindings::new(capacity, &BucketKey([7; 16]))
 }
 
-fn claim(client: u32, backend: u32, stamp: u64) -> Claim {
+fn claim(client: u32, backend: u32, stamp: u64) -> BindingClaim {
     let key =
         BindingKey { table: TableId::of("web"), client: Prefix::host(client.to_be_bytes().into()) };
-    Claim { key, backend: BackendId(backend), stamp }
+    BindingClaim { key, backend: BackendId(backend), stamp }
 }
 
-fn connect(bindings: &Bindings, claim: Claim, evidence: Evidence, now_ms: u64) -> Option<Binding> {
+fn connect(
+    bindings: &Bindings,
+    claim: BindingClaim,
+    evidence: Evidence,
+    now_ms: u64,
+) -> Option<Binding> {
     let session = Use { claim, evidence, timeout_ms: TIMEOUT_MS };
     bindings.confirm(&session, now_ms, |backend| backend == claim.backend, |_| true)
 }
@@ -123,7 +128,7 @@ proptest! {
         let merged = |all: &[(u32, u32, u64)]| {
             let table = bindings(256);
             for (backend, generation, stamp) in all.iter().copied() {
-                let Claim { key, backend, stamp } = claim(1, backend, stamp);
+                let BindingClaim { key, backend, stamp } = claim(1, backend, stamp);
                 let evidence = Evidence::Verified;
                 table.merge(&Binding { key, backend, generation, stamp, evidence, ttl_ms: TIMEOUT_MS }, 0);
             }

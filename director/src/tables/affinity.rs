@@ -12,7 +12,7 @@ use holdfast_schema::persistence::{Binding, BindingKey, TableId};
 use holdfast_schema::prefix::Prefix;
 
 use super::forwarding::{BackendEntry, ForwardingTables, ListenerEntry};
-use crate::persistence::{Bindings, Claim, Use};
+use crate::persistence::{BindingClaim, Bindings, Use};
 
 /// A listener's persistence settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -96,7 +96,7 @@ impl ForwardingTables {
     pub fn grant_claim(
         &self,
         listener: &ListenerEntry,
-        claim: &Claim,
+        claim: &BindingClaim,
         now_ms: u64,
     ) -> Option<Binding> {
         // Another director may have bound the client to a backend that these tables do not have yet.
@@ -112,7 +112,7 @@ impl ForwardingTables {
     pub fn confirm_bindings(&self, now_ms: u64, limit: usize, mut send: impl FnMut(Binding)) {
         let Some(bindings) = self.bindings() else { return };
         for session in std::iter::from_fn(|| bindings.take_use()).take(limit) {
-            let Use { claim: Claim { backend, .. }, .. } = session;
+            let Use { claim: BindingClaim { backend, .. }, .. } = session;
             let usable = |bound| self.backend(bound).is_some_and(BackendEntry::keeps_clients);
             let confirmed = bindings.confirm(
                 &session,

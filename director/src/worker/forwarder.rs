@@ -260,7 +260,7 @@ impl PacketCore for Forwarder {
     fn on_discarded(&mut self, frames: u64, bytes: u64) {
         self.core.count_discarded(DropReason::Stale, frames, bytes);
         // The worker has stalled, so other directors may have taken over this director's traffic. Also discard the
-        // parked packets, and the queued answers, which may predate that takeover.
+        // parked packets, and the queued answers, which may predate that failover.
         self.core.discard_waiting(DropReason::Stale);
         for _ in 0..self.shared.answers.len() {
             if self.shared.answers.pop().is_none() {

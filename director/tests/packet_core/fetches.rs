@@ -1,4 +1,4 @@
-//! Tests takeovers on a director that does not store the session's shard.
+//! Tests failovers on a director that does not store the session's shard.
 
 use std::net::SocketAddrV4;
 

@@ -1,4 +1,4 @@
-//! Tests that forged packets without a session cause few queries, and that takeovers succeed meanwhile.
+//! Tests that forged packets without a session cause few queries, and that failovers succeed meanwhile.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 

@@ -121,7 +121,7 @@ fn run(args: Arguments) -> anyhow::Result<()> {
         return runtime.block_on(install::rules(&spec));
     }
     if let Err(error) = sys::disable_core_dumps() {
-        tracing::warn!(%error, "cannot disable core dumps; a core dump would delay a takeover for seconds");
+        tracing::warn!(%error, "cannot disable core dumps; a core dump would delay a failover for seconds");
     }
     if let Err(error) = sys::raise_autogroup() {
         tracing::debug!(%error, "cannot raise the autogroup priority");

@@ -4,7 +4,7 @@ use bincode::{Decode, Encode};
 use holdfast_schema::cluster::{ClusterState, DirectorId, ReplicaId, RevisionInfo};
 use holdfast_schema::session::{Incarnation, SessionFlags, SessionRecord};
 
-use super::subscription::Holders;
+use super::subscription::Watchers;
 use super::{Framed, Kind};
 
 macro_rules! framed {
@@ -18,7 +18,7 @@ impl Framed for StoredSession {
     const NEWEST: u16 = 9;
 
     fn layout(&self) -> u16 {
-        if self.holders.0 == 0 { 1 } else { 9 }
+        if self.watchers.0 == 0 { 1 } else { 9 }
     }
 }
 
@@ -62,7 +62,7 @@ pub struct StoredSession {
     /// The time of the backend's last packet.
     pub backend_ms: i64,
     /// The directors outside the shard that have proposed to hold the session.
-    pub holders: Holders,
+    pub watchers: Watchers,
 }
 
 /// A shard's state other than its sessions.

@@ -14,31 +14,31 @@ use super::{Framed, Kind};
 ///
 /// The empty set is encoded as no bytes, so this type can only be the last field of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Holders(pub u64);
+pub struct Watchers(pub u64);
 
-impl Holders {
+impl Watchers {
     /// The bit of a director.
     pub fn bit(director: DirectorId) -> u64 {
         1 << (director.0 % u64::BITS)
     }
 }
 
-impl Encode for Holders {
+impl Encode for Watchers {
     fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
         if self.0 == 0 { Ok(()) } else { self.0.encode(to) }
     }
 }
 
-impl<Context> Decode<Context> for Holders {
+impl<Context> Decode<Context> for Watchers {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
         match u64::decode(from) {
-            Err(DecodeError::UnexpectedEnd { .. }) => Ok(Holders(0)),
-            bits => bits.map(Holders),
+            Err(DecodeError::UnexpectedEnd { .. }) => Ok(Watchers(0)),
+            bits => bits.map(Watchers),
         }
     }
 }
 
-bincode::impl_borrow_decode!(Holders);
+bincode::impl_borrow_decode!(Watchers);
 
 /// Polls and replies for any number of shards, batched for one peer.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]

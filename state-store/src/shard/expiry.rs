@@ -6,7 +6,7 @@
 //! them. Its sessions therefore count as idle from the owner's death, not from the last refresh. The same rule applies
 //! if the owner restarts at once, because the restarted owner no longer knows of the unreported activity.
 //!
-//! A director that takes over a session reports the takeover with its next refresh. If that director dies before the
+//! A director that takes over a session reports the failover with its next refresh. If that director dies before the
 //! refresh, no other director knows that the client was active. This is usually harmless, because directors check with
 //! both endpoints whether a connection is alive before they drop its session. The check is impossible if the backend
 //! replies directly to the client, so such sessions count as idle from the most recent death of any director.

@@ -11,7 +11,7 @@ use holdfast_schema::session::{SessionChange, SessionRecord, SessionSink};
 
 use super::{Shard, to_record};
 use crate::codec::disk::StoredSession;
-use crate::codec::subscription::{Content, Event, Holders, Position};
+use crate::codec::subscription::{Content, Event, Position, Watchers};
 
 /// The maximum number of events in a journal. A subscriber that lags further lists its sessions again.
 const MAX_EVENTS: usize = 32_768;
@@ -39,7 +39,7 @@ pub(super) struct Journal {
 
 fn audience(session: &StoredSession) -> u64 {
     let record = &session.record;
-    session.holders.0 | Holders::bit(record.owner) | Holders::bit(record.incarnation.creator)
+    session.watchers.0 | Watchers::bit(record.owner) | Watchers::bit(record.incarnation.creator)
 }
 
 impl Journal {
@@ -81,7 +81,7 @@ impl Journal {
         let (new, record) = (audience(&after), to_record(&after, clock_ms));
         let needs_record = match change {
             SessionChange::Create(proposed) => {
-                old |= Holders::bit(proposed.incarnation.creator);
+                old |= Watchers::bit(proposed.incarnation.creator);
                 old | new
             }
             SessionChange::Update(update) if update.incarnation == record.incarnation => {
@@ -90,7 +90,7 @@ impl Journal {
                 let was_established = before.is_some_and(|s| s.record.flags.established());
                 if was_established { new & !old } else { new }
             }
-            SessionChange::Hold { director, holds: true, .. } => Holders::bit(director),
+            SessionChange::Hold { director, holds: true, .. } => Watchers::bit(director),
             _ => 0,
         };
         let released = Event::Released(record.key, record.incarnation);
@@ -116,7 +116,7 @@ impl Shard {
     /// Returns what a subscriber lacks. `applied` is the index of the last applied entry.
     ///
     /// The subscriber must hold the sessions on its LIPs, which `is_on_own_lip` selects. Sessions from before format 9
-    /// have no holders. If a page has such sessions, the result is the holds that must be applied first.
+    /// have no watchers. If a page has such sessions, the result is the holds that must be applied first.
     pub fn content_for(
         &self,
         subscriber: DirectorId,
@@ -124,7 +124,7 @@ impl Shard {
         applied: u64,
         is_on_own_lip: impl Fn(&SessionRecord) -> bool,
     ) -> Result<Content, Vec<SessionChange>> {
-        let bit = Holders::bit(subscriber);
+        let bit = Watchers::bit(subscriber);
         let slot = match (position, &self.journal) {
             (Position::After(index), _) if index == applied => {
                 return Ok(Content::Events(Vec::new()));
@@ -142,7 +142,7 @@ impl Shard {
         for session in sessions {
             let record = &session.record;
             // Being the session's owner does not suffice, because another director may adopt the session.
-            let lasting = session.holders.0 | Holders::bit(record.incarnation.creator);
+            let lasting = session.watchers.0 | Watchers::bit(record.incarnation.creator);
             if lasting & bit == 0 && is_on_own_lip(record) {
                 let key = record.key;
                 holds.push(SessionChange::Hold { key, director: subscriber, holds: true });

@@ -23,7 +23,7 @@ use holdfast_schema::session::{
 };
 
 use crate::codec::disk::StoredSession;
-use crate::codec::subscription::Holders;
+use crate::codec::subscription::Watchers;
 use crate::codec::wire::{ChangeBatch, ShardEntry};
 use crate::codec::{self, CodecError};
 
@@ -155,8 +155,8 @@ impl Shard {
                 }
                 SessionChange::Hold { director, holds, .. } => {
                     if let Some(mut session) = self.table.get(&key) {
-                        let (bits, bit) = (session.holders.0, Holders::bit(director));
-                        session.holders = Holders(if holds { bits | bit } else { bits & !bit });
+                        let (bits, bit) = (session.watchers.0, Watchers::bit(director));
+                        session.watchers = Watchers(if holds { bits | bit } else { bits & !bit });
                         self.table.insert(&session);
                     }
                 }
@@ -271,7 +271,7 @@ fn to_stored(record: SessionRecord, clock_ms: u64) -> StoredSession {
         created_ms: at(record.created_age_ms),
         client_ms: at(record.client.age_ms),
         backend_ms: at(record.backend_seen.age_ms),
-        holders: Holders::default(),
+        watchers: Watchers::default(),
         record,
     }
 }

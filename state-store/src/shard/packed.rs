@@ -7,7 +7,7 @@ use holdfast_schema::session::{
 };
 
 use crate::codec::disk::StoredSession;
-use crate::codec::subscription::Holders;
+use crate::codec::subscription::Watchers;
 
 /// The source and destination of a session's key, followed by those of its reply key.
 #[derive(Clone)]
@@ -54,7 +54,7 @@ pub(super) struct Packed {
     created_ms: i64,
     client_ms: i64,
     backend_ms: i64,
-    holders: Holders,
+    watchers: Watchers,
 }
 
 // docs/concepts/sizing.md states this size.
@@ -62,7 +62,7 @@ const _: () = assert!(size_of::<Option<Packed>>() <= 152);
 
 impl Packed {
     pub(super) fn new(session: &StoredSession) -> Packed {
-        let StoredSession { record, created_ms, client_ms, backend_ms, holders } = session;
+        let StoredSession { record, created_ms, client_ms, backend_ms, watchers } = session;
         let (key, reply) = (record.key, record.reply);
         Packed {
             addresses: Addresses::new([key.src, key.dst, reply.src, reply.dst]),
@@ -84,7 +84,7 @@ impl Packed {
             created_ms: *created_ms,
             client_ms: *client_ms,
             backend_ms: *backend_ms,
-            holders: *holders,
+            watchers: *watchers,
         }
     }
 
@@ -120,8 +120,8 @@ impl Packed {
             client: self.client,
             backend_seen: self.backend_seen,
         };
-        let Packed { created_ms, client_ms, backend_ms, holders, .. } = *self;
-        StoredSession { record, created_ms, client_ms, backend_ms, holders }
+        let Packed { created_ms, client_ms, backend_ms, watchers, .. } = *self;
+        StoredSession { record, created_ms, client_ms, backend_ms, watchers }
     }
 }
 
@@ -147,7 +147,7 @@ mod tests {
                 created_ms: -10,
                 client_ms: 11,
                 backend_ms: 12,
-                holders: Holders(13),
+                watchers: Watchers(13),
             };
             assert_eq!(Packed::new(&session).unpack(), session);
         }

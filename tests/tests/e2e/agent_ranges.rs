@@ -25,7 +25,7 @@ fn connect(netns: &str, to: SocketAddr) -> Result<(SocketAddr, TcpStream)> {
 }
 
 #[test]
-fn tunnel_and_toa_ranges_survive_takeover_and_drain() -> Result<()> {
+fn tunnel_and_toa_ranges_survive_failover_and_drain() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &[])?;
     let (client, tunnel_vip, toa_vip) = (lab.client(), lab.spare_vips[0], lab.spare_vips[1]);
     let mut facts = Agent::service(lab.front(8081), "tcp", "dsr-tunnel");
@@ -48,12 +48,12 @@ fn tunnel_and_toa_ranges_survive_takeover_and_drain() -> Result<()> {
     let listeners = status["cluster"]["listeners"].as_array().context("no listeners")?;
     ensure!(listeners.iter().any(|l| l["name"] == "toa" && l["ports"] == "8081-8090"), "{status}");
 
-    let mut takeover = Takeover::new(&lab);
+    let mut failover = Failover::new(&lab);
     let mut streams = Vec::new();
     for to in [(tunnel_vip, 8081), (tunnel_vip, 8090), (toa_vip, 8081), (toa_vip, 8090)] {
-        streams.push(takeover.open(&format!("{to:?}"), || connect(client, to.into()))?);
+        streams.push(failover.open(&format!("{to:?}"), || connect(client, to.into()))?);
     }
-    let killed = takeover.kill()?;
+    let killed = failover.kill()?;
     for stream in &streams {
         killed.repeat_until_moved(stream.local_addr()?, || check_request(stream))?;
     }

@@ -136,7 +136,7 @@ fn operator_changes_cluster_while_connections_continue() -> Result<()> {
     let noticed = killed.elapsed();
     console.wait_for(&card, &format!("{survivor} +"))?;
     println!(
-        "the death was visible after {noticed:?}, and the takeover after {:?}",
+        "the death was visible after {noticed:?}, and the failover after {:?}",
         killed.elapsed()
     );
     ensure!(noticed < Duration::from_secs(2), "the death was visible after {noticed:?}");

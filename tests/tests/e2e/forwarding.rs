@@ -26,7 +26,7 @@ const SERVE_ENV_VAR: &str = "HOLDFAST_TEST_SERVE";
 /// checksums, and the client's link loses 1 % of the packets.
 struct Flows<'a> {
     lab: &'a Lab,
-    takeover: Takeover<'a>,
+    failover: Failover<'a>,
     /// The name, the protocol and the address of each listener that has no connection yet.
     listeners: Vec<(String, &'static str, SocketAddr)>,
     /// Each exchange has the name of its listener and group.
@@ -42,9 +42,9 @@ impl<'a> Flows<'a> {
         let lose = "meta l4proto { tcp, udp } numgen inc mod 100 == 99 drop";
         net::filter(lab.router(), "prerouting", &format!("iifname c1 {lose}"))?;
         net::filter(lab.client(), "prerouting", lose)?;
-        let (takeover, file) = (Takeover::new(lab), random_file(lab, 32)?);
+        let (failover, file) = (Failover::new(lab), random_file(lab, 32)?);
         let (listeners, exchanges, downloads) = Default::default();
-        Ok(Flows { lab, takeover, listeners, exchanges, downloads, file })
+        Ok(Flows { lab, failover, listeners, exchanges, downloads, file })
     }
 
     /// Adds a TCP and a UDP listener for an echo server.
@@ -76,10 +76,10 @@ impl<'a> Flows<'a> {
         for (name, protocol, at) in self.listeners.drain(..) {
             if protocol == "http" {
                 let start = || Download::start(self.lab.client(), at).map(|new| (new.client, new));
-                self.downloads.push(self.takeover.open(&name, start)?);
+                self.downloads.push(self.failover.open(&name, start)?);
             } else {
                 let start = || Exchange::over(protocol, self.lab.client(), at);
-                self.exchanges.push((name.clone(), self.takeover.exchange(&name, start)?));
+                self.exchanges.push((name.clone(), self.failover.exchange(&name, start)?));
             }
         }
         Ok(())
@@ -92,7 +92,7 @@ impl<'a> Flows<'a> {
         for (group, _) in &self.exchanges {
             self.lab.holdfast(&format!("backend drain {group} b1"))?;
         }
-        let killed = self.takeover.kill()?;
+        let killed = self.failover.kill()?;
         killed.finish(self.exchanges)?;
         for netns in [self.lab.client(), self.lab.backend()] {
             for name in ["TcpInCsumErrors", "UdpInCsumErrors", "Udp6InCsumErrors"] {
@@ -118,7 +118,7 @@ fn nginx(lab: &Lab, agent: &Agent, port: u16, is_proxied: bool) -> Result<Backgr
 }
 
 #[test]
-fn proxy_headers_and_toa_pass_client_addresses_across_takeover() -> Result<()> {
+fn proxy_headers_and_toa_pass_client_addresses_across_failover() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &LAB_OPTIONS)?;
     let (agent, mut flows, mut servers) = (Agent::start(&lab, &[])?, Flows::new(&lab)?, Vec::new());
     for (index, (name, front, server)) in lab.families(PORT).into_iter().enumerate() {
@@ -140,7 +140,7 @@ fn proxy_headers_and_toa_pass_client_addresses_across_takeover() -> Result<()> {
 }
 
 #[test]
-fn dnat_preserves_client_address_and_survives_takeover() -> Result<()> {
+fn dnat_preserves_client_address_and_survives_failover() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &LAB_OPTIONS)?;
     route_replies_via_directors(&lab, PORT)?;
     let mut flows = Flows::new(&lab)?;
@@ -228,7 +228,7 @@ fn start_echo(agent: &Agent) -> Result<Background> {
 }
 
 #[test]
-fn direct_return_survives_takeover_with_and_without_tunnels() -> Result<()> {
+fn direct_return_survives_failover_with_and_without_tunnels() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &LAB_OPTIONS)?;
     let (four, six, b1) = (&lab.spare_vips, &lab.spare_vips6, &lab.backends[0]);
     // The first four cases also have a download. The last two have a backend of the other family.
@@ -250,7 +250,7 @@ fn direct_return_survives_takeover_with_and_without_tunnels() -> Result<()> {
     });
     let (agent, mut flows) = (Agent::start(&lab, &services.concat())?, Flows::new(&lab)?);
     let servers = [start_echo(&agent)?, nginx(&lab, &agent, 80, false)?];
-    // The downloads begin last, so that they are still in progress at the takeover.
+    // The downloads begin last, so that they are still in progress at the failover.
     for (index, (vip, to, mode, tunnel)) in cases.into_iter().enumerate().rev() {
         let (name, mode) = (format!("case{index}"), format!("{mode} {tunnel}"));
         flows.exchange(&name, (vip, PORT).into(), (to, PORT).into(), &mode)?;

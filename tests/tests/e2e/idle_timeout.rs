@@ -67,7 +67,7 @@ fn expect_resets(remaining: Vec<Abandoned>) -> Result<()> {
 }
 
 #[test]
-fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
+fn abandoned_connections_are_reset_even_after_failover() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &[])?;
     let (mut cluster, server) = (Cluster::of(&lab), lab.server(0, 7070));
     let listener = in_netns(lab.backend(), || Ok(TcpListener::bind(server)?))?;
@@ -97,7 +97,7 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
     let (remaining, owners) = abandon(&lab, &listener)?;
     let busiest = owners.iter().max_by_key(|name| owners.iter().filter(|o| o == name).count());
     cluster.kill(busiest.context("there is no session")?)?;
-    expect_resets(remaining).context("after the takeover")?;
+    expect_resets(remaining).context("after the failover")?;
 
     // These connections have been idle during both rounds.
     for stream in &idle {

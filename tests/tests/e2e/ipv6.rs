@@ -26,12 +26,12 @@ fn connections_of_all_address_family_combinations_survive_director_crash() -> Re
 
     // The sessions must be replicated because of their age.
     lab.settle()?;
-    let (mut takeover, mut exchanges) = (Takeover::new(&lab), Vec::new());
+    let (mut failover, mut exchanges) = (Failover::new(&lab), Vec::new());
     for (name, protocol, front) in &listeners {
         let start = || Exchange::over(protocol, lab.client(), *front);
-        exchanges.push((name, takeover.exchange(name, start)?));
+        exchanges.push((name, failover.exchange(name, start)?));
     }
-    takeover.kill()?.finish(exchanges)?;
+    failover.kill()?.finish(exchanges)?;
     lab.down()
 }
 

@@ -16,10 +16,10 @@ fn jumbo_frame_flows_survive_director_crash() -> Result<()> {
         let options = format!("--protocol {protocol} --replicate-after 0");
         lab.listen(&format!("jumbo-{protocol}"), to, server, &options)?;
     }
-    let mut takeover = Takeover::new(&lab);
-    let stream = takeover.exchange("tcp", || Exchange::tcp(client, to))?;
-    let datagrams = takeover.exchange("udp", || Exchange::datagrams(client, to, DATAGRAM_BYTES))?;
-    takeover.kill()?.finish([("tcp", stream), ("udp", datagrams)])?;
+    let mut failover = Failover::new(&lab);
+    let stream = failover.exchange("tcp", || Exchange::tcp(client, to))?;
+    let datagrams = failover.exchange("udp", || Exchange::datagrams(client, to, DATAGRAM_BYTES))?;
+    failover.kill()?.finish([("tcp", stream), ("udp", datagrams)])?;
 
     // Check that the client did not have to fragment its packets.
     let fragments = net::kernel_counter(client, "IpFragCreates")?;

@@ -95,7 +95,7 @@ fn wait_until_all_closed(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn limits_hold_across_directors_and_spare_takeovers() -> Result<()> {
+fn limits_hold_across_directors_and_spare_failovers() -> Result<()> {
     let lab = Lab::serving(3, 2, 1, &[])?;
     let (mut cluster, clients) = (Cluster::of(&lab), Clients::new(&lab)?);
     let servers = [Server::start(&lab, 1, 9000)?, Server::start(&lab, 2, 9000)?];
@@ -154,7 +154,7 @@ fn limits_hold_across_directors_and_spare_takeovers() -> Result<()> {
     check_retries(&cluster, &clients)?;
 
     LIMITED.iter().try_for_each(|limited| cluster.wait_until_replicated(limited.name))?;
-    // A takeover must succeed even if the listener is far above its limits.
+    // A failover must succeed even if the listener is far above its limits.
     cluster.holdfast("listener set total --max-connections 1 --max-new-connections 1")?;
     cluster.wait_until_applied(&[])?;
     // Connections that have closed shortly before the crash must not return as open sessions.

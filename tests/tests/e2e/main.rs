@@ -6,7 +6,7 @@
 //! # Terms
 //!
 //! - *Lab*, *exchange*, *LIP*, *guard*: see [`holdfast_tests`].
-//! - *Takeover*: another director continues to forward the connections of a failed director.
+//! - *Failover*: another director continues to forward the connections of a failed director.
 //! - *Fast lane*: the forwarding of established sessions by the XDP program, without the daemon's worker threads.
 //! - *Store*: the Raft-replicated storage of sessions. A *young* session is not in the store yet.
 //! - *Agent*: the program `holdfast-backend`. Backends run it for *TOA* (a TCP option that carries the client's

@@ -54,7 +54,7 @@ fn wait_for_progress(service: &Service, exchange: &Exchange) -> Result<()> {
 }
 
 #[test]
-fn transfers_in_every_mode_survive_shrinking_mtu_and_takeover() -> Result<()> {
+fn transfers_in_every_mode_survive_shrinking_mtu_and_failover() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &["--families=both", "--mtu", "9000", "--sysctls=rhel"])?;
     let (client, backend) = (lab.client(), lab.backend());
     let (router, services) = (lab.router(), services(&lab));
@@ -68,10 +68,10 @@ fn transfers_in_every_mode_survive_shrinking_mtu_and_takeover() -> Result<()> {
     for Service { name, mode, vip, backend } in &services {
         lab.listen(name, *vip, *backend, &format!("--mode {mode} --replicate-after 0"))?;
     }
-    let mut takeover = Takeover::new(&lab);
+    let mut failover = Failover::new(&lab);
     let mut transfers = Vec::new();
     for service in &services {
-        let exchange = takeover.exchange(&service.name, || Exchange::tcp(client, service.vip))?;
+        let exchange = failover.exchange(&service.name, || Exchange::tcp(client, service.vip))?;
         wait_for_progress(service, &exchange)?;
         transfers.push((service, exchange));
     }
@@ -101,8 +101,8 @@ fn transfers_in_every_mode_survive_shrinking_mtu_and_takeover() -> Result<()> {
         }
         client_learns(service, exchange, 4_000)?;
     }
-    // After a takeover, the new director must tell the backend that the path to the client has a smaller MTU.
-    let killed = takeover.kill()?;
+    // After a failover, the new director must tell the backend that the path to the client has a smaller MTU.
+    let killed = failover.kill()?;
     for (service, exchange) in transfers {
         set_route_mtu(router, exchange.client.ip(), 1_400)?;
         killed.finish([(&service.name, exchange)])?;

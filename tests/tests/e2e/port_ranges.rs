@@ -40,14 +40,14 @@ fn port_ranges_reach_portless_backends_and_survive_director_crash() -> Result<()
         (six[0], "six", "--ports all --mode dnat", &[(65_000, 65_000)]),
         (six[1], "six", "--ports 8000-9001", &[(9_001, 9_001)]),
     ];
-    let (mut takeover, mut exchanges) = (Takeover::new(&lab), Vec::new());
+    let (mut failover, mut exchanges) = (Failover::new(&lab), Vec::new());
     for (index, (vip, group, options, ports)) in cases.into_iter().enumerate() {
         lab.holdfast(&format!(
             "listener add l{index} --vip {vip} --group {group} --replicate-after 0 {options}"
         ))?;
         for (port, backend_port) in ports {
             let (name, to) = (format!("port {port} of `{options}`"), SocketAddr::new(vip, *port));
-            let exchange = takeover.exchange(&name, || match options.contains("udp") {
+            let exchange = failover.exchange(&name, || match options.contains("udp") {
                 true => Exchange::udp(client, to),
                 false => Exchange::tcp(client, to),
             })?;
@@ -69,6 +69,6 @@ fn port_ranges_reach_portless_backends_and_survive_director_crash() -> Result<()
     let outside = net::connect(client, lab.front(9_001), Duration::from_millis(500));
     ensure!(outside.is_err(), "a port outside the list was forwarded");
 
-    takeover.kill()?.finish(exchanges)?;
+    failover.kill()?.finish(exchanges)?;
     lab.down()
 }

@@ -57,10 +57,10 @@ fn haproxy_dns_and_quic_work_behind_vip() -> Result<()> {
     // The QUIC server would fail a TCP health check.
     lab.add_group("quic", "--health none", &[lab.server(0, 8443)])?;
     lab.add_listener("quic", lab.front(443), "--protocol udp --replicate-after 0")?;
-    let (mut takeover, from) = (Takeover::new(&lab), lab.client_address(0)?);
+    let (mut failover, from) = (Failover::new(&lab), lab.client_address(0)?);
     let start = || Ok(QuicClient::start(client, from, lab.front(443), &trusted)?.exchange);
-    let connection = takeover.exchange("QUIC", start)?;
-    takeover.kill()?.finish([("QUIC", connection)])?;
+    let connection = failover.exchange("QUIC", start)?;
+    failover.kill()?.finish([("QUIC", connection)])?;
     drop((haproxy, agent));
     lab.down()
 }

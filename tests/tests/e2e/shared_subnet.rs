@@ -41,10 +41,10 @@ fn shared_subnet_connections_survive_mac_changes_and_director_crash() -> Result<
     ];
     let neighbours = run_in(&directors[0].netns, "ip neigh show to 10.72.0.0/16")?;
     ensure!(neighbours.is_empty(), "the client's MAC address is already resolved: {neighbours}");
-    let mut takeover = Takeover::new(&lab);
+    let mut failover = Failover::new(&lab);
     let mut exchanges = Vec::new();
     for service in &services {
-        exchanges.push(takeover.exchange("TCP", || Exchange::tcp(client, *service))?);
+        exchanges.push(failover.exchange("TCP", || Exchange::tcp(client, *service))?);
     }
     ensure!(Cluster::of(&lab).drops("no_route")? == 0.0, "packets lacked a next hop");
 
@@ -69,7 +69,7 @@ fn shared_subnet_connections_survive_mac_changes_and_director_crash() -> Result<
         for (vips, address) in families(survivor) {
             let name = format!("local{index}{}", net::family(address));
             let service = add_service(&lab, &name, vips[index], address)?;
-            exchanges.push(takeover.exchange("TCP", || Exchange::tcp(client, service))?);
+            exchanges.push(failover.exchange("TCP", || Exchange::tcp(client, service))?);
         }
     }
     for mode in ["dsr-l2", "dsr-tunnel"] {
@@ -79,7 +79,7 @@ fn shared_subnet_connections_survive_mac_changes_and_director_crash() -> Result<
         ensure_refused(lab.holdfast(&format!("listener add direct {options}")), &expected)?;
     }
 
-    let killed = takeover.kill()?;
+    let killed = failover.kill()?;
     for exchange in &exchanges {
         killed.wait_until_moved(exchange.client)?;
     }

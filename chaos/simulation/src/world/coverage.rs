@@ -43,7 +43,7 @@ pub enum CoveragePoint {
     /// A packet matched a possibly stale record, and the director queried other directors to revalidate the record.
     Revalidated,
     /// A packet of a session was forwarded by a director that did not create it.
-    Takeover,
+    Failover,
     /// The store expired a session that was open on a director.
     Expired,
     /// A director died with an open session whose client had used the same port before.
@@ -141,7 +141,7 @@ pub enum CoveragePoint {
     /// A director forwarded a forged segment of a connection.
     ForgedSegment,
     /// With direct server return, a client moved to another director in the middle of its connection.
-    DirectTakeover,
+    DirectFailover,
     /// With DNAT, a backend's reply passed through a different director than the client's packets did.
     ReplyViaOtherDirector,
     /// One direction of a connection advanced past 4 GiB, and the connection closed cleanly.
@@ -218,7 +218,7 @@ impl CoveragePoint {
         CoveragePoint::NewReplica,
         CoveragePoint::KeyReused,
         CoveragePoint::Revalidated,
-        CoveragePoint::Takeover,
+        CoveragePoint::Failover,
         CoveragePoint::Expired,
         CoveragePoint::DeathAfterReuse,
         CoveragePoint::RecordOutlived,
@@ -262,7 +262,7 @@ impl CoveragePoint {
         CoveragePoint::HalfOpenEvicted,
         CoveragePoint::ServedInFlood,
         CoveragePoint::ForgedSegment,
-        CoveragePoint::DirectTakeover,
+        CoveragePoint::DirectFailover,
         CoveragePoint::ReplyViaOtherDirector,
         CoveragePoint::Past4Gib,
         CoveragePoint::RetransmittedSynFound,

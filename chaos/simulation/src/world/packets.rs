@@ -36,7 +36,7 @@ impl World {
             _ => {}
         }
         if is_unknown_session(reason) {
-            self.note_failed_takeover(id, flow, packet);
+            self.note_failed_failover(id, flow, packet);
         }
     }
 
@@ -231,7 +231,7 @@ impl World {
             self.replies.insert(key, flow);
             let owner = self.owners.get(src.ip()).copied();
             self.coverage
-                .reach(CoveragePoint::Takeover, u64::from(owner.is_some_and(|owner| owner != id)));
+                .reach(CoveragePoint::Failover, u64::from(owner.is_some_and(|owner| owner != id)));
         }
         let flow = flow.or_else(|| self.flow_of(&packet));
         flow.inspect(|flow| self.note_eviction_probe(id, *flow, &packet));

@@ -143,7 +143,7 @@ impl World {
         let another = u64::from(before.is_some_and(|before| before != id));
         match (self.plan.forwarding.mode, to_backend) {
             (ForwardingMode::DsrL2 | ForwardingMode::DsrTunnel, true) => {
-                self.coverage.reach(CoveragePoint::DirectTakeover, another);
+                self.coverage.reach(CoveragePoint::DirectFailover, another);
             }
             (ForwardingMode::Dnat, false) => {
                 self.coverage.reach(CoveragePoint::ReplyViaOtherDirector, another)

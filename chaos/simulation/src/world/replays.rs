@@ -1,5 +1,5 @@
 //! Sends late copies of the first segments of connections that began with a SYN cookie. The delays range from a
-//! millisecond to half a minute, so the copies arrive during the handshake, after a takeover, after the close, and after
+//! millisecond to half a minute, so the copies arrive during the handshake, after a failover, after the close, and after
 //! the client has reused its port.
 
 use holdfast_schema::config::SynCookies;

@@ -1,6 +1,6 @@
 //! Computes the report and its verdict from the connection records and the facts of each step.
 //!
-//! The verdict depends on lost connections, changes of backend, corrupt data, takeovers, and the bounds on times.
+//! The verdict depends on lost connections, changes of backend, corrupt data, failovers, and the bounds on times.
 
 #[cfg(test)]
 mod tests;
@@ -21,7 +21,7 @@ use super::report::{
 use super::steps::StepName;
 use crate::workload::record::{Cohort, Record, SilenceLimits, Transport};
 
-/// The minimum number of takeovers in a step that is meant to move connections. A step with fewer takeovers is
+/// The minimum number of failovers in a step that is meant to move connections. A step with fewer failovers is
 /// inconclusive.
 pub const MIN_TAKEOVERS: u64 = 40;
 /// The number of young connections that must change director to measure a loss rate of one in a thousand.
@@ -414,7 +414,7 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
         }
         if !step.happened {
             inconclusive.push(format!("{name} did not take effect: {}", step.notes.join("; ")));
-        } else if step.name.requires_takeovers(params.timers.is_lan)
+        } else if step.name.requires_failovers(params.timers.is_lan)
             && step.eligible_taken_over < MIN_TAKEOVERS
         {
             inconclusive.push(format!(
@@ -422,7 +422,7 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
                 step.eligible_taken_over
             ));
         }
-        let may_move_none = params.timers.is_lan && !step.name.requires_takeovers(true);
+        let may_move_none = params.timers.is_lan && !step.name.requires_failovers(true);
         let young_needed = if may_move_none { 0 } else { params.young_needed };
         evaluate_ages(step, young_needed, &mut failures, &mut inconclusive);
         if eligible == 0 {
@@ -453,7 +453,7 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
             )
         });
         let reason = format!(
-            "no connection that had to survive was lost, {taken} takeovers of eligible connections{}{}",
+            "no connection that had to survive was lost, {taken} failovers of eligible connections{}{}",
             totals.reason_suffix(),
             few.unwrap_or_default()
         );

@@ -26,7 +26,7 @@ struct Series {
     values: Vec<Option<f64>>,
 }
 
-/// The sessions of all directors, stacked so that a takeover leaves the outline unchanged.
+/// The sessions of all directors, stacked so that a failover leaves the outline unchanged.
 pub fn sessions_by_director(view: &View) -> Markup {
     let nodes = view.cluster().into_iter().flat_map(|cluster| &cluster.nodes);
     let series = nodes.enumerate().map(|(index, node)| {

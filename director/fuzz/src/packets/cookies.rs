@@ -19,11 +19,11 @@ const STAGES: [fn(&mut Connection); 4] =
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let options = |mss| [2, 4, mss, 180, 4, 2, 8, 10, 0, 0, 0, 1, 0, 0, 0, 0, 1, 3, 3, 9];
-    let [tcp, _, takeover] = session_seeds([0; 3]);
+    let [tcp, _, failover] = session_seeds([0; 3]);
     let opening = step(SETUP, &[0; 3]).len() + step(OPEN, &[0; 5]).len();
     let seed = |n: u8| {
         // The scripts continue this connection instead of opening their own.
-        let script = &[&tcp, &takeover][usize::from(n % 3 / 2)][opening..];
+        let script = &[&tcp, &failover][usize::from(n % 3 / 2)][opening..];
         let numbers = [255, 255, 255, 200, 240, 0, 0, n, 200, n];
         [&[n % 4, n / 4 % 4, n / 16][..], &numbers, &options(5), &options(2 + n % 5), script]
             .concat()

@@ -55,14 +55,14 @@ pub fn session_seeds(setup: [u8; 3]) -> [Vec<u8>; 3] {
         }),
         too_big,
     ];
-    let takeover = vec![
+    let failover = vec![
         open,
         step(TAKEOVER, &[]),
         send(Spec { options: forged, len: 100, ..client }),
         step(ANSWER, &[2]),
         send(Spec { len: 100, ..backend }),
     ];
-    [tcp, udp, takeover].map(|steps| [step(SETUP, &setup), steps.concat()].concat())
+    [tcp, udp, failover].map(|steps| [step(SETUP, &setup), steps.concat()].concat())
 }
 
 /// Returns IPv6 packets for the parser target: plain packets, packets with extension headers, and fragments.
@@ -172,8 +172,8 @@ fn seeds_establish_sessions_in_every_listener_configuration() {
     use holdfast_schema::config::ClientAddress;
     for bytes in setups() {
         let setup = Setup::decode(&bytes);
-        let [tcp, udp, takeover] = session_seeds(bytes).map(|seed| script::core(&seed));
-        for reached in [tcp, udp, takeover] {
+        let [tcp, udp, failover] = session_seeds(bytes).map(|seed| script::core(&seed));
+        for reached in [tcp, udp, failover] {
             assert!(reached.established, "{setup:?}: {reached:?}");
             assert_eq!(reached.tunnelled, setup.mode == ForwardingMode::DsrTunnel, "{setup:?}");
         }

@@ -1,5 +1,6 @@
 //! Admits new flows and chooses their backends, and chooses another backend when a flow's backend has failed.
 
+pub(super) mod backend_choice;
 mod choice;
 pub(super) mod dead_backend;
 mod draining_backend;
@@ -12,5 +13,4 @@ pub(super) mod inspection;
 mod limits;
 pub(super) mod open_session;
 mod overload;
-pub(super) mod placement;
 pub(super) mod prediction;

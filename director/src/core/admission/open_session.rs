@@ -10,7 +10,7 @@ use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::choice::{Chooser, Method};
-use crate::core::cookies::Claim;
+use crate::core::cookies::CookieOutcome;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::local_reply::{self, IcmpError};
@@ -331,7 +331,7 @@ impl Core {
         let rejects =
             reason == DropReason::NoBackend && listener.options.no_backend == NoBackend::Reject;
         // A client that has acknowledged a cookie does not repeat its SYN. It is reset unless probes make it try again.
-        if let Some(Claim::Granted(cookie)) = ctx.claim {
+        if let Some(CookieOutcome::Granted(cookie)) = ctx.claim {
             let id = (*key, cookie.delta);
             if !rejects && self.pending.granted(&id).is_some() {
                 return self.drop(reason);

@@ -3,7 +3,7 @@
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 
-use crate::core::cookies::Claim;
+use crate::core::cookies::CookieOutcome;
 use crate::core::tuning::{BULK_NS, LIFETIME_NS};
 use crate::core::{BATCH, BatchContext, Core};
 use crate::session::Slot;
@@ -27,7 +27,7 @@ impl Core {
         let session = self.table.session(slot);
         self.is_overloaded(ctx.now_ns)
             && session.key().protocol == Protocol::Tcp
-            && !matches!(ctx.claim, Some(Claim::Committed(_)))
+            && !matches!(ctx.claim, Some(CookieOutcome::Committed(_)))
             && (session.incarnation().creator != self.table.me()
                 || session.age_ms(ctx.now_ms) >= LIFETIME_NS / 1_000_000)
     }

@@ -12,7 +12,7 @@ use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
 
 use super::segments::exceeded_len;
-use super::{CONNECT_TIMEOUT_MS, Claim};
+use super::{CONNECT_TIMEOUT_MS, CookieOutcome};
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
 use crate::core::packet::packet_meta::{Class, Content, Meta, Segment, classify};
@@ -262,7 +262,7 @@ impl Core {
         let known = Some(self.table.session(slot).incarnation());
         let query = MissQuery { known, ..MissQuery::new(*key, MissKind::Connect) };
         let mut flow = Flow::new(query, WaitFor::Answer, ctx.now_ns);
-        (flow.claim, flow.next_syn_ns) = (ctx.claim.map(Claim::used), is_new.then_some(0));
+        (flow.claim, flow.next_syn_ns) = (ctx.claim.map(CookieOutcome::used), is_new.then_some(0));
         match self.enter(ctx, frame.packet(), &flow) {
             Ok(Some(id)) if is_new => self.room.queries.set(id, ctx.now_ns + REGISTRATION_NS),
             Ok(_) => {}

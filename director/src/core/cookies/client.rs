@@ -32,7 +32,7 @@ const SAME_CONNECTION_DISTANCE: u32 = 1 << 16;
 
 /// The result of claiming the cookie of a flow's waiting segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::core) enum Claim {
+pub(in crate::core) enum CookieOutcome {
     /// This director may open one session with the cookie.
     Granted(Cookie),
     /// This director or another one has used the cookie.
@@ -45,10 +45,10 @@ pub(in crate::core) enum Claim {
     Committed(u64),
 }
 
-impl Claim {
+impl CookieOutcome {
     /// The state after an attempt to open the session.
-    pub(in crate::core) fn used(self) -> Claim {
-        if let Claim::Granted(cookie) = self { Claim::Spent(cookie) } else { self }
+    pub(in crate::core) fn used(self) -> CookieOutcome {
+        if let CookieOutcome::Granted(cookie) = self { CookieOutcome::Spent(cookie) } else { self }
     }
 }
 
@@ -116,7 +116,7 @@ impl Core {
         let id = (*key, segment.ack);
         if let Some(first) = self.pending.granted(&id) {
             let cookie = Cookie::new(segment.ack.wrapping_sub(1));
-            if segment.seq != first || ctx.claim == Some(Claim::Spent(cookie)) {
+            if segment.seq != first || ctx.claim == Some(CookieOutcome::Spent(cookie)) {
                 return Some(self.drop(DropReason::CookieHandshake));
             }
             return Some(self.open_granted(
@@ -131,7 +131,7 @@ impl Core {
         let shared = verify(self.table.cookie_keys.get());
         // The keys may have changed during the claim.
         let claimed = Some(Cookie::new(segment.ack.wrapping_sub(1)));
-        let granted = claimed.filter(|cookie| ctx.claim == Some(Claim::Granted(*cookie)));
+        let granted = claimed.filter(|cookie| ctx.claim == Some(CookieOutcome::Granted(*cookie)));
         let Some(cookie) = shared.or(granted).or_else(|| verify(self.table.cookie_keys.own()))
         else {
             if replaces.is_none() && ctx.waited.is_none() && listener.has_stateless_syns() {
@@ -139,19 +139,19 @@ impl Core {
             }
             return None;
         };
-        if ctx.claim == Some(Claim::Spent(cookie))
+        if ctx.claim == Some(CookieOutcome::Spent(cookie))
             || replaces.is_some() && self.pending.has_failed(&id)
         {
             return None;
         }
-        if ctx.claim != Some(Claim::Granted(cookie)) {
+        if ctx.claim != Some(CookieOutcome::Granted(cookie)) {
             let earlier = replaces.map(|slot| self.table.session(slot));
             let (known, is_free) = match earlier {
                 Some(session) => (Some(session.incarnation()), session.flags().closing()),
                 None => (None, ctx.outcome != Some(Outcome::Found)),
             };
-            let [is_undecided, is_reserved] =
-                [Claim::Undecided, Claim::Reserved].map(|claim| ctx.claim == Some(claim(cookie)));
+            let [is_undecided, is_reserved] = [CookieOutcome::Undecided, CookieOutcome::Reserved]
+                .map(|claim| ctx.claim == Some(claim(cookie)));
             let kind = match ctx.outcome {
                 // The handshake may have failed, and its port may have a later connection.
                 _ if is_reserved && !is_free => return None,
@@ -193,7 +193,7 @@ impl Core {
         (listener, replaces): (&ListenerEntry, Option<Slot>),
         cookie: Cookie,
     ) -> Verdict {
-        let ctx = &BatchContext { claim: Some(Claim::Granted(cookie)), ..*ctx };
+        let ctx = &BatchContext { claim: Some(CookieOutcome::Granted(cookie)), ..*ctx };
         let seq = segment.seq.wrapping_sub(1);
         let syn = Segment { flags: TcpFlags::SYN, seq, ack: 0, len: 1, has_data: false };
         self.open(ctx, frame, key, meta, &syn, listener, replaces)
@@ -249,20 +249,20 @@ impl Core {
                     listener.flood.count_accepted();
                     self.count_completed(ctx, listener, &key.src);
                 }
-                Claim::Granted
+                CookieOutcome::Granted
             }
             ClaimResult::Reserved if matches!(flow.query.kind, MissKind::Cookie(_)) => {
-                Claim::Reserved
+                CookieOutcome::Reserved
             }
             ClaimResult::Refused | ClaimResult::Reserved => {
                 self.counters.add(Count::CookiesRepeated, 1);
-                Claim::Spent
+                CookieOutcome::Spent
             }
             ClaimResult::Undecided => {
                 self.counters.add(Count::CookiesUndecided, 1);
                 // A reset would need the answers of the silent directors. Once they answer, a new claim can succeed.
                 let was_unanswered = ctx.now_ns >= flow.queried_ns + CLAIM_NS;
-                if was_unanswered { Claim::Spent } else { Claim::Undecided }
+                if was_unanswered { CookieOutcome::Spent } else { CookieOutcome::Undecided }
             }
         };
         flow.claim = flow.query.kind.cookie().map(claim);
@@ -278,7 +278,7 @@ impl Core {
         replaces: Option<Slot>,
     ) -> Option<Cookie> {
         match ctx.claim {
-            Some(Claim::Granted(cookie)) if meta.is_midstream() => Some(cookie),
+            Some(CookieOutcome::Granted(cookie)) if meta.is_midstream() => Some(cookie),
             _ => {
                 let old = self.table.session(replaces?);
                 old.cookie().filter(|c| !c.is_answered() && old.incarnation().isn == segment.seq)

@@ -3,7 +3,7 @@
 //! The first claim only reserves a cookie, because its director may fail before another has the session. The commit follows
 //! the registration of the backend's answer. Until then the backend has accepted nothing, so another session may replace this one.
 
-use super::Claim;
+use super::CookieOutcome;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::recovery::waiting_room::{Flow, WaitFor};
@@ -25,16 +25,16 @@ impl Core {
         let (key, incarnation) = (session.key(), session.incarnation());
         let expected = session.seq_numbers(Side::Backend).map_or(ack, |(end, _)| end);
         let (first, own) = (incarnation.isn.wrapping_add(1), self.table.cookie_keys.own());
-        // A later number shows that some session is committed. A takeover would have found any copy but the creator's.
+        // A later number shows that some session is committed. A failover would have found any copy but the creator's.
         if ack != expected && incarnation.creator != self.table.me()
-            || ctx.claim == Some(Claim::Committed(incarnation.stamp))
+            || ctx.claim == Some(CookieOutcome::Committed(incarnation.stamp))
             || own.is_some_and(|keys| keys.verify(&key, first, expected).is_some())
         {
             return None;
         }
         let cookie = Cookie::new(expected.wrapping_sub(1));
         let kind = match ctx.outcome {
-            _ if ctx.claim != Some(Claim::Undecided(cookie)) => MissKind::Commit(cookie),
+            _ if ctx.claim != Some(CookieOutcome::Undecided(cookie)) => MissKind::Commit(cookie),
             // The commit has failed, and another director may have the established session.
             None => MissKind::Reset,
             Some(_) if ack == expected && self.end_if_overdue(ctx, slot) => {
@@ -53,14 +53,14 @@ impl Core {
         &mut self,
         query: &MissQuery,
         result: ClaimResult,
-    ) -> Option<Claim> {
+    ) -> Option<CookieOutcome> {
         let failure = match result {
-            ClaimResult::Granted => return Some(Claim::Committed(query.known?.stamp)),
+            ClaimResult::Granted => return Some(CookieOutcome::Committed(query.known?.stamp)),
             ClaimResult::Undecided => Count::CookiesUndecided,
             ClaimResult::Refused | ClaimResult::Reserved => Count::CookiesRepeated,
         };
         self.counters.add(failure, 1);
-        query.kind.cookie().map(Claim::Undecided)
+        query.kind.cookie().map(CookieOutcome::Undecided)
     }
 
     /// Whether a flow waits for a commit although another director has completed the handshake.

@@ -9,7 +9,7 @@ mod pending;
 mod segments;
 
 pub(super) use backend::write_syn;
-pub(super) use client::Claim;
+pub(super) use client::CookieOutcome;
 pub(super) use pending::PendingCookies;
 
 /// A client that its listener still refuses after this time is reset, because it considers itself connected.

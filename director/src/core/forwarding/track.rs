@@ -1,6 +1,6 @@
 //! The last stage of forwarding: records a rewritten packet's time, sequence numbers and TCP state in its session.
 //!
-//! A takeover occurs when a director starts to forward a session that another director created.
+//! A failover occurs when a director starts to forward a session that another director created.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
@@ -86,7 +86,7 @@ impl Core {
             && !is_bare_reset
             && !continues_stream(&session, segment)
         {
-            // The segment does not match the recorded sequence numbers, so it is either forged or follows a takeover.
+            // The segment does not match the recorded sequence numbers, so it is either forged or follows a failover.
             // If this director saw the recorded numbers itself recently, it keeps them. A FIN that does not match never
             // closes the session and is never recorded, because the network may duplicate that FIN.
             if segment.flags.has(TcpFlags::FIN)
@@ -105,7 +105,7 @@ impl Core {
             );
         }
         // The next check is skipped for direct server return. In that mode the backend's sequence numbers are unknown,
-        // and after a takeover most of the client's numbers are unknown too.
+        // and after a failover most of the client's numbers are unknown too.
         if tcp && flags.established() && !direct && contradicts_record(&session, side, segment) {
             // The segment may be forged. Or the backend may have sent a lot of data through another director, in which case
             // its new sequence numbers are recorded, so that the next segments from both sides match the session again.

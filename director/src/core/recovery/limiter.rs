@@ -1,4 +1,4 @@
-//! Decides which queries a worker may start, so that neither a flood nor new connections delay a takeover.
+//! Decides which queries a worker may start, so that neither a flood nor new connections delay a failover.
 //!
 //! All queries share one budget and one waiting room, and a lower [`Priority`] leaves a part of both unused. A packet
 //! that may be forged also needs a token from an *allowance*, which earns tokens when its queries find sessions.

@@ -48,7 +48,7 @@ pub const QUERIES_PER_PACKET: u8 = 4;
 /// An allowance refills at `asks-per-second` divided by this number, so that a flood costs the peers little.
 pub const ALLOWANCE_DIVISOR: u32 = 40;
 
-/// The tokens that a query earns by finding its session, so that a takeover outgrows a flood. An unanswered or
+/// The tokens that a query earns by finding its session, so that a failover outgrows a flood. An unanswered or
 /// expensive query costs as many. The allowance for retransmissions refills this many times as fast as that for first packets.
 pub const FOUND_CREDIT: u32 = 4;
 

@@ -10,7 +10,7 @@ use super::limiter::sender_key;
 use super::miss::{MissAnswer, MissKind, Resolution};
 use super::tuning::{BATCH_NS, CLAIM_NS, HOLD_NS};
 use super::waiting_room::{Flow, WaitFor};
-use crate::core::cookies::Claim;
+use crate::core::cookies::CookieOutcome;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
 use crate::core::packet::packet_meta::{self, Class, Content};
@@ -102,7 +102,7 @@ impl Core {
         let key = &flow.key;
         let outcome = match result {
             _ if flow.query.kind.is_placement() => {
-                Some(Outcome::Placed(self.placement(ctx, flow.query.kind, result)))
+                Some(Outcome::Placed(self.backend_choice(ctx, flow.query.kind, result)))
             }
             Resolution::Claim(_, result) => return self.finish_claim(ctx, flow, *result, release),
             Resolution::Lookup(MissAnswer::Found { record, .. }) => {
@@ -283,7 +283,7 @@ impl Core {
             }
             self.room.recycle(packet);
             // Only the first packet may use a granted cookie.
-            ctx.claim = ctx.claim.map(Claim::used);
+            ctx.claim = ctx.claim.map(CookieOutcome::used);
         }
     }
 

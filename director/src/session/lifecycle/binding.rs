@@ -4,7 +4,7 @@
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::persistence::Evidence;
 
-use crate::persistence::{Claim, Use};
+use crate::persistence::{BindingClaim, Use};
 use crate::session::Session;
 use crate::tables::ForwardingTables;
 
@@ -18,7 +18,7 @@ impl Session<'_> {
         let key = self.key();
         let saw_syn_ack = key.protocol == Protocol::Tcp && !self.mode().is_direct();
         let evidence = if saw_syn_ack { Evidence::Verified } else { Evidence::Unverified };
-        let claim = Claim { key: affinity.key(&key.src), backend: self.backend(), stamp };
+        let claim = BindingClaim { key: affinity.key(&key.src), backend: self.backend(), stamp };
         bindings.queue_use(Use { claim, evidence, timeout_ms: affinity.timeout_ms })
     }
 }

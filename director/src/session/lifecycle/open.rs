@@ -92,7 +92,7 @@ impl SessionTable {
         let (key, reply) = (PackedKey::new(&new.key), PackedKey::new(&new.reply));
         // Check the reply key first, because a port in use is the most common failure and must be cheap.
         let closed = match self.target(&reply, Wait::No)? {
-            Some(holder) => Some(self.closed_dnat(holder, &new).ok_or(OpenError::ReplyTaken)?),
+            Some(occupant) => Some(self.closed_dnat(occupant, &new).ok_or(OpenError::ReplyTaken)?),
             None => None,
         };
         let old = self.target(&key, Wait::No)?.map(Target::slot);
@@ -136,18 +136,18 @@ impl SessionTable {
         Ok(slot)
     }
 
-    /// Returns the slot and version of `holder`, the session that has the reply key, if it is a closed `dnat` session.
+    /// Returns the slot and version of `occupant`, the session that has the reply key, if it is a closed `dnat` session.
     /// Such a session must give up the key to `new`.
     ///
     /// With `dnat`, the reply key contains the client's port, so the new session cannot choose another reply key.
-    fn closed_dnat(&self, holder: Target, new: &NewSession) -> Option<(Slot, u64)> {
-        if new.mode != ForwardingMode::Dnat || new.replaces == Some(holder.slot()) {
+    fn closed_dnat(&self, occupant: Target, new: &NewSession) -> Option<(Slot, u64)> {
+        if new.mode != ForwardingMode::Dnat || new.replaces == Some(occupant.slot()) {
             return None;
         }
-        let record = self.record(holder.slot());
+        let record = self.record(occupant.slot());
         let version = record.live_version()?;
         let yields = record.mode() == ForwardingMode::Dnat && record.flags().closing();
-        yields.then_some((holder.slot(), version))
+        yields.then_some((occupant.slot(), version))
     }
 
     pub(in crate::session) fn contended(&self) -> OpenError {

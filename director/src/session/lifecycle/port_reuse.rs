@@ -42,15 +42,17 @@ impl SessionTable {
         let old = self.record(slot);
         let Some(version) = old.live_version() else { return Err(self.contended()) };
         let (key, reply) = (old.key(Side::Client), old.key(Side::Backend));
-        let holder = self.target(&key, Wait::No)?.map(Target::slot);
-        let is_reopened = |holder: Slot| {
-            let record = self.record(holder);
+        let occupant = self.target(&key, Wait::No)?.map(Target::slot);
+        let is_reopened = |occupant: Slot| {
+            let record = self.record(occupant);
             let same = record.incarnation().isn == isn && record.key(Side::Backend) == reply;
             same && record.live_version().is_some()
         };
-        let new = match holder {
-            Some(holder) if holder == slot => self.take_client_key(slot, to, isn, stamp, now_ms)?,
-            Some(holder) if is_reopened(holder) => holder,
+        let new = match occupant {
+            Some(occupant) if occupant == slot => {
+                self.take_client_key(slot, to, isn, stamp, now_ms)?
+            }
+            Some(occupant) if is_reopened(occupant) => occupant,
             _ => return Err(self.contended()),
         };
         let (from, to) = (Target::new(slot, Side::Backend), Target::new(new, Side::Backend));

@@ -33,19 +33,19 @@ const STORE_ATTEMPTS: usize = 100_000;
 const MAX_RETRIES_PER_CALL: usize = 1_024;
 
 /// A snapshot of the session that currently holds a key in L2.
-struct Holder {
+struct Occupant {
     slot: Slot,
     version: u64,
     incarnation: Incarnation,
     flags: SessionFlags,
 }
 
-/// The current holder of a key.
+/// The current occupant of a key.
 enum KeyState {
     Vacant,
     /// A session that is being freed. Its L2 entry is about to be removed.
     BeingFreed(Slot),
-    Session(Holder),
+    Session(Occupant),
 }
 
 /// Where a record came from.
@@ -85,7 +85,7 @@ impl SessionTable {
     fn key_state(&self, key: &PackedKey, wait: Wait) -> Result<KeyState, OpenError> {
         let found = self.with_record(key, wait, |record, target| match record.live_version() {
             None => KeyState::BeingFreed(target.slot()),
-            Some(version) => KeyState::Session(Holder {
+            Some(version) => KeyState::Session(Occupant {
                 slot: target.slot(),
                 version,
                 incarnation: record.incarnation(),
@@ -185,20 +185,20 @@ impl SessionTable {
                 return Ok(None);
             }
             // The same session was inserted concurrently. The next attempt merges with it.
-            KeyState::Session(holder) if holder.incarnation == remote.incarnation => {
+            KeyState::Session(occupant) if occupant.incarnation == remote.incarnation => {
                 return Ok(None);
             }
-            KeyState::Session(holder) => {
-                let existing = (&holder.incarnation, holder.flags);
+            KeyState::Session(occupant) => {
+                let existing = (&occupant.incarnation, occupant.flags);
                 // Apply the same rule as the store, so that the table and the store choose the same session when two
                 // sessions have one key.
                 if !supersedes((&remote.incarnation, remote.flags), existing) {
                     if source == Source::Store {
-                        self.propose_over_stored(&holder);
+                        self.propose_over_stored(&occupant);
                     }
-                    return Err(OpenError::Exists(holder.slot));
+                    return Err(OpenError::Exists(occupant.slot));
                 }
-                let superseded = self.supersede(holder.slot, holder.version, source.wait());
+                let superseded = self.supersede(occupant.slot, occupant.version, source.wait());
                 superseded.map_err(|Busy| self.contended())?;
                 return Ok(None);
             }
@@ -209,12 +209,12 @@ impl SessionTable {
                 self.finish_free(slot, source.wait());
                 return Ok(None);
             }
-            KeyState::Session(holder) if !has_better_claim(remote, &holder) => {
+            KeyState::Session(occupant) if !has_better_claim(remote, &occupant) => {
                 return Err(OpenError::ReplyTaken);
             }
-            KeyState::Session(holder) => {
+            KeyState::Session(occupant) => {
                 count(&self.counts.superseded);
-                self.free(holder.slot, holder.version, source.wait());
+                self.free(occupant.slot, occupant.version, source.wait());
                 return Ok(None);
             }
         }
@@ -266,10 +266,10 @@ impl SessionTable {
     /// Proposes the local session again, because the store keeps another session under the same key. The store chose
     /// that session without knowing that the local session is established. The store now ignores updates of the local
     /// session, but would accept a new proposal to create it. A session that has already timed out is not proposed.
-    fn propose_over_stored(&self, holder: &Holder) {
-        let record = self.record(holder.slot);
+    fn propose_over_stored(&self, occupant: &Occupant) {
+        let record = self.record(occupant.slot);
         let bits = record.get(word::STATE);
-        let same = record.live_version() == Some(holder.version);
+        let same = record.live_version() == Some(occupant.version);
         if same && bits & state::ACKED != 0 && bits & state::EXPIRING == 0 {
             self.propose_again(record);
         }
@@ -376,11 +376,11 @@ fn backend_was_seen(remote: &SessionRecord) -> bool {
 /// Whether a remote record may take a reply key from the local session that holds the key. If exactly one of the two
 /// sessions is established and open, that session wins, because the other session's SYN ran into the existing
 /// connection at the backend. Otherwise the newer session wins.
-fn has_better_claim(remote: &SessionRecord, holder: &Holder) -> bool {
+fn has_better_claim(remote: &SessionRecord, occupant: &Occupant) -> bool {
     let open = |flags: SessionFlags| flags.established() && !flags.closing();
-    match (open(remote.flags), open(holder.flags)) {
+    match (open(remote.flags), open(occupant.flags)) {
         (true, false) => true,
         (false, true) => false,
-        _ => remote.incarnation > holder.incarnation,
+        _ => remote.incarnation > occupant.incarnation,
     }
 }

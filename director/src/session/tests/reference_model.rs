@@ -68,7 +68,7 @@ fn flags(open: bool) -> SessionFlags {
 }
 
 impl Model {
-    fn holder(&self, local: u32) -> Option<u32> {
+    fn occupant(&self, local: u32) -> Option<u32> {
         self.sessions.iter().find(|(_, entry)| entry.local == local).map(|(n, _)| *n)
     }
 
@@ -110,13 +110,14 @@ impl Model {
         // reply key is in use.
         self.supersede(n);
         let detached_at = self.detached.iter().position(|entry| entry.local == local);
-        let other = self.holder(local);
-        let holder = other.map(|n| &self.sessions[&n]).or(detached_at.map(|at| &self.detached[at]));
-        if let Some(holder) = holder {
-            let better = match (remote.flags.established(), holder.open()) {
+        let other = self.occupant(local);
+        let occupant =
+            other.map(|n| &self.sessions[&n]).or(detached_at.map(|at| &self.detached[at]));
+        if let Some(occupant) = occupant {
+            let better = match (remote.flags.established(), occupant.open()) {
                 (true, false) => true,
                 (false, true) => false,
-                _ => remote.incarnation > holder.incarnation,
+                _ => remote.incarnation > occupant.incarnation,
             };
             if !better {
                 return;
@@ -148,7 +149,7 @@ fn apply(table: &SessionTable, model: &mut Model, op: &Op) {
             let replaces = old.filter(|_| replace);
             let outcome =
                 table.open(NewSession { replaces, ..new_session(n, local, flags(open)) }, 0);
-            let expected = if model.holder(local).is_some() || model.is_reserved(local) {
+            let expected = if model.occupant(local).is_some() || model.is_reserved(local) {
                 Err(OpenError::ReplyTaken)
             } else if let (Some(old), None) = (old, replaces) {
                 Err(OpenError::Exists(old))
@@ -229,7 +230,7 @@ fn check(table: &SessionTable, model: &Model) {
             other => panic!("flow {n}: {other:?}"),
         }
     }
-    let taken = |local| model.holder(local).is_some() || model.is_reserved(local);
+    let taken = |local| model.occupant(local).is_some() || model.is_reserved(local);
     let class = |local| table.classes.counter_index(&PackedKey::new(&reply(local)));
     for local in 0..SPACE {
         assert_eq!(lookup_slot(table, &reply(local)).is_some(), taken(local), "port {local}");

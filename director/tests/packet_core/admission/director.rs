@@ -12,7 +12,7 @@ pub use holdfast_director::core::{
     CoreConfig, Count, DropReason, MissAnswer, MissKind, MissQuery, Verdict,
 };
 use holdfast_director::load::LoadExchange;
-use holdfast_director::persistence::Claim;
+use holdfast_director::persistence::BindingClaim;
 use holdfast_director::session::SessionTable;
 use holdfast_director::session::Slot;
 use holdfast_director::tables::{ForwardingTables, Leases, NextHop, NextHops, Route, TableInputs};
@@ -281,7 +281,8 @@ impl Director {
     pub fn grant(&self, query: &MissQuery) -> Option<Binding> {
         let (MissKind::Claim(backend), key) = (query.kind, query.key) else { return None };
         let listener = self.lab.tables.listener(&key.dst, key.dst_port, key.protocol)?;
-        let claim = Claim { key: listener.affinity?.key(&key.src), backend, stamp: self.now_ms() };
+        let claim =
+            BindingClaim { key: listener.affinity?.key(&key.src), backend, stamp: self.now_ms() };
         self.lab.tables.grant_claim(listener, &claim, self.now_ms())
     }
 

@@ -74,7 +74,7 @@ fn closed_connection_releases_only_the_oldest_syn() {
 }
 
 #[test]
-fn held_syns_leave_room_for_other_clients_and_takeovers() {
+fn held_syns_leave_room_for_other_clients_and_failovers() {
     let (one, mut other) = full_pair(FullNat, OPEN_LIMITS[0]);
     let mut held = |host| {
         let is_held =
@@ -88,7 +88,7 @@ fn held_syns_leave_room_for_other_clients_and_takeovers() {
 }
 
 #[test]
-fn late_copy_of_syn_does_not_delay_takeover() {
+fn late_copy_of_syn_does_not_delay_failover() {
     let ((one, mut other), from) = (full_pair(FullNat, OPEN_LIMITS[0]), client(1, 2_000));
     for packet in [one.syn(from), one.ack(from)] {
         assert_eq!(other.receive(&packet).0, Verdict::Parked);

@@ -142,7 +142,7 @@ fn limits_count_other_directors() {
 }
 
 #[test]
-fn takeover_is_never_refused() {
+fn failover_is_never_refused() {
     for (kind, limit) in all_kinds().flat_map(|kind| all_limits().map(move |limit| (kind, limit))) {
         let mut one = limited(kind, limit);
         let mut other = one.peer();

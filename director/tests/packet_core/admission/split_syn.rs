@@ -130,7 +130,7 @@ fn syn_follows_session_that_cannot_be_installed() {
 }
 
 #[test]
-fn syn_flood_leaves_query_budget_for_takeovers() {
+fn syn_flood_leaves_query_budget_for_failovers() {
     // The flood comes first from the client's own /24, and then from many prefixes.
     for step in [0, 256] {
         let ((mut one, mut other), from) = (pair(DsrL2), client(1, 1_999));

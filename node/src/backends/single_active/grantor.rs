@@ -49,7 +49,7 @@ impl Grantor {
         grants.serial = claims.serial;
         grants.groups.retain(|group, (backend, _)| claims.backends.get(group) == Some(backend));
         // The grants of this director's previous run must expire first. Unlimited leases need no such wait, because
-        // each holder is also one of the required grantors.
+        // each lessee is also one of the required grantors.
         let may_grant = view.members.contains(&from)
             && if claims.unlimited {
                 view.is_unanimous()

@@ -8,7 +8,7 @@
 //! group name the same backend, whatever the leaders select.
 
 mod grantor;
-mod holder;
+mod lessee;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -43,7 +43,7 @@ struct View {
 }
 
 impl View {
-    /// Whether a majority needs every director. No change can then bypass a holder, so leases need not expire.
+    /// Whether a majority needs every director. No change can then bypass a lessee, so leases need not expire.
     fn is_unanimous(&self) -> bool {
         self.members.len() <= 2
     }

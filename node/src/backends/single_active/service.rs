@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::grantor::Grantor;
-use super::holder::Holder;
+use super::lessee::Lessee;
 use super::{Claims, View};
 use crate::backends::health::service::Health;
 use crate::cluster::Node;
@@ -44,7 +44,7 @@ impl Call for Request {
 
 struct State {
     view: View,
-    holder: Holder,
+    lessee: Lessee,
     grantor: Grantor,
 }
 
@@ -60,7 +60,7 @@ impl SingleActive {
     pub fn new(node: Arc<Node>, health: Arc<Health>) -> SingleActive {
         let state = State {
             view: View::default(),
-            holder: Holder::default(),
+            lessee: Lessee::default(),
             grantor: Grantor::new(mono_ms()),
         };
         SingleActive { node, health, state: Mutex::new(state) }
@@ -79,13 +79,13 @@ impl SingleActive {
 
     /// The version of the leases, and the leases.
     pub fn leases(&self) -> (u64, Leases) {
-        let holder = &self.state.lock().holder;
-        (holder.version, holder.leases())
+        let lessee = &self.state.lock().lessee;
+        (lessee.version, lessee.leases())
     }
 
     /// Records that the workers and the fast lane use tables with this version of the leases.
     pub fn set_installed(&self, version: u64) {
-        self.state.lock().holder.installed = version;
+        self.state.lock().lessee.installed = version;
     }
 
     /// The backend of a group to which this director forwards.
@@ -118,14 +118,14 @@ impl SingleActive {
                 "group {name} cannot get another active backend without the second director; start it, or run `holdfast cluster take-over` if it is off"
             ));
         }
-        let State { view, holder, .. } = &*self.state.lock();
+        let State { view, lessee, .. } = &*self.state.lock();
         let Some(selected) =
             view.selected.get(&group.id).and_then(|id| backend(*id)).filter(|_| active.is_none())
         else {
             return Some(format!("group {name} waits for a leader to select its active backend"));
         };
         let missing =
-            cluster.control_members().filter(|m| !holder.has_grant(group.id, m.id, mono_ms()));
+            cluster.control_members().filter(|m| !lessee.has_grant(group.id, m.id, mono_ms()));
         Some(format!(
             "{name}/{} becomes active once a majority of the directors confirms it; waiting for {}",
             selected.spec.name,
@@ -142,26 +142,26 @@ impl SingleActive {
             let (now_ms, mut pause) = (mono_ms(), None);
             let is_current = node.store.has_current_cluster();
             if let Some(cluster) = node.cluster() {
-                let State { view, holder, .. } = &mut *self.state.lock();
-                let version = holder.version;
+                let State { view, lessee, .. } = &mut *self.state.lock();
+                let version = lessee.version;
                 *view = self.next_view(&cluster, is_current, view);
-                holder.step(view, now_ms);
+                lessee.step(view, now_ms);
                 if let Some(fast_lane) = forwarder.get().and_then(|f| f.sessions().fast_lane()) {
-                    fast_lane.set_limit(holder.fast_lane_limit_ms());
+                    fast_lane.set_limit(lessee.fast_lane_limit_ms());
                 }
-                if holder.version != version {
-                    log(&cluster, &holder.leases());
+                if lessee.version != version {
+                    log(&cluster, &lessee.leases());
                     node.notify();
                 }
-                let interval_ms = if holder.is_steady() { RENEW_MS } else { RETRY_MS };
-                if holder.has_claims() && now_ms >= sent_ms + interval_ms {
+                let interval_ms = if lessee.is_steady() { RENEW_MS } else { RETRY_MS };
+                if lessee.has_claims() && now_ms >= sent_ms + interval_ms {
                     sent_ms = now_ms;
-                    let claims = holder.request(view, node.store.incarnation());
+                    let claims = lessee.request(view, node.store.incarnation());
                     responses.extend(
                         view.members.iter().map(|to| self.send(*to, claims.clone(), now_ms)),
                     );
                 }
-                pause = holder
+                pause = lessee
                     .has_claims()
                     .then(|| Duration::from_millis(sent_ms + interval_ms - now_ms));
             }
@@ -202,7 +202,7 @@ impl SingleActive {
     async fn send(&self, to: DirectorId, claims: Claims, sent_ms: u64) {
         let request = Request::ActiveBackends(claims.clone());
         match self.node.request(to, &request, RESPONSE_TIMEOUT).await {
-            Ok(granted) => self.state.lock().holder.record(to, (&claims, sent_ms), &granted),
+            Ok(granted) => self.state.lock().lessee.record(to, (&claims, sent_ms), &granted),
             Err(error) => tracing::debug!(%to, %error, "cannot claim the active backends"),
         }
     }

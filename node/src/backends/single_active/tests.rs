@@ -1,9 +1,9 @@
-//! Runs the holders and grantors of a cluster through partitions, delays, pauses, restarts and conflicting leaders.
+//! Runs the lessees and grantors of a cluster through partitions, delays, pauses, restarts and conflicting leaders.
 
 use holdfast_director::tables::Leases;
 
 use super::grantor::Grantor;
-use super::holder::Holder;
+use super::lessee::Lessee;
 use super::*;
 
 const GROUP: GroupId = GroupId(1);
@@ -11,7 +11,7 @@ const STEP_MS: u64 = 100;
 
 struct Director {
     view: View,
-    holder: Holder,
+    lessee: Lessee,
     grantor: Grantor,
     boot_count: u64,
     /// The leases of the forwarding tables.
@@ -21,7 +21,7 @@ struct Director {
 
 struct Message {
     due_ms: u64,
-    holder: usize,
+    lessee: usize,
     grantor: usize,
     request: (Claims, u64),
     response: Option<BTreeSet<GroupId>>,
@@ -31,7 +31,7 @@ struct Message {
 struct World {
     directors: Vec<Director>,
     messages: Vec<Message>,
-    /// The pairs of holder and grantor that cannot communicate.
+    /// The pairs of lessee and grantor that cannot communicate.
     cut: BTreeSet<(usize, usize)>,
     max_delay_ms: u64,
     now_ms: u64,
@@ -44,7 +44,7 @@ impl World {
         let view = View { members: (0..size).map(DirectorId).collect(), ..View::default() };
         let director = |_| Director {
             view: view.clone(),
-            holder: Holder::default(),
+            lessee: Lessee::default(),
             grantor: Grantor::new(0),
             boot_count: 1,
             installed: Leases::new(),
@@ -74,7 +74,7 @@ impl World {
 
     fn restart(&mut self, index: usize) {
         let director = &mut self.directors[index];
-        (director.holder, director.installed) = Default::default();
+        (director.lessee, director.installed) = Default::default();
         director.grantor = Grantor::new(self.now_ms);
         director.boot_count += 1;
     }
@@ -82,7 +82,7 @@ impl World {
     /// The backend to which each director's workers or fast lane forward, or 0.
     fn forwarding(&self) -> Vec<u32> {
         let backend = |director: &Director| {
-            let in_fast_lane = self.now_ms < director.holder.fast_lane_limit_ms();
+            let in_fast_lane = self.now_ms < director.lessee.fast_lane_limit_ms();
             let lease =
                 director.installed.get(&GROUP).filter(|l| in_fast_lane || l.is_valid(self.now_ms));
             lease.map_or(0, |lease| lease.backend.0)
@@ -106,20 +106,20 @@ impl World {
 
     fn step(&mut self, index: usize) {
         let installs = self.draw(self.max_delay_ms / STEP_MS + 1) == 0;
-        let Director { view, holder, installed, boot_count, paused: false, .. } =
+        let Director { view, lessee, installed, boot_count, paused: false, .. } =
             &mut self.directors[index]
         else {
             return;
         };
-        holder.step(view, self.now_ms);
+        lessee.step(view, self.now_ms);
         if installs {
-            (holder.installed, *installed) = (holder.version, holder.leases());
+            (lessee.installed, *installed) = (lessee.version, lessee.leases());
         }
-        let request = (holder.request(view, *boot_count), self.now_ms);
+        let request = (lessee.request(view, *boot_count), self.now_ms);
         for grantor in 0..self.directors.len() {
             self.send(Message {
                 due_ms: 0,
-                holder: index,
+                lessee: index,
                 grantor,
                 request: request.clone(),
                 response: None,
@@ -129,22 +129,22 @@ impl World {
 
     fn send(&mut self, message: Message) {
         let due_ms = self.now_ms + self.draw(self.max_delay_ms + 1);
-        if !self.cut.contains(&(message.holder, message.grantor)) {
+        if !self.cut.contains(&(message.lessee, message.grantor)) {
             self.messages.push(Message { due_ms, ..message });
         }
     }
 
     fn deliver(&mut self, message: Message) {
         let (from, to) = match message.response {
-            Some(_) => (message.grantor, message.holder),
-            None => (message.holder, message.grantor),
+            Some(_) => (message.grantor, message.lessee),
+            None => (message.lessee, message.grantor),
         };
         let (from, to, (claims, sent_ms)) =
             (DirectorId(from as u32), &mut self.directors[to], &message.request);
         match &message.response {
             _ if to.paused || self.now_ms < message.due_ms => self.messages.push(message),
             Some(_) if claims.serial.0 != to.boot_count => {}
-            Some(granted) => to.holder.record(from, (claims, *sent_ms), granted),
+            Some(granted) => to.lessee.record(from, (claims, *sent_ms), granted),
             None => {
                 let response = Some(to.grantor.respond(&to.view, from, claims, self.now_ms));
                 self.send(Message { response, ..message });

@@ -373,7 +373,7 @@ impl Delivery {
                 OutageKind::SourceFilter,
                 format!(
                     "the router on {interface} drops packets whose source is another director's LIP: connections \
-                     will break at a takeover"
+                     will break at a failover"
                 ),
                 "turn off strict reverse-path filtering and source filters on the router's links to directors \
                  (Linux: `rp_filter` 0, or 2 on a link with an IPv4 address)",

@@ -42,7 +42,7 @@ impl Redirects {
         self.0.keys().map(|interface| {
             format!(
                 "the router on {interface} has sent ICMP redirects for VIPs or LIPs in the last hour: clients and \
-                 backends in its subnet stay with one director through a takeover or drain; remedy: turn redirects \
+                 backends in its subnet stay with one director through a failover or drain; remedy: turn redirects \
                  off on the router (Linux: `send_redirects=0` for `all` and the interface, and drop outgoing \
                  `nd-redirect`; others: `no ip redirects`, `no ipv6 redirects`)"
             )

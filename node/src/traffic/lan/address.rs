@@ -17,7 +17,7 @@ const PROBE_WAIT_MS: u64 = 300;
 /// The pause between a foreign host's reply and the next probe.
 const CONFLICT_PAUSE_MS: u64 = 1_000;
 
-/// The pauses between the announcements after a takeover. The early repeats replace lost frames. The later repeats
+/// The pauses between the announcements after a failover. The early repeats replace lost frames. The later repeats
 /// reach hosts that ignore updates for a second after a change (`locktime`).
 const ANNOUNCE_PAUSES_MS: [u64; 6] = [30, 70, 200, 800, 1_100, 3_000];
 
@@ -45,7 +45,7 @@ pub struct Address {
     announce_ms: u64,
     defend_ms: u64,
     takes: u8,
-    claims: Vec<Claim>,
+    claims: Vec<PeerUse>,
     /// The other directors' last known counts of takes.
     rival_takes: BTreeMap<DirectorId, u8>,
     /// Whether another director has taken the address while this director held it.
@@ -56,7 +56,7 @@ pub struct Address {
 
 /// Another live director's use of an address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Claim {
+pub struct PeerUse {
     /// The director.
     pub director: DirectorId,
     /// Whether the director holds the address.
@@ -134,7 +134,7 @@ impl Address {
     }
 
     /// Records the other directors' use of the address.
-    pub fn set_claims(&mut self, claims: Vec<Claim>) {
+    pub fn set_claims(&mut self, claims: Vec<PeerUse>) {
         // Hosts may have the MAC address of a director that held the address, or that was out of contact.
         let is_claimed = claims.iter().any(|claim| claim.held);
         if claims != self.claims && !is_claimed {

@@ -54,7 +54,7 @@ impl Kernel {
         Kernel { filtered, ..Kernel::default() }
     }
 
-    /// Joins the solicited-node groups of all IPv6 addresses, so that a takeover need not wait for the switches.
+    /// Joins the solicited-node groups of all IPv6 addresses, so that a failover need not wait for the switches.
     pub fn join_groups(&mut self, settings: &Settings) {
         let group = |address: &IpAddr| match address {
             IpAddr::V6(v6) => Some((settings.interface_of(*address)?.index(), solicited_node(*v6))),

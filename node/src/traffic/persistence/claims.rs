@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use holdfast_director::core::{MissKind, MissQuery};
-use holdfast_director::persistence::Claim;
+use holdfast_director::persistence::BindingClaim;
 use holdfast_director::tables::ForwardingTables;
 use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, ListenerId};
 use holdfast_schema::persistence::Binding;
@@ -46,6 +46,10 @@ impl ClaimRequest {
     pub fn grant(&self, tables: &ForwardingTables, now_ms: u64, unix_ms: u64) -> Option<Binding> {
         let listener = tables.listener_by_id(self.listener)?;
         let key = listener.affinity?.key(&self.client.into());
-        tables.grant_claim(listener, &Claim { key, backend: self.backend, stamp: unix_ms }, now_ms)
+        tables.grant_claim(
+            listener,
+            &BindingClaim { key, backend: self.backend, stamp: unix_ms },
+            now_ms,
+        )
     }
 }

@@ -42,7 +42,7 @@ impl Selection {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_director::persistence::{Claim, Use};
+    use holdfast_director::persistence::{BindingClaim, Use};
     use holdfast_schema::bucket::BucketKey;
     use holdfast_schema::persistence::Evidence;
 
@@ -53,7 +53,7 @@ mod tests {
         let table = Bindings::new(256, &BucketKey([1; 16]));
         let [cleared, kept] = ["192.0.2.1/32", "192.0.2.2/32"].map(|client| {
             let key = BindingKey { table: TableId::of("t"), client: client.parse().unwrap() };
-            let claim = Claim { key, backend: BackendId(1), stamp: 0 };
+            let claim = BindingClaim { key, backend: BackendId(1), stamp: 0 };
             Use { claim, evidence: Evidence::Tentative, timeout_ms: 1000 }
         });
         assert!(table.queue_use(cleared) && table.queue_use(kept));

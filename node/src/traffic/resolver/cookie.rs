@@ -53,7 +53,7 @@ impl Tally {
             Some(_) if matches!(kind, MissKind::OwnCookie(_)) => return Some(ClaimResult::Granted),
             Some(_) => WitnessTable::ranking(bucket, live(cluster)),
         };
-        // Any director that still runs may have made the reservation, and would refuse its takeover.
+        // Any director that still runs may have made the reservation, and would refuse its transfer.
         let takes_over = matches!(kind, MissKind::AbandonedCookie(_));
         let running = || live(cluster).filter(|id| takes_over && !peers.is_silent(*id));
         for id in arbiters.iter().copied().chain(running()) {

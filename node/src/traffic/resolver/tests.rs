@@ -495,7 +495,7 @@ fn only_three_current_directors_reserve_and_commit() {
 }
 
 #[test]
-fn takeover_needs_the_vote_of_every_director_with_heartbeats() {
+fn transfer_needs_the_vote_of_every_director_with_heartbeats() {
     for (silent, ms, result) in [(vec![], 90, Refused), (vec![3], 0, Granted)] {
         let mut site = Site { silent, ..arbiters([(0, First), (0, First), (90, Spent)]) };
         let query = query(MissKind::AbandonedCookie(Cookie::new(7)));

@@ -361,7 +361,7 @@ fn idle_time_counts_from_owner_failure() {
     let dead = OwnerStatus { down: true, ..ALIVE };
     assert_eq!(due(&mut expiry, &shard, 20_000, dead), 0);
     // The leader allows one more refresh period, because another director may have taken the session over and would
-    // report the takeover only with its next refresh.
+    // report the failover only with its next refresh.
     shard.apply(&entry(MAX_UNREPORTED_MS, vec![]), None).unwrap();
     assert_eq!(due(&mut expiry, &shard, 30_000, dead), 0);
     shard.apply(&entry(1, vec![]), None).unwrap();

@@ -1,4 +1,4 @@
-//! Measures the directors' shares of the sessions, and the takeover of many flows by queries.
+//! Measures the directors' shares of the sessions, and the failover of many flows by queries.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -36,7 +36,7 @@ fn delay(flow: &[&Datagram], crash: SystemTime) -> Duration {
 
 #[test]
 #[ignore = "needs an idle machine"]
-fn takeover_of_many_flows_is_complete_and_quick() -> Result<()> {
+fn failover_of_many_flows_is_complete_and_quick() -> Result<()> {
     const FLOWS: usize = 20_000;
     const OBSERVED: Duration = Duration::from_secs(8);
     let lab = Lab::up_with(6, BACKENDS.into(), 1, &["--session-copies", "3"])?;
@@ -87,6 +87,6 @@ fn takeover_of_many_flows_is_complete_and_quick() -> Result<()> {
     );
     ensure!(lost == 0, "{lost} flows have ended, or have another backend or local port");
     ensure!(fetched >= (FLOWS / 20) as f64, "too few flows needed a query");
-    ensure!(p99 <= Duration::from_millis(300), "the takeover was too slow");
+    ensure!(p99 <= Duration::from_millis(300), "the failover was too slow");
     lab.down()
 }

@@ -26,7 +26,7 @@ fn cookie_sessions_serve_linux_clients_and_servers() -> Result<()> {
     handshakes::each_segment_may_reach_another_director(&bed).context("several directors")?;
     handshakes::lost_segments_are_repeated(&bed).context("lost segments")?;
     options::senders_learn_the_path_mtu(&bed).context("path MTU")?;
-    transfer::survives_loss_and_takeover(&bed, 8).context("transfer")?;
+    transfer::survives_loss_and_failover(&bed, 8).context("transfer")?;
     drop(bed);
     lab.down()
 }
@@ -34,8 +34,8 @@ fn cookie_sessions_serve_linux_clients_and_servers() -> Result<()> {
 /// The sequence numbers of both directions wrap around.
 #[test]
 #[ignore = "transfers 9 GiB, which takes minutes"]
-fn long_transfers_survive_loss_and_takeover() -> Result<()> {
+fn long_transfers_survive_loss_and_failover() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &[])?;
-    transfer::survives_loss_and_takeover(&Testbed::new(&lab), 4_608)?;
+    transfer::survives_loss_and_failover(&Testbed::new(&lab), 4_608)?;
     lab.down()
 }

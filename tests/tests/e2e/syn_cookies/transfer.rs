@@ -69,12 +69,12 @@ pub fn exchange_blocks(client: &TcpStream, server: &TcpStream) -> Result<()> {
 }
 
 /// Transfers at least `mib` MiB in each direction with 1 % loss, and kills the connection's director halfway.
-pub fn survives_loss_and_takeover(bed: &Testbed<'_>, mib: usize) -> Result<()> {
+pub fn survives_loss_and_failover(bed: &Testbed<'_>, mib: usize) -> Result<()> {
     let service = bed.add(IPV4, &format!("{ALWAYS}replicate-after = \"0s\""))?;
     let (listener, port) = (bed.listen(&service)?, service.vip.port());
     let (client, server) = (bed.connect(&service)?, accept(&listener)?);
-    let (from, mut takeover) = (client.local_addr()?, Takeover::new(bed.lab));
-    takeover.open("the transfer", || Ok((from, ())))?;
+    let (from, mut failover) = (client.local_addr()?, Failover::new(bed.lab));
+    failover.open("the transfer", || Ok((from, ())))?;
     bed.wait_for_accepted(&service.name, 1)?;
     eventually("the fast lane forwards both directions", TIMEOUT, || {
         (0..50).try_for_each(|_| converse(&client, &server))?;
@@ -101,7 +101,7 @@ pub fn survives_loss_and_takeover(bed: &Testbed<'_>, mib: usize) -> Result<()> {
     };
     scope(|threads| {
         let transfers = threads.spawn(move || transfer(&client, &server, &continues));
-        let moved = is_halfway.recv().map(|()| takeover.kill()?.wait_until_moved(from));
+        let moved = is_halfway.recv().map(|()| failover.kill()?.wait_until_moved(from));
         has_moved.store(true, Relaxed);
         transfers.join().expect("the transfer panicked")?;
         moved?

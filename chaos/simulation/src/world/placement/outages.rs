@@ -26,7 +26,7 @@ impl World {
     }
 
     /// Records that director `id` has dropped a packet because it could not find the packet's session.
-    pub(in crate::world) fn note_failed_takeover(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
+    pub(in crate::world) fn note_failed_failover(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
         if self.is_cut_off_from_shard(id, packet) {
             self.coverage.reach(CoveragePoint::CutOffFromShard, 1);
             self.losses.cut_off_from_shard(flow, self.queue.now_us());

@@ -58,7 +58,7 @@ fn fifty_connections(opened: u64) -> Vec<Record> {
 }
 
 #[test]
-fn run_without_losses_and_with_enough_takeovers_passes() {
+fn run_without_losses_and_with_enough_failovers_passes() {
     let report =
         evaluate(&fifty_connections(1_000), &[facts(StepName::KillDaemon, 10_000)], &PARAMS);
     assert_eq!(report.verdict, Verdict::Pass, "{}", report.reason);
@@ -212,7 +212,7 @@ fn inconclusive_run_gets_unknown_verdict() {
     let mut few = facts(StepName::DrainNode, 10_000);
     few.after = few.before.clone();
     let planned = evaluate(&fifty_connections(1_000), &[few], &PARAMS);
-    assert_eq!(planned.verdict, Verdict::Pass, "a planned step needs no takeovers");
+    assert_eq!(planned.verdict, Verdict::Pass, "a planned step needs no failovers");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use holdfast_schema::flow::{Addr, FlowKey};
 
 use super::miss::MissQuery;
 use crate::core::CoreConfig;
-use crate::core::cookies::Claim;
+use crate::core::cookies::CookieOutcome;
 use crate::core::packet::frame::HEADROOM;
 use crate::drop_reason::DropReason;
 use timers::{NEVER, Timers};
@@ -49,7 +49,7 @@ pub(in crate::core) struct Flow {
     pub(in crate::core) queried_ns: u64,
     /// Whether the query has not been charged to the budget yet.
     pub(in crate::core) is_on_credit: bool,
-    pub(in crate::core) claim: Option<Claim>,
+    pub(in crate::core) claim: Option<CookieOutcome>,
     /// The time at which the SYN of the flow's cookie session is due, or `None` if the SYN waits for the query.
     pub(in crate::core) next_syn_ns: Option<u64>,
     pub(in crate::core) packets: usize,

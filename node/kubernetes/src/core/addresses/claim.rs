@@ -34,7 +34,7 @@ const CONSENT: [&str; 2] =
 const KUBE_VIP: &str = "kube-vip.io/loadbalancerIPs";
 
 #[derive(Clone, PartialEq, Default)]
-pub struct Claim {
+pub struct AddressClaim {
     pub created: String,
     pub namespace: String,
     pub families: Vec<Family>,
@@ -54,8 +54,8 @@ pub struct Claim {
     ports: Vec<(String, u16)>,
 }
 
-impl Claim {
-    pub fn of(service: &Service) -> Claim {
+impl AddressClaim {
+    pub fn of(service: &Service) -> AddressClaim {
         let (spec, annotations) = (&service.spec, &service.metadata.annotations);
         let first = |names: &[&'static str]| {
             let mut present =
@@ -65,7 +65,7 @@ impl Claim {
         let field = Some(("", spec.load_balancer_ip.as_str())).filter(|(_, text)| !text.is_empty());
         let (vips, pool) = (first(&VIPS), first(&POOL));
         let names = || vips.into_iter().chain(pool).map(|(name, _)| name);
-        let mut claim = Claim {
+        let mut claim = AddressClaim {
             created: service.metadata.creation_timestamp.clone(),
             namespace: service.metadata.namespace.clone(),
             families: spec.ip_families.clone(),
@@ -79,7 +79,7 @@ impl Claim {
                 .iter()
                 .filter_map(|port| Some((port.protocol.clone(), port.number()?)))
                 .collect(),
-            ..Claim::default()
+            ..AddressClaim::default()
         };
         for (name, text) in vips.into_iter().chain(field) {
             let source = if name.is_empty() { "loadBalancerIP" } else { "annotation " };
@@ -137,13 +137,13 @@ impl Claim {
         Ok(())
     }
 
-    pub fn has_key_of(&self, other: &Claim) -> bool {
+    pub fn has_key_of(&self, other: &AddressClaim) -> bool {
         self.key.is_some() && self.key == other.key
     }
 
     /// The reason why two Services cannot share an address, with the remedy.
-    pub fn conflict(&self, other: &Claim, separates_namespaces: bool) -> Option<String> {
-        let consents = |a: &Claim, b: &Claim| {
+    pub fn conflict(&self, other: &AddressClaim, separates_namespaces: bool) -> Option<String> {
+        let consents = |a: &AddressClaim, b: &AddressClaim| {
             a.consent.as_ref().is_none_or(|list| list.iter().any(|n| n == "*" || *n == b.namespace))
         };
         if !self.has_key_of(other) {

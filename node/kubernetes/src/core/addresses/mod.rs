@@ -15,7 +15,7 @@ use std::net::IpAddr;
 use holdfast_schema::admin::{OwnerDocument, ServiceDocument};
 use holdfast_schema::prefix::Prefix;
 
-use self::claim::Claim;
+use self::claim::AddressClaim;
 use self::pool::Pool;
 use super::mapping::annotations::PREFIX;
 use super::notice::{Notice, Reason};
@@ -27,7 +27,7 @@ const SEARCHED_ADDRESSES: u64 = 65_536;
 /// A Service that should be served.
 pub struct Claimant<'a> {
     pub name: &'a str,
-    pub claim: &'a Claim,
+    pub claim: &'a AddressClaim,
     pub published: Vec<IpAddr>,
     pub running: Option<&'a ServiceDocument>,
     /// The result of the previous allocation, which may be on its way to Holdfast.
@@ -201,7 +201,7 @@ impl Allocator<'_> {
             .collect()
     }
 
-    fn free(&self, claim: &Claim, family: Family, pool: Option<&Pool>) -> Step {
+    fn free(&self, claim: &AddressClaim, family: Family, pool: Option<&Pool>) -> Step {
         // A namespace's own pools come before those of all namespaces.
         let own = self.pools.iter().filter(|pool| pool.namespaces.contains(&claim.namespace));
         let all = own.chain(self.pools).flat_map(|pool| &pool.prefixes).chain(&self.grant.vip_pool);
@@ -253,7 +253,7 @@ impl Allocator<'_> {
     }
 
     /// Without named pools, MetalLB's annotation for a pool is ignored.
-    fn requested_pool(&self, claim: &Claim) -> Result<Option<&Pool>, String> {
+    fn requested_pool(&self, claim: &AddressClaim) -> Result<Option<&Pool>, String> {
         let Some(name) = claim.pool.as_ref().filter(|_| !self.ignores_pool(claim)) else {
             return Ok(None);
         };
@@ -264,7 +264,7 @@ impl Allocator<'_> {
         })
     }
 
-    fn ignores_pool(&self, claim: &Claim) -> bool {
+    fn ignores_pool(&self, claim: &AddressClaim) -> bool {
         claim.pool.is_some()
             && self.pools.is_empty()
             && (claim.foreign.is_some() || !claim.requested.is_empty())
@@ -274,7 +274,7 @@ impl Allocator<'_> {
         self.pools.iter().find(|pool| pool.contains(vip))
     }
 
-    fn is_automatic(&self, claim: &Claim, vip: IpAddr) -> bool {
+    fn is_automatic(&self, claim: &AddressClaim, vip: IpAddr) -> bool {
         self.pool_of(vip).is_none_or(|pool| !pool.needs_request && pool.admits(&claim.namespace))
     }
 

@@ -9,7 +9,7 @@ use super::events::Events;
 use super::pace::{Budget, Requests};
 use super::search::Search;
 use crate::core::addresses::Assignment;
-use crate::core::addresses::claim::Claim;
+use crate::core::addresses::claim::AddressClaim;
 use crate::core::mapping::Withheld;
 use crate::core::mapping::detour::Detour;
 use crate::core::notice::{Notice, Reason};
@@ -48,7 +48,7 @@ pub struct Entry {
     pub service: Option<Box<Service>>,
     pub running: Option<ServiceDocument>,
     /// It has no families unless the Service should be served.
-    pub claim: Claim,
+    pub claim: AddressClaim,
     pub assignment: Assignment,
     /// The time of the last successful change. An earlier listing of the services is outdated for this entry.
     pub changed_at: Option<Instant>,
@@ -76,7 +76,7 @@ pub struct Entry {
 
 impl Entry {
     /// Returns whether the addresses must be allocated again.
-    pub fn set_service(&mut self, service: Option<Box<Service>>, claim: Claim) -> bool {
+    pub fn set_service(&mut self, service: Option<Box<Service>>, claim: AddressClaim) -> bool {
         if self.service.as_ref().map(|old| &old.metadata.uid)
             != service.as_ref().map(|new| &new.metadata.uid)
         {

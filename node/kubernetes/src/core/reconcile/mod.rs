@@ -23,7 +23,7 @@ use self::entry::{Entry, Plan};
 use self::plan::Situation;
 use self::queue::Queue;
 use self::slices::Slices;
-use super::addresses::claim::Claim;
+use super::addresses::claim::AddressClaim;
 use super::addresses::{self, Claimant};
 use super::mapping::detour::Detour;
 use super::objects::{Kind, Node, Object};
@@ -131,7 +131,7 @@ impl Reconciler {
                 let listed: BTreeSet<_> = objects.iter().filter_map(name).collect();
                 let absent = self.entries.iter_mut().filter(|(name, _)| !listed.contains(*name));
                 absent.for_each(|(_, entry)| {
-                    self.needs_allocation |= entry.set_service(None, Claim::default())
+                    self.needs_allocation |= entry.set_service(None, AddressClaim::default())
                 });
             }
         }
@@ -159,9 +159,9 @@ impl Reconciler {
                 if is_relevant || self.entries.contains_key(&name) {
                     self.ordinary.push(&name);
                     let claim = if exists && self.scope.serves(&service) {
-                        Claim::of(&service)
+                        AddressClaim::of(&service)
                     } else {
-                        Claim::default()
+                        AddressClaim::default()
                     };
                     self.needs_allocation |= self
                         .entries

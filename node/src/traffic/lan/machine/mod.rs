@@ -11,7 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 use holdfast_schema::admin::AddressKind;
 use holdfast_schema::cluster::DirectorId;
 
-use super::address::{Address, Claim};
+use super::address::{Address, PeerUse};
 use super::assign::{Table, assign};
 use super::frames::{Form, Mac, Message};
 use super::heartbeat::{Entry, Heartbeat, MAX_PAGES, PAGE_ENTRIES, Stamp};
@@ -55,10 +55,10 @@ const OWN_LIP_MS: u64 = 500;
 const BURST: usize = 128;
 
 /// The maximum number of ARP frames in one second for announcements and probes. Switches with ARP inspection disable a
-/// port at more than 15, and the first frames of a takeover and the link checks need the rest.
+/// port at more than 15, and the first frames of a failover and the link checks need the rest.
 const ARP_RATE: usize = 8;
 
-/// The rate is limited only up to this number of IPv4 addresses. A takeover of more can exceed 15 frames at once.
+/// The rate is limited only up to this number of IPv4 addresses. A failover of more can exceed 15 frames at once.
 const MAX_LIMITED_ADDRESSES: usize = 6;
 
 /// A director whose second link is silent adds this to its offers, which makes them worse than those of a drain.
@@ -117,7 +117,7 @@ pub enum Output {
     Probe(IpAddr),
     /// Send a request to one known host, or to several if `urgent` is set.
     CheckLink {
-        /// Whether a takeover or a release depends on the reply.
+        /// Whether a failover or a release depends on the reply.
         urgent: bool,
     },
     /// Send a request on the second data interface, and to further hosts if `urgent` is set.
@@ -382,7 +382,7 @@ impl Machine {
             }
             let claims = others.iter().filter_map(|(director, table)| {
                 let Entry { held, takes, .. } = *table.get(ip)?;
-                Some(Claim { director: *director, held, takes })
+                Some(PeerUse { director: *director, held, takes })
             });
             address.set_claims(claims.collect());
         }

@@ -229,7 +229,7 @@ fn silent_director_is_replaced_without_probing() {
 }
 
 #[test]
-fn slack_delays_the_takeover() {
+fn slack_delays_the_failover() {
     let mut lan = Lan::settled(2, 2);
     lan.reconfigure(1, |config| config.slack_ms = 2_000);
     lan.directors[0].frozen = true;

@@ -146,13 +146,14 @@ impl Samples {
             }
             Kind::StoredSession => {
                 let record = nth_wrapping(&self.sessions(), 0);
-                let holders = crate::codec::subscription::Holders(if self.0 < 9 { 0 } else { 19 });
+                let watchers =
+                    crate::codec::subscription::Watchers(if self.0 < 9 { 0 } else { 19 });
                 one(StoredSession {
                     record,
                     created_ms: -16,
                     client_ms: 17,
                     backend_ms: 18,
-                    holders,
+                    watchers,
                 })
             }
             Kind::Subscriptions => one(self.subscriptions()),

@@ -30,7 +30,7 @@ use crate::core::recovery::miss::{ClaimResult, MissAnswer, MissKind, MissQuery, 
 use crate::core::recovery::waiting_release::Placed;
 use crate::core::{BatchContext, Core};
 use crate::load::Counted;
-use crate::persistence::{Claim, Locked};
+use crate::persistence::{BindingClaim, Locked};
 use crate::session::Slot;
 use crate::tables::{Affinity, BackendEntry, Bound, ListenerEntry};
 
@@ -207,7 +207,7 @@ impl Core {
             return Ok(Some(Method::Hash(hash)));
         };
         self.counters.add(Count::PlacedUnqueried, 1);
-        let claim = Claim {
+        let claim = BindingClaim {
             key: client,
             backend,
             stamp: self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms),
@@ -229,7 +229,7 @@ impl Core {
     }
 
     /// Evaluates the result for packets that have waited for the choice of their backend.
-    pub(in crate::core) fn placement(
+    pub(in crate::core) fn backend_choice(
         &mut self,
         ctx: &BatchContext<'_>,
         kind: MissKind,

@@ -25,7 +25,7 @@ enum Stage {
     },
 }
 
-struct Claim {
+struct LeaseClaim {
     backend: BackendId,
     /// The last request before this claim. Responses up to that request concern grants that were released since.
     after: (u64, u64),
@@ -37,18 +37,18 @@ struct Claim {
 }
 
 #[derive(Default)]
-pub(super) struct Holder {
-    claims: BTreeMap<GroupId, Claim>,
+pub(super) struct Lessee {
+    claims: BTreeMap<GroupId, LeaseClaim>,
     serial: (u64, u64),
     /// The last request for limited grants.
     last_limited: (u64, u64),
-    /// Increases with each change of [`Holder::leases`].
+    /// Increases with each change of [`Lessee::leases`].
     pub version: u64,
     /// The version from which the current forwarding tables were built.
     pub installed: u64,
 }
 
-impl Holder {
+impl Lessee {
     /// Advances the claims after any change, or after time has passed.
     pub fn step(&mut self, view: &View, now_ms: u64) {
         // An unlimited lease becomes a limited one when a third director joins.
@@ -84,7 +84,7 @@ impl Holder {
         });
         for (&group, &backend) in &view.selected {
             let (after, grants) = (self.serial, BTreeMap::new());
-            self.claims.entry(group).or_insert(Claim {
+            self.claims.entry(group).or_insert(LeaseClaim {
                 backend,
                 after,
                 grants,
@@ -94,7 +94,7 @@ impl Holder {
         }
     }
 
-    /// The next request to all directors. Call [`Holder::step`] with the same view first.
+    /// The next request to all directors. Call [`Lessee::step`] with the same view first.
     pub fn request(&mut self, view: &View, boot_count: u64) -> Claims {
         self.serial = (boot_count, self.serial.1 + 1);
         if !view.is_unanimous() {

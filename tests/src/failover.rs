@@ -1,4 +1,4 @@
-//! Provokes a takeover: opens connections through one director, kills that director (the *victim*), and checks that
+//! Provokes a failover: opens connections through one director, kills that director (the *victim*), and checks that
 //! another director continues to forward the connections.
 
 use std::fmt::Display;
@@ -10,16 +10,16 @@ use crate::prelude::*;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A set of connections that all pass through the director that will be killed.
-pub struct Takeover<'a> {
+pub struct Failover<'a> {
     lab: &'a Lab,
     victim: Option<String>,
     clients: Vec<SocketAddr>,
 }
 
-impl<'a> Takeover<'a> {
+impl<'a> Failover<'a> {
     /// Creates an empty set.
-    pub fn new(lab: &'a Lab) -> Takeover<'a> {
-        Takeover { lab, victim: None, clients: Vec::new() }
+    pub fn new(lab: &'a Lab) -> Failover<'a> {
+        Failover { lab, victim: None, clients: Vec::new() }
     }
 
     /// Opens a connection through the same director as all earlier connections. The router chooses the director by the
