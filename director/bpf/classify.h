@@ -261,7 +261,7 @@ static __always_inline int is_denied(const struct address *vip, __u32 kind, cons
 #define FOR_WORKER -2
 #define TCP_FOR_VIP -3
 
-/* Returns one of the above for a packet that the director must handle, and otherwise its verdict. */
+/* Returns FOR_WORKER or TCP_FOR_VIP if the director must handle the packet. Otherwise returns the verdict. */
 static __always_inline int classify(struct context *ctx)
 {
 	struct link_fields ethernet;
@@ -353,7 +353,7 @@ static __always_inline int classify(struct context *ctx)
 		if (!is_dnat_source(&source))
 			return count(PASSED, pass_verdict(ctx));
 	}
-	/* The VLAN of a tagged frame may be another data interface. */
+	/* With several data interfaces, a tagged frame is passed, because its VLAN may be one of them. */
 	if (is_for_other_mac(ctx, &ethernet) || (vlans && setup.interfaces > 1))
 		return count(PASSED, pass_verdict(ctx));
 	if (kind >> KIND_BITS && !offset && (source.protocol == TCP || source.protocol == UDP) &&

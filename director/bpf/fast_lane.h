@@ -216,7 +216,10 @@ static __always_inline int is_in_order(struct context *ctx, struct flow_entry *e
 			return 0;
 		order = (__u16)sent;
 	}
-	/* An old ticket may share its low half with a ticket in flight. That only passes another packet to the worker. */
+	/*
+	 * The entry stores only the low 16 bits of its last ticket, so an old ticket may look like a ticket in flight.
+	 * The only effect is that another packet is passed to the worker.
+	 */
 	if ((__u16)(sent - order) < (__s32)(sent - (__u32)done) && order / TICKETED <= MAX_IN_A_ROW)
 		return 0;
 	ONCE(entry->order) = CLEAR;
@@ -281,8 +284,9 @@ static __always_inline int forward_by(struct context *ctx, struct pass_info *pas
 	if (!choose_egress(ctx, hop->port, &egress) || !is_in_order(ctx, entry))
 		return -1;
 	/*
-	 * With a PROXY header, the worker must see every FIN (director/src/core/forwarding/proxy_guard.rs). A ring of
-	 * notices has one writer, but at tc several processors handle one bucket.
+	 * A FIN is passed to the worker if the session has a PROXY header
+	 * (director/src/core/forwarding/proxy_guard.rs). At tc every FIN is passed, because a ring of FIN notices must
+	 * have a single writer, and several processors may handle one bucket.
 	 */
 	if (p->flags & CLOSES && (r.shift || ctx->hook == AT_TC || !report_fin(queue_index(ctx), now, ip, p->ack, is_v6)))
 		return -1;
@@ -341,8 +345,9 @@ static __always_inline int forward(struct context *ctx, struct pass_info *pass, 
 
 	word = ONCE(entry->word);
 	/*
-	 * An extension is usually the next entry. Unlike its stored position, this address does not depend on the entry's
-	 * contents, so a processor that predicts the branch fetches both cache lines at once.
+	 * Prefetch the next entry, which is usually the extension. Reading the extension's stored position would have
+	 * to wait for the first entry. With this guess, a processor that predicts the branch fetches both cache lines
+	 * at once.
 	 */
 	if (word & (IS_V6 | TO_V6))
 		(void)*(volatile __u64 *)entry_at(group, index + 1);

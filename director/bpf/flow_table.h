@@ -50,9 +50,9 @@ struct flow_entry {
 #define SPLICE_MASK 0x1f
 
 /*
- * An entry with IPv6 addresses has a second entry of its group as an extension. The first entry's word guards both.
- * A processor may still record a packet in an entry that has just become an extension. That overwrites only the key,
- * so the packets then go to the worker.
+ * An entry with IPv6 addresses uses a second entry of its group as an extension. The first entry's state word guards
+ * both. A processor may still record a packet in an entry that has just been reused as an extension. That late write
+ * damages only the extension's key, which then no longer matches, so the packets are passed to the worker.
  */
 struct extension {
 	__u64 word;                /* the state, and the flow label at FLOW_LABEL_SHIFT */
@@ -68,7 +68,7 @@ struct extension {
 enum order {
 	UNKNOWN, /* any packet in flight on the queue may belong to this direction */
 	CLEAR,   /* no packet of this direction is in flight through the worker */
-	/* Added for each packet in a row that was passed to the worker. The low half is that of the last ticket. */
+	/* Added for each consecutive packet passed to the worker. The low 16 bits are those of the last ticket. */
 	TICKETED = 0x10000,
 };
 

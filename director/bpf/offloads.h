@@ -22,7 +22,7 @@ static __always_inline int pull(struct context *ctx, __u64 length, void **ip)
 	return *ip + length <= frame_end(ctx);
 }
 
-/* Makes the headers accessible, and describes the packet in its shape. Like a card, it hashes fragments without ports. */
+/* Makes the headers accessible, and fills in `ctx->shape`. Fragments are hashed without ports, as cards do. */
 static __always_inline void inspect(struct context *ctx, const int is_v6)
 {
 	__u32 protocol, headers = 0, size, payload;
@@ -46,13 +46,16 @@ static __always_inline void inspect(struct context *ctx, const int is_v6)
 	} else if (protocol == TCP && pull(ctx, IP_LEN(is_v6) + 20, &ip)) {
 		key.ports = WORD32(ip + IP_LEN(is_v6));
 		headers = IP_LEN(is_v6) + (((struct tcp_fields *)(ip + IP_LEN(is_v6)))->offset >> 4) * 4;
-		/* Without CAP_PERFMON, the verifier permits only constant offsets, so this tests for the longest header. */
+		/*
+		 * Without CAP_PERFMON, the verifier permits only constant offsets. The bounds check therefore uses the
+		 * maximum length of a TCP header instead of the actual length.
+		 */
 		if (headers > IP_LEN(is_v6) + 20 && ip + IP_LEN(is_v6) + 60 > frame_end(ctx))
 			bpf_skb_pull_data(ctx->skb, LINK_LEN + headers);
 	}
 	ctx->shape->headers = headers;
 	ctx->shape->bucket = flow_hash(prefixes, &key, headers ? protocol : 0) % BUCKETS;
-	/* The kernel's own count is 0 in packets from a virtual machine. */
+	/* Compute the number of segments, because the kernel's count is 0 in packets from a virtual machine. */
 	size = FIELD(ctx->skb, gso_size);
 	payload = FIELD(ctx->skb, len) - LINK_LEN - headers;
 	ctx->shape->extra = size && (__s32)payload > 0 ? (payload - 1) / size : 0;
@@ -74,11 +77,12 @@ static __always_inline __u64 sum_headers(struct context *ctx, __u64 length)
 /*
  * Like `apply`, for a packet at tc.
  *
- * `apply` treats the transport checksum as finished. An unfinished one covers only the pseudo header and is not
- * inverted, and only the kernel knows which kind a packet has. So the kernel repeats the change, in two parts.
+ * `apply` treats the transport checksum as finished. An unfinished checksum covers only the pseudo header and is not
+ * inverted, and only the kernel knows which kind a packet has. This function therefore restores the old checksum, and
+ * lets the kernel update it in two steps: for the pseudo header, and for the other fields.
  *
- * Some cards report the sum of the whole packet instead. The checksum is then finished, but a receiver on this machine
- * relies on that sum.
+ * Some cards report the sum of the whole packet. The transport checksum is then finished, but the reported sum must be
+ * updated, because a receiver on this machine relies on it.
  */
 static __always_inline int apply_with_offloads(struct context *ctx, const struct rewrite *r, __u32 length, __u8 protocol,
 					       const int is_v6)
@@ -95,7 +99,7 @@ static __always_inline int apply_with_offloads(struct context *ctx, const struct
 	shape->old_checksum = ONCE(((struct udp_fields *)l4)->checksum);
 	if (is_segment(protocol, l4, end))
 		shape->old_checksum = ONCE(((struct tcp_fields *)l4)->checksum);
-	/* This is also the amount by which the sum of the segment or datagram decreases. */
+	/* The change of the pseudo header's sum. The sum of the segment or datagram decreases by the same amount. */
 	shape->pseudo_delta = 0;
 	if (r->action == TRANSLATE)
 		shape->pseudo_delta = fold_checksum((__u64)WORD32(l4) + (__u32)~r->ports +

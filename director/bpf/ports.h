@@ -16,7 +16,10 @@ struct port {
 };
 
 SHARED(ports, PORTS, struct port);
-/* By the low bits of an interface's index: its MAC address, or 0 to accept any, and above that its port's number. */
+/*
+ * Indexed by the low bits of an interface's index. The low 48 bits of a value are the interface's MAC address, or 0 to
+ * accept any address. The high 16 bits are the number of its port.
+ */
 SHARED(port_of_index, INDEXES, __u64);
 
 enum counter {
@@ -46,7 +49,7 @@ static __always_inline int count(__u32 counter, int action)
 	return action;
 }
 
-/* Looks up the receiving interface. Fails only for the verifier. */
+/* Looks up the receiving interface. The lookup cannot fail, but the verifier requires the check. */
 static __always_inline int find_port(struct context *ctx)
 {
 	__u32 index = (ctx->hook == AT_TC ? FIELD(ctx->skb, ifindex) : FIELD(ctx->xdp, ingress_ifindex)) % INDEXES;

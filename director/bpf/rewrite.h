@@ -209,7 +209,10 @@ static __always_inline int push_header(struct context *ctx, const struct rewrite
 
 		ttl--;
 		if (!to_v6 && segment_len(ctx, length) + added <= MAX_FRAGMENTABLE_LEN) {
-			/* An unfinished checksum is equal for all packets of one flow and length. */
+			/*
+			 * At tc the checksum cannot serve as the IP ID. It may be unfinished, and is then equal for all
+			 * packets of one flow and length.
+			 */
 			id = ctx->hook == AT_TC ? bpf_get_prandom_u32() : checksum;
 			fragment = 0;
 		}

@@ -29,7 +29,10 @@ struct {
 	__type(value, __u32);
 } filter_target SEC(".maps");
 
-/* Replaces the destination MAC address inside the private pair, because all segments of a packet inherit that address. */
+/*
+ * The metadata of a packet inside the private pair. It is stored in place of the destination MAC address, because the
+ * kernel copies that address to every segment of the packet.
+ */
 struct stamp {
 	__u8 port;     /* twice the number; the kernel's own frames on the pair are multicast, and so have an odd value */
 	__u8 segments; /* 0: the packet has no ticket */
@@ -59,7 +62,10 @@ static __always_inline __u32 take_ticket(struct context *ctx, struct flow_entry 
 	return number;
 }
 
-/* Puts a ticket in front of a frame. A packet without room for it counts as in flight until a later one has left. */
+/*
+ * Puts a ticket in front of a frame. If there is no room for the ticket, the packet counts as in flight until the
+ * worker reports a later ticket.
+ */
 static __always_inline void prepend_ticket(struct context *ctx, __u32 queue, __u32 number)
 {
 	struct ticket *ticket;
@@ -174,17 +180,23 @@ int holdfast_tc(struct __sk_buff *skb)
 		return count(DROPPED_MALFORMED, TC_ACT_SHOT);
 	worker = SHAPE(ctx, bucket) % setup.workers;
 	*stamp = (struct stamp){ 2 * port_number(ctx), 0, SHAPE(ctx, bucket), action == TCP_FOR_VIP };
-	/* The ticket is taken here, because the pair has a queue. */
+	/* Take the ticket now, so that later packets cannot overtake this one while it is queued in the pair. */
 	if (pass.needs_ticket && has_socket(CARD_QUEUES + worker)) {
 		stamp->segments = SHAPE(ctx, extra) < 255 ? SHAPE(ctx, extra) + 1 : 255;
 		stamp->ticket = take_ticket(ctx, pass.entry);
 	}
-	/* The kernel sends a forwarded packet on the queue with the number of its receive queue, which it counts from 1. */
+	/*
+	 * Select the worker's queue on the pair. The kernel reads this field as the receive queue's number plus 1, and
+	 * sends a forwarded packet on the transmit queue with the same number.
+	 */
 	skb->queue_mapping = worker + 1;
 	return redirect_untagged(ctx, setup.pair);
 }
 
-/* The classic filter for kernels without tcx. A filter outlives its process, but this one then does nothing. */
+/*
+ * The classic filter for kernels without tcx. It stays attached after the daemon exits, but does nothing once the
+ * kernel has emptied `filter_target`.
+ */
 SEC("classifier")
 int holdfast_filter(struct __sk_buff *skb)
 {

@@ -24,7 +24,10 @@ static __always_inline __u64 reaches(__u64 mss, const int size)
 /* Packs the options up to the first malformed one into seven bits. Returns -1 if there are too many. */
 static __always_inline int pack_options(struct tcp_fields *tcp, void *end, const int is_v6)
 {
-	/* The verifier cannot compute this zero. It therefore checks the loop once, instead of once for each list of options. */
+	/*
+	 * The verifier cannot tell that this value is zero. XORing it into the loop's variables hides their values, so
+	 * the verifier checks the loop once instead of once for each possible list of options.
+	 */
 	const __u64 zero = ONCE(WORD32(tcp->seq)) ^ ONCE(WORD32(tcp->seq));
 	__u64 at = sizeof(*tcp), limit = (tcp->offset >> 4) * 4, mss = zero, scale = NO_SCALE ^ zero, sack = zero, size;
 

@@ -114,8 +114,8 @@ impl PrefixBudget {
         self.hasher.hash_one(prefix) as usize % PREFIX_BUCKETS
     }
 
-    /// Checks that the overall bucket and the bucket of the source's prefix have a token, or half of their bursts.
-    /// Callers pass no source for backends, which are few and trusted.
+    /// Checks that the overall bucket and the bucket of the source's prefix each have a token. With `needs_half`, both
+    /// must also be at least half full. Callers pass no source for backends, which are few and trusted.
     pub fn check(
         &self,
         source: Option<&Addr>,

@@ -159,7 +159,8 @@ impl ReceivedShare {
         self.known_until >= CLIENT_CODES.end
     }
 
-    /// Applies a report. A listener, a backend or a client cell in `repeated` has no sessions unless it has a line.
+    /// Applies a report. The report covers all listeners, all backends, and the client cells in the range `repeated`.
+    /// Any of these that has no line in the report has no sessions.
     pub fn apply(&mut self, load: &Load, lines: &[ShareLine], repeated: &Range<u64>) {
         if repeated.start <= self.known_until.max(CLIENT_CODES.start) {
             self.known_until = self.known_until.max(repeated.end);

@@ -155,11 +155,12 @@ impl SessionTable {
         }
     }
 
-    /// Removes a UDP flow that its vanished backend has abandoned from the fast lane, so that a worker moves the flow.
+    /// Removes a UDP flow from the fast lane if its backend has left discovery and gone silent. A worker then receives
+    /// the next datagram, and moves the flow to another backend.
     #[cold]
     pub(super) fn pause_if_abandoned(&self, tables: &ForwardingTables, slot: Slot, now_ms: u64) {
         let is_abandoned = || self.session(slot).is_abandoned(tables, now_ms);
-        // Only the flow entry may have the backend's last datagram.
+        // The backend's last datagram may be recorded only in the flow entry, so collect its activity and check again.
         if is_abandoned() {
             self.collect_slot_activity(slot);
             if is_abandoned() {

@@ -209,7 +209,8 @@ impl Session<'_> {
         self.record.get(word::STATE) & state::HAS_DUPLICATE != 0
     }
 
-    /// Whether only a SYN has opened this session, on a director that may lack an open connection with the same key.
+    /// Whether this session may hide an open connection with the same key: the client has sent only a SYN, which may be
+    /// forged, and this director opened the session without storing its shard.
     pub(crate) fn may_hide_connection(&self) -> bool {
         self.record.get(word::STATE) & state::PROVISIONAL != 0
             && !self.flags().is_verified()

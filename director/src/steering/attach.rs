@@ -80,7 +80,8 @@ impl Programs {
         result.map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
     }
 
-    /// The descriptor without which the classic filters do nothing.
+    /// The descriptor of the map through which the classic filters call the tc program. The filters do nothing once the
+    /// map's last descriptor is closed.
     pub(crate) fn filter_target(&self) -> Option<BorrowedFd<'_>> {
         let Map::ProgramArray(map) = self.ebpf.map("filter_target")? else { return None };
         Some(map.fd().as_fd())

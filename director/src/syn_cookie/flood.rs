@@ -17,14 +17,15 @@ use super::offer::Offer;
 /// previous second are added, because a busy listener with distant clients has that many in progress.
 const START_THRESHOLD: i64 = 512;
 
-/// The same number for a *heavy* flood, whose cookies are too many to remember. It ends at half of this rate.
+/// Like `START_THRESHOLD`, for a *heavy* flood, which needs more cookies than the workers can remember. A flood stops
+/// being heavy below half of this rate.
 const HEAVY_THRESHOLD: i64 = 8_192;
 
 /// A flood continues while this many handshakes a second stay incomplete, and these are a fifth of all handshakes.
 const CONTINUE_RATE: u64 = 100;
 
-/// A rate limit or a backend's full SYN queue can keep the SYN-ACKs below [`START_THRESHOLD`]. The defence then starts if
-/// this many a second stay unanswered, and these are the majority.
+/// A rate limit or a backend's full SYN queue can keep the rate of SYN-ACKs below [`START_THRESHOLD`]. The defence then
+/// starts if at least this many SYN-ACKs a second, and at least half of all SYN-ACKs, stay unanswered.
 const LIMITED_RATE: u64 = 5;
 
 /// The number of reviews that must find a flood before it is reported. A burst of real connections lasts for only one.
@@ -33,7 +34,7 @@ const CONFIRMING_REVIEWS: u32 = 2;
 /// The defence ends after this many milliseconds without a flood.
 const CALM_MS: u64 = 10_000;
 
-/// The same time for a flood that was never confirmed.
+/// Like `CALM_MS`, for a flood that was never confirmed.
 const UNCONFIRMED_CALM_MS: u64 = 2_000;
 
 /// The shortest interval over which rates are computed.
@@ -60,7 +61,7 @@ struct Review {
     /// The number of reviews that have found the current flood.
     findings: u32,
     rate: u64,
-    /// Whether that rate would continue a flood.
+    /// Whether `rate` is high enough for a flood to count as continuing.
     is_suspect: bool,
     calm_since_ms: u64,
 }
@@ -80,10 +81,11 @@ pub struct FloodWatch {
     tolerated: AtomicI64,
     flooded: AtomicBool,
     confirmed: AtomicBool,
-    /// Whether another director defends the listener. A flood that moves here from there needs no second confirmation.
+    /// Whether another director defends the listener. If so, one review suffices to confirm a flood on this director.
     elsewhere: AtomicBool,
     heavy: AtomicBool,
-    /// Whether a worker has been overloaded during the confirmed flood, which then stays heavy at any rate.
+    /// Whether a worker has been overloaded during the confirmed flood. The flood then counts as heavy regardless of
+    /// its rate.
     overloading: AtomicBool,
     expected_until_ms: AtomicU64,
     stateless: AtomicU64,

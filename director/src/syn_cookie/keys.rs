@@ -47,7 +47,8 @@ impl CookieKeys {
     }
 }
 
-/// A pair of keys that the workers read. A reader may see a key that is being replaced, whose cookies have expired.
+/// A pair of keys that the workers read. A reader may see a partly replaced key. That is harmless, because the old
+/// key's cookies have expired.
 #[derive(Default)]
 struct KeyPair {
     keys: [[AtomicU64; 2]; 2],
@@ -72,7 +73,8 @@ impl KeyPair {
     }
 }
 
-/// The cluster's keys, and the keys that only this process has. It uses those while it cannot claim shared cookies.
+/// The cluster's keys, and the keys that only this process has. The process issues cookies with its own keys while it
+/// cannot claim cookies from the other directors.
 #[derive(Default)]
 pub struct KeyRing {
     shared: KeyPair,

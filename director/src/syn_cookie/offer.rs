@@ -8,8 +8,9 @@ use holdfast_schema::cluster::BackendId;
 /// The MSS that every host accepts (RFC 9293 section 3.7.1).
 const MIN_MSS: u16 = 536;
 
-/// The window while a backend is unknown. A sender sizes its segments by the largest window that it has seen (RFC 9293
-/// section 3.8.6.2.1), so a window above the backend's would slow the whole connection.
+/// The window that is announced until every backend's window is known. A sender sizes its segments by the largest
+/// window that it has seen (RFC 9293 section 3.8.6.2.1), so a window above the backend's would slow the whole
+/// connection.
 const MIN_WINDOW: u16 = 1_024;
 
 /// The director holds at most this much data until the backend has answered.

@@ -25,8 +25,9 @@ const MIN_LIMIT: u16 = 64;
 /// once, when the backend answers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Cookie {
-    /// The number that is added to the backend's sequence numbers. Until the backend answers, it is the number that the
-    /// client expects next, which is right for a refusal, because a refusal has the sequence number 0.
+    /// The number that is added to the backend's sequence numbers. Until the backend answers, it is the sequence number
+    /// that the client expects next. A reset that refuses the SYN has the sequence number 0, and is therefore
+    /// translated correctly.
     pub(crate) delta: u32,
     pub(crate) options: u32,
 }

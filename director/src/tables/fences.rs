@@ -80,8 +80,9 @@ impl Fences {
         }
     }
 
-    /// Converts the remaining times to deadlines. A stored time was measured in the past, so the result is never early,
-    /// and an earlier deadline for the same drain in `previous` is more accurate.
+    /// Converts the drains' remaining times to deadlines. A stored remaining time was measured in the past, so the
+    /// computed deadline can be late but never early. If `previous` has an earlier deadline for the same drain, that
+    /// deadline is more accurate and is kept.
     pub(super) fn start_deadlines(&mut self, now_ms: u64, previous: Option<&Fences>) {
         for (id, new) in &mut self.deadlines {
             let old = previous.and_then(|previous| previous.deadlines.get(id));

@@ -24,7 +24,7 @@ const REPLICATION_MS: u64 = 5_000;
 pub(crate) struct Hashing {
     /// Whether the hash alone decides about a new connection, so that its SYN needs no session.
     pub(crate) is_possible: bool,
-    /// It is replaced whenever the hash may select other backends than before.
+    /// The state of the current mapping from hash values to backends. It is replaced whenever the mapping may change.
     choice: Arc<Choice>,
 }
 
@@ -36,13 +36,14 @@ struct Choice {
 }
 
 impl Hashing {
-    /// Whether all directors select the same backends, and a query finds any session with an earlier choice.
+    /// Whether all directors have had time to apply the current mapping, and to register the sessions that they opened
+    /// under an earlier mapping, so that a query finds them.
     pub(crate) fn is_agreed(&self, now_ms: u64) -> bool {
         let since_ms = self.choice.since_ms.load(Relaxed);
         self.is_possible && since_ms != 0 && now_ms >= since_ms + AGREEMENT_MS
     }
 
-    /// Whether all sessions with an earlier choice have been replicated to this director.
+    /// Whether all sessions that were opened under an earlier mapping have been replicated to this director.
     pub(crate) fn is_settled(&self) -> bool {
         self.choice.is_settled.load(Relaxed)
     }

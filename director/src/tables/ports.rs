@@ -33,7 +33,8 @@ pub const PORT_TRIES: usize = 64;
 /// Number of cursors. Classes are hashed to cursors; two classes that share one merely skip a port now and then.
 const CURSORS: usize = 1 << 16;
 
-/// After this many ports in use, the load of the class is reported with [`PortCursors::note_load`].
+/// When a search for a free port has found this many ports in use, it reports the load of the class with
+/// [`PortCursors::note_load`].
 pub(crate) const LOADED_TRIES: usize = 8;
 
 /// The number of consecutive ports in a block.
@@ -73,7 +74,8 @@ impl PortGrant {
         (self.usable.count_ones() * HALF_PORTS_PER_BLOCK) << u32::from(!self.confined)
     }
 
-    /// Whether a class with this many sessions needs more ports. The last quarter lasts until they are granted.
+    /// Whether a class with this many sessions needs more ports. The threshold is three quarters of its ports, so that
+    /// new sessions can use the rest until more are granted.
     pub fn is_short(self, class_used: u32) -> bool {
         class_used > self.class_ports() / 4 * 3
     }

@@ -15,7 +15,8 @@ use crate::wire::{proxy, tcp};
 /// The largest MTU that a cookie's SYN-ACK assumes for a backend that has not been chosen yet.
 const MAX_MTU: u16 = 1_500;
 
-/// For this long after the last director has stopped its defence, cookies are accepted, or hashed handshakes are expected.
+/// The times for which cookies and hashed handshakes, respectively, are still accepted after the last director has
+/// stopped its defence.
 const COOKIE_MS: u64 = 60_000;
 const HASHED_MS: u64 = 30_000;
 
@@ -33,7 +34,8 @@ impl ListenerEntry {
         is_enabled && is_possible && self.protocol == Protocol::Tcp && self.has_backend()
     }
 
-    /// Whether the XDP program handles such SYNs. Workers issue cookies for as long as they can remember them.
+    /// Whether the XDP program handles the SYNs that get no session. With full NAT it does so only in a heavy flood,
+    /// when the cookies are too many for the workers to remember.
     pub fn has_syns_in_xdp(&self) -> bool {
         self.has_stateless_syns() && (self.mode != ForwardingMode::FullNat || self.flood.is_heavy())
     }

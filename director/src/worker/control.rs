@@ -74,7 +74,8 @@ impl Control {
         self.request(&self.channels_changed);
     }
 
-    /// Applies `add` and `retire` to the worker's list. A thread that holds the lock sets the flag again afterwards.
+    /// Applies `add` and `retire` to the worker's list. No change is lost if `try_lock` fails, because the thread that
+    /// holds the lock sets `channels_changed` again afterwards.
     #[inline]
     pub(super) fn update(&self, channels: &mut Vec<Channel>) {
         if self.channels_changed.load(Ordering::Relaxed)

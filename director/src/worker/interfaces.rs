@@ -239,7 +239,8 @@ impl Interfaces {
     /// Makes the sockets match the card's queues.
     fn open_sockets(&mut self, port: &mut Port, interface: &Interface) -> Result<(), XdpError> {
         if !interface.is_up() {
-            // Frames would stay in the transmit rings, and hold back the tickets of all interfaces.
+            // Close the sockets while the interface is down. Frames would otherwise stay in their transmit rings, and
+            // keep the workers from reporting the tickets of any interface.
             self.close_sockets(port, 0);
             return Err(XdpError::InterfaceDown { interface: port.name.clone() });
         }

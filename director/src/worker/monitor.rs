@@ -21,7 +21,7 @@ pub(super) struct Observations {
     pub(super) interfaces: ArcSwap<Vec<InterfaceState>>,
     pub(super) unsent: AtomicU64,
     pub(super) dropped_in_pair: AtomicU64,
-    /// Set when the thread must end, to whether it detaches the programs.
+    /// Set when the thread must end. The value is whether the thread detaches the programs.
     detaches: OnceLock<bool>,
 }
 

@@ -59,7 +59,8 @@ fn leaves_through(card: Option<[u8; 6]>, packet: &[u8]) -> bool {
     card.is_some_and(|alias| packet.get(6..12) == Some(&alias))
 }
 
-/// Sends a copy of a packet through its card, or else through the private pair, if that is among the channels.
+/// Sends a copy of a packet through its outgoing card, or else through the private pair. Returns `None` if `channels`
+/// contains neither.
 fn send_copy<'c>(
     channels: impl DoubleEndedIterator<Item = &'c mut Channel>,
     packet: &[u8],

@@ -58,7 +58,7 @@ impl PrivatePair {
         let flags = libc::NLM_F_CREATE | libc::NLM_F_EXCL | libc::NLM_F_ACK;
         netlink.request(libc::RTM_NEWLINK, flags, &body).map_err(XdpError::Pair)?;
         let [kernel_end, worker_end] = names.map(|name| {
-            // Without this setting, the ends merely have unused addresses.
+            // A failure is harmless: the interface then merely has an unused IPv6 address.
             let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
             Interface::open(&name)
         });

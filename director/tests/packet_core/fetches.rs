@@ -226,7 +226,8 @@ fn spent_budget_drops_a_moved_flow_but_not_a_new_one() {
     {
         let mut lab = outsider();
         lab.table.set_shards_with_quorum(ShardSet::ALL);
-        // Segments spend only the budget, whereas datagrams also show that the listener's flows are new.
+        // Both TCP and UDP packets exhaust the budget. Only the denied UDP lookups also suggest to the director that
+        // the listener's unknown flows are new.
         lab.batch(&(1..=1_500).map(|port| request(at(CLIENT, port), is_new)).collect::<Vec<_>>());
         lab.take_queries().iter().for_each(|query| drop(lab.answer(unopposed(query))));
         assert_eq!(lab.process_one(&request(at(CLIENT, 3_000), true)).0, verdict);

@@ -107,7 +107,8 @@ impl Core {
             let port = listener.backend_port(backend, key.dst_port);
             fixed_reply_key(listener.mode, key, (backend.addr, port))
         };
-        // Any backend shows whether the listener's replies are ambiguous, and a hash takes no turn of a rotation.
+        // No query is needed if a reply can belong to only one VIP and port. Any backend will do for that test. It is
+        // chosen by hash, because the scheduler would advance its round-robin position.
         let sample = self.hashed_backend(ctx, listener, key).and_then(reply_key);
         if sample.is_some_and(|reply| tables.dnat_request(&reply).is_some())
             || !self.may_query(ctx, key)
@@ -126,8 +127,8 @@ impl Core {
         Ok(Method::Bound(backend.id, hash(tables, listener, key)))
     }
 
-    /// Installs another connection's session if a replica's table would have it, so that the waiting packet is handled as
-    /// on a replica.
+    /// Installs another connection's session, which a query has found, if this director lacks it only because it does
+    /// not store the shard. The waiting packet is then handled as it would be on a replica of the shard.
     fn learn_if_replicated(&self, ctx: &BatchContext<'_>, record: &SessionRecord) {
         let listener = ctx.tables.listener_by_id(record.listener);
         if !self.stores_shard_of(ctx, &record.key)
@@ -152,7 +153,7 @@ impl Core {
         old: Slot,
     ) -> Option<BackendId> {
         let session = self.table.session(old);
-        // A fetched record does not show whether the store has it.
+        // A record that was fetched from another director does not show whether it is replicated, so its age decides.
         let may_be_replicated = session.replicated()
             || !self.stores_shard_of(ctx, &session.key())
                 && is_replicated_at(listener, session.age_ms(ctx.now_ms));

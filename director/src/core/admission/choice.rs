@@ -30,7 +30,7 @@ pub(super) enum Method {
     LeastConnections,
     /// The first backend in the group's order that has room.
     First,
-    /// The backend that the QUIC connection ID names, or else by this hash value.
+    /// The backend that the QUIC connection ID names. If that backend cannot be used, the hash value selects another.
     ServerId(BackendId, u64),
 }
 
@@ -55,14 +55,14 @@ impl Method {
         key: &FlowKey,
     ) -> Method {
         match (listener.options.scheduler, listener.affinity) {
-            // Directors disagree on the first backend only while it is about to be full.
+            // `first` needs no hash, because all directors choose the same backend unless it is about to be full.
             (Scheduler::First, None) => Method::First,
             _ => Method::Hash(hash(tables, listener, key)),
         }
     }
 
-    /// The method for a datagram whose QUIC connection ID names a backend. Only that backend has the connection, so
-    /// it may be draining or full, but not dead.
+    /// The method for a datagram whose QUIC connection ID names a backend. Only that backend has the connection, so it
+    /// is chosen even if it is draining or full. A dead backend is not chosen.
     pub(super) fn by_server_id(
         tables: &ForwardingTables,
         listener: &ListenerEntry,
@@ -150,7 +150,8 @@ impl<'t> Chooser<'t, '_> {
             })
         };
         match method {
-            // Independent lookups divide the share of a full backend by the other backends' weights.
+            // Each attempt uses a new hash value, so that a full backend's clients are spread over the other backends
+            // in proportion to their weights.
             Method::Hash(hash) | Method::Bound(_, hash) | Method::ServerId(_, hash)
                 if listener.limits_backends =>
             {

@@ -17,8 +17,8 @@ fn can_move(ctx: &BatchContext<'_>, session: &Session<'_>) -> bool {
 }
 
 impl Core {
-    /// Ends a UDP session whose port is unreachable, if its backend is draining. The flag is replicated, because the
-    /// client's datagrams may reach another director than the error.
+    /// Ends a UDP session after a "port unreachable" error, if its backend is draining. The `RESET` flag is replicated,
+    /// because the error and the client's datagrams may reach different directors.
     #[cold]
     pub(in crate::core) fn end_flow_of_draining_backend(
         &mut self,

@@ -54,7 +54,8 @@ impl Core {
             self.queue_registration(slot);
         }
         if local_reply::reset(frame, &hop).is_none() {
-            // The segment was a reset itself. Only that ends the probes, because the director's reset may be lost.
+            // The segment was itself a reset. An endpoint is probed until it sends a reset, because the director's
+            // reset to that endpoint may have been lost.
             self.table.session(slot).note_reset(side);
             return self.drop(DropReason::SessionEnded);
         }

@@ -122,8 +122,9 @@ impl Core {
             })
     }
 
-    /// Returns the copy of the session's SYN and the backends that have refused it, if it can be sent to another backend.
-    /// Only the creator has a copy, but any director can use the client's retransmission.
+    /// If the session's SYN can be sent to another backend, returns the saved copy of the SYN and the backends that
+    /// have refused it. Only the director that created the session has a copy. Other directors can retry when the
+    /// client retransmits its SYN.
     fn next_attempt(
         &self,
         ctx: &BatchContext<'_>,

@@ -89,7 +89,8 @@ impl Core {
         let is_lost =
             ctx.tables.is_dead(old) || ctx.tables.ends_sessions(listener.id, old, ctx.now_ms);
         let has_ended = !is_own_syn && (flags.closing() || expiring);
-        // The client has repeated its SYN because the session's backend did not reach it, and the hash has changed since.
+        // If the session's backend has not answered, the client retransmits its SYN. The hash may have changed
+        // meanwhile, and sent the retransmission to another backend.
         let is_unanswered =
             is_own_syn && !flags.established() && !flags.has(SessionFlags::BACKEND_ANSWERED);
         match noted {
@@ -146,7 +147,8 @@ impl Core {
     ) -> Option<Verdict> {
         let Candidate { key, meta, segment, listener, .. } = *candidate;
         let is_elsewhere = candidate.replaces.is_none() && self.table.was_registered(key);
-        // No denial is conclusive after a director has failed or drained, which is when handshakes move.
+        // An inconclusive lookup can suffice. Handshakes move between directors after a failure or a drain, and
+        // authoritative denials are unavailable at exactly those times.
         let is_new = denied || ctx.is_unfound() && listener.hashing.is_settled() && !is_elsewhere;
         if !is_new || !listener.hashing.is_agreed(ctx.now_ms) {
             return None;

@@ -112,7 +112,8 @@ impl Core {
             return None;
         }
         let rewrite = Rewrite::compile(direction, ctx.tables, |to| self.hops.get(ctx, to)).ok()?;
-        // The client's ACK matches the note only if the backend accepts no data. The client sends the data again.
+        // Remove any data from the SYN, because the client's ACK would not match the SYN's note if the backend accepted
+        // the data. The client retransmits the data after the handshake.
         let meta =
             if meta.opens() && segment.has_data { remove_payload(frame, meta)? } else { *meta };
         let packet = meta.packet(direction.key.protocol);

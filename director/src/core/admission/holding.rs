@@ -17,13 +17,14 @@ use crate::load::Counted;
 use crate::session::Slot;
 use crate::tables::{Bound, ListenerEntry};
 
-/// The maximum time for which a packet is held. It exceeds a pass of the sweep, which replicates a close, and ends
-/// before the client retransmits its SYN after one second (RFC 6298 section 2).
+/// The maximum time for which a packet is held. It is longer than a pass of the sweep, so that a recent close has time
+/// to be replicated. It is shorter than the second after which the client retransmits its SYN (RFC 6298 section 2).
 const MAX_HOLD_NS: u64 = 750_000_000;
 
 impl Core {
-    /// Holds a SYN if a limit on open sessions would refuse it. Returns whether the SYN was parked. A segment with a
-    /// SYN cookie also waits at a limit on the rate, which the first SYNs of a flood may have used up.
+    /// Holds a SYN if a limit on open sessions would refuse it. Returns whether the SYN was parked. A segment that
+    /// acknowledges a SYN cookie is also held if a rate limit would refuse it, because the first SYNs of a flood may
+    /// have exhausted that limit.
     pub(super) fn hold_syn(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -52,7 +53,7 @@ impl Core {
     ) -> bool {
         let mut flow = ctx.flow(MissQuery::new(*key, MissKind::Tcp), WaitFor::Capacity(backend));
         flow.since_ns = ctx.now_ns;
-        // The wait for the claim of a cookie, or for the backend of its session, does not count.
+        // A packet may still be held if it has waited only for its cookie's claim, or for its cookie session's backend.
         ctx.waited.is_none_or(|waited| ctx.claim.is_some() && waited.wait_for == WaitFor::Answer)
             && self.room.may_hold(&key.src)
             && self.enter(ctx, frame.packet(), &flow).is_ok()
@@ -87,7 +88,8 @@ impl Core {
         release: &mut Release<'_>,
     ) {
         let (key, waited_ns) = (&flow.key, ctx.now_ns.saturating_sub(flow.since_ns));
-        // A packet behind a SYN may belong to a connection that another director has admitted, and must not be delayed.
+        // A held SYN is released as soon as another packet queues behind it. That packet must not be delayed, because
+        // it may belong to a connection that another director has admitted.
         let must_leave = waited_ns >= MAX_HOLD_NS
             || backend.is_none() && flow.claim.is_none() && flow.packets > 1;
         let is_full = |listener| match backend {

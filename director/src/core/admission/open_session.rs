@@ -330,7 +330,8 @@ impl Core {
         }
         let rejects =
             reason == DropReason::NoBackend && listener.options.no_backend == NoBackend::Reject;
-        // A client that has acknowledged a cookie does not repeat its SYN. It is reset unless probes make it try again.
+        // A client that has acknowledged a cookie does not retransmit its SYN. Its segment may be dropped only while
+        // the cookie is in `pending`, whose probes make the client try again. Otherwise the client is reset.
         if let Some(CookieOutcome::Granted(cookie)) = ctx.claim {
             let id = (*key, cookie.delta);
             if !rejects && self.pending.granted(&id).is_some() {
@@ -375,7 +376,8 @@ impl Core {
         }
         let bucket = tables.bucket(key.protocol, &key.src, key.src_port);
         self.next_lip = self.next_lip.wrapping_add(1);
-        // Servers compare the addresses of a persistent client's connections, as those of passive FTP do.
+        // With persistence, all connections of a client prefer the same LIP, because some servers require them to come
+        // from one address. Passive FTP is an example.
         let first_lip =
             listener.affinity.map_or(self.next_lip, |_| tables.source_hash(&key.src) as usize);
         let (mut refusal, mut refused_by) = (DropReason::NoRoute, None);

@@ -10,7 +10,8 @@ use crate::session::Slot;
 use crate::tables::ListenerEntry;
 
 impl Core {
-    /// Records the number of frames that a worker's iteration has received. Less than a batch has emptied the rings.
+    /// Records the number of frames that a worker has received in one iteration. A partial batch means that the receive
+    /// rings are now empty.
     pub fn note_received(&mut self, now_ns: u64, frames: usize) {
         self.backlog_since_ns = (frames >= BATCH).then(|| self.backlog_since_ns.unwrap_or(now_ns));
     }
@@ -20,9 +21,9 @@ impl Core {
         self.backlog_since_ns.is_some_and(|since_ns| now_ns >= since_ns + BULK_NS)
     }
 
-    /// Whether a connection may use the fast lane ahead of its segments in the ring. Each segment would otherwise follow
-    /// its predecessor into the ring, and prolong the overload. A new connection keeps its order, because the last
-    /// ACK of its handshake may not have left yet.
+    /// Whether a connection's new segments may use the fast lane and overtake its segments in the receive ring.
+    /// Preserving the order would send each new segment through the ring too, which prolongs the overload. A new
+    /// connection keeps its order, because the last ACK of its handshake may not have left yet.
     pub(in crate::core) fn sheds_order(&self, ctx: &BatchContext<'_>, slot: Slot) -> bool {
         let session = self.table.session(slot);
         self.is_overloaded(ctx.now_ns)
@@ -32,8 +33,8 @@ impl Core {
                 || session.age_ms(ctx.now_ms) >= LIFETIME_NS / 1_000_000)
     }
 
-    /// Whether to drop a datagram without a session, because nothing distinguishes it from its listener's flood. The
-    /// flow's next datagram passes.
+    /// Whether to drop a datagram that has no session and is indistinguishable from the flood on its listener. A flow
+    /// is shed only once, so its next datagram passes.
     pub(in crate::core) fn sheds_datagram(
         &self,
         ctx: &BatchContext<'_>,
@@ -45,7 +46,8 @@ impl Core {
             && self.sheds(ctx, key)
     }
 
-    /// The same for a `dnat` backend's SYN-ACK, which the client's next SYN repeats. `key` is that of the SYN.
+    /// Like `sheds_datagram`, for a `dnat` backend's SYN-ACK. The backend sends the SYN-ACK again when a real client
+    /// retransmits its SYN. `key` is the SYN's key.
     pub(super) fn sheds_syn_ack(
         &self,
         ctx: &BatchContext<'_>,

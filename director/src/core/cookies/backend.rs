@@ -34,11 +34,12 @@ use crate::wire::tcp_fields::{MAX_OPTIONS, SEQUENCE, WINDOW, overwrite};
 /// The shortest and the longest interval between two SYNs. In between, the interval equals the time waited so far.
 const SYN_INTERVAL_NS: (u64, u64) = (250_000_000, 2_000_000_000);
 
-/// No SYN is sent after this time. If the backend's answer was lost with a director, a SYN after the end of that
-/// connection would deliver the client's request again.
+/// The session's age after which no SYN is sent to the backend. A director may have completed the handshake and then
+/// failed. A SYN after the end of that connection would open a second one, and deliver the client's request again.
 const SYN_TIMEOUT_MS: u64 = 15_000;
 
-/// Only the creator resets the client at that time. Another director waits this long for a record with the answer.
+/// The time for which a director other than the session's creator waits for a record with the backend's answer, before
+/// it resets the client. The creator resets the client after `SYN_TIMEOUT_MS`.
 const TAKEOVER_TIMEOUT_MS: u64 = 40_000;
 
 /// While the waiting room is half full, segments wait only this long, so that a silent backend cannot block others.
@@ -132,8 +133,9 @@ impl Core {
         if completes && let Some(verdict) = self.await_commit(ctx, frame, slot, segment.ack) {
             return Break(verdict);
         }
-        // The reply to a probe is numbered after the client's data, which may have been lost. A backend with SYN cookies of
-        // its own resets a handshake that ends with such a number.
+        // Give an empty ACK the client's first sequence number. If the ACK replies to a probe, its sequence number
+        // follows data that may have been lost. A backend that uses SYN cookies itself would answer that number with a
+        // reset.
         if completes && is_exact && !is_lost && segment.len == 0 {
             seq = isn.wrapping_add(1);
             let bytes = segment_of(frame, meta);
@@ -240,8 +242,9 @@ impl Core {
         }
     }
 
-    /// Holds a client's segment until the backend has answered. A new session sends its SYN at once. For any other
-    /// session, the query comes first. If the segment cannot wait, it is replaced by the SYN.
+    /// Holds a client's segment until the backend has answered. A new session sends its SYN at once. An existing
+    /// session first queries whether another director has received the SYN-ACK. If the waiting room is too full, the
+    /// segment is replaced by the SYN.
     pub(in crate::core) fn await_backend(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -300,7 +303,8 @@ impl Core {
         let timeout_ms = match session.flags().awaits_backend() {
             true if session.incarnation().creator == self.table.me() => SYN_TIMEOUT_MS,
             true => TAKEOVER_TIMEOUT_MS,
-            // No new session can evict one that waits at a limit.
+            // A cookie session that waits at a connection limit cannot be evicted, so it times out sooner while the
+            // pool of half-open sessions is crowded.
             false if self.table.is_pool_crowded() => SYN_TIMEOUT_MS,
             false => CONNECT_TIMEOUT_MS,
         };

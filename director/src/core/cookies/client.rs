@@ -108,7 +108,8 @@ impl Core {
         listener: &ListenerEntry,
         replaces: Option<Slot>,
     ) -> Option<Verdict> {
-        // Any segment is a valid cookie by chance once in 17 million, so none is accepted unless a director has issued some.
+        // One in 17 million arbitrary segments has a valid cookie by chance, so cookies are accepted only if a director
+        // has recently issued them for this listener.
         let accepts = listener.expects_stateless_handshakes(ctx.now_ms) || ctx.claim.is_some();
         if !accepts || listener.mode != ForwardingMode::FullNat || !meta.is_midstream() {
             return None;
@@ -129,7 +130,8 @@ impl Core {
         }
         let verify = |keys: Option<CookieKeys>| keys?.verify(key, segment.seq, segment.ack);
         let shared = verify(self.table.cookie_keys.get());
-        // The keys may have changed during the claim.
+        // A granted cookie is accepted even if it no longer verifies, because the keys may have changed during the
+        // claim.
         let claimed = Some(Cookie::new(segment.ack.wrapping_sub(1)));
         let granted = claimed.filter(|cookie| ctx.claim == Some(CookieOutcome::Granted(*cookie)));
         let Some(cookie) = shared.or(granted).or_else(|| verify(self.table.cookie_keys.own()))
@@ -153,10 +155,13 @@ impl Core {
             let [is_undecided, is_reserved] = [CookieOutcome::Undecided, CookieOutcome::Reserved]
                 .map(|claim| ctx.claim == Some(claim(cookie)));
             let kind = match ctx.outcome {
-                // The handshake may have failed, and its port may have a later connection.
+                // Do not take over a reserved cookie if the key has a live session. The cookie's handshake may have
+                // failed, and the client may have reused its port for a later connection.
                 _ if is_reserved && !is_free => return None,
                 None if is_undecided || is_reserved => MissKind::Reset,
-                // A reset is better than a request that runs twice, but it must not end a connection at another director.
+                // After an undecided claim the client is reset, because opening a session could run its request twice.
+                // But if a director has not answered the lookup, it may have the connection, so the segment is only
+                // dropped.
                 Some(Outcome::Unanswered) if is_undecided => {
                     return Some(self.drop(DropReason::MissTimeout));
                 }
@@ -165,7 +170,8 @@ impl Core {
                     return Some(self.repeat_reset(ctx, frame, key));
                 }
                 _ => {
-                    // A segment that cannot open a session must not spend the cookie of its retransmission.
+                    // Validate the segment before the claim. An invalid segment would otherwise spend the cookie, and
+                    // its retransmission could not open the session.
                     if let Some(refusal) = self.check_first_packet(ctx, frame, key, meta) {
                         return Some(refusal);
                     }
@@ -260,7 +266,9 @@ impl Core {
             }
             ClaimResult::Undecided => {
                 self.counters.add(Count::CookiesUndecided, 1);
-                // A reset would need the answers of the silent directors. Once they answer, a new claim can succeed.
+                // `Undecided` leads to a reset, which needs answers from all directors. If the claim has timed out,
+                // some directors are silent, so these segments treat the cookie as spent instead. Once those directors
+                // answer, a later segment's claim can succeed.
                 let was_unanswered = ctx.now_ns >= flow.queried_ns + CLAIM_NS;
                 if was_unanswered { CookieOutcome::Spent } else { CookieOutcome::Undecided }
             }

@@ -1,7 +1,8 @@
 //! Commits a cookie to its session before the backend's handshake completes.
 //!
-//! The first claim only reserves a cookie, because its director may fail before another has the session. The commit follows
-//! the registration of the backend's answer. Until then the backend has accepted nothing, so another session may replace this one.
+//! The first claim only reserves a cookie, because the claiming director may fail before any other director has the
+//! session. The cookie is committed after the backend's SYN-ACK has been registered with the witnesses. Until the
+//! commit, the backend has accepted no connection, so another session may safely take over the cookie.
 
 use super::CookieOutcome;
 use crate::core::counters::Count;
@@ -13,7 +14,8 @@ use crate::session::{Lookup, Side, Slot};
 use crate::syn_cookie::Cookie;
 
 impl Core {
-    /// Holds a client's segment that could complete the backend's handshake. Returns `None` if it may do so.
+    /// Holds a client's segment that could complete the backend's handshake, until the cookie is committed. Returns
+    /// `None` if the segment may be forwarded now.
     pub(super) fn await_commit(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -25,7 +27,9 @@ impl Core {
         let (key, incarnation) = (session.key(), session.incarnation());
         let expected = session.seq_numbers(Side::Backend).map_or(ack, |(end, _)| end);
         let (first, own) = (incarnation.isn.wrapping_add(1), self.table.cookie_keys.own());
-        // A later number shows that some session is committed. A failover would have found any copy but the creator's.
+        // An acknowledgement beyond the SYN-ACK shows that the cookie is committed to some session. If another director
+        // created this session, it is the committed one, because a director that took over the cookie would have found
+        // this copy. Only the creator's copy can have been missed.
         if ack != expected && incarnation.creator != self.table.me()
             || ctx.claim == Some(CookieOutcome::Committed(incarnation.stamp))
             || own.is_some_and(|keys| keys.verify(&key, first, expected).is_some())
@@ -43,12 +47,14 @@ impl Core {
             Some(_) => return Some(self.drop(DropReason::CookieHandshake)),
         };
         let query = MissQuery { known: Some(incarnation), ..MissQuery::new(key, kind) };
-        // A commit may use the whole room, so that the clients of a silent backend cannot block it.
+        // A commit bypasses the limiter and may use the whole waiting room, so that segments that wait for a silent
+        // backend cannot block commits.
         let refusal = self.enter(ctx, frame.packet(), &ctx.flow(query, WaitFor::Answer)).err();
         Some(refusal.map_or(Verdict::Parked, |reason| self.drop(reason)))
     }
 
-    /// The state of the segments that waited for a commit. After a failure, the client's next segment repeats it.
+    /// Converts the result of a commit into the outcome for the waiting segments. If the commit has failed, the
+    /// client's next segment retries it.
     pub(super) fn finish_commit(
         &mut self,
         query: &MissQuery,

@@ -44,7 +44,8 @@ struct Handshake {
     macs: [[u8; 6]; 2],
     since_ms: u64,
     due_ms: u64,
-    /// Whether the client was reset. Its cookie is unspent, but must not replace the port's next connection.
+    /// Whether the client was reset. Its cookie is then still valid, but must not replace the session of a later
+    /// connection from the same port.
     has_failed: bool,
 }
 
@@ -55,7 +56,7 @@ pub(in crate::core) struct PendingCookies {
     timers: BinaryHeap<Reverse<(u64, Id)>>,
     /// The unused share of each stage.
     free: [usize; 3],
-    /// With less room than this, a SYN that may be forged gets only one probe.
+    /// While the stage `Issued` has fewer free entries than this, its handshakes get only one probe.
     reserve: usize,
 }
 

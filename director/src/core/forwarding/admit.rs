@@ -102,7 +102,8 @@ impl Core {
         let (flags, expiring) = self.table.session(slot).flags_and_expiring();
         let tcp = key.protocol == Protocol::Tcp;
         let opens = tcp && segment.flags.opens();
-        // A backend that leaves its checksums unfinished would otherwise fail unnoticed.
+        // Verify the backend's checksums until the session is established. If a backend leaves its checksums
+        // unfinished, the drop counter then shows why its connections fail.
         if side == Side::Backend && !flags.established() && !frame_ok(frame.packet()) {
             return Err(Obstacle::Drop(DropReason::TransportChecksum));
         }

@@ -73,10 +73,11 @@ impl Core {
             self.counters.add(Count::SegmentsUnbelieved, 1);
             return Ok(());
         }
-        // A reset has passed its own check, and need not have an acknowledgement number.
+        // A reset has already been validated, and need not have an acknowledgement number.
         let reset = segment.flags.has(TcpFlags::RST);
         if reset && half_open && flags.has(SessionFlags::RESET.with(SessionFlags::SYN_COOKIE)) {
-            // The client answers each probe with a reset. As activity, these resets would keep the session for ever.
+            // The client answers each probe with a reset. If these resets counted as activity, the session would never
+            // expire.
             return Ok(());
         }
         let is_bare_reset = reset && !segment.flags.has(TcpFlags::ACK);
@@ -110,8 +111,8 @@ impl Core {
             // The segment may be forged. Or the backend may have sent a lot of data through another director, in which case
             // its new sequence numbers are recorded, so that the next segments from both sides match the session again.
             if side == Side::Client || !self.is_remotely_learned(ctx.now_ms, (slot, side)) {
-                // The client may also have reconnected through another director, and this backend would then reset it.
-                // The segment's retransmission revalidates the record.
+                // Drop a client's segment. The client may have reconnected through another director, and this session's
+                // backend would then reset the new connection. The segment's retransmission revalidates the record.
                 if side == Side::Client && !reset && !segment.flags.has(TcpFlags::SYN) {
                     return Err(Obstacle::Drop(DropReason::OtherBackend));
                 }

@@ -16,17 +16,20 @@ use crate::rate_limit::{BudgetError, PrefixBudget, Rate, TokenBucket};
 /// The importance of a query, highest first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::core) enum Priority {
-    /// The session probably exists, and the packet is lost without it. It may use the whole budget and room.
+    /// The session probably exists, and the packet is dropped unless the session is found. The query may use the whole
+    /// budget and the whole waiting room.
     Established,
-    /// A SYN cookie has proved the client's address. It needs no budget, and may use three quarters of the room.
+    /// A SYN cookie has proved the client's address. The query needs no budget, and may use three quarters of the
+    /// waiting room.
     Verified,
-    /// The packet begins a connection, or has a record to fall back on. It may use half of the budget and of the room.
+    /// The packet begins a connection, or has a record to fall back on. The query may use half of the budget and half
+    /// of the waiting room.
     Optional,
     /// Nothing shows that the session exists. With a token from an allowance, the query counts as `Established`.
     Unproven,
 }
 
-/// A key that was recently refused a prompt query.
+/// A key that was seen while its allowance was low. It is remembered in order to recognize retransmissions.
 #[derive(Clone, Copy, Default)]
 struct Sighting {
     tag: u16,
@@ -58,15 +61,16 @@ fn class(ctx: &BatchContext<'_>, MissQuery { key, kind, .. }: &MissQuery) -> usi
     }
 }
 
-/// Whether a query weighs five times as much in its allowance. A fragment's lookup goes to every director, and ordinary new
-/// UDP flows cause futile lookups too.
+/// Whether a query costs and earns five times the usual number of tokens. This applies to fragments, whose lookups go
+/// to every director, and to UDP, where even legitimate new flows cause lookups that find nothing.
 fn is_costly(query: &MissQuery) -> bool {
     matches!(query.kind, MissKind::Fragment | MissKind::Udp) && !query.is_fetch
 }
 
 /// The source address, if the key belongs to a client's packets.
 fn client<'k>(ctx: &BatchContext<'_>, key: &'k FlowKey) -> Option<&'k Addr> {
-    // A fragment's key does not show its destination, and a backend's fragments count against its prefix too.
+    // A fragment's key does not show whether the destination is a VIP, so a backend's fragments count as a client's
+    // too.
     (key.is_fragment() || ctx.tables.is_vip(&key.dst)).then_some(&key.src)
 }
 
@@ -99,7 +103,8 @@ impl Limiter {
         key: &FlowKey,
         priority: Priority,
     ) -> Result<(), DropReason> {
-        // Every fragmented packet needs a query of its own, so fragments too leave half of the budget.
+        // Like optional queries, fragments may use only half of the budget, because every fragmented packet needs a
+        // query of its own.
         let leaves_half = priority == Priority::Optional || key.is_fragment();
         let (quarters, budget) = match priority {
             Priority::Verified if ctx.waited.is_some() => (4, Ok(())),
@@ -126,7 +131,8 @@ impl Limiter {
         priority: Priority,
     ) -> Result<(), DropReason> {
         self.check(ctx, room, &flow.key, priority)?;
-        // Every flow that moves may need a fetch, so a fetch is charged only once it has found nothing.
+        // A fetch is a lookup in a shard that this director does not store. Every flow that fails over to this director
+        // may need a fetch, so fetches are charged afterwards, and only if they find nothing.
         flow.is_on_credit = flow.query.is_fetch && priority != Priority::Optional;
         let needs_token = priority == Priority::Unproven
             && !(flow.is_on_credit && self.finds_sessions(ctx, &flow.query));
@@ -139,12 +145,13 @@ impl Limiter {
         Ok(())
     }
 
-    /// Whether queries like this one have left half of their allowance.
+    /// Whether queries of this class tend to find sessions, as shown by an allowance that is at least half full.
     pub(super) fn finds_sessions(&self, ctx: &BatchContext<'_>, query: &MissQuery) -> bool {
         self.allowances[class(ctx, query)][0].is_half_full(&self.rates[0], ctx.now_ns)
     }
 
-    /// Takes a token. Once half of the allowance is spent, only retransmissions get a prompt query.
+    /// Takes a token from the query's allowance, and returns whether the query is admitted. Once half of the allowance
+    /// is spent, a query may be delayed for a larger batch unless its packet is a retransmission.
     fn take_allowance(&mut self, ctx: &BatchContext<'_>, query: &mut MissQuery) -> bool {
         let (hash, sightings) =
             (self.hasher.hash_one(sender_key(&query.key)), self.sightings.len());
@@ -160,7 +167,8 @@ impl Limiter {
             if age >= ticks(BACKOFF_NS) {
                 seen.queries = 0;
             }
-            // A reset needs two denials, and a flood that repeats its keys gets no more.
+            // A key's retransmissions get two queries, because resetting a client needs two denials. The limit keeps a
+            // flood that repeats its keys from causing more.
             if seen.queries >= 2 {
                 seen.time = now;
             } else if age >= ticks(RETRANSMISSION_NS) && repeated.take(&self.rates[1], ctx.now_ns) {
@@ -170,7 +178,8 @@ impl Limiter {
             query.is_bulk = query.is_fetch || query.kind != MissKind::Udp;
         }
         let is_admitted = first.take(&self.rates[0], ctx.now_ns);
-        // More than a sample would cost much CPU time, and would still reach few of the real packets in a flood.
+        // Pause an exhausted allowance, so that only a sample of a flood's packets causes queries. More queries would
+        // cost much CPU time, and would still cover few of the real packets.
         if is_admitted && !first.has_token(&self.rates[0], ctx.now_ns) {
             first.suspend(&self.rates[0], ctx.now_ns + RETRANSMISSION_NS);
         }
@@ -186,8 +195,9 @@ impl Limiter {
         }
     }
 
-    /// Records that a query has found nothing. If it `is_unanswered`, the peers may be overloaded, so first packets get
-    /// fewer queries. It then does not count against the retransmissions of its key.
+    /// Records that a query has found nothing. An unanswered query suggests that the peers are overloaded, so it costs
+    /// extra tokens from the allowance for first packets. It does not count towards the two queries that its key's
+    /// retransmissions may cause.
     pub(super) fn on_futile(&mut self, ctx: &BatchContext<'_>, flow: &Flow, is_unanswered: bool) {
         let allowance = &mut self.allowances[class(ctx, &flow.query)][0];
         if flow.is_on_credit {

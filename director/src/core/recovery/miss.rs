@@ -27,8 +27,8 @@ pub enum MissKind {
     Expiry,
     /// A client's segment whose cookie session waits for the backend. Another director may have received the SYN-ACK.
     Connect,
-    /// The backend's ACK for such a session, which may belong to an earlier connection. A denial states that no director
-    /// has received the SYN-ACK.
+    /// A backend's ACK for a cookie session that still waits for the SYN-ACK. The ACK may belong to an earlier
+    /// connection. A denial means that no director has received the SYN-ACK.
     Challenge,
     /// A client's SYN with this initial sequence number. An earlier copy of the SYN may have a session.
     Syn(u32),
@@ -40,9 +40,9 @@ pub enum MissKind {
     Claim(BackendId),
     /// A client's segment that acknowledges this SYN cookie.
     Cookie(Cookie),
-    /// The same for a cookie that only this process can verify.
+    /// Like `Cookie`, for a cookie that only this process can verify.
     OwnCookie(Cookie),
-    /// The same for a cookie that is reserved, and whose session a lookup has not found.
+    /// Like `Cookie`, for a cookie that an earlier claim has reserved, after a lookup has found no session for it.
     AbandonedCookie(Cookie),
     /// A client's segment that would complete the backend's handshake of the known session, which has this cookie.
     Commit(Cookie),

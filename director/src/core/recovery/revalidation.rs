@@ -201,8 +201,9 @@ impl Core {
             && is_mismatch(&session, side, segment)
     }
 
-    /// Handles a client's segment that does not belong to a half-open session, if a forged SYN may have opened that
-    /// session in place of a connection that this director has not fetched.
+    /// Handles a client's segment that does not match its half-open session. A director that does not store the shard
+    /// may have opened that session for a forged SYN, and thereby hidden an open connection with the same key. If the
+    /// segment matches the hidden connection, that connection's session is restored.
     #[inline(never)]
     pub(in crate::core) fn restore_hidden_connection(
         &mut self,
@@ -216,7 +217,8 @@ impl Core {
         if !session.may_hide_connection() || follows_syn(session.incarnation().isn, segment) {
             return None;
         }
-        // A real SYN can overtake the last segments of the previous connection. A witness also needs time for its report.
+        // Keep a very new session. Its SYN may be real, and may have overtaken the last segments of the previous
+        // connection. A witness also needs time to report the hidden connection.
         if session.age_ms(ctx.now_ms) < REMOTELY_LEARNED_AFTER_MS {
             return Some(self.drop(DropReason::OtherBackend));
         }

@@ -7,8 +7,9 @@ const MS: u64 = 1_000_000;
 /// one packet. A thread often waits this long for a processor.
 pub const MARGIN_NS: u64 = 5 * MS;
 
-/// The least time for which a peer is awaited if the packet has no record to fall back on. A dropped segment would not
-/// be retransmitted much earlier, and a failed peer's heartbeat is overdue by then.
+/// The minimum time to wait for a peer's reply if the packet has no record to fall back on. Giving up sooner gains
+/// little, because TCP would not retransmit the dropped segment much earlier. After this time, a failed peer's
+/// heartbeat is overdue.
 pub const PATIENCE_NS: u64 = 250 * MS;
 
 /// The time after which replies and measurements are out of date. A client repeats its SYN after this time.
@@ -27,15 +28,16 @@ pub const REGISTRATION_NS: u64 = 10 * MS;
 /// more CPU time than a lookup in it.
 pub const BATCH_NS: u64 = MS;
 
-/// The same interval for lookups that will probably find nothing, and for claims whose arbiter has yet to reply. A worker
-/// whose receive rings have not been empty for this long is overloaded.
+/// Like `BATCH_NS`, for lookups that will probably find nothing, and for claims whose arbiter has yet to reply. It is
+/// also the time after which a worker counts as overloaded if its receive rings have never been empty.
 pub const BULK_NS: u64 = 25 * MS;
 
 /// A packet that repeats a key after this time counts as a retransmission, and a denial is cached until then. TCP waits
 /// for at least 200 ms.
 pub const RETRANSMISSION_NS: u64 = 100 * MS;
 
-/// After a pause of this length, a key's retransmissions justify queries again. A real sender backs off that far.
+/// After a key has been silent for this long, its retransmissions may cause queries again. A real sender's exponential
+/// backoff reaches this interval.
 pub const BACKOFF_NS: u64 = 3_000 * MS;
 
 /// Only a client's first segment carries its SYN cookie. The client has this long to retransmit that segment before its
@@ -48,9 +50,10 @@ pub const QUERIES_PER_PACKET: u8 = 4;
 /// An allowance refills at `asks-per-second` divided by this number, so that a flood costs the peers little.
 pub const ALLOWANCE_DIVISOR: u32 = 40;
 
-/// The tokens that a query earns by finding its session, so that a failover outgrows a flood. An unanswered or
-/// expensive query costs as many. The allowance for retransmissions refills this many times as fast as that for first packets.
+/// The number of tokens that a query earns by finding its session, so that a failover can sustain its queries during a
+/// flood. An unanswered or expensive query costs this many extra tokens. The allowance for retransmissions also refills
+/// this many times as fast as the allowance for first packets.
 pub const FOUND_CREDIT: u32 = 4;
 
-/// The most queries in the resolver. Half of it exceeds the waiting rooms of 64 workers.
+/// The maximum number of queries in the resolver. The waiting rooms of 64 workers fill less than half of it.
 pub const MAX_QUERIES: usize = 65_536;

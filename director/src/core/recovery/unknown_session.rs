@@ -77,7 +77,8 @@ impl Core {
                 (Content::Transport(segment), Protocol::Tcp) => {
                     self.process_unknown_tcp(ctx, frame, key, meta, segment, denied, listener)
                 }
-                // A claim follows the lookup of its flow, which must not be repeated.
+                // A datagram that has waited for the choice of its backend is already past its lookup, which must not
+                // be repeated.
                 _ if denied || ctx.placed().is_some() => {
                     self.open_udp(ctx, frame, key, meta, listener)
                 }
@@ -220,7 +221,8 @@ impl Core {
         if !(must_query || replicates && self.query_udp) {
             return self.open_udp(ctx, frame, key, meta, listener);
         }
-        // The datagrams of a flood count as forged. Replicated flows depend on fetches, so those yield only to overload.
+        // During a flood, a datagram without a token from the allowance gets no query. Fetches are exempt unless the
+        // replicas are overloaded, because a replicated flow cannot continue here without a fetch.
         let is_flood = match (is_fetch, self.table.has_flood_of_flows(listener.id)) {
             (true, flood) => {
                 self.limiter.is_overloaded(ctx.now_ns) && (flood || self.table.is_flooded())
@@ -237,7 +239,8 @@ impl Core {
         if lacks_token && self.query(ctx, frame, (key, optional), Priority::Optional).is_ok() {
             return Verdict::Parked;
         }
-        // While the replicas are only slow, losing a datagram harms an existing flow less than another backend would.
+        // If a fetch has failed only because the replicas are slow, drop the datagram instead of opening a session. An
+        // existing flow suffers less from a lost datagram than from a change of its backend.
         let is_slow = match reason {
             DropReason::MissUnknown | DropReason::ParkTooLarge => false,
             DropReason::MissTimeout => true,

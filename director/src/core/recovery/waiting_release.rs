@@ -83,7 +83,7 @@ impl Core {
             Some(flow) => self.resolve(ctx, &flow, result, release),
             None => {
                 self.counters.add(Count::AnswersLate, 1);
-                // The session serves the sender's next packet.
+                // The answer is too late for the packets that waited, but the sender's next packet can use the session.
                 if let Resolution::Lookup(MissAnswer::Found { record, .. }) = result {
                     self.install(ctx, record);
                 }
@@ -152,7 +152,8 @@ impl Core {
         if !flow.query.has_record() && !self.table.was_registered(&sender) {
             self.limiter.on_found(ctx, &flow.query);
         }
-        // Each further packet of this sender needs a query of its own.
+        // Each further fragmented packet of this sender needs a query of its own. Marking the sender as registered
+        // exempts those queries from the allowance.
         if flow.key.is_fragment() {
             self.table.note_registration(&sender);
         }

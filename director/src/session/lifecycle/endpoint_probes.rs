@@ -111,8 +111,9 @@ impl Step<'_> {
         }
     }
 
-    /// Probes an idle client whose backend is draining, because no director may have seen the connection's end. The
-    /// client's reset then closes the session. Other replies count as activity, so these probes end after one idle timeout.
+    /// Probes an idle client whose backend is draining, because the connection may have ended without any director
+    /// noticing. In that case the client replies with a reset, which closes the session. Any other reply counts as
+    /// activity and delays the expiry, so the probes stop once the drain has lasted for one idle timeout.
     pub(super) fn probe_client_of_draining_backend(&mut self, slot: Slot, version: u64, bits: u64) {
         let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
         let draining_ms = || self.forwarding.draining_for_ms(session.backend(), now_ms);

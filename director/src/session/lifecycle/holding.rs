@@ -1,5 +1,6 @@
-//! Decides when a director outside a session's shard starts and stops holding its copy. Proposing a session's creation
-//! also holds it, so most copies need only the release.
+//! Decides when a director that does not store a session's shard *holds* the session, which subscribes it to the
+//! session's changes, and when it releases the hold. A director that proposes a session's creation holds it
+//! automatically, so most sessions need only the release.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::SessionChange;
@@ -8,7 +9,8 @@ use super::sweep::{REPEAT_MS, Step};
 use crate::session::Side;
 use crate::session::storage::record::{Record, high, state, word};
 
-/// The time after a closed session's last packet for which a hold is repeated. It covers an election.
+/// For this long after a closed session's last packet, the proposal to hold it is repeated. The time is long enough for
+/// a leader election.
 const HOLD_CLOSED_MS: u64 = 4_000;
 
 impl Step<'_> {
@@ -26,8 +28,9 @@ impl Step<'_> {
         }
     }
 
-    /// Holds a fetched session that has closed before this director could propose it. If the store has the session, it
-    /// then confirms the copy, and the close is reported as usual. Returns the time of the next attempt.
+    /// Holds a fetched session that has closed before this director could propose it. If the store has the session, the
+    /// hold makes the store confirm this director's copy, and the sweep then reports the close as usual. Returns the
+    /// time of the next attempt.
     pub(super) fn hold_if_closed(
         &mut self,
         record: Record<'_>,

@@ -130,7 +130,8 @@ impl ProbeBudget {
         self.refilled_at = now;
     }
 
-    /// Whether half of the burst is left. A session that expires without its probes is lost, so optional probes stop there.
+    /// Whether more than half of the burst is left. Optional probes leave the other half to expiring sessions, which
+    /// are lost if they cannot be probed.
     pub(super) fn is_half_full(&self) -> bool {
         self.remaining > BURST / 2
     }

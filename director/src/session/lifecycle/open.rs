@@ -214,7 +214,7 @@ impl SessionTable {
         {
             bits |= state::PROVISIONAL;
         }
-        // A reopened session may continue a half-closed connection.
+        // A reopened session is never tentative, because it may continue a half-closed connection.
         if bits & state::REOPENED == 0 && self.must_be_tentative(record, bits) {
             bits |= state::TENTATIVE;
         }

@@ -119,7 +119,8 @@ impl SessionTable {
         {
             self.evict_from_pool(reply, false);
         } else if self.is_nearly_full() && self.is_flooded() {
-            // Tentative sessions leave the last slots to other sessions, including those of other directors.
+            // Evict a tentative session, so that the last slots stay free for other sessions, including those of other
+            // directors.
             self.evict_from_pool(reply, true);
         }
         let reserve_in_pool =

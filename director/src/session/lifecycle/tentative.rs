@@ -40,7 +40,8 @@ pub(in crate::session) struct ForgeableCounts {
     listeners: Box<[AtomicI32; COUNTERS]>,
     /// The number of directors, all of which replicate their sessions into this table.
     directors: AtomicU32,
-    /// The number of listeners above the lowest limit. They share the whole limit, because a flood may be spread over them.
+    /// The number of listeners whose count exceeds the limit divided by `SCARCITY_DIVISOR`. These listeners share one
+    /// limit, because a flood may be spread over them.
     busy: AtomicU32,
 }
 

@@ -128,8 +128,8 @@ impl SessionTable {
         }
     }
 
-    /// Whether this process opened the half-open session `remote`, and has since replaced it with an open connection. Its
-    /// witnesses still report it as the newer one.
+    /// Whether this process opened the half-open session `remote`, and has since replaced it with an open connection.
+    /// The witnesses still report `remote` as the newer of the two sessions.
     fn has_yielded(&self, remote: &SessionRecord) -> bool {
         let Incarnation { creator, counter, isn, .. } = remote.incarnation;
         let is_replaced = || {
@@ -172,7 +172,8 @@ impl SessionTable {
         wait: Wait,
     ) -> bool {
         let (flags, other_established) = (local.flags, other.flags.is_verified());
-        // A cookie session may have moved to another backend before any backend answered, or its cookie was taken over.
+        // A cookie session can be superseded although its client is verified. Its SYN may have been retried with
+        // another backend, or another director may have taken over its cookie.
         let has_moved = (flags.awaits_backend()
             || !flags.established() && other.flags.established())
             && other_established
@@ -196,7 +197,8 @@ impl SessionTable {
             || supersedes((&other.incarnation, other.flags), (&local.incarnation, flags));
         let lives_long_enough = !is_duplicate
             || other.idle_ms().saturating_add(MIN_REMAINING_MS) < other.idle_limit_ms();
-        // The duplicate's SYN was lost or is ignored. Yielding would also forget which backends have been tried.
+        // Do not yield to a duplicate whose backend is silent, because its SYN was lost or is being ignored. Yielding
+        // would also lose the list of backends that have been tried.
         let is_silent = is_duplicate
             && other.mode == ForwardingMode::FullNat
             && !other.flags.has(SessionFlags::BACKEND_ANSWERED)
@@ -236,7 +238,8 @@ impl SessionTable {
             Wait::No => self.duplicates.candidates.try_lock(),
         };
         let Some(mut candidates) = candidates else { return false };
-        // Hidden connections leave half of the room to duplicates.
+        // An established record is a connection that a half-open session hides. Such records may fill only half of the
+        // map, so that room remains for duplicates.
         let room = if other.flags.established() { MAX_CANDIDATES / 2 } else { MAX_CANDIDATES };
         if candidates.len() >= room {
             candidates.retain(|_, (since, _)| now < *since + CANDIDATE_TIMEOUT_MS);
@@ -282,8 +285,8 @@ impl SessionTable {
         self.adopt_candidate(slot, now_ms, ack, |_, other| matches_duplicate(other))
     }
 
-    /// Replaces the session in `slot` with the record that was kept aside, if `matches` accepts its time of arrival and
-    /// its content. If its backend's sequence number is unknown, `ack` provides it.
+    /// Replaces the session in `slot` with the record that was kept aside, if `matches` accepts that record and its
+    /// time of arrival. If the record lacks the backend's sequence number, `ack` provides the number.
     fn adopt_candidate(
         &self,
         slot: Slot,

@@ -130,15 +130,17 @@ impl SessionTable {
         self.slab.header(header::SHUTDOWN).store(CLEAN_SHUTDOWN, Ordering::Release);
     }
 
-    /// Records for the next process in which blocks of local ports this table has all of the director's sessions.
+    /// Saves the *known* blocks of local ports for the next process. A block is known if this table has all of the
+    /// director's sessions that use its ports.
     pub fn set_known_ports(&self, known: [PortBlocks; 2]) {
         for (word, blocks) in (header::KNOWN_PORTS..).zip(known) {
             self.slab.header(word).store(blocks, Ordering::Release);
         }
     }
 
-    /// The blocks of local ports that the previous process knew, less those with a stored session that this table lacks.
-    /// Call this method after [`SessionTable::recover_from`] has succeeded and the stored sessions are loaded.
+    /// The previous process's known blocks of local ports. A block is omitted if that process had a stored session in
+    /// it that this table lacks. Call this method after [`SessionTable::recover_from`] has succeeded and the stored
+    /// sessions are loaded.
     pub fn inherited_ports(&self, previous: &PreviousSlab) -> [PortBlocks; 2] {
         let mut known = [0, 1].map(|index| previous.header(header::KNOWN_PORTS + index));
         let _guest = self.slab.epochs.guest();
@@ -203,7 +205,8 @@ impl SessionTable {
         // A session that seems to have timed out is restored too, because another director may be forwarding it.
         for old in previous.records().filter(|old| is_recoverable(*old) && is_stored(*old)) {
             if self.shard_of(old.bucket()).is_some_and(|shard| !on_disk.contains(shard)) {
-                // With generation 0, the listed owner replaces an adoption that never reached the store.
+                // Reset the generation, so that the owner in the leader's list overrides a local adoption that never
+                // reached the store.
                 let description = SessionRecord { generation: 0, ..old.describe(now) };
                 let _ = self.accept(&description, now, Source::Store);
             }

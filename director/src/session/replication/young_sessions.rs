@@ -46,7 +46,8 @@ impl SessionTable {
             flags.has(SessionFlags::SYN_COOKIE) && bits & exempt == 0 && !flags.closing();
         let is_owned = bits & state::OWNED != 0;
         let connects = is_cookie && (is_owned || record.last_local_packet() != 0);
-        // Another director may receive a tentative session's ACK, or its reply with `dnat`.
+        // A tentative session is registered if another director may need it: for the client's ACK with TCP, or for the
+        // backend's reply with `dnat`.
         let is_tentative = bits & state::TENTATIVE != 0;
         let is_needed = is_tentative
             && bits & exempt == 0
@@ -63,13 +64,15 @@ impl SessionTable {
         self.collect_activity(record);
         let mut description = record.describe(now_ms + TIME_BASE_MS);
         if is_needed {
-            // Witnesses limit their half-open records, and never propose them to the store.
+            // Register a tentative session as half-open, because witnesses limit the number of half-open records and
+            // never propose them to the store.
             description.flags = SessionFlags::CLIENT_OPENED;
         }
         record.is_unchanged(version).then_some(description)
     }
 
-    /// Whether a session is probably forged, if there is a flood. Witnesses would evict it at once.
+    /// Whether a session has stayed half-open for so long that, during a flood, it is probably forged. Witnesses would
+    /// evict such a session at once.
     fn is_stale_handshake(&self, slot: Slot, now_ms: u64) -> bool {
         state::may_be_forged(self.record(slot).get(word::STATE))
             && self.session(slot).age_ms(now_ms) >= HANDSHAKE_MS

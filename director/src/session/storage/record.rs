@@ -356,7 +356,8 @@ impl Record<'_> {
         SessionFlags((self.get(word::STATE) & state::FLAGS) as u16)
     }
 
-    /// The session's SYN cookie. It is answered if flags that were read earlier include `BACKEND_ANSWERED`.
+    /// The session's SYN cookie. If the caller has already seen the flag `BACKEND_ANSWERED`, the result includes the
+    /// backend's answer.
     #[inline]
     pub(in crate::session) fn cookie(&self) -> Option<Cookie> {
         self.flags().has(SessionFlags::SYN_COOKIE).then(|| {

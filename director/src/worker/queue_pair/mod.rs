@@ -60,7 +60,8 @@ pub(crate) struct QueuePair {
     counters: Arc<IoCounters>,
     /// The tickets of the frames that were taken from the receive ring.
     tickets: Vec<Ticket>,
-    /// For a card's queue, the card's alias and MAC address. On the private pair, the BPF programs exchange the two.
+    /// For a card's queue, the card's alias and MAC address. `None` on the private pair, where the BPF programs
+    /// translate between aliases and addresses.
     pub(crate) card: Option<([u8; 6], [u8; 6])>,
 }
 

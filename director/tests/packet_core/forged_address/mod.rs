@@ -111,7 +111,7 @@ impl Attack {
             6..=8 => self.backend.cookie_for(seq.wrapping_add(shift)),
             _ => self.rng.random(),
         };
-        // The client returns to its cookies at any time, and knows how the director translates its numbers.
+        // The client may reuse any earlier cookie, and knows how the director translates acknowledgement numbers.
         let delta = self.case.session(Protocol::Tcp).map_or(0, |session| session.isn_delta);
         let (seq, ack) = match self.cookies.choose(&mut self.rng) {
             Some(first_segment) if self.rng.random_ratio(1, 4) => *first_segment,

@@ -419,7 +419,8 @@ impl Step<'_> {
             let close_stored = flags.closing() && stored.has(flags);
             match self.quorum_since(record) {
                 None => !open && (close_stored || self.table.blocks_new_sessions(record)),
-                // The store keeps connections while no director is known to serve.
+                // With a quorum, a long-overdue session counts as lost by the store. The exception is when all
+                // directors have departed, because the store then deliberately keeps its connections.
                 Some(since) => {
                     self.now >= expires.max(since) + limit + LOST_BY_STORE_MS
                         && !(self.has_departed(self.table.me)

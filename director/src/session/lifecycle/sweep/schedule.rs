@@ -30,7 +30,7 @@ pub(super) struct Schedule {
 impl Schedule {
     /// Visits those of `slots` that have changed or are due.
     pub(super) fn visit(&mut self, step: &mut Step<'_>, slots: Range<usize>) {
-        // A new entry can affect any session, so one pass visits them all.
+        // A new entry in one of these lists can affect any session, so all slots become due.
         if replace(&mut self.departed, step.policy.departed.iter().copied())
             | replace(&mut self.ending_backends, step.forwarding.ending_backends())
             | replace(&mut self.leased_backends, step.forwarding.leased_backends())
@@ -77,11 +77,12 @@ fn replace<T: Copy + Ord>(list: &mut Vec<T>, new: impl Iterator<Item = T> + Clon
 }
 
 impl Step<'_> {
-    /// The result must cover every case in which [`Step::visit`] acts on a record that is not due.
+    /// Decides when to visit a slot again. The result must cover every case in which [`Step::visit`] acts on a record
+    /// that is not due.
     fn next_visit(&self, slot: Slot) -> NextVisit {
         let record = self.table.record(slot);
         if record.live_version().is_none() {
-            // A new record is marked as changed while it is still being written.
+            // A record that is still being written stays due, because this visit may have consumed its change mark.
             return NextVisit { at: if record.is_free() { u64::MAX } else { 0 }, unsettled: false };
         }
         let bits = record.get(word::STATE);
