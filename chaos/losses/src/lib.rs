@@ -46,7 +46,8 @@ pub struct Row {
 }
 
 impl Cause {
-    /// Returns `condition`. It ties an exemption that is not counted to its row.
+    /// Returns `condition` unchanged. An exemption whose losses are not counted calls this, so that it still names its
+    /// row of the table.
     pub const fn applies_if(self, condition: bool) -> bool {
         condition
     }

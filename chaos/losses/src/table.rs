@@ -1,5 +1,6 @@
-//! The rows. The rates were measured over 3,000 seeds, over 1,200 for SYN cookies, or over 2,000 for lost shards. Rates
-//! of at most 20 losses, and those of `CookieLost` and `Unarbitrated`, are estimates.
+//! The rows of the table of losses. The rates were measured over 3,000 seeds, except those for SYN cookies (1,200
+//! seeds) and lost shards (2,000 seeds). Rates of at most 20 losses are estimates, as are the rates of `CookieLost` and
+//! `Unarbitrated`.
 
 use crate::Kind::{Inherent, KnownFault};
 use crate::Loss::{Reset, Stalled, TimedOut};

@@ -195,7 +195,7 @@ pub async fn lips(plan: &Plan, at: Machine) -> Result<Vec<Vec<IpAddr>>> {
 /// The VIPs of the lab's own listeners and the LIPs of all directors.
 pub async fn addresses(plan: &Plan) -> Result<Vec<IpAddr>> {
     if plan.second_interface {
-        // The LIPs are on the second bridge, where no request is sent.
+        // Omit the LIPs: they are on the second bridge, where the lab sends no requests to resolve addresses.
         return Ok(plan.vips());
     }
     let mut lips = Err(anyhow!("the lab has no director"));

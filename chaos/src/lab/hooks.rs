@@ -27,8 +27,9 @@ impl Hooks {
     }
 }
 
-/// Makes the far end of a link behave like a cable if the machine may use native XDP, as older releases do. The end must
-/// finish checksums, and receives the frames of `XDP_TX` only with GRO.
+/// Prepares the far ends of a director's links if the director may use native XDP, as older releases do. Checksum
+/// offload is disabled, so that the director receives finished checksums. GRO is enabled, because the far end receives
+/// the frames of `XDP_TX` only with GRO.
 pub(super) async fn prepare_port(plan: &Plan, machine: Machine, port: &str) -> Result<()> {
     if machine.kind == MachineKind::Director
         && (plan.hooks.is_native(machine) || plan.older_bin_dir.is_some())

@@ -141,7 +141,8 @@ pub async fn kill_all(netns: &str) -> Result<()> {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     let mut left: Vec<Process> = Vec::new();
     loop {
-        // A process leaves its namespace with its main thread.
+        // A process is no longer listed in its namespace once its main thread has exited. Keep waiting for it until its
+        // other threads have exited too.
         left.retain(|process| !has_exited(process.pid));
         let found = processes(netns).await?;
         left.retain(|process| !found.contains(process));

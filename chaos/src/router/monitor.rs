@@ -200,7 +200,7 @@ pub struct Monitor {
 
 /// Starts `ip monitor`.
 fn spawn_monitor(netns: &str, object: &str) -> Result<Child> {
-    // `ip` takes the time when it reads a change, so it must not wait for a processor.
+    // `ip` timestamps a change when it reads it. Real-time priority keeps scheduling delays out of the timestamps.
     let real_time = "chrt -f -p 50 $$ 2>/dev/null; exec ip \"$@\"";
     command(&in_netns(netns, &["sh", "-c", real_time, "ip", "-ts", "-o", "monitor", object]))
         .stdin(Stdio::null())

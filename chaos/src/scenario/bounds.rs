@@ -16,7 +16,8 @@ use crate::pauses::{AFTERMATH_MS, Pauses};
 use crate::workload::record::Record;
 use crate::workload::udp;
 
-/// The first interval of the slowest sender, with 50 ms for late timers. TCP's is about 210 ms.
+/// The first retransmission interval of the slowest sender, the UDP client, plus 50 ms for late timers. TCP's first
+/// interval is about 210 ms.
 const RETRY_MS: u64 = udp::EVERY_MS + 50;
 /// The time from the detection of a failure until the router has changed its routes.
 const REACTION_MS: u64 = 100;
@@ -48,9 +49,9 @@ impl Timers {
         let detection = match step {
             _ if step.is_kill_daemon() => EXIT_MS,
             StepName::DamageLog => EXIT_MS,
-            // The guard may notice the timeout a quarter of it late.
+            // The guard may detect a hang up to a quarter of `guard-timeout` late.
             StepName::HangDaemon | StepName::FreezeFollower => self.guard_timeout_ms * 5 / 4,
-            // Peers wait for 350 ms, plus any increase of the timeout.
+            // Peers wait for 350 ms, plus the amount by which `guard-timeout` exceeds 200 ms.
             StepName::LoseMachine if self.is_lan => self.guard_timeout_ms.max(200) + 150,
             StepName::LoseMachine | StepName::LoseRack => BFD_MS,
             _ if step.breaks_path() => BFD_MS,

@@ -11,7 +11,7 @@ const TOLERATED_S: usize = 5;
 /// A connection that takes longer to open has lost two SYNs, and counts as failed.
 const CONNECT_MS: u64 = 2_000;
 
-/// The outages which state that clients fail. The others name a failed part, such as a BGP session.
+/// The kinds of outage that mean that clients' traffic fails. Other kinds name a failed part, such as a BGP session.
 const OF_CLIENTS: [&str; 4] =
     ["vip_undelivered", "lip_undelivered", "listener_unanswered", "drops"];
 

@@ -38,7 +38,7 @@ pub const MAX_SECONDS: u32 = 120;
 const SOURCES: (Ipv4Addr, Ipv6Addr) =
     (Ipv4Addr::new(198, 18, 0, 0), Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 0));
 
-/// An MSS of 1440, by which the benchmark recognizes forged SYNs, SACK and a window scale of 7.
+/// An MSS of 1440, SACK and a window scale of 7. The benchmark recognizes forged SYNs by this MSS.
 const SYN_OPTIONS: [u8; 12] = [2, 4, 0x05, 0xa0, 1, 1, 4, 2, 1, 3, 3, 7];
 
 /// The number of packets between two pauses.

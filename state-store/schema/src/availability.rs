@@ -47,7 +47,8 @@ impl Transitions {
         Transitions { on_backup, on_priority, srv_ranks, active, resuming, ..Default::default() }
     }
 
-    /// The part that must survive a restart, as a replacement for the stored choices with this version.
+    /// The transitions that must survive a restart. `version` is the version of the stored choices that the result
+    /// replaces.
     pub fn choices(&self, version: u64) -> Choices {
         // A new field must be stored, or be ignored here because a restart may lose it.
         let Transitions {
@@ -94,8 +95,8 @@ impl TierSizes {
         *self.0.entry(tier).or_default() += 1;
     }
 
-    /// The tier that receives the new sessions, and its size. That is `held` or else the lowest tier, among those
-    /// with enough backends. If no tier has enough, the lowest one serves, however small it is.
+    /// The tier that receives the new sessions, and its size. The tier `held` serves if it has enough backends, and
+    /// otherwise the lowest tier that has enough. If no tier has enough, the lowest tier serves, however small it is.
     pub fn serving(&self, min_healthy: Option<u16>, held: Tier) -> Option<(Tier, u32)> {
         let mut all = self.0.iter().map(|(tier, size)| (*tier, *size));
         let needed = min_healthy.map_or(1, u32::from);

@@ -1,7 +1,8 @@
 //! Encodes a batch of registrations with only those bytes of each record that differ from the previous record.
 //!
-//! A record's ordinary encoding is divided into groups of eight bytes. The compact form has three bytes with a bit for
-//! each group that differs. Each such group follows as a byte with a bit for each byte that differs, and those bytes.
+//! A record's ordinary encoding is divided into groups of eight bytes. The compact form begins with a three-byte bitmap
+//! of the groups that differ. Each of those groups follows as a one-byte bitmap of its changed bytes, and then the
+//! changed bytes themselves.
 //!
 //! No batch refers to an earlier one, because the witness may have missed that batch or evicted its records.
 
@@ -44,9 +45,11 @@ impl Register {
     }
 }
 
-/// Cancels the random bits that a young session's sequence numbers share. A second call restores them.
+/// XORs a young session's sequence numbers with related numbers of the same record, so that their shared random bits
+/// become zeros. A second call restores the numbers.
 fn toggle_shared_bits(mut record: SessionRecord) -> SessionRecord {
-    // The value 0 stands for an unknown number and is cheapest as it is, so the value that would become 0 stays too.
+    // 0 means "unknown" and already encodes best, so it stays unchanged. A number equal to `base` must then stay
+    // unchanged too, because it would become 0 and could not be restored.
     let toggle =
         |number: u32, base: u32| if number == 0 || number == base { number } else { number ^ base };
     record.client.seq = toggle(record.client.seq, record.incarnation.isn);

@@ -51,8 +51,8 @@ fn check(own: &LogState, other: &LogState) -> Continuity {
     if is_broken { Continuity::Broken } else { Continuity::Intact }
 }
 
-/// Whether two replicas have applied different entries. A reverted voter uses its terms and indexes again, but the IDs of
-/// requests are random.
+/// Whether two replicas have applied different entries. This compares the random IDs of requests, because a voter whose
+/// disk was reverted reuses its terms and indexes for other entries.
 pub fn diverge(a: &LogState, b: &LogState) -> bool {
     let (behind, ahead) = if a.applied <= b.applied { (a, b) } else { (b, a) };
     let Some(last) = behind.requests.last().filter(|_| a.generation == b.generation) else {

@@ -95,7 +95,8 @@ pub fn check_tie_breaker(cluster: &ClusterState, is_tie_breaker: bool) -> Result
             ),
             "`holdfast status` shows which directors delay the format switch".to_owned(),
         ),
-        // An absent director may have an unlimited lease, or changes to merge.
+        // A director that is down may hold an unlimited lease on an active backend, or have changes that must still be
+        // merged.
         _ if is_tie_breaker && cluster.members.values().any(|member| member.down) => (
             "a tie-breaker can join only while both directors are up".to_owned(),
             "start or replace the other director".to_owned(),
@@ -158,7 +159,8 @@ pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandRes
         connected: new.connected.to_vec(),
     };
     match is_tie_breaker {
-        // A drained member passes the leadership on, and can be removed.
+        // The tie-breaker is recorded as drained, because a drained member hands over Raft leadership and can be
+        // removed.
         true => {
             cluster.extensions.tie_breaker = Some(Member { state: MemberState::Drained, ..member })
         }

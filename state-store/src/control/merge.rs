@@ -50,7 +50,7 @@ mod kind {
     pub const TOKEN: &str = "token";
 }
 
-/// An item that a director has changed apart from the other.
+/// An item that one director of a pair changed while the two were separated.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Change {
     kind: String,
@@ -61,7 +61,7 @@ pub struct Change {
     authority: Option<String>,
 }
 
-/// Reads an item. The patterns name every field, so that a new field needs a rule.
+/// Reads an item. The patterns name every field, so that a new field does not compile until it has a merge rule.
 fn value(cluster: &ClusterState, kind: &str, name: &str) -> Option<Value> {
     let ClusterState {
         // These are merged item by item.
@@ -72,7 +72,7 @@ fn value(cluster: &ClusterState, kind: &str, name: &str) -> Option<Value> {
         services,
         proxies: Proxies { enrolled, tokens: proxy_tokens },
         certificates: Certificates { items, accounts, proxy_secret, version: _ },
-        // The history merges the configuration, from which the others follow.
+        // The module `history` merges the configuration (`spec`), and the other fields here are derived from it.
         spec: _,
         revision: _,
         pending: _,
@@ -165,7 +165,8 @@ fn subject(command: &ControlCommand) -> Option<(&'static [&'static str], String)
 /// Stamps the items that an applied command has changed.
 pub(super) fn stamp(cluster: &mut ClusterState, command: &ControlCommand) {
     let subject = subject(command).filter(|_| cluster.is_bare_pair());
-    // A returning director is declared up before the merge, but its planned change ends afterwards.
+    // `agreed` must not advance before the merge. A returning director is declared up before the merge, so that command
+    // does not count. Its planned change ends after the merge, so `EndPlanned` does.
     let is_shared = subject.is_some() || matches!(command, ControlCommand::EndPlanned { .. });
     if let Some((kinds, name)) = subject {
         let stamp = cluster.extensions.merging.clock + 1;
@@ -187,7 +188,8 @@ fn set_stamp(cluster: &mut ClusterState, kind: &str, name: &str, stamp: u64) {
     }
 }
 
-/// An item's stamp. One that may have been discarded is just below the oldest that is kept.
+/// An item's stamp. If the stamp may have been discarded to respect `MAX_STAMPS`, the result is one less than the
+/// oldest stamp that is kept.
 fn stamp_of(cluster: &ClusterState, kind: &str, name: &str) -> u64 {
     let Some(stamps) = cluster.extensions.merging.stamps.get(kind) else { return 0 };
     let discarded = || {
@@ -213,8 +215,9 @@ pub fn changes(old: &ClusterState, new: &ClusterState) -> Vec<Change> {
     items.filter_map(change).collect()
 }
 
-/// Applies the changes that win, and records all differences. `configure` merges the configuration, which needs the new
-/// certificates. Services and removals of certificates in turn need the configuration.
+/// Applies the changes that win, and records all differences. `configure` merges the configuration. It runs after new
+/// certificates are stored, because the configuration needs them. Changes of services and removals of certificates come
+/// last, because they depend on the configuration.
 pub fn merge(
     cluster: &mut ClusterState,
     changes: &[Change],
@@ -240,7 +243,8 @@ pub fn merge(
                 set_stamp(cluster, kind, name, *stamp);
             }
             let item = format!("{kind} {name}").trim_end().to_owned();
-            // A retry finds a change applied, although a service may have received another VIP.
+            // A repeated merge recognizes an applied change by its stamp. Comparing values is not enough, because a
+            // service may have received another VIP.
             let is_retry = *stamp == stamp_of(cluster, kind, name)
                 && cluster.extensions.merging.differences.get(&item) == Some(&true);
             let is_taken =
@@ -306,7 +310,7 @@ fn apply(cluster: &mut ClusterState, Change { name, value, authority, .. }: &Cha
                 stored.accounts.extend(
                     content.acme().map(|acme| acme.settings.account()).zip(account.flatten()),
                 );
-                // A replacement with ACME has kept the old chain.
+                // Replacing an ACME certificate keeps its old chain, so overwrite the content explicitly.
                 stored.items.get_mut(name)?.content = content;
             }
         }

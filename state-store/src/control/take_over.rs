@@ -11,8 +11,8 @@ use super::recovery::skip_ids;
 use super::{members, record_forced, refuse};
 use crate::codec::disk::{ControlRecord, ShardGeneration};
 
-/// A take-over skips at least this many generations. That exceeds the generations and terms which the other director
-/// can use up meanwhile, at one for each restart.
+/// A take-over skips at least this many generations. The other director uses up one generation or term with each
+/// restart, so it cannot catch up while the two are separated.
 const STRIDE: u32 = 1 << 13;
 
 /// The other member of a cluster that has exactly two members.

@@ -50,7 +50,8 @@ pub fn superseded(old: &History, new: &History) -> Vec<Superseded> {
     old.infos().rev().filter(is_lost).filter_map(with_spec).collect()
 }
 
-/// Merges superseded changes into the state, which becomes that of a new generation. A repetition changes nothing else.
+/// Merges superseded changes into the state, and raises the control group's generation. Merging the same changes again
+/// only raises the generation.
 pub fn archive(cluster: &mut ClusterState, history: &mut History, lost: &[Superseded]) {
     cluster.control.generation += MERGE_STEP;
     let (mut revisions, mut items) = (Vec::new(), Vec::new());
@@ -63,8 +64,9 @@ pub fn archive(cluster: &mut ClusterState, history: &mut History, lost: &[Supers
     merge::merge(cluster, &items, |cluster| append(cluster, history, revisions));
 }
 
-/// Appends revisions to the history. They take effect if this side has made none of its own. Otherwise a rollback to the
-/// current configuration follows them. Revisions that the history already has are skipped.
+/// Appends the other director's revisions to the history. They take effect if this director has created no revision
+/// since the separation. Otherwise they are followed by a rollback to the current configuration. Revisions that the
+/// history already has are skipped.
 fn append(cluster: &mut ClusterState, history: &mut History, mut lost: Vec<&Revision>) {
     let origin =
         |info: &RevisionInfo| format!("(was revision {}): {}", info.revision, info.message);

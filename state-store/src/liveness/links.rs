@@ -84,7 +84,8 @@ impl Links {
         detours
     }
 
-    /// The senders and receivers between which datagrams are lost, although the heartbeats of both arrive here.
+    /// The links that lose datagrams, as pairs of sender and receiver. A link is listed only if this member has current
+    /// reports from both ends.
     pub fn failing(&self, me: DirectorId, now_ms: u64) -> Vec<(DirectorId, DirectorId)> {
         let own = self.broken(now_ms);
         let others = self.0.keys().filter_map(|id| Some((*id, self.report(*id, now_ms)?)));

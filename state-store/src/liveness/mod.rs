@@ -201,7 +201,8 @@ impl Liveness {
     ) -> bool {
         self.advance(now_ms);
         let Some(member) = self.members.get_mut(&from) else { return false };
-        // A clone's higher boot count must not outlast the clone.
+        // A boot count above the recorded one may come from a clone of the member. It expires when its heartbeats stop,
+        // so that the original's heartbeats are accepted again.
         let is_valid = |last: &&LastHeartbeat| {
             last.incarnation <= member.incarnation
                 || now_ms < last.at_ms + self.timing.down_after_ms

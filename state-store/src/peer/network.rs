@@ -203,7 +203,7 @@ impl Network {
             let _ = state.set_recv_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
             let _ = state.set_send_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
         }
-        // With CAP_NET_ADMIN, which a tie-breaker lacks, these options exceed the caps.
+        // These options override the kernel's cap. They need CAP_NET_ADMIN, which a tie-breaker lacks.
         let _ = setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES);
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SOCKET_BUFFER_BYTES);
         let (stopping, mut stop) = watch::channel(false);

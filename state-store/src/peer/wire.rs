@@ -129,7 +129,7 @@ pub(super) struct Heartbeat {
     pub(super) incarnation: u64,
     pub(super) sequence: u64,
     pub(super) views: Vec<View>,
-    /// Follows the views, unless it is empty.
+    /// The sender's broken links. They are encoded after the views, and take no bytes if there are none.
     pub(super) broken: Broken,
 }
 

@@ -37,8 +37,9 @@ pub fn progress(cluster: &ClusterState, states: &[Arc<GroupState>]) -> Vec<Shard
     (0..).zip(states).map(of_shard).collect()
 }
 
-/// Whether this director is in contact with the larger part of the cluster. A partition can leave the majority of a placed
-/// shard on either side, so only the control group and most of those shards need a leader.
+/// Whether this director is in contact with the larger part of the cluster. The control group and all shards must have
+/// a leader. If the shards are placed, more than half of them suffice, because a partition can leave a shard's majority
+/// on either side.
 pub fn has_majority(
     cluster: &ClusterState,
     control: &GroupState,
@@ -48,7 +49,7 @@ pub fn has_majority(
     control.has_leader() && shards.iter().filter(|state| state.has_leader()).count() >= required
 }
 
-/// The shards of which this director receives all sessions. This is [`ShardSet::ALL`] if there are no others.
+/// The shards of which this director receives all sessions. This is [`ShardSet::ALL`] if it stores every shard.
 pub fn stored_shards(cluster: &ClusterState, states: &[Arc<GroupState>]) -> ShardSet {
     let is_outside = |shard: &u16| match states.get(usize::from(*shard)) {
         Some(state) if state.is_subscriber() => true,

@@ -102,7 +102,8 @@ impl<'c> Draft<'c> {
 
     fn plan(mut self, progress: &[ShardProgress]) -> Vec<Vec<DirectorId>> {
         let shards = 0..self.replicas.len();
-        // Queries wait longer while there are lists, so the lists stay until the last replica has been copied.
+        // Keep the lists of directors until the last replica has been copied. Only while the lists exist does a query
+        // wait for a replica that already has the shard.
         let is_copying = self.cluster.is_placed() && progress.contains(&ShardProgress::Moving);
         if self.cluster.members.len() <= self.copies
             && !is_copying
@@ -180,7 +181,8 @@ impl<'c> Draft<'c> {
         directors: impl Iterator<Item = DirectorId>,
         from: Option<DirectorId>,
     ) -> Option<DirectorId> {
-        // A hash breaks ties. With fixed teams, a director could not take any shard of a failed teammate.
+        // A hash breaks ties, so that shards get different sets of directors. If the same directors always shared their
+        // shards, none of them could take a replica from another that has failed: each would have that shard already.
         let hash = |d: &DirectorId| crate::raft::mix(shard as u64, d.0.into());
         directors.min_by_key(|d| (self.is_down(*d), self.cost(shard, *d, from), hash(d)))
     }
@@ -192,7 +194,7 @@ impl<'c> Draft<'c> {
             let gain = [isize::MAX, -(replicas.len() as isize), 0];
             return Some(Move { shard, from: None, to: target(None)?, gain });
         }
-        // A shard that lacks a copy keeps the others where they are.
+        // While one of a shard's replicas is down, only the replicas of lost directors may move.
         let is_whole = !replicas.iter().any(|director| self.is_down(*director));
         let movable = replicas.iter().filter(|director| is_whole || self.lost.contains(director));
         let moves = movable.filter_map(|director| {
@@ -211,7 +213,7 @@ impl<'c> Draft<'c> {
     }
 }
 
-/// The number of a drained director's shards that a serving director has yet to be assigned.
+/// The number of shards that are still placed on a drained director, although a serving director could take them.
 pub fn must_move(cluster: &ClusterState, director: DirectorId) -> usize {
     let has_successor = |replicas: &[DirectorId]| {
         cluster.members.values().any(|m| !m.down && is_serving(m) && !replicas.contains(&m.id))

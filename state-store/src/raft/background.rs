@@ -102,8 +102,9 @@ impl<M: Machine> Group<M> {
     }
 }
 
-/// Returns the writes that replace a group's records. Most records of a new replica are written at once, because they
-/// are ignored until it has a checkpoint. Another replica needs its old records after a crash, and so an atomic write.
+/// Returns the writes that replace a group's records. For a new replica, this function writes most records itself,
+/// which is safe because they are ignored until the replica has a checkpoint. An existing replica needs its old records
+/// after a crash, so all its writes are returned as one atomic batch.
 fn replace_records(
     db: &Database,
     group: u16,

@@ -397,7 +397,8 @@ impl<M: Machine> Driver<M> {
         }
         if self.ticks.is_multiple_of(2) {
             self.run_leader_tasks(now)?;
-            // A poll must follow the acknowledgements that its nonce covers.
+            // A poll's nonce reflects the entries that this replica has acknowledged, so those acknowledgements must be
+            // sent before the poll.
             self.outbox.flush();
             self.poll_leaders();
         }

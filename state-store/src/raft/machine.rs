@@ -28,7 +28,8 @@ pub trait Machine: Send + 'static {
     /// Returns the records that have changed since the last call of this method.
     fn take_dirty(&mut self) -> Dirty;
 
-    /// Whether a checkpoint is due before the log reaches its limit. The entries since the last one have `log_bytes`.
+    /// Whether a checkpoint is due before the log reaches its limit. `log_bytes` is the size of the entries since the
+    /// last checkpoint.
     fn needs_checkpoint(&self, _log_bytes: u64) -> bool {
         false
     }
@@ -105,8 +106,8 @@ pub trait Machine: Send + 'static {
         true
     }
 
-    /// Extends proposed changes, so that the directors outside the group that need these sessions hold them.
-    /// `subscriber` is the proposer, if it is such a director.
+    /// Appends a `Hold` change for each director that must receive a proposed session even if it has no replica of the
+    /// group. `subscriber` is the proposing director, if it has no replica.
     fn add_holds(&self, _changes: &mut Vec<SessionChange>, _subscriber: Option<DirectorId>) {}
 
     /// Returns what a subscriber lacks. Called only on the leader.

@@ -29,8 +29,9 @@ const SEARCH_TICKS: usize = 6;
 /// The number of replicas that are discarded between two ticks. Each waits for the disk, and so delays heartbeats.
 const RETIRED_PER_TICK: usize = 4;
 
-/// Between two ticks, listings are installed until their shards have this many sessions together. The sink scans its whole
-/// table for each listing, which delays heartbeats in a cluster with many sessions.
+/// Limits the listings that are installed between two ticks, by the total number of sessions in their shards. A
+/// *listing* is the full list of a subscriber's sessions in one shard. The sink scans its whole table for each listing,
+/// which delays heartbeats in a cluster with many sessions.
 pub(super) const LISTED_PER_TICK: u64 = 16_384;
 
 /// A subscriber's state for one shard.
@@ -41,7 +42,8 @@ pub(super) struct Subscription {
     position: Position,
     /// The pages that have arrived, and the leader's applied index at the first one.
     listing: (Vec<SessionRecord>, u64),
-    /// An index at which this director was outside the group. Snapshots up to this index are delayed messages.
+    /// The latest log index at which this director was known to be outside the group. A snapshot up to this index is a
+    /// delayed message for the discarded replica.
     outside_at: u64,
 }
 
@@ -229,7 +231,7 @@ impl<M: Machine> Driver<M> {
     /// them. An [idle](Subscriptions::is_idle) batch shares the packets of the heartbeats instead.
     fn send_subscriptions(&self, to: DirectorId, batch: &Subscriptions, is_periodic: bool) {
         let class = if batch.is_idle() { TrafficClass::Control } else { TrafficClass::Log };
-        // The next poll repeats what is not sent.
+        // Dropping a batch under congestion is safe, because the next poll requests the same changes again.
         if *batch == Subscriptions::default() || self.peers.is_congested(to, class) {
             return;
         }
@@ -272,8 +274,8 @@ impl<M: Machine> Driver<M> {
         Ok(())
     }
 
-    /// Discards the log and the sessions of a removed replica. Returns false if that has to wait, or if the replica has
-    /// acknowledged an entry since its poll, because the group may then have added it again.
+    /// Discards the log and the sessions of a removed replica. Returns false if that has to wait. Also returns false if
+    /// the replica has acknowledged an entry since its poll, because the group may then have added the replica again.
     fn retire(&mut self, at: usize, reply: &Reply, now: Duration) -> Result<bool, String> {
         let (_, stalled_checks) = self.disk_checks;
         if self.retired >= RETIRED_PER_TICK || stalled_checks > 0 {
@@ -295,7 +297,8 @@ impl<M: Machine> Driver<M> {
         discard_log(&db, key, reply.term, reply.leader).map_err(|e| e.to_string())?;
         let mut machine = old.into_machine();
         machine.clear();
-        // The group starts with a state of its own, so that other threads never see it without a leader.
+        // Open the group with a temporary `GroupState` and attach the shared one afterwards, so that other threads
+        // never see the group without a leader.
         let opened = Group::open_with(&db, key, &self.config, Default::default(), machine);
         let mut group = opened.map_err(|e| e.to_string())?;
         (group.state, group.nonce, group.leader) = (state, nonce, reply.leader);

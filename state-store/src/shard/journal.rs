@@ -70,7 +70,7 @@ impl Journal {
         let mut old = before.as_ref().map_or(0, audience);
         let Some(after) = after else {
             return match change {
-                // The log does not name the proposer, and refusals are rare.
+                // The refusal goes to all subscribers, because the log does not name the proposer. Refusals are rare.
                 SessionChange::Create(r) => push(u64::MAX, Event::Refused(r.key, r.incarnation)),
                 SessionChange::Expire { key, incarnation, .. } => {
                     push(old, Event::Expired(key, incarnation));
@@ -113,10 +113,12 @@ impl Shard {
         });
     }
 
-    /// Returns what a subscriber lacks. `applied` is the index of the last applied entry.
+    /// Returns the changes or the page of sessions that a subscriber lacks. `applied` is the index of the last applied
+    /// entry.
     ///
     /// The subscriber must hold the sessions on its LIPs, which `is_on_own_lip` selects. Sessions from before format 9
-    /// have no watchers. If a page has such sessions, the result is the holds that must be applied first.
+    /// do not record which directors hold them. If a page has such sessions, the result is `Err` with the `Hold`
+    /// changes that must be applied first.
     pub fn content_for(
         &self,
         subscriber: DirectorId,

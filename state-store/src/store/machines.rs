@@ -34,7 +34,7 @@ const CONTROL_KEY: &[u8] = b"cluster";
 /// copies the whole state.
 const CHECKPOINT_REVISIONS: u64 = 100;
 
-/// The log that an empty shard writes between two checkpoints, and the addition for each session.
+/// Between two checkpoints, a shard may write `MIN_LOG_BYTES` of log, plus `LOG_BYTES_PER_SESSION` for each session.
 const MIN_LOG_BYTES: u64 = 128 << 10;
 const LOG_BYTES_PER_SESSION: u64 = 1 << 10;
 
@@ -288,7 +288,8 @@ impl ShardMachine {
     }
 }
 
-/// The director that allocates the ports of the session's LIP, if the cluster's format can store its hold.
+/// The director that allocates the ports of the session's LIP. Returns `None` before format 9, which added the `Hold`
+/// change.
 fn lip_owner(view: Option<&View>, record: &SessionRecord) -> Option<DirectorId> {
     let cluster = &view.filter(|view| view.cluster.format >= Format::NINTH)?.cluster;
     cluster.lips.get(&record.reply.dst.to_ip())?.owner
@@ -462,7 +463,8 @@ impl Machine for ShardMachine {
         let mut holds = Vec::new();
         for change in changes.iter() {
             let SessionChange::Create(record) = change else { continue };
-            // The LIP's owner must not reuse the local port. It differs from the creator if a client reused its own port.
+            // The LIP's owner needs the session, so that it does not reuse the local port. That director can differ
+            // from the session's creator if the client has reused its source port.
             for director in subscriber.into_iter().chain(lip_owner(view.as_deref(), record)) {
                 if director != record.incarnation.creator {
                     holds.push(SessionChange::Hold { key: record.key, director, holds: true });

@@ -462,8 +462,9 @@ impl Member {
         self.deps.published.notify();
     }
 
-    /// Makes the next start follow the boot count that the cluster has recorded, and discard the replicas, which may have
-    /// forgotten their votes. A pair has already compared its control logs.
+    /// Requests a restart after the disk has returned to an older state. The next start uses a boot count above
+    /// `recorded`, and discards the replicas, which may have forgotten their votes. The directors of a pair have
+    /// already compared their control logs at this point.
     pub fn restart_after_revert(&self, recorded: u64) {
         const REASON: &str = "the data directory has returned to an older state; restarting to fetch the current one";
         {

@@ -81,7 +81,8 @@ impl Store {
         }
         self.recreate_control_group(&member, taking_over(member.me)).await?;
         if view.cluster.format >= Format::TENTH {
-            // Recording a start clears the stops, so it must come first.
+            // Recording this director's start clears the set of stopped directors, so wait for that before recording
+            // the other director as stopped.
             if !member.wait_until(START_TIMEOUT, || member.is_announced()).await {
                 return Err(control_error(
                     "this director's start is not recorded yet; repeat the take-over",
@@ -212,7 +213,8 @@ impl Member {
         if (known.incarnation < self.incarnation || known.replica != self.replica())
             && self.was_announced_before(new.cluster.control.generation)
         {
-            // The ended generation may also have assigned this director's replica ID.
+            // This director's replica ID may come from the generation that has ended. If the new generation records
+            // another ID, the session replicas must be discarded.
             if self.replica() != known.replica {
                 self.mark_sessions_damaged();
             }

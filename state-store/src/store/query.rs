@@ -168,7 +168,8 @@ impl Store {
     /// Answers from the local state. `as_leader` states whether a quorum has confirmed this director's leadership.
     fn current_answer(&self, member: &Member, lookup: &Lookup, as_leader: bool) -> Answer {
         let Some(view) = self.shared.published.view() else { return Answer::Unknown };
-        // The requester takes a listed replica's denial for the shard's, even if that replica has yet to be created.
+        // If the placement lists this director as a replica, the requester treats its denial as valid for the whole
+        // shard. A listed director that is still only a subscriber must therefore not answer as if it had all sessions.
         let is_listed = || {
             view.cluster.replicas(ShardId(lookup.shard)).is_none_or(|all| all.contains(&member.me))
         };

@@ -78,8 +78,8 @@ pub(super) async fn verify(
     }
 }
 
-/// Compares this director's state with that of the control leader, or with its peers' in turn, until the cluster is steady
-/// and keeps its leader.
+/// Periodically compares this director's control log with the leader's, or with each peer's in turn if no peer that is
+/// up leads. The comparisons pause while the cluster is steady and its leader is unchanged.
 pub(super) async fn audit(
     shared: Weak<Shared>,
     member: Weak<Member>,
@@ -131,7 +131,8 @@ impl Store {
         Some(true)
     }
 
-    /// Takes over from a voter that has lost committed entries. It then follows like any returning director.
+    /// Compares the control logs of a pair, and takes over if the other director has lost committed entries. That
+    /// director then follows the take-over like any returning director.
     async fn compare_logs(&self, member: &Member) -> Option<Continuity> {
         let (me, view) = (member.me, self.shared.published.view()?);
         let Some(other) = compared_partner(&view.cluster, me) else {

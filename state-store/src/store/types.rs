@@ -21,7 +21,7 @@ pub struct StoreConfig {
     pub listen: SocketAddr,
     /// Prefixes directly connected to this machine.
     pub connected: Vec<Prefix>,
-    /// The name of the directors that may fail together with this one.
+    /// The name of this director's failure domain: a set of directors that may fail together.
     pub failure_domain: Option<String>,
     /// Handles calls and messages from the node layers of other directors.
     pub on_call: Arc<dyn PeerCalls>,
@@ -38,8 +38,9 @@ pub struct StoreConfig {
     pub on_driver_thread: fn(),
     /// The reason why the data directory cannot be written. A member's store then only reports its identity.
     pub unwritable: Option<String>,
-    /// A file outside the data directory that lasts until the machine restarts. It records a failed write that the
-    /// disk itself cannot record, because a file system that is mounted again has lost its unsynced writes.
+    /// A file outside the data directory that lasts until the machine restarts. It records a failed write if the data
+    /// disk cannot. The next start then discards the sessions, because a file system that is mounted again has lost its
+    /// unsynced writes.
     pub failure_marker: Option<PathBuf>,
 }
 

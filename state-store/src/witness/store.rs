@@ -300,8 +300,9 @@ fn makes_redundant(local_session: &SessionRecord, record: &SessionRecord) -> boo
         && u64::from(idle_ms) + RETENTION_MS <= local_session.idle_limit_ms().into()
 }
 
-/// Whether a handshake has the key of another, open connection. Its SYN may be forged, and its director may be outside the
-/// shard, so that director needs the connection's record.
+/// Whether `record` is a handshake with the same key as a different, established connection, `local_session`. The
+/// handshake's SYN may be forged. The director that registered it may be outside the shard and unaware of the
+/// established connection, so it must be sent `local_session`.
 fn is_hidden_by(local_session: &SessionRecord, record: &SessionRecord) -> bool {
     local_session.flags.established()
         && !local_session.flags.closing()

@@ -1,4 +1,4 @@
-//! Decides when a witness's denial is authoritative. Each session's owner sends these copies in batches.
+//! Decides when a witness's denial is authoritative. Each owner sends its young sessions to their witnesses in batches.
 //!
 //! An owner numbers the batches that it sends to each witness. A batch also carries the number of the batch that began
 //! the owner's last full resync, in which the owner sent all of its young sessions again. A witness is in sync with the

@@ -13,7 +13,8 @@ async fn set_copies(lab: &Lab, expected: u64, session_copies: SessionCopies) {
     lab.control(ControlCommand::Configure { expected, spec, force: None }).await;
 }
 
-/// Waits until each director has exactly its shards' sessions, and the last director those that it has created.
+/// Waits until each director has exactly the sessions of its shards. The last director created all sessions, and so
+/// must have them all.
 async fn until_stored(lab: &Lab, copies: usize, is_creator_drained: bool) {
     let creator = lab.nodes.last().unwrap().id();
     lab.until("the sessions follow the placement", || {

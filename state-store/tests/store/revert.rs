@@ -36,8 +36,8 @@ async fn isolate(lab: &Lab, node: &Node) {
     lab.until("silence", || node.store.peers().iter().all(|peer| !peer.up)).await;
 }
 
-/// Reverts a director after a change. `votes` gives its role in a pair at the snapshot and at the revert. It then makes
-/// `apart` changes of its own.
+/// Reverts a director's data directory after a change. `votes` states whether the director is a pair's voter at the
+/// snapshot and at the revert. The reverted director then makes `apart` changes while it is isolated.
 async fn revert(directors: u16, votes: [bool; 2], apart: u8) -> Lab {
     let mut lab = Lab::new(directors).await;
     let (copy, at) = snapshot(&mut lab, votes[0]).await;
@@ -137,7 +137,7 @@ async fn former_voter_of_a_pair_is_outvoted_after_a_join() {
     let (copy, at) = snapshot(&mut lab, true).await;
     lab.add(3, |_| {}).await;
     lab.settled().await;
-    // Its log becomes the longest, so no heartbeat reveals the revert.
+    // With 40 changes of its own, the reverted director has the longest log, so no heartbeat reveals the revert.
     revert_to(lab, copy, at, 40).await;
 }
 

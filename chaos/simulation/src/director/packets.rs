@@ -211,7 +211,8 @@ impl PacketPath {
             for ((original, frame), verdict) in originals.into_iter().zip(&frames).zip(verdicts) {
                 let (mut outcome, known) =
                     (outcome(table, Some(original), frame, verdict), before.next());
-                // A later packet of the batch may have opened the session of a dropped one.
+                // Report a dropped packet's session only if it existed before the batch. A later packet of the same
+                // batch may have opened the session after the drop.
                 outcome
                     .record
                     .take_if(|r| outcome.dropped.is_some() && known != Some(Some(r.incarnation)));

@@ -20,7 +20,7 @@ impl Plan {
         };
         self.replays = rng.chance(2, 3);
         if self.syn_cookies == SynCookies::Auto && self.format >= Format::NINTH {
-            // Few listeners can forward SYNs by a hash alone, so they get additional floods.
+            // Few seeds have a listener that can forward SYNs by a hash alone, so those seeds get additional floods.
             if self.forwarding.mode != ForwardingMode::FullNat
                 && self.scheduling == Scheduling::default()
                 && self.lan.is_none()
@@ -33,7 +33,8 @@ impl Plan {
                     fault: Fault::Flood(0),
                 });
             }
-            // Each director receives slightly more SYNs than start its defence, so the directors switch at different times.
+            // Each director's SYN rate is only slightly above the threshold of its flood defence, so the directors
+            // start their defences at different times.
             for planned in &mut self.faults {
                 if let Fault::Flood(interval_us) = &mut planned.fault {
                     *interval_us = S / (rng.between(550, 900) * u64::from(self.directors));

@@ -231,9 +231,11 @@ impl Plan {
         plan.with_drawn_revert()
     }
 
-    /// In half of the runs, reverts the disk during the last crash of a machine. Raft cannot survive the loss of several
-    /// voters' logs. A quarter of these are clones: the machine is switched off and copied, the copy runs until the crash,
-    /// and the original returns. The transport, which refuses a clone while the original runs, is not simulated.
+    /// In half of the runs, reverts a machine's disk to a snapshot during the run's last crash. Only one disk is
+    /// reverted, because Raft cannot survive the loss of several voters' logs.
+    ///
+    /// A quarter of the reverts simulate a clone: the machine is switched off and copied, the copy runs until the
+    /// crash, and the original returns. The transport, which refuses a clone while the original runs, is not simulated.
     fn with_drawn_revert(mut self) -> Plan {
         let rng = &mut Rng::new(self.seed, "reverts");
         let crashes = self.faults.iter().filter(|f| matches!(f.fault, Fault::Crash(_)));

@@ -36,7 +36,7 @@ impl Placement {
     }
 }
 
-/// How a director fails that is selected during the run.
+/// The kind of failure for a fault that selects its victims during the run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Failure {
     /// See [`Fault::Kill`].

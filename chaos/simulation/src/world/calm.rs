@@ -51,7 +51,7 @@ impl Calm {
                 | Fault::FailInMove(Failure::Partition)
                 | Fault::FailReplicas(_, Failure::Partition)
                 | Fault::StallStream(..) => network.push(whole),
-                // The victims are not known yet, so they count as further directors.
+                // The victims are selected during the run, so each counts as a separate director with a made-up ID.
                 Fault::FailInMove(_) | Fault::FailReplicas(..) => {
                     let count =
                         if let Fault::FailReplicas(count, _) = planned.fault { count } else { 1 };

@@ -21,8 +21,9 @@ use crate::plan::forwarding;
 /// The time for which the issuer of a cookie probes a silent client, in microseconds.
 const PROBING_US: u64 = 15_000_000;
 
-/// The time, in microseconds, that the directors may still use their own keys in a calm cluster. After the loss of two
-/// ledgers, they wait until the earlier claims have ended.
+/// How long directors may still issue cookies with their own keys after the cluster has become calm, in microseconds.
+/// If two ledgers of claims were lost, the directors return to the cluster's keys only when the earlier claims have
+/// ended.
 const RECOVERY_US: u64 = 5_000_000;
 
 /// The history of all cookies that clients have accepted.
@@ -68,8 +69,9 @@ impl World {
         }
     }
 
-    /// Follows a client's first segment whose cookie director `id` cannot verify. Either the issuer had to use its own keys,
-    /// or the cluster's keys have been lost or replaced together with the ledgers.
+    /// May permit the loss of a handshake if director `id` cannot verify the cookie in the client's first segment. That
+    /// happens if the issuer had to use its own keys, or if the cluster's keys were lost or replaced together with the
+    /// ledgers.
     pub(super) fn note_unverified(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
         let Fingerprint::Segment(seq, ack, ..) = fingerprint(packet) else { return };
         let issued = self.cookies.issued.get(&(flow, ack.wrapping_sub(1)));
@@ -135,7 +137,8 @@ impl World {
         }
     }
 
-    /// Permits the loss of a handshake that has begun at `since_us`, unless all directors have been connected meanwhile.
+    /// Permits the loss of a handshake that began at `since_us`. The loss is not permitted if all directors are running
+    /// and the cluster has been calm since `RECOVERY_US` before the handshake.
     fn permit_unarbitrated(&mut self, flow: FlowId, since_us: u64) {
         if self.calm.calm_until(since_us.saturating_sub(RECOVERY_US)) <= self.queue.now_us()
             || !self.directors.iter().all(Director::is_running)

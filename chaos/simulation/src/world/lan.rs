@@ -39,7 +39,7 @@ pub(super) struct Thread {
     pub(super) machine: Machine,
     pub(super) view: View,
     linked: Linked,
-    /// The number of releases by the guard.
+    /// The number of times that the guard has withdrawn this director's addresses.
     term: u64,
     offered: (u64, BTreeMap<IpAddr, u32>),
     inbox: Vec<Frame>,
@@ -123,7 +123,7 @@ impl World {
         if let Fault::Link(id, Interface::First, _) = fault
             && self.plan.lan.is_some_and(|wiring| wiring.shared_peer_link)
         {
-            // QUIC needs both directions.
+            // Cut both directions even if the link fails in only one, because QUIC needs both.
             let others = (1..=self.plan.directors).filter(|other| *other != id);
             self.peers.cut(n as u64, others.flat_map(|other| [(id, other), (other, id)]).collect());
         }

@@ -175,7 +175,8 @@ impl LossTracker {
         (*current != id).then(|| self.lost_at_client.contains(&id))
     }
 
-    /// Records the reset of a client that had completed its work. The permission then outlasts the socket's reuse.
+    /// Records that a client was reset after it had completed its work. If the connection's loss is permitted now, the
+    /// backend may report that loss later, even after the client has reused the socket.
     pub(super) fn note_late_reset(&mut self, flow: FlowId, id: Option<ConnectionId>, known: bool) {
         self.lost_at_client.extend(id.filter(|_| !known && self.causes.contains_key(&flow)));
     }
@@ -203,7 +204,8 @@ impl LossTracker {
         // connection continues.
         let min_us = if loss == Loss::Reset { idle_us } else { 0 };
         let unserved = since_us.filter(|since| *since < min_us + 2 * RETRY_US);
-        // Once the witnesses have recovered, they rightly deny an evicted handshake.
+        // A reset is wrong only if a backend has completed the handshake. Otherwise the half-open session may have been
+        // evicted, and witnesses that have recovered are right to deny it.
         let is_wrong_reset = loss == Loss::Reset && self.accepted.contains(&flow);
         let recent = |(at, _): &&(u64, Cause)| now_us - at < 2 * RETRY_US && !is_wrong_reset;
         let unanswered = self.unanswered.get(&flow).filter(recent);

@@ -170,8 +170,9 @@ impl Oracle {
         opening.connections
     }
 
-    /// Whether a director can continue the client's latest connection with this record. Once a cookie session's backend
-    /// has got an ACK, it does not repeat its SYN-ACK, so a record without that answer is useless.
+    /// Whether a director can continue the client's latest connection with this record. The record of a SYN cookie's
+    /// session may still await the backend's SYN-ACK. Such a record is useless once the backend has received an ACK,
+    /// because the backend then no longer repeats its SYN-ACK.
     pub(super) fn is_usable(&self, flow: FlowId, record: &SessionRecord) -> bool {
         let latest = self.openings.get(&flow).and_then(|openings| openings.last());
         !record.flags.awaits_backend() || latest.is_none_or(|opening| !opening.is_acknowledged)

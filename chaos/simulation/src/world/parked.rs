@@ -122,7 +122,8 @@ impl ParkedPackets {
         let opens = matches!(fingerprint(rewritten), Fingerprint::Segment(_, _, flags, _)
             if Flags(flags).has(Flags::SYN) && !Flags(flags).has(Flags::ACK));
         let is_other = |before: &[u8]| client.is_some() && super::packets::source(before) != client;
-        // A backend's own SYN-ACK takes precedence over a SYN that a cookie could have answered.
+        // An outgoing SYN-ACK can match a parked SYN-ACK of the backend, or a parked SYN that was answered with a
+        // cookie. Prefer the backend's SYN-ACK.
         let is_reply = |before: &[u8]| frame::flags(before) != frame::flags(rewritten);
         // Prefer an unanswered copy, because the packet may have arrived again after the first copy was answered.
         let (at, _) = (waiting.iter().enumerate())

@@ -12,7 +12,7 @@ use crate::director::frame;
 use crate::plan::forwarding::encode_socket;
 
 impl World {
-    /// Schedules a copy of every other client's packet that carries a cookie or requests one.
+    /// With a probability of one half, schedules a late copy of a client's packet that carries or requests a cookie.
     pub(super) fn plan_replay(&mut self, packet: &[u8]) {
         if !self.plan.replays || !self.cookies.is_used() {
             return;

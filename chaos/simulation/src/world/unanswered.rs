@@ -38,8 +38,8 @@ impl World {
         }
     }
 
-    /// Records an eviction by the SYN with which director `id` probes the backend. A client that waits for a greeting sends
-    /// no segment that would reveal the eviction.
+    /// Records that a session was evicted, if `packet` is the SYN with which director `id` probes that session's
+    /// backend. A client that waits for a greeting sends no segment that would reveal the eviction.
     pub(super) fn note_eviction_probe(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
         if self.plan.greetings
             && frame::is_syn(packet)

@@ -35,7 +35,8 @@ fn control(protection: Without, percent: u64, rules: &[Rule], plan: impl Fn(u64)
     fails_without(protection, percent, rules, plan);
 }
 
-/// The second half of [`control`], for a plan that another control runs with all protections.
+/// Like [`control`], but only checks that seeds fail without `protection`. Use it if another test already runs the same
+/// plan with all protections.
 #[track_caller]
 fn fails_without(protection: Without, percent: u64, rules: &[Rule], plan: impl Fn(u64) -> Plan) {
     let failed = failures(SEEDS, |seed| Plan { without: Some(protection), ..plan(seed) });

@@ -87,7 +87,8 @@ fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
 #[test]
 fn handshakes_survive_the_switch_to_cookies() {
     schedule_seeds(9, |seed| {
-        // Three directors are all arbiters, so only simultaneous claims are sent and then refused.
+        // With three directors, each is an arbiter of every cookie, so its own ledger refuses most duplicate claims
+        // before they are sent. Peers refuse only simultaneous claims. The last seed therefore uses five directors.
         let (directors, interval_us) = if seed <= 8 { (3, 500) } else { (5, 250) };
         Plan::scheduled(seed, directors, 150, 13_000..17_000)
             .during(13_000..16_000, Fault::Flood(interval_us))

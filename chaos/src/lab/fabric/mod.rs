@@ -99,7 +99,8 @@ pub async fn create(plan: &Plan) -> Result<()> {
     if switch != spine {
         bridge::create_switch(plan).await?;
     }
-    // Each leaf omits other fields. With equal hashes, a flow would reach the same director through every leaf.
+    // Each leaf hashes a different set of header fields. With equal hashes, a flow would reach the same director
+    // through every leaf.
     for (leaf, fields) in plan.topology.leaves().zip([0x35, 0x36, 0x34]) {
         let (netns, name) = (plan.netns(leaf), leaf.name());
         links::create_router(plan, &netns, fields).await?;

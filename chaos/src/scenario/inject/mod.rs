@@ -124,7 +124,7 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Machine>> {
                 |d: &Machine| topology.leaves_of(*d).pop() == topology.expendable_rack();
             return Ok(run.plan.directors().filter(is_in_rack).collect());
         }
-        // On a LAN, the routers have the redundant uplinks.
+        // Unless the directors are dual-homed, the redundant uplinks belong to the leaves, so the target is a leaf.
         _ if step == StepName::LoseRouter || step.breaks_path() && !topology.is_dual_homed() => {
             return Ok(vec![first(&run.draw(step, topology.leaves().collect()))?]);
         }

@@ -89,7 +89,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Whether the run did not pass, and a pause of the machine overlapped every part of it that the reason names.
+    /// Whether pauses of the machine can explain why the run did not pass. A pause must overlap each step or period
+    /// that `reason` names.
     pub fn failed_in_pauses(&self) -> bool {
         let Timeline { faults, pauses, .. } = &self.timeline;
         let begin = |index: usize| faults.get(index).map_or(u64::MAX, |fault| fault.begin_ms);

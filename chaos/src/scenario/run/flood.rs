@@ -49,8 +49,8 @@ pub async fn send(run: &str, step: StepName) -> Result<()> {
 
 const AUTOGROUP: &str = "/proc/self/autogroup";
 
-/// Gives this process the CPU share of the other lab processes, so that the fault is on time. It holds the previous nice
-/// value, which dropping restores.
+/// Gives this process the same CPU share as the other lab processes, so that it injects the fault on time. The field is
+/// the previous nice value, which is restored on drop.
 pub(super) struct CpuShare(String);
 
 impl CpuShare {

@@ -104,7 +104,7 @@ pub struct Drain {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ExtensionCommand {
-    /// Replaces the stored choices if they still have the same version as these.
+    /// Replaces the stored choices, if their version still equals the version in this command.
     Choose(Choices),
     /// Lowers the remaining times of drains, which are given by serial number.
     CountDown(BTreeMap<u64, u32>),

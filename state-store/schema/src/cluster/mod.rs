@@ -252,7 +252,8 @@ pub fn is_lan_marker(prefix: &Prefix) -> bool {
     *prefix == lan_marker()
 }
 
-/// The only connected prefix with which a tie-breaker joins. No interface can have this address.
+/// The prefix that marks a joining member as a tie-breaker, which reports it as its only connected prefix. No real
+/// interface can have this address.
 pub fn tie_breaker_marker() -> Prefix {
     Prefix::host(std::net::Ipv4Addr::UNSPECIFIED.into())
 }

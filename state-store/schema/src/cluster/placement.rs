@@ -40,8 +40,8 @@ pub enum PlacementCommand {
 }
 
 impl ClusterState {
-    /// Whether each shard has its own list of directors. The smallest clusters ignore leftover lists, so a recovery
-    /// does not depend on them.
+    /// Whether each shard has its own list of directors. A cluster of up to three members ignores any lists that remain
+    /// from when it was larger, so its recovery does not depend on them.
     pub fn is_placed(&self) -> bool {
         !self.placement.replicas.is_empty() && self.members.len() > SessionCopies::Three.limit()
     }

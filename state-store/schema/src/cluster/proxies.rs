@@ -154,7 +154,8 @@ impl ListenerSpec {
             ..self.options.clone()
         };
         let http = &self.options.http;
-        // Only the proxies know the clients behind a trusted proxy, so they apply the lists.
+        // Directors cannot see the addresses of clients behind a trusted proxy, so Holdfast's proxies apply `allow` and
+        // `deny` instead.
         if !http.trusted_proxies.is_empty() {
             options.allow =
                 if http.trusted_only { http.trusted_proxies.clone() } else { Default::default() };

@@ -15,7 +15,7 @@ use super::{BackendId, ClusterState, Group, source_of};
 use crate::admin::{OwnerList, ServiceChange, ServiceSpec};
 use crate::config::{BackendSpec, ClusterSpec, GroupSpec, ListenerSpec};
 
-/// The source in the name of a departed backend, which has the form of a discovered backend's name.
+/// A departed backend is named like a discovered backend, with this word in place of the discovery source.
 pub const DEPARTED: &str = "departed";
 
 /// The services of all owners.
@@ -54,7 +54,7 @@ pub struct Service {
 pub enum ServiceCommand {
     /// Create or replace a service, and allocate its VIPs.
     Put(ServiceName, Box<ServiceChange>),
-    /// Delete a service. With a generation, the service must still have it.
+    /// Delete a service. If a generation is given, it must be the service's current generation.
     Delete(ServiceName, Option<u64>),
     /// Remove those of these backends that have departed. The leader has found them without sessions.
     Retire(BTreeSet<BackendId>),

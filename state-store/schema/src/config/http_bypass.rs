@@ -59,7 +59,8 @@ impl<'r> Scope<'r> {
 
 /// Returns the index of each such rule, with that of the first rule whose restriction it bypasses.
 pub fn bypassed_rules(rules: &[RuleSpec]) -> Vec<(usize, usize)> {
-    // A restriction without a host or a path is meant for the requests that remain.
+    // A restricted rule without a host or a path is a catch-all for the requests that earlier rules do not match, so
+    // those rules do not count as bypassing it.
     let is_specific = |rule: &RuleSpec| {
         !rule.hosts.is_empty() || rule.path_regex.is_some() || Paths::of(rule) != Paths::Below("")
     };

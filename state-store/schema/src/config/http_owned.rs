@@ -94,7 +94,7 @@ impl ListenerSpec {
                 || rule.request.forward_auth.is_some()
                 || has_public_rule && !rule.public
                 || !(rule.clients.is_empty() && rule.allow.is_empty() && rule.deny.is_empty());
-            // An exact value may be a secret.
+            // A condition that demands an exact value can act as a restriction, because the value may be a secret.
             let demands_value = [(&rule.headers, ':'), (&rule.cookies, '='), (&rule.query, '=')]
                 .into_iter()
                 .flat_map(|(texts, separator)| {

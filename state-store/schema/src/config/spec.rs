@@ -57,7 +57,7 @@ impl ClusterSpec {
             let (http, item) =
                 (&listener.options.http, || format!("listener \"{}\"", listener.name));
             collect_above(listener, level, item, &mut used);
-            // These keys are older than some of their uses.
+            // Some values of these keys need a higher key level than the keys themselves.
             let decrypts =
                 listener.protocol == super::ListenerProtocol::Tls && !http.certificates.is_empty();
             for (key, since) in [

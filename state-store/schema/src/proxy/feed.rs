@@ -49,7 +49,8 @@ pub const MAX_CHARGES: usize = 5_600;
 /// and that director passes them on to the other proxies.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Charges {
-    /// For each hash of a limit and a client, the time that its requests take at the permitted rate.
+    /// Pairs of a hash and a cost. The hash identifies a rate limit and a client. The cost is the time that the
+    /// client's requests would take at the permitted rate.
     pub nanoseconds: Vec<(u64, u64)>,
 }
 

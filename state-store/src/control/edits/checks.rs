@@ -22,8 +22,8 @@ pub struct Scope<'c> {
 }
 
 impl<'c> Scope<'c> {
-    /// The scope of an adjustment is an excerpt. Any other edit can break a rule that involves any other item, so its
-    /// scope is the whole configuration.
+    /// Determines an edit's scope. An adjustment of backends needs only an excerpt of the configuration. Any other edit
+    /// can break a rule that involves any other item, so its scope is the whole configuration.
     pub fn of(cluster: &'c ClusterState, edit: &Edit) -> Result<Scope<'c>, Refusal> {
         let old = match edit {
             Edit::AdjustBackends { group, backends } => {
@@ -36,7 +36,8 @@ impl<'c> Scope<'c> {
         Ok(Scope { old, new })
     }
 
-    /// The errors or warnings that the edit introduces. An excerpt has others, because it lacks items that it names.
+    /// The errors or warnings that the edit introduces. Findings from before the edit are omitted: an excerpt causes
+    /// false findings, because it refers to items that it does not contain.
     pub fn introduced(&self, check: fn(&ClusterSpec) -> Vec<SpecError>) -> Vec<SpecError> {
         let mut found = check(&self.new);
         if !found.is_empty() {
@@ -121,7 +122,8 @@ pub fn stamp(cluster: &ClusterState, command: &mut ControlCommand) {
     }
 }
 
-/// Returns the reason why the leader refuses to propose an edit. It does not object to an edit that replicas refuse.
+/// Returns the reason why the leader refuses to propose an edit. Returns `None` for an edit that the replicas will
+/// refuse anyway when they apply it.
 pub(in crate::control) fn objection(cluster: &ClusterState, new: &NewEdit) -> Option<Refusal> {
     if new.validated != Some(cluster.revision) {
         return None;

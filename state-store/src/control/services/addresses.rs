@@ -1,4 +1,5 @@
-//! Allocates the VIPs of a service. Every replica does so, and two concurrent requests cannot get the same address.
+//! Allocates the VIPs of a service. The allocation runs in the state machine of every replica, so two concurrent
+//! requests cannot be given the same free address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -92,7 +93,8 @@ impl Allocator<'_> {
     fn choose(&self, is_ipv4: bool) -> Result<IpAddr, Refusal> {
         let services = &self.cluster.services;
         let of_family = |vips: &[IpAddr]| vips.iter().copied().find(|vip| vip.is_ipv4() == is_ipv4);
-        // A service that keeps its key counts as its own first partner, so it never moves.
+        // Partners are an owner's services with the same sharing key. The service's own stored version is tried first,
+        // so its VIP never changes while it keeps its key.
         let own = services.get(self.name).map(|own| (self.name, own));
         let mut partners =
             own.into_iter().chain(services.live()).filter(|(n, s)| self.is_partner(n, &s.spec));

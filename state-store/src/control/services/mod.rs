@@ -112,7 +112,8 @@ fn store(cluster: &mut ClusterState, name: &ServiceName, mut service: Service) {
     cluster.services.all.insert(name.clone(), Arc::new(service));
 }
 
-/// A backend keeps its ID as long as its address is in the group, also under another name or after it had departed.
+/// Builds a service's running group. A backend keeps its ID as long as its address is in the group, even if the backend
+/// is renamed, or departs and returns.
 fn derive_group(cluster: &mut ClusterState, spec: GroupSpec, deadline_ms: u32) -> Group {
     let (old, next) = (cluster.groups.remove(&spec.name), &mut cluster.next);
     let allocate = |next: &mut u32| std::mem::replace(next, *next + 1);

@@ -29,8 +29,8 @@ const WALK_QUEUE_LIMIT: usize = MAX_BATCH * 3 / 4;
 /// The time between two batches to the same witness, in milliseconds.
 pub const INTERVAL_MS: u64 = 2;
 
-/// The average time between two batches that contain only [deferrable](is_deferrable) records, in milliseconds, and the
-/// number of such batches that may leave sooner. A batch costs much more CPU time than a record in it.
+/// The rate limit for batches that contain only [deferrable](is_deferrable) records: their average interval in
+/// milliseconds, and the burst size. They are limited because a batch costs much more CPU time than a record in it.
 const DEFERRED_INTERVAL_MS: u64 = 10;
 const DEFERRED_BURST: u64 = 50;
 
@@ -122,14 +122,16 @@ struct Queue {
     paused: bool,
     last_sent_ms: Option<u64>,
     last_synced_since: Option<u64>,
-    /// A leaky bucket: the time at which the batches that were sent no longer delay deferrable records.
+    /// The time at which the leaky bucket that limits deferrable batches is empty. Each batch adds
+    /// `DEFERRED_INTERVAL_MS`.
     spent_until_ms: u64,
     /// Whether a queued session is about to commit its SYN cookie. The record must leave first.
     is_urgent: bool,
 }
 
-/// Whether a record may wait under load. A crash at worst gives a UDP flow a new session. Handshakes and the replies of
-/// `dnat` backends wait for their records at other directors, so those are delayed only during a flood.
+/// Whether a record's registration may be delayed under load. Most UDP records may, because a crash at worst gives the
+/// flow a new session. Records of TCP handshakes and of `dnat` UDP flows are delayed only during a flood, because
+/// packets at other directors wait for those records.
 fn is_deferrable(record: &SessionRecord, is_flooded: bool) -> bool {
     match record.key.protocol {
         Protocol::Udp => is_flooded || record.mode != ForwardingMode::Dnat,

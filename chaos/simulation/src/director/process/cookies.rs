@@ -77,7 +77,8 @@ impl Process {
         (self.max_format >= Format::NINTH).then(|| self.cookies.rotation.clock(now_ms))
     }
 
-    /// Merges the clock of a summary that has not been stored yet. A changed summary wakes the daemon's task.
+    /// Merges the cookie clock from a peer's summary. Call this before storing the summary: if it differs from the
+    /// stored summary, a review becomes due at once, as in the daemon.
     pub(super) fn observe_cookie_clock(&mut self, now_ms: u64, from: DirectorId, new: &Summary) {
         new.cookie_clock.inspect(|clock| self.cookies.rotation.observe(*clock, now_ms));
         if self.summaries.get(&from).is_none_or(|(_, old)| old.differs_from(new)) {
@@ -122,7 +123,8 @@ impl Process {
             self.review_ledger(now_ms, out);
         }
         let secret = || Some(self.cluster.bucket_key.0.to_vec());
-        // While the resolver is at work, it reports at once that the director lacks arbiters.
+        // The daemon's resolver reports a lack of arbiters at once, so this check also runs between reviews while any
+        // query is unresolved.
         if (is_due || self.resolver.unresolved() > 0) && self.cluster.format >= Format::NINTH {
             let has_all_claims = |id| match id == self.me {
                 true => !self.cookies.ledger.lacks_claims(),
@@ -157,7 +159,7 @@ impl Process {
         Some(query.kind.cookie()?.fingerprint(&query.key, &self.cluster.bucket_key))
     }
 
-    /// Follows a worker's query if it claims a cookie.
+    /// Starts to track the votes for a worker's query, if the query claims a cookie.
     pub(super) fn begin_cookie_claim(&mut self, query: &MissQuery) {
         let cookie = self.fingerprint(query).filter(|_| !matches!(query.kind, MissKind::Commit(_)));
         self.cookies.pending.extend(cookie.map(|cookie| (cookie, (query.key, BTreeSet::new()))));

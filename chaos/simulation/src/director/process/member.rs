@@ -206,7 +206,7 @@ impl Process {
         }
     }
 
-    /// Continues after a pause of all directors, in which none can have taken over.
+    /// Resumes this process after all directors have paused together. No peer can have taken over during such a pause.
     pub fn resume_with_others(&mut self, now_us: u64) {
         self.last_turn_us = now_us;
         self.packets.discard();

@@ -247,7 +247,7 @@ impl Process {
         let (key, shards) = tables.cluster_keys();
         table.set_cluster(key, shards);
         table.configure(tables.configured());
-        // The store has not started yet, so the placement stands in for its replicas.
+        // The store has not started and cannot report its replicas yet, so derive the stored shards from the placement.
         let outside = (0..cluster.shard_count).map(ShardId);
         let outside = outside.filter(|shard| !cluster.is_placed_on(*shard, me));
         table.set_stored_shards(outside.fold(ShardSet::ALL, ShardSet::without));
@@ -358,7 +358,7 @@ impl Process {
             |sent| out.sent.push(sent),
             |worker, query| due_queries.push((worker, query)),
         );
-        // As in the daemon, a commit follows the registration of its session.
+        // As in the daemon, a session is registered with its witnesses before its SYN cookie is committed.
         if due_queries.iter().any(|(_, query)| matches!(query.kind, MissKind::Commit(_))) {
             self.take_opened(now_us);
             self.young.turn(now_us / 1_000, &mut out.messages);

@@ -17,7 +17,7 @@ use super::{Effects, Miss, Process};
 use crate::director::message::Message;
 use crate::plan::Without;
 
-/// A process at a time in milliseconds.
+/// The resolver's view of a process: the process itself, and the current time in milliseconds.
 pub(super) struct At<'p>(pub &'p Process, pub u64);
 
 impl View for At<'_> {
@@ -187,7 +187,7 @@ impl Process {
                 self.store.is_shard_caught_up(shard)
                     && !(state.is_subscriber() && self.cluster.is_placed_on(shard, self.me))
             });
-        // An older release takes the tag for the number of a shard that it lacks.
+        // An older release does not support `AckTag`, and reads the tag as the number of a shard that it lacks.
         if has_tag && self.is_older_release() {
             lookup.shard = 0;
         }

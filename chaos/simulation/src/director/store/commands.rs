@@ -99,7 +99,8 @@ impl Commands {
         self.start = Some(Pending { until_us: u64::MAX, ..pending });
     }
 
-    /// Prepares to send the outcome of a start, because a new replica that is down does not receive the log.
+    /// Watches a proposed `Started` command, so that its outcome can be sent to the starting director. That director
+    /// may not find the outcome in the log, because a new replica receives no log while it is declared down.
     pub(super) fn watch_start(
         &mut self,
         from: DirectorId,

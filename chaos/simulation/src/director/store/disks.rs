@@ -111,7 +111,7 @@ impl Disks {
         self.control.copy_from(&self.snapshot.1);
     }
 
-    /// Replaces a lost control log with an empty replica in a new seat.
+    /// Replaces a lost control log with an empty replica. The replica gets a new ID, derived from the boot count.
     pub fn discard_lost_log(&self, me: DirectorId) {
         let identity = &mut *self.identity.borrow_mut();
         if let Some(cluster) =

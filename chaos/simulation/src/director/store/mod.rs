@@ -334,7 +334,7 @@ impl SimStore {
         if let Err(reason) = polled {
             self.failed.get_or_insert((kind, reason));
         }
-        // Only a revert loses completed writes.
+        // A replica can lose completed writes only if its disk was reverted to a snapshot.
         if let Some(replica) = self.states.iter().find(|state| state.has_lost_entries()) {
             let (mut identity, reason) =
                 (self.disks.identity.borrow_mut(), replica.halted().unwrap_or_default());

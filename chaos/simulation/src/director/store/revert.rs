@@ -20,12 +20,14 @@ impl SimStore {
         answer.try_recv().ok()
     }
 
-    /// Takes over from the other director of a pair, which has this boot count. Returns whether it succeeded.
+    /// Takes over from the other director of a pair, whose boot count is `incarnation`. Returns whether the take-over
+    /// succeeded.
     pub fn replace_reverted(&mut self, now_us: u64, incarnation: u64) -> bool {
         self.recreate_control_group(now_us, replacing_reverted(self.me, incarnation))
     }
 
-    /// Requests the seat of a new control replica, and ends a run whose boot count is out of date.
+    /// Asks the cluster to record the ID of a re-created control replica. Also forces a restart if the cluster has
+    /// recorded a higher boot count than this director's disk.
     pub(super) fn repair_revert(&mut self, now_us: u64) {
         let (director, replica) = (self.me, self.states[0].replica());
         if self.cluster.control.replica(director) != replica && self.commands.is_empty() {
@@ -40,7 +42,7 @@ impl SimStore {
         }
     }
 
-    /// Ends this run. The next one follows the `recorded` boot count, and has new replicas.
+    /// Forces a restart. The next start uses a boot count above `recorded`, and creates new replicas.
     pub fn restart_after_revert(&mut self, recorded: u64) {
         let mut identity = self.disks.identity.borrow_mut();
         identity.incarnation = identity.incarnation.max(recorded);

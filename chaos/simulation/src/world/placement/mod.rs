@@ -41,7 +41,7 @@ pub(super) struct Shards {
     receivers: BTreeSet<(FlowId, u32)>,
     /// The witnesses that have proposed each orphan.
     proposers: BTreeSet<(Incarnation, u32)>,
-    /// The time until which each wrong copy may exist.
+    /// The end of the grace period for each copy of a session that currently breaks the rule `Copies`.
     wrong_copies: BTreeMap<copies::WrongCopy, u64>,
 }
 

@@ -1,5 +1,5 @@
-//! Detects the two situations in which placed shards give less than shards on all directors: a director reaches no
-//! replica of a shard, or a shard has lost its majority although the cluster has not.
+//! Detects the two outages that can occur only if each shard is placed on a subset of the directors: a director reaches
+//! no replica of a shard, or a shard has lost its majority although the cluster has not.
 
 use std::collections::BTreeSet;
 
@@ -59,7 +59,8 @@ impl World {
         }
     }
 
-    /// Whether only one director has failed, or only one of enough failure domains after the placement had settled.
+    /// Whether the current failures count as a single failure. One failed director always does. Several directors of
+    /// one failure domain do if the placement has settled and there are at least three domains.
     fn is_single_failure(&self) -> bool {
         let Some(placement) = &self.plan.placement else { return false };
         let has_failed = |id: &u32| self.process(*id).is_none_or(|p| p.store.caught_up().is_err());
