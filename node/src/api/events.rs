@@ -13,7 +13,8 @@ use crate::backends::health::aggregate::HealthVersion;
 use crate::cluster::Shutdown;
 use crate::os::clock::unix_ms;
 
-/// More simultaneous events of one kind become one entry of the log, so that they do not displace all others.
+/// If more than this many events of one kind occur at once, they are merged into one log entry, so that they do not
+/// displace all other entries.
 const MAX_SEPARATE: usize = 10;
 
 /// The minimum time between two comparisons of the states.
@@ -76,8 +77,8 @@ fn backend_states(cluster: &ClusterState, health: &HealthVersion) -> States {
         .collect()
 }
 
-/// The changes between two observations. A director's or backend's first state is reported unless it is the ordinary
-/// one. An address's first state is always reported, because a daemon that crashed could not report its release.
+/// The changes between two observations. A new director or backend is reported only if it is down or unhealthy. An
+/// address's first state is always reported, because a daemon that crashed could not report the address's release.
 fn events(old: &States, new: &States, director: &str, time_s: u64) -> Vec<Event> {
     let removed = old
         .keys()
@@ -122,7 +123,7 @@ fn reason(api: &Api, cluster: &ClusterState, event: &Event) -> Option<String> {
 }
 
 fn log(api: &Api, cluster: &ClusterState, mut events: Vec<Event>) {
-    // Every director that does not hold an address would report its release at each start.
+    // Releases are not logged, because a starting director reports one for every address that it does not hold.
     events.retain(|event| event.state != "released");
     events.sort_by_key(|event| event.state);
     let kinds = events.chunk_by(|a, b| a.state == b.state);
@@ -163,7 +164,8 @@ async fn observe(api: &Api) {
         events(&std::mem::replace(old, new), old, &api.node.spec.id, unix_ms() / 1_000)
     };
     while !api.node.has_begun(Shutdown::Stopping) {
-        // The other holder has reported `held` in the meantime, so a provider may route the address to that machine.
+        // Forget the state of a reclaimed address, so that `held` is reported again. Another director has reported
+        // `held` in the meantime, so a provider may be routing the address to that machine.
         for (vip, view) in api.lan.as_ref().map(|lan| lan.view()).iter().flat_map(|v| &v.addresses)
         {
             if reclaims.insert(*vip, view.reclaims).is_some_and(|before| before != view.reclaims)

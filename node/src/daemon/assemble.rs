@@ -94,7 +94,8 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
         StoreConfig::new(spec.data_dir.clone(), spec.id.clone(), spec.peer_address, inbox.clone());
     config.connected = connected;
     config.failure_domain.clone_from(&spec.failure_domain);
-    // Without a saved configuration there is nothing to serve, and the store reports the disk's error.
+    // On an unwritable disk, run without the store only if there is a saved configuration to serve. Otherwise the store
+    // is opened as usual, and reports the disk's error.
     let unwritable = Disk::tested(&spec.data_dir)
         .and_then(Disk::problem)
         .filter(|_| saved::read(&spec.data_dir).is_some());
@@ -118,7 +119,8 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
     let format_hold = Arc::new(FormatHold::read(&spec.data_dir));
     let node = Arc::new(Node::new(spec, store, network, saved_cluster));
     if node.me().is_some() {
-        // A start that fails before it forwards must leave no gap in the record.
+        // Record this start in the file of local ports now, in case the daemon fails before it forwards. A later start
+        // distrusts the file if an incarnation is missing from it.
         ports::recorded(&node);
     }
     let forwarder = ForwarderCell::default();

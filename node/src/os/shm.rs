@@ -1,6 +1,5 @@
 //! Defines the memory page that the daemon and its guard share. The page holds heartbeats, one command word and the
-//! guard's status. The guard does so by closing the TUN device that carries the routes. This withdrawal is called a
-//! *release*.
+//! guard's status. In a *release*, the guard withdraws the routes by closing the TUN device that carries them.
 //!
 //! The page is a memfd that stays mapped until the process exits, so references into it are `'static` and may be given
 //! to worker threads. All words are atomics, and either process may die between any two stores.

@@ -163,7 +163,8 @@ impl Forwarder {
         Ok(Forwarder { director, discovery_version, tables_installed, opens_sessions, failures })
     }
 
-    /// Whether the workers have opened a session in the last seconds. A change is one of the node's changes.
+    /// Whether the workers have opened a session in the last few seconds. `Node::changes` signals when this value
+    /// changes.
     pub fn opens_sessions(&self) -> bool {
         self.opens_sessions.load(Ordering::Acquire)
     }
@@ -222,8 +223,9 @@ impl Forwarder {
         }
     }
 
-    /// Describes the data interfaces on which this director cannot forward. The loss of the first interface's link is
-    /// omitted, because the routers or the LAN's heartbeats detect it. With `has_bgp`, so is that of a redundant uplink.
+    /// Describes the data interfaces on which this director cannot forward. A lost link on the first interface is
+    /// omitted, because the routers or the LAN's heartbeats detect it. With `has_bgp`, a lost link on a redundant
+    /// uplink is omitted too.
     pub fn interface_faults(&self, network: &Network, has_bgp: bool) -> Vec<String> {
         let interfaces = self.interfaces();
         let faults = interfaces.iter().zip(&network.links).enumerate().map(

@@ -37,7 +37,8 @@ pub async fn make(
     if role < Role::Admin || caller.dry_run || caller.keep_serving {
         let new = predict(&api.node.store.with_current_subnets(cluster), command.clone())?;
         if role < Role::Admin {
-            // Services outlive an automatic rollback, which may restore checks without an admin.
+            // An automatic rollback restores the previous health checks without an admin, but keeps the services. A
+            // change of a service is therefore validated against those checks too.
             let restorable = match (&cluster.pending, &command) {
                 (Some(pending), ControlCommand::Service(_)) => {
                     history::spec_of(api, pending.previous()).await?.groups
@@ -95,7 +96,7 @@ async fn commit(api: &Api, caller: &Caller, command: ControlCommand) -> Result<u
             )
         }
         ControlOutcome::Done { revision, .. } => {
-            // This precedes the wait, during which the client may disconnect.
+            // Record the revision for the audit log now, because the client may disconnect during the wait below.
             caller.created_revision.set(revision).ok();
             let is_applied = || node.cluster().is_some_and(|cluster| cluster.revision >= revision);
             // The change is committed, so it has succeeded even if this director stays behind.

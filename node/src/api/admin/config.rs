@@ -81,7 +81,7 @@ pub async fn change(
     let submitted = SubmittedChange::read(request)?;
     let cluster = latest(&api).await?;
     let change = submitted.complete(&cluster)?;
-    // A change of an earlier revision is reported as a conflict.
+    // A change that expects another revision skips this check, so that it is reported as a conflict.
     if change.expected_revision == cluster.revision {
         control::revisions::require_none_pending(&cluster)?;
     }
@@ -158,7 +158,8 @@ pub(super) async fn replace(
     }
     let ended_sessions =
         validate_change(api, cluster, &spec, (force.is_some(), caller.dry_run)).await?;
-    // The checks of rights and sessions hold only for this revision, so the command must not name a later one.
+    // The caller's rights and the ended sessions are checked against `cluster`, so the command must expect exactly that
+    // revision.
     control::require_revision(cluster, expected)?;
     let message = message.unwrap_or_else(|| summarise(&cluster.spec, &spec));
     let new = NewRevision { expected, spec, cause, author, message, force, confirm_within_ms };

@@ -20,8 +20,8 @@ use crate::backends::discovery::report::with_discovered;
 
 const CHECK: &str = "the check with `password-file` or `program` of group";
 
-/// Describes a difference between two states that needs an admin. The checks of `restorable` are protected like those
-/// of the new state.
+/// Describes a change from `old` to `new` that only an admin may make, if there is one. `restorable` lists the groups
+/// that a rollback may restore. Their health checks are protected like those in `new`.
 pub fn find(
     old: &ClusterState,
     new: &ClusterState,
@@ -58,7 +58,7 @@ fn has_secret_check(group: &GroupSpec) -> bool {
         || overriding.any(|backend| file_key(&group.health_of(backend).check).is_some())
 }
 
-/// The key with which a check uses a file of the director, if any.
+/// The configuration key, if any, that makes a check use a file on the director.
 fn file_key(check: &HealthCheck) -> Option<&'static str> {
     let password = check.password_file.as_ref().map(|_| "password-file");
     password.or(check.program.as_ref().map(|_| "program"))
@@ -181,8 +181,9 @@ impl<'s> Recipients<'s> {
         all
     }
 
-    /// Describes a listener or a backend that could receive the traffic for one of the addresses. An owner's token may
-    /// maintain a service that already has such an address, because its backends change all the time.
+    /// Describes a changed listener or a new backend that could receive the traffic for one of `self.addresses`. An
+    /// owner's token may still update a service that already has such an address, because a service's backends change
+    /// all the time.
     fn diverted(&self, old: &ClusterSpec, new: &ClusterSpec, role: Role) -> Option<String> {
         let is_owner = role == Role::Owner;
         let front = |l: &ListenerSpec| (l.vip, l.ports(), l.transport());
@@ -220,7 +221,7 @@ impl<'s> Recipients<'s> {
         Some(format!("a change of the listener that determines the port for {CHECK} {group}"))
     }
 
-    /// Describes a pool that gains one of the addresses.
+    /// Describes a VIP pool that gains one of `self.addresses`.
     fn pooled(&self, old: &ClusterSpec, new: &ClusterSpec) -> Option<String> {
         fn holder(spec: &ClusterSpec, ip: IpAddr) -> Option<&str> {
             let owner = spec.owners.iter().find(|owner| owner.grants(ip));
@@ -235,8 +236,8 @@ impl<'s> Recipients<'s> {
         Some(format!("a pool with {ip}, on which {CHECK} {group} depends,"))
     }
 
-    /// Describes an allocation of a VIP from a pool in which one of the addresses is free. The predicted VIP does not
-    /// settle this, because a concurrent request may take that VIP first.
+    /// Describes an allocation of a VIP from a pool in which one of `self.addresses` is free. Checking only the
+    /// predicted VIP is not enough: if a concurrent request takes that VIP first, the service gets another address.
     fn allocatable(&self, old: &ClusterState, new: &ClusterState) -> Option<String> {
         new.services.live().find_map(|(name, service)| {
             let is_kept = old.services.get(name).is_some_and(|old| old.vips == service.vips);

@@ -1,5 +1,5 @@
-//! Predicts which backends serve each listener after a change. A backend whose health is no evidence for the time after
-//! the change is checked first.
+//! Predicts which backends serve each listener after a change. Backends that are new, undrained or checked differently
+//! get a health check first, because their current health does not predict their health after the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -120,7 +120,7 @@ pub async fn of(api: &Api, old: &ClusterState, new: &ClusterState) -> Forecast {
     let before = serving(old, &healthy, &health.transitions);
     let mut forecast = try_checks(api, [old, new], &mut healthy).await;
     let after = serving(new, &healthy, &health.transitions);
-    // A listener that is renamed has the same clients.
+    // A renamed listener keeps its clients, so its old version is found by address, ports and protocol.
     let fronts: BTreeMap<_, _> =
         old.spec.listeners.iter().map(|l| ((l.front(), l.transport()), l)).collect();
     for name in BTreeSet::from_iter(old.listeners.keys().chain(new.listeners.keys())) {
@@ -147,7 +147,8 @@ pub async fn of(api: &Api, old: &ClusterState, new: &ClusterState) -> Forecast {
     forecast
 }
 
-/// The serving backends of each group of a listener. Without a proxy, a listener that needs one has none.
+/// The number of serving backends in each of a listener's groups. All numbers are 0 if the listener needs a proxy and
+/// no proxy is serving.
 fn groups<'l>(
     listener: Option<&'l ListenerSpec>,
     serving: &BTreeMap<&str, u32>,

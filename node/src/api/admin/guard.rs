@@ -59,7 +59,7 @@ pub async fn admit(
     };
     let mut response = response.await.into_response();
     if record.token.is_some() && !quorum::is_current(&api.node) {
-        // Only a request that cannot have had an effect may be repeated elsewhere.
+        // The header lets the client retry at another director, which is safe only if the request had no effect.
         let is_read = route.is_some_and(|route| route.method() == "GET");
         if is_read || response.extensions().get::<Executed>().is_none() {
             response.headers_mut().insert(STALE_HEADER, HeaderValue::from_static("true"));
@@ -269,7 +269,7 @@ async fn edit_json(
     edit: impl FnOnce(&str) -> serde_json::Result<String> + Send + 'static,
 ) -> Result<Response, ApiError> {
     let (mut parts, body) = response.into_parts();
-    // The metrics are the only other kind of content, and contain only names and addresses.
+    // Only the metrics are not JSON. They contain just names and addresses, so they need no redaction.
     if parts.headers.get(CONTENT_TYPE).is_none_or(|kind| kind != "application/json") {
         return Ok(Response::from_parts(parts, body));
     }

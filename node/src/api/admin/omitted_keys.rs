@@ -47,7 +47,8 @@ impl Completer {
         }
     }
 
-    /// Keeps the rules that have newer keys. Rules have no identity, so the keys cannot be copied into a changed list.
+    /// Keeps the current rules if they use keys that the client is too old to know. Rules have no names or IDs, so
+    /// those keys cannot be copied into a list that the client has changed.
     fn complete_rules(
         &self,
         new: &mut ListenerSpec,
@@ -129,7 +130,7 @@ fn present_keys(bytes: &[u8], key_level: Option<u16>) -> Result<Value, ApiError>
     if key_level.is_some() { Ok(Value::Null) } else { body(Json::from_bytes(bytes)) }
 }
 
-/// No packet has an IPv4-mapped source, so such a prefix is stored as the IPv4 prefix that it stands for.
+/// Converts IPv4-mapped prefixes in the access lists to IPv4 prefixes, because no packet has an IPv4-mapped source.
 pub(super) fn unmap_prefixes(listener: &mut ListenerSpec) {
     for list in [&mut listener.options.allow, &mut listener.options.deny] {
         *list = list.iter().map(|prefix| prefix.unmapped()).collect::<Vec<_>>().into();

@@ -110,7 +110,8 @@ pub async fn put_service(
         let scope = checks::scope(&cluster.spec, &change.spec, &[]);
         let old = cluster.services.get(&name).map(|s| checks::scope(&cluster.spec, &s.spec, &[]));
         changed_items::require_unredacted(&old.unwrap_or_default(), &scope)?;
-        // This check needs a grant, so the cluster's format can encode the command.
+        // The cluster's format needs no separate check. This call fails unless the owner has a grant, and any format
+        // that can store a grant can also encode the command.
         checks::check_service(&api.node.store.with_current_subnets(&cluster), &name, &change)?;
         key_support::require(&api.node, &cluster, &scope)?;
         if let Some(problem) = tunnel_mtu_problems(&api, &scope).pop() {

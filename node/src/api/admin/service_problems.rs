@@ -51,7 +51,7 @@ fn effect(outage: &Outage, name: &ServiceName, service: &Service) -> Option<Serv
     let cause = match kind {
         OutageKind::AddressConflict if names_vip() => "another host answers for the address",
         OutageKind::Lan if names_vip() => "the directors cannot hold the address on their LAN",
-        // A long list of addresses is cut short.
+        // The word "more" marks a truncated list of addresses, which may omit the service's VIP.
         OutageKind::VipUndelivered if names_vip() || outage.message.contains(" more") => {
             "the routers do not deliver some VIPs"
         }

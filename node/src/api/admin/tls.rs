@@ -25,7 +25,8 @@ use super::guard::DEADLINE;
 use crate::api::features::Api;
 use crate::cluster::endpoint::EndpointTls;
 
-/// A further connection closes the oldest one that has presented no valid token, so that idle clients block no others.
+/// The maximum number of open connections. At the limit, a new connection evicts the oldest connection that has
+/// presented no valid token, so that idle clients cannot block others.
 pub const MAX_CONNECTIONS: usize = 256;
 
 /// The time limit for the handshake, and again for the request's head.

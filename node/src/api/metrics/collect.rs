@@ -199,7 +199,7 @@ fn packets(forwarder: &Forwarder, out: &mut Scrape) {
             return;
         }
     };
-    // The resolver repeats queries, and counts that itself.
+    // Repeated queries are skipped here, because the resolver sends them and has its own counter.
     for count in Count::ALL.iter().filter(|count| **count != Count::QuestionsRepeated) {
         let value = counted.packets.count(*count);
         match dedicated_metric(*count) {

@@ -14,13 +14,15 @@ use super::answer::{Answer, Entry, Family};
 /// The number of answers in a row that must lack an address before it is dropped.
 const MIN_MISSES: u32 = 3;
 
-/// The number of such answers after which an address is always dropped.
+/// An address is always dropped once this many answers in a row have lacked it.
 const MAX_MISSES: u32 = 100;
 
-/// A source that samples keeps an address until its absence is less likely than this to be chance.
+/// If a source samples, a missing address is kept until the probability that it is missing by chance falls below this
+/// value.
 const NEGLIGIBLE_CHANCE: f64 = 1e-6;
 
-/// The number of answers in a row that must show a sign of sampling. A name that moves back shows one sign.
+/// The number of answers in a row that must show a sign of sampling. One sign is not enough, because a name that
+/// returns to an earlier address shows one too.
 const MIN_SIGNS: u32 = 3;
 
 /// The number of answers for which a source counts as sampling after the last sign of that.
@@ -73,7 +75,8 @@ impl Recent {
             let lookup = (Family::of(address.ip()), address.port());
             !present.contains(address) && !answer.failed_lookups.contains(&lookup)
         };
-        // A server that shortens an answer leaves more than one record in it.
+        // An answer with one address per family is complete, because a server that shortens an answer leaves more than
+        // one record in it.
         let families: HashSet<bool> = present.iter().map(SocketAddr::is_ipv4).collect();
         if families.len() == present.len() {
             self.known.retain(|address, _| !is_missing(address));

@@ -38,7 +38,7 @@ pub enum Request {
 pub enum Response {
     /// The backends that have no open sessions.
     IdleBackends(BTreeSet<BackendId>),
-    /// The same from a director that does not store the listed shards. This response needs format 9.
+    /// Like `IdleBackends`, from a director that does not store the listed shards. This response needs format 9.
     IdleExceptIn(BTreeSet<BackendId>, Vec<ShardId>),
 }
 

@@ -268,7 +268,8 @@ impl Health {
         }
     }
 
-    /// The choices of this term's version, if they differ from those in `state`, from which they were derived.
+    /// The choices in the current health version, if that version is from `term` and they differ from the stored
+    /// choices. `state` is the cluster state from which the version was derived.
     fn unstored_choices(&self, term: u64, state: &ClusterState) -> Option<Choices> {
         let (current, stored) = (self.current(), &state.extensions.choices);
         let may_store = state.format >= Format::TENTH && current.version >> 32 == term;
@@ -343,7 +344,7 @@ impl Health {
             let active = stored.or(current.transitions.active.get(&group.id)).copied().or(claimed);
             let stays = match active {
                 Some(_) if transitions.resuming.contains(&group.id) => true,
-                // One director of a pair can keep its lease, but could not obtain another.
+                // A director of a split pair can keep its lease, but cannot obtain a lease for another backend.
                 Some(_) => self.is_split_pair(state),
                 None if state.format >= Format::TENTH => false,
                 None => state.members.len() > 1 && mono_ms() < self.started_ms + LEARN_ACTIVE_MS,

@@ -73,8 +73,9 @@ impl Timers {
         next
     }
 
-    /// Whether a group still keeps its stored choice after a restart. The first results arrive in any order, and ignore
-    /// `fall`. The chosen backends therefore get the time of `fall` checks after another backend has passed.
+    /// Whether a group still keeps its stored choice of backends after a restart. The first check results arrive in any
+    /// order, and take effect regardless of `fall`. Once another backend has passed, the chosen backends therefore get
+    /// the duration of `fall` checks to pass too.
     fn is_resuming(
         &mut self,
         before: &Timers,

@@ -48,8 +48,8 @@ impl Grantor {
         }
         grants.serial = claims.serial;
         grants.groups.retain(|group, (backend, _)| claims.backends.get(group) == Some(backend));
-        // The grants of this director's previous run must expire first. Unlimited leases need no such wait, because
-        // each lessee is also one of the required grantors.
+        // After a start, wait until the grants of this director's previous run have expired. Unlimited leases need no
+        // wait: they require a grant from every director, including any director that holds a conflicting lease.
         let may_grant = view.members.contains(&from)
             && if claims.unlimited {
                 view.is_unanimous()

@@ -15,7 +15,8 @@ enum Stage {
     /// Too few directors have granted the claim.
     Waiting,
     Held(Arc<Lease>),
-    /// Workers have stopped forwarding. The fast lane stops with the tables for this version of the leases.
+    /// Workers have stopped forwarding. The fast lane stops once the tables for this version of the leases are
+    /// installed.
     Revoked {
         version: u64,
     },
@@ -27,11 +28,12 @@ enum Stage {
 
 struct LeaseClaim {
     backend: BackendId,
-    /// The last request before this claim. Responses up to that request concern grants that were released since.
+    /// The serial of the last request before this claim. Responses to that request and to earlier ones concern grants
+    /// that have since been released.
     after: (u64, u64),
     /// The end of each director's grant.
     grants: BTreeMap<DirectorId, u64>,
-    /// The time until which a majority is bound.
+    /// The time until which a majority of the directors has granted the claim.
     until_ms: u64,
     stage: Stage,
 }

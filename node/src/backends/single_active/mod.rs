@@ -43,7 +43,8 @@ struct View {
 }
 
 impl View {
-    /// Whether a majority needs every director. No change can then bypass a lessee, so leases need not expire.
+    /// Whether a majority needs every director. No other backend can then be leased without the current lessee's grant,
+    /// so leases need not expire.
     fn is_unanimous(&self) -> bool {
         self.members.len() <= 2
     }

@@ -133,8 +133,8 @@ impl SingleActive {
         ))
     }
 
-    /// Obtains and renews the leases. The forwarder must have started, so that the XDP program of the previous run,
-    /// whose grants the first request releases, has stopped.
+    /// Obtains and renews the leases. Call this only after the forwarder has started and replaced the previous run's
+    /// XDP program, because the first request releases the grants on which that program relies.
     pub async fn run(self: Arc<Self>, forwarder: ForwarderCell) {
         let (node, mut changes) = (&self.node, self.node.changes());
         let (mut responses, mut sent_ms) = (FuturesUnordered::new(), 0);
@@ -184,7 +184,8 @@ impl SingleActive {
         let groups = cluster.groups.values().filter(|group| group.spec.single_active);
         let selected =
             groups.filter_map(|g| Some((g.id, *active.get(&g.id).or(old.selected.get(&g.id))?)));
-        // Recording this start clears the stops of an earlier run.
+        // The list of stopped directors may be stale until the cluster has recorded this director's start, which clears
+        // the list. Until then, `me` is `None` and no member is left out.
         let me = self
             .node
             .me()
@@ -193,7 +194,7 @@ impl SingleActive {
         let members = cluster
             .control_members()
             .filter(|m| !cluster.has_stopped(m) || me.is_none_or(|me| me.id == m.id));
-        // One director needs no tie-breaker, whose failure would only block it.
+        // A sole director ignores the tie-breaker, which it does not need and whose failure would block its leases.
         let members =
             members.filter(|m| cluster.members.len() > 1 || cluster.members.contains_key(&m.id));
         View { members: members.map(|m| m.id).collect(), selected: selected.collect() }

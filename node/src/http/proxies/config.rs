@@ -81,7 +81,7 @@ fn without_access_lists(listener: &ListenerSpec) -> ListenerSpec {
     listener
 }
 
-/// A group as each of this number of proxies receives it.
+/// Builds the group's configuration for one proxy. `proxies` is the number of proxies.
 pub fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup {
     // A change may direct requests to a group that has not been checked yet. A proxy fails requests at once if their
     // group has no backend, so the unchecked backends serve until one backend is known to be available.

@@ -80,7 +80,8 @@ impl Unusable {
         status.reason = Some(format!("{subject} cannot use it: {cause}{of_check}"));
     }
 
-    /// Evaluates the groups. One proxy without a usable backend fails its share of the clients, so it decides.
+    /// Evaluates each group at the proxy that can use the fewest of its backends, because a single proxy without a
+    /// usable backend already fails its share of the clients.
     pub fn shortfalls<'c>(
         &self,
         cluster: &'c ClusterState,

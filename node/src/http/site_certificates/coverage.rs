@@ -60,7 +60,8 @@ pub fn losses(
     if old.is_authority() {
         return lost_authority(cluster, name, chain, new_names);
     }
-    // Another certificate keeps a name only if the old certificate's clients accept it. Some support only RSA.
+    // Another certificate is a substitute only if the old certificate's clients accept it. Some clients support only
+    // RSA, so an RSA certificate needs an RSA substitute.
     let is_rsa = |chain: &Chain| chain.key_type.starts_with("RSA");
     let substitute = |other: &str| {
         content(cluster, other).filter(|other| {
@@ -74,7 +75,8 @@ pub fn losses(
         if served.names().next().is_none() {
             continue;
         }
-        // An earlier replacement with ACME may already have given up names that are still in force.
+        // A pending ACME replacement may already omit some names of the current chain. Those names do not count as lost
+        // by this change.
         let intended = own(planned_names(old));
         let after = [current_names, planned_names].map(|names_of| {
             Coverage::of(listener, |other| match other == name {

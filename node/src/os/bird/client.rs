@@ -152,7 +152,7 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
             } else if is_range(&details)
                 && sessions.iter().any(|(other, _)| other.starts_with(&format!("{name}_")))
             {
-                // The session that this protocol has started stands for it.
+                // This protocol only starts sessions for a range of routers, and those sessions are counted instead.
                 exported.sessions -= 1;
             } else {
                 exported.down.push(DownSession::from_reply(name, &details));

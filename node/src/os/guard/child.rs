@@ -1,8 +1,8 @@
 //! Manages the guard process from within the daemon: starts the guard, sends it commands and detects when it has
 //! withdrawn the routes.
 //!
-//! The guard does so by closing the TUN device that carries the routes, which is called a *release*. The daemon and the
-//! guard communicate through a shared memory *page*.
+//! The guard withdraws the routes by closing the TUN device that carries them, which is called a *release*. The daemon
+//! and the guard communicate through a shared memory *page*.
 
 use std::collections::BTreeMap;
 use std::io;

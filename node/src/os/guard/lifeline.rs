@@ -16,7 +16,7 @@ pub fn open() -> io::Result<OwnedFd> {
     let (reader, writer) = io::pipe()?;
     let (held, (report, result)) = (writer.as_raw_fd(), std::sync::mpsc::channel());
     std::thread::Builder::new().name("hf-lifeline".to_owned()).spawn(move || {
-        // A signal handler would not find its descriptors in this thread.
+        // Block all signals, because a handler's descriptors are missing from this thread's private descriptor table.
         if SigSet::all().thread_block().and_then(|()| unshare(CloneFlags::CLONE_FILES)).is_ok() {
             sys::close_all_but([held]);
             // Without the priority, the thread merely ends later.

@@ -231,9 +231,9 @@ fn watch(
     timeout_ms: u64,
 ) -> (ReleaseReason, usize) {
     let mut watch = Watch::new(timeout_ms * 1_000_000, mono_ns());
-    // The daemon of release 0.3.0 passes /dev/null, which is at its end, and does not signal its commands.
+    // The daemon of release 0.3.0 does not signal its commands. It passes /dev/null, so the read returns end of file.
     let signals = nix::unistd::read(stdin, &mut [0; 8]) != Ok(0);
-    // A command that preceded the read is found by the first check.
+    // The first check runs at once, because the read above may have consumed the signal for a command.
     let mut sleep_ns = 0;
     loop {
         let mut fds = [pid_fd, stdin.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));

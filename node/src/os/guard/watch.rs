@@ -33,8 +33,9 @@ impl Watch {
         Watch { timeout_ns, checked_ns: now_ns, slots: [SlotState::default(); SLOTS] }
     }
 
-    /// The time from the last check to the next. The last two fifths of a timeout pass in short sleeps, so that the
-    /// daemon has that much time to run after a pause that ended unnoticed during a long sleep.
+    /// The time from the last check to the next. A pause of the whole machine can go unnoticed during a long sleep. The
+    /// guard therefore sleeps only briefly in the last two fifths of a timeout, which leaves the daemon that much time
+    /// to write a heartbeat after such a pause.
     pub fn sleep_ns(&self) -> u64 {
         let oldest_ns = self.slots.iter().map(|slot| slot.age_ns).max().unwrap_or(0);
         (self.timeout_ns * 3 / 5).saturating_sub(oldest_ns).clamp(POLL_NS, MAX_SLEEP_NS)

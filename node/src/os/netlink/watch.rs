@@ -202,7 +202,8 @@ impl Watcher {
             self.read_machine().await?;
         }
         if stale.table {
-            // Flows leave a failed link before a large table has been read.
+            // Update the next hops first, so that flows leave a failed link without waiting for a large table to be
+            // read.
             self.update_hops().await?;
             let mut fib = Fib::default();
             self.netlink
@@ -268,7 +269,7 @@ impl Watcher {
         if self.computed.replace(self.inputs.clone()).as_ref() != Some(&self.inputs) {
             self.network.hops = Arc::new(self.inputs.compute(&previous));
         }
-        // FRR on this machine has the sessions with the gateways.
+        // A BGP peer on a loopback address is FRR on this machine, which peers with the gateways in BIRD's place.
         let has_frr = self.sessions.borrow().keys().any(|(router, _)| router.is_loopback());
         let Network { hops, links, uplinks, .. } = &mut self.network;
         for (key, gateway) in &hops.gateways {

@@ -87,8 +87,8 @@ impl DesiredLevels {
     }
 }
 
-/// Makes the standby routes of a director that is cut off the last resort. It cannot look up the others' sessions, and a
-/// router may prefer its short path to that of a LIP's owner.
+/// Gives the standby routes, those for other directors' LIPs, the lowest preference. This is for a director that is cut
+/// off: it cannot look up the others' sessions, but a router might still prefer it to a more distant LIP owner.
 pub fn demote_standby(routes: &mut DesiredRoutes) {
     routes
         .values_mut()
@@ -96,8 +96,9 @@ pub fn demote_standby(routes: &mut DesiredRoutes) {
         .for_each(|metric| *metric = METRIC_DRAINING);
 }
 
-/// Lowers the preference of a director that lacks data interfaces. Each of the first four outweighs the ownership of a
-/// LIP, but directors that lack equally many keep their own LIPs. A draining director remains the last choice.
+/// Lowers the preference of a director's routes for each data interface that it lacks, up to four. Each step is larger
+/// than the advantage of a LIP's owner, so a LIP moves to a director that lacks fewer interfaces. The metric never
+/// exceeds that of a draining director.
 pub fn demoted(mut routes: DesiredRoutes, lacking: usize) -> DesiredRoutes {
     let penalty = [0, 200, 310, 420, 530][lacking.min(4)];
     routes.values_mut().for_each(|metric| *metric = METRIC_DRAINING.min(*metric + penalty));

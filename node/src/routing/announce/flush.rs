@@ -150,7 +150,8 @@ impl Flush {
                 self.step = Step::Committing { until_ms: now_ms + APPLY_TIMEOUT_MS };
                 return true;
             }
-            // Earlier reports remain valid. On a busy cluster, some report might be late in every round.
+            // Query only the directors that have not reported their flush yet. A busy cluster might never deliver all
+            // reports within a single round.
             Step::Querying { waits_for, flushed, until_ms } if now_ms >= *until_ms => {
                 *waits_for =
                     inputs.others.iter().copied().filter(|id| !flushed.contains(id)).collect();

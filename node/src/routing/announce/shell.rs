@@ -1,6 +1,6 @@
 //! Applies the outputs of the [`machine`](super::machine): starts the guard, sets routes and proposes commands.
 //!
-//! The guard does so by closing the TUN device that carries the routes, which is called a *release*. A *level* is the
+//! In a *release*, the guard withdraws the routes by closing the TUN device that carries them. A *level* is the
 //! preference with which a set of routes is announced.
 
 use std::collections::BTreeSet;
@@ -167,7 +167,8 @@ pub async fn run(
             break;
         }
         if interval == BUSY_INTERVAL {
-            // A status that contains a count would otherwise wake this task again without a pause.
+            // Do not wait for changes here. A status that contains a count can change in every step, and publishing it
+            // would wake this task again at once.
             next_tick(interval).await;
             continue;
         }
@@ -208,7 +209,8 @@ impl Shell {
         let out = self.machine.step(&inputs);
         self.may_stop = out.may_stop;
         if let Some(guard) = &self.shared.guard {
-            // A hung daemon would not notice that another director has begun to serve, so this expires with the summaries.
+            // While no other director serves, the guard ignores missing heartbeats. This exemption expires with the
+            // summaries, because a hung daemon would not notice that another director has begun to serve.
             guard.set_last_for(if inputs.others_serve.is_err() { SUMMARY_LIFETIME_MS } else { 0 });
         }
         // The state machine does not request a guard in two cases where a guard is still needed. The first is after a
@@ -266,7 +268,8 @@ impl Shell {
             .forwarder
             .get()
             .map_or(0, |f| f.interface_faults(&network, self.shared.bird.is_some()).len());
-        // A guard cannot send its farewell on an interface that was created after it.
+        // Release the guard if the interface was re-created, because the guard cannot send its farewell frame on the
+        // new interface.
         if let (Some(_), Some(guard), Some((_, first))) =
             (&self.shared.lan, &self.shared.guard, network.links.first())
             && guard.is_holding()
@@ -321,7 +324,7 @@ impl Shell {
         let me = node.me().filter(is_current_member);
         let mut local_problems = self.readiness.local_problems();
         local_problems.extend(self.guard_error.clone());
-        // The other addresses must not wait for the few sessions to which a policy limits an address.
+        // A policy may limit an address to a few BGP sessions. The other addresses must not wait for those sessions.
         let is_limited = |ip| node.spec.announce.as_ref().is_some_and(|a| a.excluded_peers(ip) > 0);
         let levels = match (&self.shared.bird, cluster, node.me()) {
             (Some(bird), Some(cluster), Some(me)) => match &*bird.latest() {

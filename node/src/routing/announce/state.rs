@@ -19,7 +19,8 @@ use crate::traffic::lan::Lan;
 /// The time after a stall within which the other directors must report their own stalls.
 const PEERS_TIMEOUT_MS: u64 = 250;
 
-/// Another director's stall may be this much shorter. It cannot take anything over in that time.
+/// Another director's stall counts as the same stall even if it is this much shorter. That director cannot have taken
+/// over any traffic in so short a time.
 const STALL_TOLERANCE_MS: u64 = 150;
 
 /// The status that the announcer last published.

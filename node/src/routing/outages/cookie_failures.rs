@@ -19,7 +19,7 @@ pub(super) struct Sample {
 
 impl Sample {
     pub(super) fn new(accepted: u64, totals: &Totals) -> Sample {
-        // The sessions of the first forged SYNs end with these reasons.
+        // Timeouts are ignored, because the sessions that a flood's first forged SYNs have opened end that way.
         let timeouts = [Failure::Unanswered, Failure::Unfinished];
         let reasons = Failure::ALL.iter().filter(|reason| !timeouts.contains(reason));
         let failed = reasons.map(|reason| (reason.label(), totals.failed(*reason))).collect();
@@ -61,7 +61,7 @@ impl CookieFailures {
     }
 }
 
-/// Reports a failure as an outage if drops for the same reason would be one, and otherwise as a warning.
+/// Reports a failure as an outage if packet drops with the same reason count as an outage, and otherwise as a warning.
 pub(super) fn add_to(report: &mut Report, listener: &str, reason: Failure) {
     let message = format!(
         "most connections through listener {listener} are refused after their SYN cookie (`{}`). {}",

@@ -38,7 +38,7 @@ impl Handover {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Seen {
     Nowhere,
-    /// With the number of probes that were lost since.
+    /// A probe has reached this director. The value is the number of probes that were lost since then.
     Here(u32),
     Elsewhere,
 }
@@ -92,7 +92,8 @@ impl Evidence {
             (_, Some(responder)) if *responder == self.me => Seen::Here(0),
             (_, Some(_)) => Seen::Elsewhere,
             (Seen::Here(losses), None) => {
-                // If no other director has routes, only this director's remaining addresses answer.
+                // A later answered probe through the same router also serves as a control. If no other director has
+                // routes, only the probes for this director's remaining addresses are answered.
                 let mut later =
                     answered.range(index..).map(|(later, _)| &self.probes[*later].router);
                 let control = controls.get(&probe.router).is_some_and(|c| answered.contains_key(c))

@@ -40,7 +40,8 @@ impl Paths {
                 |r: &&Router| !r.is_uplink && (n == 0 || uplink(family(r.source), n).is_some());
             let routers =
                 uplinks.iter().chain(targets.routers.iter().filter(is_other)).cloned().collect();
-            // An address that no working router receives is probed through all, because another director must announce it.
+            // If this director announces an address to no working router, another director must announce it. Such an
+            // address is therefore probed through all routers.
             let is_unannounced =
                 |ip: &IpAddr| !targets.routers.iter().any(|r| r.is_uplink && r.receives(ip));
             let mut targets = Targets { routers, ..targets.clone() };

@@ -366,7 +366,7 @@ impl Watch {
             let applies = context.serving
                 && listener.transport() == Protocol::Tcp
                 && !listener.mode.is_direct()
-                // Such a session opens only after the backend has answered.
+                // With the stateless defence, a session opens only after the backend has answered.
                 && defence != Some(SynDefence::Stateless)
                 && !healthy.contains(&Some(false))
                 && (!shared || stable && !context.mixed_releases);

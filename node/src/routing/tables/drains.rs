@@ -12,7 +12,8 @@ use crate::cluster::confirmation::timer::record_interval_ms;
 use crate::os::clock::{TICK, mono_ms};
 use crate::traffic::forward::ForwarderCell;
 
-/// A follower records only after the leader is this late, as the leader is after its own restart.
+/// A follower stores the remaining times only once they are overdue by this long. The leader normally stores them
+/// first, but can be late after its own restart.
 const FOLLOWER_DELAY_MS: u64 = 2_000;
 
 fn running(tables: &ForwardingTables) -> impl Iterator<Item = (Drain, u64)> {

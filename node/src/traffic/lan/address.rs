@@ -24,8 +24,8 @@ const ANNOUNCE_PAUSES_MS: [u64; 6] = [30, 70, 200, 800, 1_100, 3_000];
 /// The minimum time between two announcements that answer a foreign host's claim (RFC 5227, section 2.4).
 const DEFEND_INTERVAL_MS: u64 = 10_000;
 
-/// The number of announcements by a silent director that a new holder answers. The limit ends the contest between two
-/// directors that both count as silent.
+/// How often a new holder announces its address again in response to an announcement by a director that counts as dead.
+/// Without a limit, two directors that regard each other as dead would respond to each other forever.
 const CORRECTIONS: u8 = 3;
 
 /// The state of one address.
@@ -46,7 +46,7 @@ pub struct Address {
     defend_ms: u64,
     takes: u8,
     claims: Vec<PeerUse>,
-    /// The other directors' last known counts of takes.
+    /// How often each other director has taken the address, according to its last report. The counts wrap around.
     rival_takes: BTreeMap<DirectorId, u8>,
     /// Whether another director has taken the address while this director held it.
     overtaken: bool,

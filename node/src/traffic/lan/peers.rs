@@ -24,7 +24,8 @@ pub const DEAD_MS: u64 = 350;
 /// after this time and [`DEAD_MS`].
 const LISTED_MS: u64 = 400;
 
-/// After this silence the store has noticed a director's death too.
+/// The silence after which a director's last stamp may be forgotten. If the director had died, the store would have
+/// noticed by then.
 const STAMP_MS: u64 = 2_000;
 
 /// Another director.
@@ -124,8 +125,9 @@ impl Peers {
         Some(effect)
     }
 
-    /// Accepts any next heartbeat of a silent director that the store reaches. The last stamp then came from a clone, or
-    /// from before the director was reverted to a snapshot.
+    /// Forgets a silent director's last stamp, so that its next heartbeat is accepted. Call this for a director that
+    /// the store still reaches. The stamp then came from a clone, or from before the director was reverted to a
+    /// snapshot.
     pub fn forget_stamp_if_silent(&mut self, id: DirectorId, now_ms: u64) {
         if let Some(peer) =
             self.all.get_mut(&id).filter(|p| now_ms >= p.received_ms + STAMP_MS + self.slack_ms)

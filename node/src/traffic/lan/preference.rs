@@ -26,7 +26,7 @@ pub fn apply(
         let preferred = group.preferred.first().and_then(|name| cluster.member_named(name));
         let first = match preferred.and_then(|member| position(member.id)) {
             Some(first) => first,
-            // The assignment spreads single VIPs.
+            // A single VIP needs no ranking, because the assignment of holders already spreads such VIPs.
             None if group.vips.len() == 1 => continue,
             None => {
                 turn += 1;

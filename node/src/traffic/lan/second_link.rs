@@ -5,7 +5,8 @@
 /// The interval between two checks while they are answered.
 const CHECK_MS: u64 = 200;
 
-/// The interval between two checks after an unanswered one, and once the link counts as silent.
+/// The intervals between checks: `RETRY_MS` after an unanswered check, and `SILENT_CHECK_MS` once the link counts as
+/// silent.
 const RETRY_MS: u64 = 90;
 const SILENT_CHECK_MS: u64 = 400;
 
@@ -16,8 +17,8 @@ const SILENT_MS: u64 = 4 * RETRY_MS;
 #[derive(Debug, Default)]
 pub struct SecondLink {
     checked_ms: u64,
-    /// The time that has passed in checks without a reply, if the last check has none. A pause of this director does
-    /// not count.
+    /// The time for which checks have gone unanswered, or `None` if the last check was answered. A pause of this
+    /// director does not count.
     unanswered_ms: Option<u64>,
 }
 
@@ -27,7 +28,7 @@ impl SecondLink {
         self.unanswered_ms = None;
     }
 
-    /// If a check is due, returns whether the previous one went unanswered.
+    /// Returns `None` unless a check is due. The value states whether the previous check went unanswered.
     pub fn poll(&mut self, now_ms: u64, slack_ms: u64) -> Option<bool> {
         let interval_ms = match self.unanswered_ms {
             None => CHECK_MS,

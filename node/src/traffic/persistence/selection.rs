@@ -28,7 +28,8 @@ impl Selection {
 
     /// Removes the selected bindings, and returns their number. Blocks.
     pub fn clear(&self, table: &Bindings, now_ms: u64) -> u64 {
-        // The queued use of a connection that has just opened would create its binding again.
+        // A new connection queues a use of its binding. Discard the queued uses of the selected bindings, because they
+        // would re-create those bindings.
         let queued = Vec::from_iter(std::iter::from_fn(|| table.take_use()));
         for session in queued
             .into_iter()

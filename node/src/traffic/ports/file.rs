@@ -17,7 +17,8 @@ pub fn read(path: &Path, incarnation: u64) -> Option<Blocks> {
     let word = |word: &str| u64::from_str_radix(word, 16).ok().filter(|_| word.len() == 16);
     match text.split_whitespace().map(word).collect::<Vec<_>>()[..] {
         _ if incarnation == 1 => Some([0; 2]),
-        // A gap means that a release without this file may have run since.
+        // The file is valid only if this start or the previous one wrote it. Otherwise a release that does not maintain
+        // the file may have run in between.
         [Some(writer), Some(tcp), Some(udp)] if writer >= incarnation - 1 => Some([tcp, udp]),
         _ => None,
     }

@@ -14,7 +14,8 @@ use super::confinement::{confinement_ms, is_confined};
 /// The ports below 53,248. The other twelve blocks are the reserve.
 const COMMON: PortBlocks = ALL_BLOCKS & (PortBlocks::MAX >> 12);
 
-/// A start takes one in this many of the reserve's free blocks, which suffices for six starts in a row.
+/// A starting director takes `1 / RESERVE_SHARE` of the reserve's free blocks, so the reserve lasts for six starts in a
+/// row.
 const RESERVE_SHARE: u32 = 3;
 
 const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
@@ -95,7 +96,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// In the blocks of `known`, the table already has all sessions.
+    /// Creates the ledger. `known` lists the blocks whose sessions are all in the session table already.
     pub fn new(
         (me, incarnation): (DirectorId, u64),
         record: Record,

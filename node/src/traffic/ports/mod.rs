@@ -36,10 +36,11 @@ pub fn recorded(node: &Node) -> Record {
     Record { blocks, is_durable: file::write(&paths[0], incarnation, blocks).is_ok() }
 }
 
-/// Creates this process's ledger. In the blocks of `known`, the table already has all sessions.
+/// Creates this process's ledger. `known` lists the blocks whose sessions are all in the session table already.
 pub fn start(node: &Node, cluster: &ClusterState, me: DirectorId, mut known: Blocks) -> Ledger {
     let (record, tcp) = (recorded(node), protocol_index(Protocol::Tcp));
-    // Such a director never catches up, and no other director forwards its older connections.
+    // A sole director without its store never catches up, and no other director forwards its older connections. If no
+    // TCP block is known to be free, it therefore uses all of them.
     let is_stranded = cluster.members.len() == 1 && node.store.offline_cause().is_some();
     if is_stranded && record.blocks[tcp] & !known[tcp] == ALL_BLOCKS {
         known[tcp] = ALL_BLOCKS;
@@ -60,7 +61,8 @@ fn record(node: &Node, blocks: Blocks) -> bool {
     let ([stored, substitute], incarnation) = (paths(node), node.store.incarnation());
     let Err(error) = file::write(&stored, incarnation, blocks) else { return true };
     tracing::warn!(%error, "cannot record the local ports in use in the data directory");
-    // Without its store, a director shares no sessions, so none can outlive its machine.
+    // A director without its store shares no sessions, so none can survive a reboot. A record in the runtime directory
+    // is then enough.
     node.store.offline_cause().is_some() && file::write(&substitute, incarnation, blocks).is_ok()
 }
 

@@ -17,8 +17,9 @@ use crate::traffic::syn_cookies::claims::{Vote, has_majority};
 pub(super) struct Tally(BTreeMap<DirectorId, (u64, Option<Vote>)>);
 
 impl Tally {
-    /// Records a vote. Before format 10, a repeated request is taken for a rival of its own claim, so it can neither
-    /// replace a first vote nor show a rival.
+    /// Records a vote. Before format 10, an arbiter mistakes a repeated request for a rival claim. A later vote
+    /// therefore never replaces `First` or `FirstSinceStart`, and `Contested` is ignored once the request has been
+    /// repeated.
     pub(super) fn record(&mut self, from: DirectorId, vote: Vote) {
         let repeated_ns = self.0.values().map(|(sent_ns, _)| sent_ns + LIFETIME_NS).min();
         if let Some((sent_ns, recorded)) = self.0.get_mut(&from)
@@ -53,7 +54,8 @@ impl Tally {
             Some(_) if matches!(kind, MissKind::OwnCookie(_)) => return Some(ClaimResult::Granted),
             Some(_) => WitnessTable::ranking(bucket, live(cluster)),
         };
-        // Any director that still runs may have made the reservation, and would refuse its transfer.
+        // Taking over a reservation needs the votes of all running directors. Any of them may have made the
+        // reservation, and would then refuse the take-over.
         let takes_over = matches!(kind, MissKind::AbandonedCookie(_));
         let running = || live(cluster).filter(|id| takes_over && !peers.is_silent(*id));
         for id in arbiters.iter().copied().chain(running()) {
@@ -71,7 +73,8 @@ impl Tally {
         // An arbiter that has just started, or that stands in for another, may lack an earlier claim.
         let regular = WitnessTable::ranking(bucket, cluster.members.keys().copied());
         let reliable = regular.iter().filter(|id| self.vote(id) == Some(Vote::First)).count();
-        // Any earlier grant is in the ledgers of two regular arbiters, or in every complete ledger of a pair.
+        // Count the regular arbiters whose ledgers could show an earlier grant. Such a grant is in the ledgers of two
+        // regular arbiters or, in a pair, in every complete ledger.
         let informed = regular.iter().filter_map(|id| self.vote(id));
         let informed = informed.filter(|vote| *vote != Vote::FirstSinceStart).count();
         let is_granted = match () {
@@ -79,13 +82,15 @@ impl Tally {
             () if votes.contains(&Vote::Reserved) => return Some(ClaimResult::Reserved),
             () if running().any(|id| self.vote(&id).is_none()) => return None,
             () if 2 * reliable > regular.len() => true,
-            // The rival claim may have won with the vote of an arbiter that has failed since.
+            // A contested claim is refused if the missing votes take too long. The rival may have won with the vote of
+            // an arbiter that has failed since.
             () if first < votes.len() && now_ns >= self.0.get(&me)?.0 + LIFETIME_NS / 2 => false,
             () if votes.len() < arbiters.len() => return None,
             () if 2 * informed < regular.len() && cluster.format >= Format::TENTH => {
                 return Some(ClaimResult::Undecided);
             }
-            // A rival without a majority is withdrawn too, and the client's next segment claims the cookie again.
+            // Refuse the claim if any arbiter has a rival. If the rival lacks a majority too, both claims are
+            // withdrawn, and the client's next segment claims the cookie again.
             () if cluster.format >= Format::TENTH => first == votes.len(),
             // An arbiter that is declared down may be running, and may have completed the rival's majority.
             () if first < votes.len() && arbiters != regular => {
@@ -95,7 +100,8 @@ impl Tally {
             () => 2 * first + usize::from(votes.first()?.is_first()) > votes.len(),
         };
         match is_granted {
-            // The majority may have declared this director down, and have replaced its arbiters.
+            // A grant also needs contact with the majority, which may otherwise have declared this director down and be
+            // using other arbiters.
             true => {
                 has_majority(cluster, me, |id| peers.is_silent(id)).then_some(ClaimResult::Granted)
             }

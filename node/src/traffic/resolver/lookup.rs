@@ -19,7 +19,8 @@ use crate::traffic::syn_cookies::claims::commits;
 enum State {
     Pending,
     Found(Incarnation),
-    /// The flag states whether the recipient has the authority of all its roles: witness, and confirmed leader.
+    /// The recipient has no such session. The flag states whether that answer is authoritative in each role that the
+    /// recipient has, as a witness or as the confirmed leader.
     Absent(bool),
     Unknown,
 }
@@ -40,10 +41,11 @@ impl Lookup {
         peers: &Peers,
     ) -> Lookup {
         let Recipients { witnesses, leader, others, .. } = &recipients;
-        // Without a quorum, failed witnesses are not replaced. Only its owner then has a young session.
+        // Without a quorum, failed witnesses are not replaced. A young session then exists only on its owner.
         let lacks_witnesses =
             witnesses.iter().filter(|id| peers.is_silent(**id)).count() >= WITNESSES;
-        // These lookups can end a connection, so they do not rely on registrations having arrived.
+        // Reset, expiry and challenge lookups can end a connection. They go to all live directors, because the
+        // session's registration may not have reached the witnesses.
         let all = live(cluster).filter(|_| {
             matches!(query.kind, MissKind::Reset | MissKind::Expiry | MissKind::Challenge)
                 || lacks_witnesses && !query.is_bulk
@@ -81,7 +83,7 @@ impl Lookup {
         };
         let MissQuery { known, ack, .. } = self.query;
         *state = match answer {
-            // The record that is being revalidated is no evidence.
+            // This director's own copy is the record that is being revalidated, so it cannot confirm itself.
             Answer::Found(record) if from == me && known == Some(record.incarnation) => {
                 State::Unknown
             }
@@ -166,7 +168,8 @@ impl Lookup {
             !self.states.is_empty() && self.states.iter().all(|(_, s)| holds(s))
         };
         let is_denied = if kind.opens_session() {
-            // A serving director that is down may only be cut off. It places a SYN by a hash, so the others must too.
+            // A SYN gets no denial while a serving director is down. That director may merely be cut off, in which case
+            // it chooses the SYN's backend by a hash, and the other directors must do the same.
             let mut down = cluster
                 .members
                 .values()
@@ -183,7 +186,8 @@ impl Lookup {
                 && !witnesses.is_empty()
                 && all(|s| *s == State::Absent(true))
         };
-        // A backend's answer is registered before its cookie is committed, so it outlives the director that received it.
+        // A session with its backend's SYN-ACK is registered before its cookie is committed, so the record outlives the
+        // director that received the SYN-ACK.
         let has_all_answers =
             || is_complete && commits(cluster) && live(cluster).count() == cluster.members.len();
         match &self.best {

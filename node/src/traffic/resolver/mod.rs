@@ -290,7 +290,8 @@ impl Resolver {
         if !query.is_resolved {
             match self.next_step(now_ns, id, &mut query, view) {
                 Step::WaitUntil(deadline_ns) => {
-                    // Meanwhile a repetition may become due, and a peer may fall silent or be declared down.
+                    // Review the query before its deadline, because a repetition may become due, and a peer may fall
+                    // silent or be declared down.
                     let review_ns =
                         now_ns + MARGIN_NS.max(now_ns.saturating_sub(query.sent_ns) / 8);
                     return self.schedule(id, query, deadline_ns.min(review_ns));

@@ -108,7 +108,7 @@ impl Ledger {
         self.recovery.as_ref().is_some_and(|recovery| !recovery.is_before_copies)
     }
 
-    /// Enters a claim. A repeated request is no rival of itself.
+    /// Records a claim and returns the vote on it. A repeated request does not conflict with its own earlier entry.
     pub fn claim(&mut self, cookie: u64, by: Option<(Claimant, Purpose)>, now_ms: u64) -> Vote {
         let new = match by {
             Some((by, Purpose::Reserve | Purpose::TakeOver)) => Use::Reserved(by),
@@ -116,7 +116,8 @@ impl Ledger {
             _ => Use::Spent(by.map(|(by, _)| by)),
         };
         let mut entry = self.current.get_mut(&cookie).or_else(|| self.previous.get_mut(&cookie));
-        // A rival from before format 10 may win a tie, and this entry is then the only trace of its claim.
+        // A claim from before format 10 names no claimant, and may win a tie. It replaces the entry, so that the
+        // earlier claimant's withdrawal cannot erase the only record of the cookie.
         if let (Some((_, old @ (Use::Spent(_) | Use::Reserved(_)))), None) = (&mut entry, by) {
             *old = new;
         }
@@ -125,16 +126,17 @@ impl Ledger {
         {
             (None, _) | (Some((_, Use::Reserved(_))), Use::Committed(_)) => (first, new),
             (Some((_, Use::Copied)), Use::Committed(_)) => return Vote::FirstSinceStart,
-            // The session has opened before the cluster made reservations.
+            // The session was opened before the cluster began to reserve cookies, so its claim spent the cookie at
+            // once.
             (Some((_, Use::Spent(by))), Use::Committed(of)) if by.is_none_or(|by| by.0 == of.0) => {
                 (first, new)
             }
-            // The rival may have only a minority.
+            // The vote is not `Spent`, because the rival in this ledger may have won only a minority of the arbiters.
             (Some(_), Use::Committed(_)) => return Vote::Contested,
-            // The copy of a ledger may have overtaken this very claim.
+            // The entry was just copied from another ledger, so it may stem from this same claim and not from a rival.
             (Some((at_ms, old)), _) if now_ms < at_ms => (Vote::FirstSinceStart, old),
             (Some((at_ms, _)), _) if now_ms < at_ms + DECIDED_MS => return Vote::Contested,
-            // A running process defends its own reservations.
+            // This director made the reservation and is still running, so no other director may take it over.
             (Some((_, Use::Reserved(by))), _) if by.0 == self.me => return Vote::Spent,
             (Some((_, Use::Reserved(_))), _) if matches!(by, Some((_, Purpose::TakeOver))) => {
                 (first, new)
@@ -212,7 +214,8 @@ impl Ledger {
     ) -> Option<DirectorId> {
         self.expire(now_ms);
         self.me = me;
-        // One director of a pair grants claims alone while the other is down. A skipped epoch may hide such a time.
+        // In a pair, the other director grants claims alone while this director is down, which leaves this ledger
+        // incomplete. This director may also have been down in a membership epoch that it never observed.
         let (generation, epoch) = (cluster.control.generation, cluster.membership_epoch);
         let is_down = cluster.members.get(&me).is_none_or(|member| member.down);
         let has_gap = (self.reviewed.replace((generation, epoch)))
@@ -228,7 +231,8 @@ impl Ledger {
         let slowest_ms = clocks.and_then(|all| all.iter().map(|clock| clock.elapsed_ms).min());
         let have_expired = now_ms >= until_ms
             || recovery.skipped_to_ms.is_some_and(|ms| slowest_ms >= Some(ms + CLAIM_MS));
-        // After an upgrade all ledgers are incomplete, and replacing the keys would reset the handshakes in progress.
+        // Recovery is skipped after an upgrade to format 10. All ledgers are incomplete then, and recovering by
+        // replacing the keys would reset the handshakes in progress.
         let has_upgraded = recovery.is_before_copies && cluster.format >= Format::TENTH;
         if source.is_none() || have_expired || has_upgraded {
             self.recovery = None;

@@ -173,7 +173,7 @@ impl SynCookies {
         self.ledger.lock().copy(mono_ms())
     }
 
-    /// Passes on the listeners that other directors defend against a flood.
+    /// Notifies the forwarding tables of the listeners that other directors are defending against a flood.
     fn review_defences(&self, tables: &ForwardingTables) {
         let (node, now_ms) = (&self.node, mono_ms());
         let summaries = node.live_others().into_iter().filter_map(|id| node.summaries.get(id));

@@ -23,7 +23,8 @@ use shapes::Shape;
 /// The maximum number of different unknown fields in a request. It bounds the search for similar names.
 const MAX_UNKNOWN: usize = 100;
 
-/// The switches, each with a spelling that suggests it. Other products' APIs use the last two.
+/// Pairs of a switch and a spelling. The switch is suggested for an unknown name that resembles the spelling. The last
+/// two spellings come from other products' APIs.
 const SWITCHES: [(&str, &str); 5] = [
     ("strict", "strict"),
     ("keep_serving", "keepserving"),
@@ -62,7 +63,8 @@ impl Input {
     pub fn read(route: Route, query: &str, mut body: Bytes) -> Result<Input, ApiError> {
         let (mut parameters, mut fields) = (parse_query(query)?, parse_body(&body)?);
         let shapes = shapes::of(route);
-        // An item that is sent back must not undo the changes that were made since it was read.
+        // A client may read an item and send it back. The item's `version` then serves as `expected_version`, so that
+        // the request cannot undo changes that were made in between.
         let version =
             fields.get("version").filter(|_| shapes.body.fields.contains_key("expected_version"));
         if let Some(version) = version.cloned() {
@@ -139,7 +141,8 @@ fn take_switch(
     }
 }
 
-/// The position of a value in a request. The query and the body each refer to the other's shape.
+/// The position of a value in a request. `Query` holds the body's shape and `Body` holds the query's shape, so that a
+/// name in the wrong part of the request can be recognised.
 #[derive(Clone, Copy)]
 enum Place<'p> {
     Query(&'p Shape),

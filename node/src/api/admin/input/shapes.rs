@@ -21,9 +21,9 @@ pub struct Shape {
     pub is_closed: bool,
     /// The forms of a tagged object, each with the name and the value of its tag.
     pub variants: Vec<(String, Value, Shape)>,
-    /// The field for the [`spelling`] of each name, and of each key of the cluster file.
+    /// Maps the [`spelling`] of each field's name, and of each key of the cluster file, to the field.
     spellings: BTreeMap<String, String>,
-    /// The same for the fields of the nested objects that are required, such as `check.path` for `path`.
+    /// Like `spellings`, for the fields of required nested objects. For example, it maps `path` to `check.path`.
     nested: BTreeMap<String, String>,
 }
 
@@ -31,7 +31,7 @@ pub struct Shape {
 pub struct Shapes {
     pub query: Shape,
     pub body: Shape,
-    /// The further fields that a client sends if it returns the response of a `GET`.
+    /// The fields that only the response of a `GET` has. A client includes them if it sends that response back.
     pub read_only: Vec<String>,
 }
 

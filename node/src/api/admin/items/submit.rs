@@ -44,7 +44,8 @@ pub async fn submit(
         }
         let ended_sessions = check(api, caller, &cluster, (&edit, &scope), options).await?;
         let mut notes = notes(&cluster, &scope, message.is_some());
-        // An adjustment is valid for any state of its backends, so it needs no basis of its own.
+        // An edit with a basis conflicts with concurrent changes of its item. An adjustment is valid for any state of
+        // its backends, so it needs a basis only with `expected_version` or `keep_serving`.
         let is_based =
             !is_adjustment(&edit) || options.expected_version.is_some() || caller.keep_serving;
         let adjusted =
@@ -160,7 +161,8 @@ fn command(
     new: NewEdit,
     keep_serving: bool,
 ) -> Result<ControlCommand, ApiError> {
-    // A forecast depends on other items too, so it must conflict with their changes. An adjustment's basis is its group.
+    // With `keep_serving`, the forecast depends on other items too, so the command replaces the whole configuration and
+    // conflicts with any concurrent change. An adjustment is exempt, because its basis covers its whole group.
     if cluster.format >= Format::SEVENTH && (!keep_serving || is_adjustment(&new.edit)) {
         return Ok(ControlCommand::Revision(RevisionCommand::Edit(Box::new(new))));
     }

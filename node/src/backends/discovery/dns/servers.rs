@@ -88,8 +88,8 @@ impl Servers {
             let has_kind = records.iter().any(|record| record.record_type() == kind);
             return Ok(if has_kind { records } else { Vec::new() });
         }
-        // A server's response explains more than a transport error. The choice does not depend on the order of arrival,
-        // because each change of the text is replicated.
+        // Prefer a server's error response, which explains more than a transport error. Ties are broken by route and
+        // not by order of arrival, because every change of the error text has to be replicated.
         let cause = errors.iter().max_by_key(|(route, e)| (matches!(e, NetError::Dns(_)), *route));
         let cause = cause.map(|(_, error)| error.to_string()).unwrap_or_default();
         Err(format!("the {kind} lookup of {} failed: {cause}", name.to_ascii()))

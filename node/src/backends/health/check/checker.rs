@@ -31,7 +31,8 @@ const DELAYED: &str = "the server delays failed logins, so it is checked less of
 /// The maximum number of earlier MySQL checks that continue beside the latest one.
 const MAX_BACKGROUND: usize = 4;
 
-/// The shortest time between two checks while that many continue, because each further check cuts one of them off.
+/// The minimum interval between checks while `MAX_BACKGROUND` earlier checks are still running. Each new check then
+/// aborts the oldest of them.
 const CROWDED_INTERVAL: Duration = Duration::from_secs(5);
 
 /// This director's own settings for checks.
@@ -177,7 +178,8 @@ impl<'t> Checker<'t> {
             }
         } else if in_login && !self.patience.abandons(age) {
             last.awaited = true;
-            // A greeting that arrived late must not make the backend fail for as long as the login is delayed.
+            // The greeting arrived after the timeout, but is enough to pass. Otherwise the timeout would be reported
+            // again and again while the server delays the login.
             if last.timed_out && last.progress.lock().passes_if_late {
                 last.result = Ok(());
             }

@@ -28,7 +28,8 @@ const MAX_DISCARDED_BYTES: u64 = 256 * 1024;
 /// The interval of the keepalive probes on a connection that may be awaited after its timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Such a connection ends if the server's machine is silent for this much longer than the check's timeout.
+/// A connection with keepalive probes ends once the server's machine has been silent for the check's timeout plus this
+/// time.
 const MAX_EXTRA_SILENCE: Duration = Duration::from_secs(2);
 
 /// The facts about an exchange that the caller needs even if the exchange has not ended.
@@ -227,8 +228,8 @@ impl Connection {
             }
             self.discard_rest().await;
         };
-        // A server that keeps the connection open has sent all its data by then. A database that does so is delaying a
-        // failed login, and the connection's slot is in use until the database closes the connection.
+        // After the timeout, a server has sent all its data even if it keeps the connection open. A database is awaited
+        // further: it is delaying a failed login, and the slot stays in use until it closes the connection.
         let is_open = tokio::time::timeout(target.timeout(), orderly).await.is_err();
         if is_open && matches!(target.health.check.kind, CheckType::Mysql | CheckType::Postgresql) {
             let _ = self.shutdown().await;

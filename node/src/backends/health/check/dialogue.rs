@@ -71,7 +71,7 @@ impl Exchange {
             && (self.expected.iter().all(is_found) || self.rejected.iter().any(is_found))
     }
 
-    /// Describes the first condition that a reply does not meet. The text follows the reply's name.
+    /// Describes the first condition that a reply does not meet. The text lacks a subject, which the caller prepends.
     pub(super) fn mismatch(&self, reply: &[u8]) -> Option<String> {
         if let Some(found) = self.rejected.iter().find(|pattern| pattern.is_in(reply)) {
             return Some(format!("contains {}", found.describe()));

@@ -32,7 +32,7 @@ impl Runner {
     /// Runs a check that need not be configured. Returns `None` if it has no result in time.
     pub async fn try_check(&self, target: &Target) -> Option<Result<(), String>> {
         let mut checker = Checker::new(target, self.settings.get()?);
-        // Regular checks of healthy backends keep their share of the programs.
+        // A program uses the permits for unhealthy backends, so that it cannot crowd out the checks of healthy ones.
         let is_program = target.health.check.kind == CheckType::Program;
         let permits = if is_program { &self.unhealthy_program_permits } else { &self.permits };
         let (_permit, outcome) =
@@ -52,7 +52,8 @@ impl Runner {
             .get(&id)
             .and_then(|state| Some((state.shared_target()?, state.local())))?;
         let check = async {
-            // A failing server is left to the regular checks, which pause before it would block the director's logins.
+            // A failing server is not checked again here, because more failed logins could make it block this director.
+            // The regular checks pause to avoid that.
             local.reason.map_or(Ok(()), Err)?;
             self.try_check(&target).await.ok_or("the check took too long")??;
             self.reach(id, &target, target.timeout()).await.map_err(reason)

@@ -146,7 +146,8 @@ impl BackendState {
         before != (self.healthy(), self.uncheckable)
     }
 
-    /// Handles the promotion of another backend of the group. That confirms a failure, so one failed check suffices.
+    /// Handles the promotion of another backend of the group. The promotion confirms this backend's failure, so a
+    /// single failed check makes this backend unhealthy.
     pub(super) fn on_promotion(&mut self) {
         self.is_replaced = true;
         if self.tracker.is_falling() {

@@ -40,8 +40,8 @@ struct Query {
 }
 
 impl Queries {
-    /// The certificate to ask about now. Only a certificate that waits for its regular renewal is a candidate, so it
-    /// was issued by the configured CA, and no retry is postponed.
+    /// The certificate to query now. Only certificates that wait for their regular renewal are candidates. This ensures
+    /// that the configured CA has issued the certificate, and that the CA's advice cannot postpone a retry.
     fn due<'c>(&self, stored: &'c Certificates, now_s: i64) -> Option<&'c str> {
         let due = stored.items.iter().filter_map(|(name, item)| {
             let acme = item.content.acme()?;

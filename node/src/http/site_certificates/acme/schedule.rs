@@ -43,8 +43,8 @@ pub fn advised(planned_s: i64, window: &Range<i64>, chain: &Chain, draw: u32) ->
     point_s.min(expiring_after_s(chain).max(planned_s))
 }
 
-/// The delay until the next query for renewal information, in seconds. A window that `has_begun` causes an order, so a
-/// longer delay then keeps a faulty CA from causing a loop of orders.
+/// The delay until the next query for renewal information, in seconds. If the renewal window `has_begun`, the query
+/// triggers an order. The minimum delay is then longer, so that a faulty CA cannot cause a rapid loop of orders.
 pub fn query_delay(retry_after_s: Option<i64>, has_begun: bool) -> i64 {
     retry_after_s.unwrap_or(QUERY_S).clamp(if has_begun { QUERY_S } else { 60 }, 86_400)
 }

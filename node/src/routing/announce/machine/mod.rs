@@ -244,7 +244,7 @@ impl Machine {
     }
 
     /// Handles a stall in which other directors may have taken over. The routes remain as a last resort during the join
-    /// steps, because all directors may come to the same conclusion.
+    /// steps, because all directors may have stalled and be rejoining at once.
     pub fn on_stall(&mut self, now_ms: u64) {
         self.rejoin(now_ms, "this director was stalled and is rejoining", Level::Worse);
     }
@@ -290,7 +290,8 @@ impl Machine {
         self.follow_state(inputs, state);
         self.interrupted &=
             matches!(self.stage, Stage::Down | Stage::Planning | Stage::Flushing(_));
-        // The other directors may have failed too recently for this director to know.
+        // Announce the routes as a last resort while rejoining, because the other directors may have failed too
+        // recently for this director to know.
         if self.interrupted && inputs.local_problems.is_empty() {
             self.base = LAST_RESORT;
         }
@@ -447,7 +448,8 @@ impl Machine {
         }
         let desired = DesiredLevels { vips: Level::Normal, lips: Level::Normal };
         self.not_ready_reasons = vec!["waiting until the VIPs are announced".to_owned()];
-        // A leaf may advertise a route before it has installed it, and return the spine's packets meanwhile.
+        // Begin at `Level::Yielding`, so that the spine keeps using other racks. A leaf router may advertise a route
+        // before it has installed it, and would meanwhile send the spine's packets back.
         let may_yield =
             self.is_routed && self.base.vips < Level::Normal && inputs.others_serve.is_ok();
         if may_yield && inputs.now_ms < self.since_ms + QUIET_MS {

@@ -1,6 +1,6 @@
 //! Tests the announcement state machine against a simulated cluster, BIRD and guard.
 //!
-//! Before such a change, all directors *flush*, that is, replicate their sessions. A *level* is the preference with
+//! Before a planned change, all directors *flush*, that is, replicate their sessions. A *level* is the preference with
 //! which routes are announced. The lowest preference, `Level::Draining`, makes a director the routers' *last resort*.
 
 use super::*;

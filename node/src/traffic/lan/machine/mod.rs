@@ -55,13 +55,15 @@ const OWN_LIP_MS: u64 = 500;
 const BURST: usize = 128;
 
 /// The maximum number of ARP frames in one second for announcements and probes. Switches with ARP inspection disable a
-/// port at more than 15, and the first frames of a failover and the link checks need the rest.
+/// port that sends more than 15. The difference is reserved for link checks and the first frames of a failover.
 const ARP_RATE: usize = 8;
 
-/// The rate is limited only up to this number of IPv4 addresses. A failover of more can exceed 15 frames at once.
+/// `ARP_RATE` applies only up to this number of IPv4 addresses. With more addresses, a failover alone can exceed the
+/// switches' limit of 15 frames.
 const MAX_LIMITED_ADDRESSES: usize = 6;
 
-/// A director whose second link is silent adds this to its offers, which makes them worse than those of a drain.
+/// A director whose second link is silent adds this to the metrics of its offers, so that it ranks below a draining
+/// director.
 const METRIC_SILENT: u16 = 1_000;
 
 /// The inputs that change rarely.
@@ -320,7 +322,7 @@ impl Machine {
         let paused_ms = now_ms - std::mem::replace(&mut self.stepped_ms, now_ms);
         let stalled = paused_ms > STALL_MS + slack_ms && !alone;
         if stalled {
-            // The LAN was not observed during the pause.
+            // The pause does not count as silence on the LAN, because this director was not listening.
             self.lan_ms = self.lan_ms.map(|at_ms| now_ms.min(at_ms + paused_ms));
         }
         let offers_any = |table: &Table| table.values().any(|entry| entry.offer.is_some());

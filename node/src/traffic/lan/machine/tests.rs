@@ -430,7 +430,7 @@ fn new_mac_address_is_announced_at_once() {
 #[test]
 fn silent_second_link_moves_the_addresses_unless_all_are_silent() {
     let mut lan = Lan::settled(2, 2);
-    // The directors may have lost their own connection with that link.
+    // The directors' connection to each other may use the second link, so it is lost too.
     (0..2).for_each(|n| {
         lan.reconfigure(n, |config| (config.linked, config.has_quorum) = Default::default())
     });

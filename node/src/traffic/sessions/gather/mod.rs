@@ -192,9 +192,11 @@ async fn total(sessions: &Arc<Sessions>, request: Request) -> SessionCount {
 }
 
 /// Sums the session counts of all owners. For each owner, the count that the owner itself reports is used. If the owner
-/// did not respond or is catching up, the highest count that any director reports for it is used. If a director lacks
-/// shards, this choice is made for each shard. Its copies from those shards may name a former owner, so they count only
-/// if it owns them, or if no replica has responded.
+/// did not respond or is catching up, the highest count that any director reports for it is used.
+///
+/// If any director lacks shards, this choice is made separately for each shard. A director that does not store a shard
+/// may have stale copies that name a former owner. Its counts for other owners in that shard are therefore used only if
+/// no replica has responded.
 fn sum_counts(names: &Names<'_>, answers: Vec<(DirectorId, HeldCount)>) -> SessionCount {
     let uncovered = coverage::uncovered(names.0, answers.iter().map(|(_, held)| &held.lacking));
     let is_split = answers.iter().any(|(_, held)| !held.lacking.is_empty())

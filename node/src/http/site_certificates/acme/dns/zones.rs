@@ -24,7 +24,7 @@ impl Zones {
             match server.query(name, kind).await {
                 Ok(Some(records)) => return Ok(records),
                 Ok(None) => {}
-                // The updates would fail in the same way.
+                // The server with the key also receives the dynamic updates, which would fail in the same way.
                 Err(error) if server.signer.is_some() => return Err(error),
                 Err(error) => failure = error,
             }
