@@ -254,7 +254,8 @@ impl Drop for Lab {
             return;
         }
         crate::pauses::failed();
-        // The logs are removed with the lab. The test's error follows these lines, so they must be few.
+        // Print each director's last warnings, because the logs are removed with the lab. Print only a few, so that
+        // they do not bury the test's error.
         for director in &self.directors {
             let log = director.log().unwrap_or_default();
             let mut lines = Vec::from_iter(log.lines());

@@ -68,7 +68,8 @@ pub(crate) fn step() -> Step {
     Step(())
 }
 
-/// Ends the last step, so that cleaning up does not count. An enclosing wait may still succeed, and ignores this.
+/// Ends the last step, so that a pause during cleanup is not blamed for the failure. Does nothing inside a wait,
+/// because that wait may still succeed.
 pub(crate) fn failed() {
     TEST.with_borrow_mut(|test| {
         if test.depth <= 1 {

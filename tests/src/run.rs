@@ -15,7 +15,7 @@ use crate::cluster::TIMEOUT;
 
 /// Returns the path of one of Holdfast's binaries.
 pub fn binary(name: &str) -> PathBuf {
-    // Every test with a lab begins here.
+    // Start watching for pauses of the machine here, because every test with a lab calls this function first.
     crate::pauses::watch();
     let dir = match std::env::var_os("HOLDFAST_BIN_DIR") {
         Some(dir) => PathBuf::from(dir),

@@ -40,8 +40,8 @@ pub struct Directors {
     preferred: AtomicUsize,
 }
 
-/// Accepts a certificate that the CA with this fingerprint has issued for a server. The CA issues such certificates only
-/// to directors, so the name need not be checked, and the address may be translated.
+/// Accepts a server certificate that was issued by the CA with this fingerprint. The name is not checked, because the
+/// CA issues server certificates only to directors. A director can therefore also be reached through NAT.
 fn verify(
     authority: [u8; 32],
     leaf: &CertificateDer<'_>,
@@ -106,7 +106,7 @@ impl Directors {
             SockRef::from(&stream).set_tcp_keepalive(&probes.with_retries(3))?;
             let name = ServerName::from(stream.peer_addr()?.ip());
             let stream = connector.connect(name, stream).await?;
-            // A director's endpoint for proxies has a valid certificate too, but selects no protocol.
+            // A director's endpoint for proxies has a valid certificate too, but negotiates no ALPN protocol.
             match stream.get_ref().1.alpn_protocol() {
                 Some(_) => Ok(stream),
                 None => Err(io::Error::other(

@@ -162,7 +162,8 @@ impl Service {
     /// uses the header's last address even if that is a trusted proxy. Returns false if a listener cannot do the same.
     pub fn trust(&mut self, mut proxies: Vec<Prefix>, header: &str, takes_last: bool) -> bool {
         let is_list = header.eq_ignore_ascii_case("x-forwarded-for");
-        // Proxies skip trusted addresses, so they would reach the part of the list that the client has written.
+        // Holdfast's proxies read the list backwards and skip trusted addresses. If every address is trusted, they
+        // would reach the items that the client has written.
         let is_forgeable = is_list && takes_last && proxies.iter().any(|p| p.length() == 0);
         proxies.sort_unstable();
         proxies.dedup();

@@ -204,7 +204,8 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
     }
 }
 
-/// The item for a change of a backend. Overrides of the health check are checked against the group's check.
+/// The item to fetch for a change of a backend. It includes the group if the command overrides the health check,
+/// because overrides are validated against the group's check.
 fn item<'a>(id: &'a BackendId, health: &Flags<flags::Health>) -> Item<'a> {
     Item::Backend { id, needs_group: !health.fields.is_empty() }
 }
@@ -254,7 +255,7 @@ async fn require_if_discovered(context: &Context, id: &BackendId) -> Result<(), 
     }
 }
 
-/// Drains a backend. Without a new deadline, that of a running drain remains.
+/// Drains a backend. If no deadline is given, a drain that is already running keeps its deadline.
 pub(super) async fn start_drain(
     context: &Context,
     id: &BackendId,

@@ -60,7 +60,7 @@ fn role() -> impl TypedValueParser<Value = Role> {
     })
 }
 
-/// Other durations end at 49 days, so longer lifetimes are whole days.
+/// Parses a token's lifetime. `parse_millis` is limited to 49 days, so a longer lifetime must be given in whole days.
 fn lifetime(text: &str) -> Result<Lifetime, String> {
     let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
     let millis =

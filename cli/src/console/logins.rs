@@ -22,7 +22,7 @@ use crate::failure::Failure;
 
 const MAX_LOGINS: usize = 128;
 
-/// A further login with the same token ends the one that has been idle longest.
+/// At this limit, a new login ends the token's login that has been idle longest.
 const MAX_LOGINS_PER_TOKEN: usize = 8;
 
 /// The time without a request after which a login ends.
@@ -31,7 +31,8 @@ const IDLE_LIMIT: Duration = Duration::from_secs(12 * 3_600);
 /// The longest time for which a removed token still receives the shared data.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The time for which a page waits for that verification. A hanging director must not delay the warning about it.
+/// How long a page waits for the verification of its token. The wait is short, so that the page can promptly report a
+/// director that hangs.
 const VERIFY_WAIT: Duration = Duration::from_millis(300);
 
 /// The number of reviewed changes that a login can still apply.

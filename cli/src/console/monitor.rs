@@ -155,7 +155,8 @@ impl Monitor {
     }
 
     async fn poll_status(self: &Rc<Self>) {
-        // The shorter of the last two durations, so that one slow response does not delay the next warning.
+        // `usual` is the shorter of the last two response times, so that one slow response does not delay the warning
+        // about the next late response.
         let (mut usual, mut previous) = (PATIENCE / 2, PATIENCE / 2);
         // This task has the last reference once all logins have ended.
         while self.wanted_until.get() > Some(Instant::now()) && Rc::strong_count(self) > 1 {
@@ -177,7 +178,8 @@ impl Monitor {
                 }
                 Err(problem) => self.update(|view| view.failure = Some(problem)),
             }
-            // A large cluster's status takes long to build, so the director gets at least as much time for other work.
+            // A large cluster's status is slow to build. Pause for at least the usual response time, so that the
+            // director has time for other work.
             let _ = timeout(STATUS_INTERVAL.max(usual), self.hurry.notified()).await;
         }
     }
@@ -210,7 +212,8 @@ impl Monitor {
             let (started, client) = (Instant::now(), self.client());
             let request = client.get_parsed::<DirectorReports<Traffic>>("/v1/traffic");
             let Ok(response) = timeout(limit, request).await else {
-                // A new request skips a director that has been marked as down in the meantime.
+                // Retry instead of waiting longer. The request may be waiting for a dead director, which a new request
+                // skips once that director is marked as down.
                 if limit > 2 * PATIENCE {
                     self.update(|view| {
                         view.record_traffic(Err(no_response().message), Instant::now())

@@ -69,8 +69,9 @@ pub async fn serve(listener: TcpListener, console: Rc<Console>, limits: Limits) 
     }
 }
 
-/// At a limit, closes the oldest connection that counts towards it, and prefers those without a login. Refusing the new
-/// connection instead would let one client lock out the others by keeping its connections open.
+/// If the total limit or the peer's limit is reached, closes the oldest connection that counts towards that limit.
+/// Connections without a login are closed first. Refusing the new connection instead would let one client lock out the
+/// others by keeping its connections open.
 fn make_room(open: &mut Vec<Connection>, peer: IpAddr, limits: Limits) {
     open.retain(|other| !other.task.is_finished());
     let from_peer = open.iter().filter(|other| other.peer == peer).count();
@@ -135,7 +136,7 @@ mod tests {
     use crate::output::Format;
     use crate::output::Output;
 
-    /// It is shorter than the time limit for a request's body, and than hyper's default for a header.
+    /// The tests' timeout. It is shorter than the server's body timeout and hyper's default header timeout.
     const TIMEOUT: Duration = Duration::from_secs(15);
     const SHORT: Duration = Duration::from_millis(20);
     const LONG: Duration = Duration::from_secs(3_600);

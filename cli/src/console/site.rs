@@ -138,8 +138,8 @@ impl Site {
         }
     }
 
-    /// Whether a `Host` header names this console. Another name may belong to a site that resolves it to the console's
-    /// address. The port is ignored, because a tunnel may change it.
+    /// Whether a `Host` header names this console. Other names are rejected to prevent DNS rebinding. The port is
+    /// ignored, because a tunnel may change it.
     pub fn serves(&self, host: &str) -> bool {
         let Ok(authority) = host.parse::<Authority>() else { return false };
         if self.public.as_ref().is_some_and(|public| public.authority.host() == authority.host()) {

@@ -157,7 +157,7 @@ impl View {
                     .insert(format!("{}/{}", backend.group, backend.name), (now, reason.clone()));
             }
         }
-        // Discard the entries of removed backends once there must be many of them.
+        // With this many entries, most belong to removed backends. Keep only the current failures.
         if failures.len() > 2 * cluster.backends.len() {
             failures.retain(|_, (at, _)| *at == now);
         }

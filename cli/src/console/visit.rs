@@ -39,7 +39,8 @@ impl Parameters {
         self.0.get(name).map_or("", |text| text.trim())
     }
 
-    /// Fails if a submitted field had another value when its form was opened, because that change would be undone.
+    /// Fails if another user has changed a submitted field since the form was opened. Applying the form would undo that
+    /// user's change.
     pub fn require_unchanged(&self, name: &str, current: &str) -> Result<(), Problem> {
         if self.0.get(&format!("was.{name}")).is_none_or(|was| was == current)
             || self.text(name) == current

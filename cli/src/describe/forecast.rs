@@ -2,7 +2,7 @@
 
 use holdfast_schema::admin::{Forecast, ListenerForecast};
 
-/// Further listeners and failed checks are only counted.
+/// The maximum number of listeners, and of failed checks, that get a line each.
 const MAX_LINES: usize = 10;
 
 /// Returns each line, and whether it is a warning.

@@ -3,7 +3,7 @@
 use holdfast_schema::config::keys::RULE;
 use holdfast_schema::config::{Keys, RuleSpec, Value};
 
-/// A longer list is shown as one value.
+/// The longest list whose items are shown separately. A longer list is shown as one value.
 const MAX_ITEMS: usize = 8;
 
 const CONDITIONS: [(&str, &str); 10] = [

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use holdfast_schema::config::Value;
 use holdfast_schema::config::keys::{Key, Kind};
 
-/// The change of a longer list of prefixes is shown as its added and removed items.
+/// The longest list of prefixes that is shown in full. For a longer list, only the added and removed items are shown.
 const SHORT_LIST: usize = 8;
 
 fn texts(value: &Option<Value>) -> Vec<String> {
@@ -34,7 +34,8 @@ pub fn key_change(key: &Key, old: Option<Value>, new: Option<Value>) -> String {
     format!("{name}: {} -> {}", shown(key, old), shown(key, new))
 }
 
-/// Lists the added and the removed items, and the new order if it has an effect and does not follow from them.
+/// Lists the added and the removed items. An ordered list is also shown in full, unless the remaining items keep their
+/// order and the added items come last.
 pub fn list_change(old: &[String], new: &[String], is_ordered: bool) -> Vec<String> {
     let [before, after] = [old, new].map(|list| list.iter().collect::<HashSet<_>>());
     let added = new.iter().filter(|item| !before.contains(item));

@@ -30,7 +30,7 @@ pub fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
             report.problem(Check::Interface, format!("interface {name} does not exist"), remedy);
             continue;
         };
-        // The daemon reports a redundant uplink itself.
+        // Skip a failed uplink that another uplink replaces, because the daemon already warns about it.
         let replaced = format!("interface {name} has no link; another uplink");
         if !link.has_carrier && subject.warnings.iter().any(|warning| warning.contains(&replaced)) {
             continue;

@@ -51,7 +51,7 @@ pub fn keep_drains(current: &ClusterSpec, file: &mut ClusterSpec) -> Vec<String>
     kept
 }
 
-/// The changes that applying `file` would make. If `current` lacks its secrets, the director compares those.
+/// The changes that applying `file` would make. If the secrets in `current` are redacted, the director compares them.
 pub async fn changes(
     client: &Client,
     current: &ClusterSpec,

@@ -48,7 +48,8 @@ fn declarations<'m>(
     let at_address = all().find(|(_, peer)| args.router.is_some() && peer.address == args.router);
     let name = match args.peer.clone().or(at_address.map(|(_, peer)| peer.label())) {
         None if names.is_empty() => return Ok(Vec::new()),
-        // The output for an undeclared router would end the directors' default routes.
+        // If directors declare peers, refuse options that describe an undeclared router. The configuration for that
+        // router would not send the default routes that the directors need.
         _ if args.router_as.or(args.local_as).is_some() => None,
         None if args.router.is_some() => None,
         None => names.first().filter(|_| names.len() == 1).cloned(),

@@ -54,7 +54,7 @@ pub fn generate(
     let (common, template) = filled.split_once("protocol bgp router1").unwrap_or((&filled, ""));
     let mut text = common.to_owned();
     if is_local {
-        // FRR has BFD's ports, and manages the machine's own routes.
+        // Omit BFD, because the local FRR already uses the BFD ports. FRR also manages the machine's own routes.
         text = text.replace(block(&text, "# BIRD sends BFD"), "");
     } else if peering.is_declared {
         text = text.replace(

@@ -99,7 +99,8 @@ impl Settings {
         uplinks.retain(|other| other.name != link.name);
         uplinks.sort_by_key(|link| &link.name);
         uplinks.dedup_by_key(|link| &link.name);
-        // The address of a link is unreachable while that link is down.
+        // With several uplinks, use a loopback address, because an uplink's address is unreachable while that uplink is
+        // down. An unnumbered uplink needs a loopback address too.
         let needs_loopback = first.is_some() && (!uplinks.is_empty() || link.addresses.is_empty());
         let home = facts.link("lo").filter(|_| needs_loopback).unwrap_or(link);
         if let Some(router) =

@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 const MAX_REQUEST_BYTES: usize = 16 << 10;
-/// Further concurrent scrapes are refused.
+/// The maximum number of concurrent scrapes. Further scrapes are refused.
 const MAX_SCRAPES: usize = 4;
 const SCRAPE_LIMITS: Limits = Limits { connections: 128, duration: Duration::from_secs(60) };
 
@@ -147,7 +147,7 @@ mod tests {
 
     async fn until_closed(mut stream: TcpStream) -> String {
         let mut text = String::new();
-        // This is shorter than the duration in `SCRAPE_LIMITS`.
+        // Time out before the server would close the connection because of `SCRAPE_LIMITS`.
         let read = timeout(Duration::from_secs(50), stream.read_to_string(&mut text));
         read.await.expect("the server closes the connection").unwrap();
         text

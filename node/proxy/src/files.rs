@@ -139,7 +139,8 @@ impl File {
         let text = text.trim_start_matches('\u{feff}');
         let (passwords, problem) = Passwords::parse(text);
         if self.kind == Kind::Page {
-            // The role `editor` chooses the pages, and must not be able to publish the hashes in the same folder.
+            // Error pages and password files share a folder. A user with the role `editor` must not be able to publish
+            // password hashes by naming their file as an error page.
             ensure!(passwords.is_empty(), "it is a password file");
             return Ok(Content { page: Some(text.to_owned().into()), ..Content::default() });
         }

@@ -19,7 +19,8 @@ const WAYS: usize = 8;
 struct Slot {
     key: u64,
     repaid_ns: u64,
-    /// The allowance that has recently lapsed here. The client may have used it at other proxies in the meantime.
+    /// The allowance that recently went unused at this proxy. It offsets charges that arrive later, because the client
+    /// may have used that allowance at other proxies.
     lapsed_ns: u64,
 }
 
@@ -80,7 +81,8 @@ impl Rates {
             self.charged.notify_one();
         }
         if shard.unsent.len() < MAX_CHARGES / SHARDS || shard.unsent.contains_key(&key) {
-            // Charges accumulate while no director is reachable. Those that the client has repaid must not be sent.
+            // Charges accumulate while no director is reachable. Cap them near the client's current debt, so that
+            // charges that the client has already repaid are not sent.
             let unsent = shard.unsent.entry(key).or_default();
             *unsent = (*unsent + nanos(interval)).min(nanos(next - now + 4 * CHARGE_INTERVAL));
         }

@@ -34,7 +34,8 @@ fn serve_during(lab: &Lab, disturb: impl FnOnce(&Cluster) -> Result<()>) -> Resu
     until("the monitor reports a withdrawal", TIMEOUT, || Ok(withdrawals()? > 0))
 }
 
-/// The timeout is the subject here: it is longer than a stall, so that a pause can be between the two.
+/// The guard timeout is set above the stall threshold of 300 ms, so that a pause can count as a stall without exceeding
+/// the timeout.
 #[test]
 fn pauses_never_leave_the_router_without_a_route() -> Result<()> {
     let lab = Lab::serving(2, 2, 1, &["--guard-timeout", "700"])?;
@@ -49,7 +50,7 @@ fn pauses_never_leave_the_router_without_a_route() -> Result<()> {
         pause(format!("kill -STOP {daemon}; sleep 0.4; kill -CONT {daemon}"))?;
         logged(0, "stalled for less than guard-timeout")?;
 
-        // Each director resumes without a report of an equal stall from the other.
+        // Resume the directors at different times, so that neither receives a report of an equal stall from the other.
         pause(format!(
             "kill -STOP {d1} {d2}; sleep 0.8; kill -CONT {d1}; sleep 0.7; kill -CONT {d2}"
         ))?;

@@ -29,7 +29,7 @@ const MODES: [&str; 8] =
 
 #[test]
 fn connections_survive_faults_within_bounds() -> Result<()> {
-    // By default, more connections must open within three seconds than a busy machine can open.
+    // Lower `--young`, because a busy machine cannot open the default number of connections within three seconds.
     let command = "chaos --one-lab --seed 9 --young 420 --faults";
     let report = expect(Verdict::Pass, command, &[&FAULTS.map(StepName::name).join(",")])?;
     assert!(report.steps.iter().map(|step| step.name).eq(FAULTS));

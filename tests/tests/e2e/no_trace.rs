@@ -27,12 +27,13 @@ TMPDIR=/tmp HOLDFAST_ISOLATED=1 HOLDFAST_BIN_DIR=/run/programs /run/e2e --exact 
 exit
 "#;
 
-/// Runs the calling test again in new namespaces, and returns `None` when it has passed. There, returns a snapshot.
+/// Runs the calling test again in new namespaces, and returns `None` once that inner run has passed. In the inner run,
+/// returns a snapshot of the resources instead.
 fn isolate() -> Result<Option<ResourceSnapshot>> {
     if std::env::var_os("HOLDFAST_ISOLATED").is_some() {
         return ResourceSnapshot::snapshot().map(Some);
     }
-    // No pause explains a leftover.
+    // A pause of the machine cannot cause a leftover, so a failure of this test is never retried.
     holdfast_tests::pauses::classify(false);
     let mut unshare = Command::new("unshare");
     unshare.args(["--net", "--pid", "--mount-proc", "--propagation=private", "--kill-child"]);

@@ -48,7 +48,7 @@ fn ssh_curl_and_iperf3_survive_director_crash() -> Result<()> {
     }
     let mut cluster = Cluster::of(&lab);
     cluster.wait_until_served()?;
-    // The sessions must be replicated because of their age.
+    // Wait until planned changes have ended, so that sessions are replicated by age and not at once.
     lab.settle()?;
 
     let options =

@@ -16,8 +16,8 @@ const MODES: [(&str, &str, u16); 3] = [
 /// Each director rotates by itself, so each can be one connection away from a backend's exact share.
 const ROTATION_ERROR: usize = 3;
 
-/// A sample needs this many connections for each one that was placed by a hash. Otherwise it could hide an even split,
-/// and is repeated.
+/// The minimum number of connections in a sample for each connection that fell back to a hash. A sample with more
+/// fallbacks could hide an even split, and is repeated.
 const CONNECTIONS_PER_FALLBACK: usize = 10;
 
 /// A listener and its group, which has the same name.

@@ -73,7 +73,8 @@ pub fn lists(rules: &[Rule], vip: IpAddr) -> (Vec<Prefix>, Vec<Prefix>) {
     (allow, deny)
 }
 
-/// Returns the lists for clients of both address families, as rules and listeners with trusted proxies need them.
+/// Returns allow and deny lists that cover both address families. HTTP rules need both families, and so do listeners
+/// with trusted proxies.
 pub fn dual_lists(rules: &[Rule]) -> (Vec<Prefix>, Vec<Prefix>) {
     let mut families = everybody().map(|all| (all, lists(rules, all.address())));
     if families.iter().any(|(_, (allow, _))| !allow.is_empty()) {
@@ -86,7 +87,7 @@ pub fn dual_lists(rules: &[Rule]) -> (Vec<Prefix>, Vec<Prefix>) {
     ([ipv4.0, ipv6.0].concat(), [ipv4.1, ipv6.1].concat())
 }
 
-/// The clients that the rules admit, if a list without exceptions can name them.
+/// Returns the prefixes of the clients that the rules admit, or `None` if a deny list would be needed too.
 pub fn admitted(rules: &[Rule]) -> Option<Vec<Prefix>> {
     if rules.iter().filter(|rule| rule.negated).count() > MAX_NEGATED {
         return None;

@@ -174,7 +174,8 @@ fn apply_settings(
         false => access::lists(&service.rules, listener.vip),
     };
     (options.allow, options.deny) = (allow.into(), deny.into());
-    // Keep invalid keys of level 5, so that validation removes the listener. Without them it would admit more clients.
+    // Reset the keys that have no effect, except those of key level 5 (HTTP listeners) or later. Resetting them could
+    // admit more clients, so they stay and make validation remove the listener.
     listener.reset_ineffective(&|key| key.name == "port" || key.since >= 5);
 
     let requirement = match service.mode {

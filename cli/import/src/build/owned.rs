@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::routing::{header_name, number_reviews, review};
 use crate::statement::Origin;
 
-/// Closes the rules that test such a header, and notes its other uses.
+/// Closes the rules that test a header which proxies remove, and writes notes about the header's other uses.
 pub(super) fn check(context: &mut Context<'_>, origin: &Origin, listener: &mut ListenerSpec) {
     let owned = listener.owned_headers();
     let http = &mut listener.options.http;
@@ -51,7 +51,8 @@ pub(super) fn check(context: &mut Context<'_>, origin: &Origin, listener: &mut L
             !is_removed(&name)
         });
         if closure.headers != rule.headers {
-            // The rule after this review rule has the same conditions, and gets the wider closure.
+            // Only review rules have names. Drop this review rule: the rule that it closes has the same conditions, and
+            // gets a wider review rule in the next iteration.
             if rule.name.is_some() {
                 continue;
             }

@@ -7,7 +7,8 @@ use holdfast_schema::config::{GroupSpec, HealthCheck, Value};
 use super::{Closed, Origins};
 use crate::context::Context;
 
-/// Replaces the line number in each `track` with the name of that line's backend. Validation reports any other line.
+/// Replaces the line number in each `track` with the name of the backend on that line. If the line has no backend, the
+/// number stays and validation reports it.
 pub(super) fn resolve(groups: &mut [GroupSpec], origins: &Origins) {
     let names: HashMap<_, _> =
         origins.groups.iter().map(|(name, origin)| (origin.place.line.to_string(), name)).collect();

@@ -297,7 +297,8 @@ pub fn with_mapped(mut prefixes: Vec<Prefix>) -> Vec<Prefix> {
     prefixes
 }
 
-/// Translates `accept-proxy`. The rules on connections select the senders of the header, and later rules its clients.
+/// Translates `accept-proxy`. The `tcp-request connection` rules decide who may send the PROXY header, so they become
+/// `trusted-proxies`. Later rules apply to the client that the header names.
 pub fn accept_proxy(context: &mut Context<'_>, bind: &Statement, service: &mut Service) {
     let senders = Vec::from_iter(service.rules.extract_if(.., |rule| rule.phase == 0));
     if !admitted(&senders).is_some_and(|senders| service.trust(senders, "PROXY", false)) {

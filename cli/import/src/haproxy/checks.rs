@@ -1,6 +1,7 @@
 //! Translates the check options of a haproxy backend, and its `http-check` and `tcp-check` steps.
 //!
-//! If any part of a check has no translation, the backend is closed, because the rest might pass on more servers.
+//! If any part of a check has no translation, the backend is closed, because the partial check might pass on servers
+//! that fail the original check.
 
 use holdfast_schema::config::{CheckType, HealthCheck, NumberSet, check_name, limits};
 

@@ -292,7 +292,7 @@ fn sample(
     if is_path && (found.any_case || matches!(found.method, "end" | "sub")) {
         let is_unusable =
             |text: &String| text.contains('%') || is_lowered && text.contains(char::is_uppercase);
-        // The sample of `url_beg` also has the query.
+        // `url_beg` also sees the query, whereas `path-regex` sees only the path.
         let reads_query = sample == "url_beg"
             && (found.method != "beg" || found.texts.iter().any(|text| text.contains(['?', ':'])));
         let regex =

@@ -22,7 +22,7 @@ impl Patterns<'_> {
             _ => return None,
         };
         let item = |text: &String| match self.method {
-            // A flag would extend to the later alternatives.
+            // Group each expression, so that an inline flag such as `(?i)` does not affect the later alternatives.
             "reg" if self.texts.len() > 1 => Some(format!("({})", portable(text, "$")?)),
             "reg" => portable(text, "$"),
             _ => Some(escape(text)),
@@ -54,7 +54,8 @@ pub fn test(fetch: &str, name: &str, patterns: &Patterns<'_>) -> Option<Test> {
         "method" if matches!(patterns.method, "" | "str") && !patterns.any_case => {
             Some(Field::Methods(patterns.texts.clone()).test())
         }
-        // An earlier rule that sets such a header has no translation, because proxies set it anyway.
+        // The test may depend on an earlier rule that sets this header. That rule is not translated, because proxies
+        // set the `X-Forwarded-*` headers themselves.
         _ if name.to_ascii_lowercase().starts_with("x-forwarded-") => None,
         "fhdr" => named(Field::Header, "^", "$"),
         // `hdr` compares each item of a list that is separated by commas.

@@ -13,16 +13,17 @@ use crate::routing::{Counter, Outcome, is_valid};
 use crate::statement::{Statement, is_one_of};
 use crate::values::number;
 
-/// A test in a rule's condition that a key of a rule performs.
+/// A test of a password, a body size or a request rate in a haproxy condition. In Holdfast, it becomes keys of a rule
+/// instead of a condition.
 pub struct Guard<'s> {
-    /// The test, with its value for the requests that the key admits.
+    /// The test, and its result for the requests that those keys admit.
     pub passing: Assumed<'s>,
     pub options: RequestOptions,
     /// The table that counts the requests for a rate.
     pub counter: Option<Counter>,
 }
 
-/// Finds the first such test of a rule that refuses requests.
+/// Finds the first guard in a rule's condition. Returns `None` unless the rule's action refuses requests.
 pub fn find<'s>(
     context: &mut Context<'_>,
     sections: &[&'s Statement],

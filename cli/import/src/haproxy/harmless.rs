@@ -88,7 +88,8 @@ const PROXY: &[Explanation] = &[
     ("stick-table", Class::NotNeeded, "no imported rule uses this table"),
 ];
 
-/// The keywords of rules. Unless a rule's action is translated or in [`ACTIONS`], its reader closes what it affects.
+/// The keywords of rules. If a rule's action is neither translated nor in [`ACTIONS`], the listeners and rules that it
+/// affects are closed.
 const RULES: &str =
     "tcp-request http-request http-response http-after-response redirect block req* rsp*";
 

@@ -168,7 +168,8 @@ fn set_header(http: &mut HttpOptions, name: &str, value: &str) -> bool {
         && !name.contains(':')
         && accepts(HttpOptions { set_request_headers: vec![line.clone()], ..Default::default() })
     {
-        // haproxy adds the header after its rules have removed the client's.
+        // Drop the removals of this header. haproxy adds the header after it has run its rules, so they remove only the
+        // client's value.
         let of_rules = http.rules.iter_mut().map(|rule| &mut rule.remove_request_headers);
         of_rules
             .chain([&mut http.remove_request_headers])

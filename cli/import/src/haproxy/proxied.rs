@@ -227,7 +227,8 @@ fn shared_settings(
     };
     let schedulers: Vec<Scheduler> = used.iter().map(|(entry, _)| scheduler(entry)).collect();
     let Some((first, main)) = used.first() else { return };
-    // With `first`, the other backends would use only one server each.
+    // A listener has one scheduler. Choose `first` only if all backends use it, because any other backend would then
+    // send all its traffic to one server.
     service.options.scheduler =
         schedulers.iter().copied().find(|s| *s != Scheduler::First).unwrap_or(Scheduler::First);
     for ((entry, backend), scheduler) in used.iter().zip(schedulers) {

@@ -121,7 +121,8 @@ impl<'s> Steps<'s> {
                         _ => {}
                     }
                     steps.push(Step { statement, test, action });
-                    // The guard applies wherever the rule would refuse a request that fails it.
+                    // To find the requests that need the guard's keys, evaluate the condition as if the guard had
+                    // failed.
                     if let Some(Guard { passing, options, counter }) = guard {
                         let failing = Assumed { holds: !passing.holds, ..passing };
                         let test = acls.assuming(context, statement, Some(failing))?.test;
@@ -213,7 +214,7 @@ fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bo
                 }
                 return false;
             }
-            // The requests that this rule admits would keep their path.
+            // This `allow` may match some of the cell's requests, which would then skip the later rewrite.
             Action::Allow
                 if steps[index..].iter().any(|s| matches!(s.action, Action::Rewrite(..))) =>
             {

@@ -219,14 +219,16 @@ fn order_servers(proxy: &Proxy<'_>, pool: &mut Pool) {
     for server in pool.servers.iter_mut().filter(|server| server.is_usable()) {
         let priority = &mut next[usize::from(server.backup)];
         server.priority = *priority;
-        // A server without `maxconn` is never full. Priorities keep the later servers unused with any scheduler.
+        // With `balance first`, a server without `maxconn` is never full, so the later servers only stand by. Moving
+        // them to the next priority has the same effect with any scheduler.
         let hides_rest =
             fills && server.max_connections.is_none() || server.backup && !proxy.all_backups;
         *priority = priority.saturating_add(hides_rest.into());
     }
 }
 
-/// Translates `on-marked-up shutdown-backup-sessions`, which leaves one server in use if no servers share the load.
+/// Translates `on-marked-up shutdown-backup-sessions` to `single-active`. The two are equivalent only if one server is
+/// used at a time, so any other pool is closed.
 fn end_backup_sessions(context: &mut Context<'_>, setting: Origin, pool: &mut Pool) {
     let mut tiers = HashSet::new();
     if pool.servers.iter().filter(|s| s.is_usable()).all(|s| tiers.insert((s.backup, s.priority))) {

@@ -73,7 +73,8 @@ pub fn single_server(context: &mut Context<'_>, backend: &Statement, pool: &mut 
         let reason = "became `single-active`; drain the other servers during the switch, so that the current server is chosen";
         context.explain(rule, Class::Approximated, reason);
         pool.single_active = Some(rule.origin());
-        // Clients stick to a backup too, whereas a group would return to its primary.
+        // Put all servers in one tier. haproxy keeps clients on a backup after the primary recovers, whereas a Holdfast
+        // group would return to its primary.
         pool.servers.sort_by_key(|server| server.backup);
         pool.servers.iter_mut().for_each(|server| (server.backup, server.priority) = (false, 0));
     }

@@ -40,7 +40,7 @@ pub fn rules(context: &mut Context<'_>, statements: &[Statement]) -> Vec<Rule> {
     if statements.iter().any(names_host) {
         rules.push(Rule::deny_all(0));
     }
-    // No rule after the first for all clients has an effect.
+    // Drop the unreachable rules, which follow the first rule that matches all clients.
     rules.truncate(rules.iter().position(|rule| rule.negated).map_or(rules.len(), |last| last + 1));
     rules
 }
@@ -53,7 +53,8 @@ pub fn verdict(rules: &[Rule]) -> Option<bool> {
     specific.iter().all(|rule| rule.allow == rest || rule.prefixes.is_empty()).then_some(rest)
 }
 
-/// Sets the trusted proxies of a service, if all its servers have the same. `outer` holds the inherited directives.
+/// Sets the trusted proxies of a service, if all its servers have the same real-IP settings. `outer` holds the
+/// inherited directives.
 pub fn trust<'s>(
     context: &mut Context<'_>,
     outer: &'s [Statement],

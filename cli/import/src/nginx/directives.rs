@@ -21,7 +21,7 @@ pub struct Levels<'s> {
     pub server_name: &'s str,
     /// Whether the server has a name without a wildcard.
     pub has_exact_name: bool,
-    /// The directive by which nginx may determine another client address than the listener does.
+    /// An untranslated real-IP directive. If it is set, nginx and the listener may see different client addresses.
     pub lost_real_ip: Option<&'s Statement>,
     pub tls: bool,
     /// The listener's port, if it has only one.
@@ -69,7 +69,7 @@ impl<'s> Levels<'s> {
         Some(self.with_constants(text)).filter(|text| !text.contains('$'))
     }
 
-    /// Translates a text with variables. `further` has those that are available only for this text.
+    /// Translates a text with variables. `further` lists additional variables that are available only in this text.
     pub fn template(&self, text: &str, further: &[(&str, &str)]) -> Option<String> {
         let mut known = vec![
             ("host", "{host}"),
@@ -146,7 +146,8 @@ pub fn scripts<'s>(
         cells.add(&test);
         scripts.push(Script { statement, test, answer: Some(routing::status(403)), rewrite: None });
     }
-    // `break` skips a later rewrite, and a `proxy_pass` with variables may ignore it.
+    // Translate a `rewrite` only if it is certain to take effect. A `break` directive can skip the rewrite, and a
+    // `proxy_pass` with variables may ignore the rewritten path.
     let may_rewrite =
         block.last("proxy_pass grpc_pass").is_some_and(|pass| !pass.word(1).contains('$'))
             && block.all("if").chain([block]).all(|block| block.last("break").is_none());

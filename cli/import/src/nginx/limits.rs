@@ -97,7 +97,8 @@ fn rate(
         for statement in levels.last("limit_req_status").into_iter().chain([limit]) {
             context.explain(statement, Class::Approximated, RATE_REASON);
         }
-        // A condition could not see these headers, or not all of their spellings.
+        // A rule's condition cannot test a forwarding header, which proxies remove. With `underscores_in_headers`, a
+        // condition would also miss some spellings of any header's name.
         let is_hidden = |name: &str| {
             HttpOptions::is_forwarding_header(&header_name(name))
                 || levels.last("underscores_in_headers").is_some_and(|s| s.word(1) == "on")

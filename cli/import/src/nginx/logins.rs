@@ -11,7 +11,8 @@ use crate::routing::is_valid;
 use crate::statement::{Statement, is_one_of};
 use crate::{Class, Error};
 
-/// The headers that an authentication server receives from proxies too, or does not need, with their values in nginx.
+/// The names and nginx values of the headers that need no translation in an authentication subrequest. Either
+/// Holdfast's proxies send them too, or the authentication server does not need them.
 const SENT: [(&str, &str); 7] = [
     ("host x-forwarded-host", "$host $http_host"),
     ("x-real-ip x-forwarded-for", "$remote_addr $proxy_add_x_forwarded_for"),
@@ -100,7 +101,8 @@ fn forward<'s>(
     Ok(true)
 }
 
-/// Returns the `proxy_pass` that handles a subrequest, with its server and path, if a proxy sends the same request.
+/// Returns the `proxy_pass` that handles an authentication subrequest, with its server and path. Returns `None` if
+/// Holdfast's proxies would not send the same subrequest as nginx.
 fn subrequest<'s>(levels: &Levels<'s>, uri: &str) -> Option<(&'s Statement, String, String)> {
     let (block, inner) = levels.location(uri)?;
     let pass = block.last("proxy_pass")?;

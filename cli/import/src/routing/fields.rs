@@ -1,7 +1,8 @@
 //! Defines the conditions that cells do not express, and divides a cell's requests by them.
 //!
-//! A reader decides a cell under [`Assumptions`]. If it needs a further condition, it is run again for both values. The
-//! branches in which a condition holds come first and cover all such requests, so no rule needs a negation.
+//! A reader computes a cell's outcome under [`Assumptions`]. If the outcome depends on a condition that has no assumed
+//! value, the reader runs again, once for true and once for false. The branches for true come first and cover every
+//! request that meets the condition, so the later rules need no negation.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -70,7 +71,8 @@ impl Field {
         if let Field::Clients(prefixes) = self { prefixes.len() } else { PATTERN_ITEMS }
     }
 
-    /// Adds the condition to a rule. Returns a truth instead if the rule decides the condition, or cannot have it.
+    /// Adds the condition to a rule, and returns `None`. If the rule's other conditions already determine the result,
+    /// returns that result instead. Returns `Unknown` if the conditions cannot be combined.
     pub(super) fn narrow(&self, rule: &mut RuleSpec) -> Option<Truth> {
         fn replace<T: PartialEq>(old: &mut T, new: T, is_empty: bool) -> Option<Truth> {
             if is_empty {
@@ -167,7 +169,8 @@ pub(super) struct Division {
     assumptions: Assumptions,
     /// The budget cost of the conditions.
     items: usize,
-    /// Whether a condition was treated as unknown although a rule could have it alone.
+    /// Whether a translatable condition was treated as unknown, because it could not be combined with another condition
+    /// or because `MAX_DECISIONS` was reached.
     pub is_partial: bool,
 }
 

@@ -71,7 +71,8 @@ impl<'s> Rewrite<'s> {
         Test::prefix(&self.from).exactly()
     }
 
-    /// Gives the paths in which the prefix ends with a segment their own cells, because rules can rewrite only those.
+    /// Adds cells for the paths in which `from` ends at a segment boundary, because rules can replace only whole
+    /// segments.
     pub fn add_cells(&self, cells: &mut Cells) {
         cells.add(&Test::prefix(&format!("{}/", self.from.trim_end_matches('/'))));
     }
@@ -97,7 +98,8 @@ impl<'s> Rewrite<'s> {
         true
     }
 
-    /// Returns a shorter prefix and an expression for the cell's paths, if the rule must not replace the cell's own path.
+    /// Handles a rule that must replace a shorter prefix than the cell's path. Returns that prefix, and a regular
+    /// expression that still matches only the cell's paths.
     fn widened<'c>(&self, cell: &Cell<'c>) -> Option<(&'c str, String)> {
         let start = cell.path.strip_suffix('*');
         let whole = self.from.trim_end_matches('/');
@@ -110,7 +112,7 @@ impl<'s> Rewrite<'s> {
             // A rule corrects only the URLs below its own prefix.
             &cell.path[..whole.len()]
         } else {
-            // `path-start` cannot be replaced, so replace its whole segments.
+            // A rule cannot replace a partial segment, so use only the whole segments of `path-start`.
             start?.rsplit_once('/')?.0
         };
         let end = match start {
@@ -121,7 +123,7 @@ impl<'s> Rewrite<'s> {
         Some((prefix, format!("^{}{end}", escape(start.unwrap_or(cell.path)))))
     }
 
-    /// The value of `rewrite` in a cell's rule. It ends with `/` only if the cell's own path must then end so.
+    /// The value of `rewrite` in a cell's rule. It ends with `/` only if the cell's path does after the rewrite.
     fn at(&self, cell: &Cell<'_>) -> Option<String> {
         match cell.path.strip_prefix(&self.from) {
             _ if cell.path.ends_with('*') || cell.path.contains('{') => None,

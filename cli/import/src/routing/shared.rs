@@ -19,8 +19,8 @@ pub fn clear(rule: &mut RuleSpec, keys: &[&str]) {
     keys.iter().for_each(|key| _ = rule.set(key, None));
 }
 
-/// Gives the listener the rate that the most rules count together, because only the listener's allowance is shared.
-/// `counters` has the zone or table of each rule.
+/// Moves the rate limit that the most rules share to the listener. Each rule's limit counts separately, so rules can
+/// share a counter only through the listener's limit. `counters` has the zone or table of each rule.
 pub fn move_rate(http: &mut HttpOptions, counters: &[Option<Counter>]) {
     let limit = |rule: &RuleSpec, counter: &Option<Counter>| {
         Some(((*counter)?, rule.request.rate()?, rule.request.request_burst))
@@ -66,7 +66,8 @@ fn take_shared(
 pub fn move_to_listener(service: &mut Service) {
     move_overrides(service);
     let http = &mut service.options.http;
-    // Rules could not read a client's header that the listener sets.
+    // Collect the headers that conditions and rate limits read. If the listener set one of these headers, rules could
+    // no longer read the client's value.
     let conditions = http.rules.iter().flat_map(|rule| &rule.headers);
     let keys = http.request_options().flat_map(|options| &options.rate_header);
     let mut read: BTreeSet<String> = conditions.chain(keys).map(|text| header_name(text)).collect();

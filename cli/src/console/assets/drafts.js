@@ -2,13 +2,13 @@
 // are never stored.
 
 /**
- * The changed fields of the page's form: the value of each, and the value that the form had. They outlive their rows,
- * which a search or another page of a list removes.
+ * The changed fields of the page's form, each with its new and its original value. An entry stays even if searching or
+ * paging removes the field's row from the page.
  * @type {Map<string, {value: string, was: string}>}
  */
 export const changed = new Map();
 
-/** The query of a list only selects its rows. */
+/** The draft's storage key. It omits a list's query string, which only selects the visible rows. */
 const name = () => `draft ${location.pathname}${document.getElementById("editor") ? location.search : ""}`;
 
 export function save() {
@@ -28,7 +28,7 @@ export function discard() {
 }
 
 /**
- * Bases a changed field on another user's value. A list gets the lines that both have added and removed.
+ * Rebases a changed field onto the value that another user has saved. A list gets both users' additions and removals.
  * @param {string} field
  * @param {string} current
  * @param {boolean} isList

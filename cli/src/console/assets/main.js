@@ -7,7 +7,7 @@ import { merge } from "./merge.js";
 /** The pause between two refreshes. The server also delays a refresh until it has new data. */
 const REFRESH_MS = 150;
 const RETRY_MS = 1000;
-/** The time for which the status waits for a live page, which contains it. */
+/** A live page includes the status. If no page arrives for this long, the status is fetched separately. */
 const LIVE_PAGE_MS = 800;
 const SEARCH_DELAY_MS = 150;
 const TOAST_MS = 8000;
@@ -151,7 +151,7 @@ let refreshedAt = 0;
 
 function duePage() {
   const app = byId("app");
-  // A document without a page has not reached the console yet.
+  // Without a title, no page has been loaded from the console yet, so retry without delay.
   const interval = app.dataset.title ? app.dataset.refresh : "0";
   if (pending > 0 || interval === undefined || performance.now() - refreshedAt < Number(interval)) return null;
   refreshedAt = performance.now();

@@ -83,7 +83,8 @@ impl Draft {
         check(visit, plan).await
     }
 
-    /// Plans to replace the whole configuration. The director checks `trial`, which lacks a certificate that is not stored yet.
+    /// Plans to replace the whole configuration. The dry run uses `trial`, a copy of the new configuration that omits
+    /// any certificate that is not stored yet.
     pub async fn replace(
         self,
         visit: &Visit,
@@ -130,7 +131,7 @@ async fn has_item_routes(visit: &Visit) -> Result<bool, Problem> {
 async fn check(visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
     let mut body = plan.body.clone();
     body["dry_run"] = true.into();
-    // An adjustment removes nothing, and a deployer may not force anything.
+    // Do not force a PATCH. It only drains or weights a backend, and the role `deployer` may send it but not force it.
     if plan.method != Method::PATCH {
         body["force"] = "preview in the console".into();
     }

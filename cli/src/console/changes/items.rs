@@ -119,7 +119,7 @@ pub fn rule_index(parameters: &Parameters, rules: &[RuleSpec]) -> Result<Option<
     })
 }
 
-/// Adds, changes or moves a rule, or removes it unless `keeps` is set.
+/// Adds, changes or moves a rule if `keeps` is true, and otherwise removes the rule.
 pub async fn rule(visit: &Visit, keeps: bool) -> Result<Plan, Problem> {
     let (name, path) = (visit.text("listener"), child("/v1/listeners", visit.text("listener")));
     let mut draft = Draft::begin(visit, Some(&path)).await?;

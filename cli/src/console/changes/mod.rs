@@ -109,7 +109,7 @@ impl Plan {
         if let Some(certificate) = &self.certificate {
             client.send::<Value>(Method::POST, "/v1/certificates", certificate).await?;
         }
-        // A reason overrides only a loss that the user has seen.
+        // Let the change leave a listener unserved only if the review predicted this and the user has forced it.
         let keeps_serving = self.loses_service().is_some_and(|loses| !(loses && is_forced));
         let path =
             format!("{}{}", self.path, if keeps_serving { "?keep_serving=true" } else { "" });

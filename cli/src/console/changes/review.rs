@@ -13,7 +13,7 @@ use crate::console::visit::Visit;
 use crate::describe::forecast;
 use crate::diff::{Change, ChangeKind};
 
-/// Further changes are folded away.
+/// The number of changes that are visible at first. The rest are collapsed.
 const MAX_CHANGES: usize = 200;
 
 pub fn differences(changes: &[Change]) -> Markup {

@@ -173,7 +173,8 @@ impl Edits {
     }
 }
 
-/// Whether a form needs a value for a key. A keyword has a default even if a file requires it.
+/// Whether a form needs a value for a key. A choice among keywords never does, because it has a default even if the
+/// cluster file requires the key.
 fn is_required(key: &Key) -> bool {
     matches!(key.presence, Presence::Required) && !matches!(key.kind, Kind::OneOf(_))
 }

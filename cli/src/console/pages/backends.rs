@@ -27,7 +27,7 @@ pub fn backend_state(backend: &BackendStatus) -> (Tone, &'static str) {
     match backend.healthy {
         _ if backend.draining => (Tone::Warn, "draining"),
         _ if !backend.unusable_by.is_empty() => (Tone::Bad, "unusable"),
-        // A standby server fails a check for the writer by design.
+        // With `single-active`, the check may pass only on the writer, so an unhealthy standby is normal.
         Some(false) if backend.active == Some(false) => (Tone::Idle, "unhealthy"),
         Some(false) => (Tone::Bad, "unhealthy"),
         Some(true) => (Tone::Good, "healthy"),

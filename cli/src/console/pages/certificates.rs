@@ -11,7 +11,7 @@ use crate::console::html::{
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, url};
 
-/// Further names of a certificate are only counted.
+/// The number of names that are shown for a certificate. The rest appear as a count.
 const SHOWN_NAMES: usize = 3;
 
 pub async fn list(visit: &Visit) -> Result<Page, Problem> {

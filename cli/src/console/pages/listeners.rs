@@ -21,7 +21,7 @@ use crate::describe::rule::sentence;
 use crate::describe::syn_floods;
 use crate::operations::problems::http_errors;
 
-/// Further groups of a listener are only counted in its row.
+/// The number of groups that are shown in a listener's row. The rest appear as a count.
 const MAX_GROUPS: usize = 3;
 
 fn problem(visit: &Visit, status: Option<&ListenerStatus>) -> Option<String> {

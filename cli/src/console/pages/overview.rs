@@ -12,12 +12,12 @@ use crate::console::visit::Visit;
 use crate::describe::number_text;
 use crate::operations::problems::{DOMAIN_REMEDY, http_errors};
 
-/// Further problems are only counted.
+/// The number of problems that are listed. The rest appear as a count.
 const MAX_PROBLEMS: usize = 12;
 
 pub async fn page(visit: &Visit) -> Result<Page, Problem> {
     let (view, cluster) = (&*visit.view, visit.cluster()?);
-    // The state of the directors matters most when the configuration cannot be fetched.
+    // Render the page even if the configuration cannot be fetched, because the directors' state matters most then.
     let config = visit.config().await.ok();
     let spec = config.as_ref().map(|config| &config.spec);
     let body = html! {

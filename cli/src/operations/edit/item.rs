@@ -192,7 +192,8 @@ impl<'c> Editor<'c> {
         if new == old.spec {
             return Ok(Committed::Unchanged(old.revision));
         }
-        // The director would ignore a key that it does not support. The whole configuration names its key level.
+        // The director would silently ignore a key that it does not support. `edit_whole` reads the director's key
+        // level from the whole configuration, and refuses unsupported keys.
         if !new.keys_above(old.key_level).is_empty() {
             return self.edit_whole(change).await;
         }

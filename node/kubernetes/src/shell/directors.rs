@@ -134,7 +134,8 @@ impl Writer {
                 Change::Put(change) => {
                     Ok(Some(self.client.send(Method::PUT, &path, change).await?.value))
                 }
-                // A director of release 0.4.0 refuses this field, whereas it would ignore a parameter and make the change.
+                // Send `dry_run` in the body. A director of release 0.4.0 refuses the unknown field, whereas it would
+                // ignore a query parameter and make the change.
                 Change::Try(change) => {
                     let body = json!({ "spec": change.spec, "dry_run": true });
                     Ok(Some(self.client.send(Method::PUT, &path, &body).await?.value))

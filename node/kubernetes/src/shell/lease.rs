@@ -113,7 +113,7 @@ impl Lease {
                 }
                 lease["spec"]["holderIdentity"] = "".into();
                 match self.api.send(Method::PUT, &self.path(), Some(&lease)).await {
-                    // A cancelled renewal has arrived in between.
+                    // Retry: a renewal that this instance cancelled can still reach the server after the GET.
                     Err(Error { status: Some(409), .. }) => {}
                     result => return result.map(drop),
                 }

@@ -133,7 +133,8 @@ impl Controller {
     }
 
     /// Waits until this instance holds the Lease, and returns the end of its authority. An instance that cannot reach
-    /// the directors competes rarely. As the leader, it only reports that problem in Events.
+    /// the directors waits for `MAX_IMPAIRMENT` before each attempt, because as the leader it could only report that
+    /// problem in Events.
     async fn stand_by(&mut self, lease: &mut Lease) -> anyhow::Result<Instant> {
         loop {
             tokio::time::timeout(leader::MAX_IMPAIRMENT, self.listings.wait_for(Option::is_some))

@@ -40,7 +40,8 @@ pub(super) async fn negotiate(
     Some(())
 }
 
-/// Sends a cancel request to every backend, because it has no server name. Only the backend with its key acts on it.
+/// Sends a cancel request to every backend, because the request has no server name to route by. Only the backend that
+/// issued the request's secret key acts on it.
 async fn cancel(request: Bytes, listener: &Listener, client: &Client) {
     let backends = listener.backends_open_to(client.address.ip());
     let deliveries = backends.iter().take(CANCELLED_BACKENDS).map(async |backend| {

@@ -74,7 +74,7 @@ impl<'e, S: AsyncWrite + Unpin> Closing<'e, S> {
     }
 }
 
-/// The deadline has passed, so the frame is sent only if that needs no wait.
+/// Sends the Close frame if the drain's deadline has passed. No time remains, so the write is not retried if it blocks.
 impl<S: AsyncWrite + Unpin> Drop for Closing<'_, S> {
     fn drop(&mut self) {
         let drain = self.exchange.client.worker.shared.drain();

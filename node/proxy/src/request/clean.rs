@@ -24,7 +24,7 @@ pub(super) struct CleanRequest {
 }
 
 impl CleanRequest {
-    /// Consumes a raw request. If `origin` is a trusted proxy, it becomes the client that this proxy names.
+    /// Consumes a raw request. If `origin` is a trusted proxy, it is replaced by the client that the headers name.
     ///
     /// An invalid request is cleaned too, because it is logged and answered.
     #[inline(always)]
@@ -55,7 +55,8 @@ impl CleanRequest {
             let name = canonical(field);
             let is_forwarding = HttpOptions::is_forwarding_header(&name)
                 || address_header.is_some_and(|header| canonical(header) == name);
-            // A trusted proxy passes other spellings on from its client.
+            // Trust only the header's standard or configured spelling. A trusted proxy passes variants such as
+            // `X_Forwarded_For` on from its client unchecked.
             let is_relayed = is_forwarding
                 && is_trusted
                 && (name == field.as_str() || address_header == Some(field));

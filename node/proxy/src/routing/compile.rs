@@ -225,7 +225,7 @@ impl Compiler {
             .as_ref()
             .and_then(Trust::address_header)
             .map(|name| format!("{name}: {{client}}"));
-        // The removals are for trailers, which arrive after the header was cleaned.
+        // `CleanRequest` removes the owned headers too, but trailers arrive later and need these removals.
         let identity = Edits::default().then(
             &Vec::from_iter(owned_headers.clone()),
             address.as_slice(),

@@ -10,8 +10,8 @@ use super::{Listener, Rule, Subject, Variables};
 /// The number of URLs in one request. Each is matched against the rules, and can become longer.
 const MAX_URLS: usize = 256;
 
-/// The fields with the backend's paths. Each value is split at the places of the backend's scheme and host, which are
-/// known only after the group is chosen.
+/// The header fields with their paths rewritten for the backend. Each value is split wherever the backend's scheme and
+/// host must be inserted, because those are known only after the group is chosen.
 pub(crate) struct Destinations(Vec<(HeaderName, Vec<String>)>);
 
 impl Destinations {

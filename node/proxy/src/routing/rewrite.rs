@@ -70,7 +70,8 @@ impl Rewrite {
         let prefix = variables.in_url(&self.internal);
         let path =
             self.internal_path(&variables.get(Variable::Path), variables).unwrap_or_default();
-        // After a request for `/wiki/wiki/a`, a path below `/wiki` is the backend's own.
+        // With the public prefix `/wiki`, a request for `/wiki/wiki/a` can reach the backend as `/wiki/a`. A path below
+        // `/wiki` in the response is then an internal path, although it looks public.
         let is_nested = below(&path, &self.public).is_some();
         let internal = Internal {
             may_be_public: self.public.len() > prefix.len() && !is_nested,
@@ -125,7 +126,8 @@ impl Rewrite {
             if text.starts_with('/') {
                 return self.public_path(text, internal);
             }
-            // A relative path stays if it leads the client to the same place. From `/wiki`, it would leave the prefix.
+            // Keep a relative path if the client would resolve it to the correct public path. This can fail: relative
+            // to `/wiki`, the path `a` resolves to `/a`, which is outside the prefix.
             let public = self.public_path(&url::resolve(&internal.path, text)?, internal)?;
             return (public != url::resolve(&variables.get(Variable::Path), text)?)
                 .then_some(public);
@@ -137,7 +139,8 @@ impl Rewrite {
         if !is_corrected {
             return None;
         }
-        // A redirect from HTTP to HTTPS on the public host would become a loop with the client's scheme.
+        // Keep `https` in a redirect from HTTP to HTTPS on the public host. Using the client's scheme would cause a
+        // redirect loop.
         let site = match url.is_secure && !variables.origin.is_secure && url.is_at(variables.host) {
             true => format!("https://{}", variables.get(Variable::Host)),
             false => variables.site(),

@@ -83,7 +83,8 @@ impl Target {
         self.shares.iter().flat_map(|(group, _)| &group.backends)
     }
 
-    /// The backends that a request may get. `hashed` is the client if its hash is known and decides.
+    /// The backends that may receive a request. `hashed` is the client's address, if it is known and the scheduler
+    /// chooses by its hash.
     pub fn candidates(
         &self,
         listener: &Listener,

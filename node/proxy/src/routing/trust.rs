@@ -109,7 +109,7 @@ fn split_from_end(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (text, mut is_quoted) = (rest?, false);
         let found = (0..text.len()).rfind(|at| {
-            // No backslash precedes an opening mark, and one precedes every mark within the string.
+            // Within a string, a quotation mark after a backslash is escaped. Any other mark is the string's start.
             is_quoted ^= text[*at] == b'"' && !(is_quoted && text[..*at].ends_with(b"\\"));
             text[*at] == separator && !is_quoted
         });

@@ -1,8 +1,8 @@
 //! Tracks whether the proxy can use a backend. A health check cannot show this, because directors connect from other
 //! addresses, verify no certificates, and may use another protocol.
 //!
-//! A failed request only starts the proxy's own probes, and only those can mark the backend as unusable. A client could
-//! otherwise do so by requesting a path or a host that the backend refuses.
+//! A failed request only starts the proxy's own probes, and only failed probes mark the backend as unusable. Otherwise
+//! a client could get a backend marked by requesting a path or a host that the backend refuses.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;

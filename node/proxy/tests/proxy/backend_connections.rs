@@ -102,7 +102,7 @@ async fn unreachable_backend_times_out_but_paused_backend_does_not() {
     let backends = [Scripted::start().await, Scripted::start().await, Scripted::start().await];
     let mut proxies = backends.each_ref().map(|backend| Proxy::start(config([backend.spec()])));
 
-    // This backend's window stays closed until the others are given up.
+    // The first backend reads nothing, so its TCP window stays closed until the vanished backends have timed out.
     let mut uploader = proxies[0].connect().await;
     let size = 32 << 20;
     uploader.send(format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {size}\r\n\r\n")).await;

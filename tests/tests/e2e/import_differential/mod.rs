@@ -50,7 +50,7 @@ struct Program {
     command: fn(file: &Path, pid_file: &Path) -> Vec<String>,
     /// The number of seeds that run by default.
     seeds: u64,
-    /// The percentage of the probes that the program admits which Holdfast must admit too.
+    /// Holdfast must admit at least this percentage of the probes that the program admits.
     min_percent_admitted: usize,
     /// Whether the program's rules distinguish the spellings of a host or path. Holdfast must then treat each spelling as
     /// the program treats the usual one.

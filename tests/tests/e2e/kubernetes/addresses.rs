@@ -76,7 +76,7 @@ pub fn only_selected_classes_are_served(bed: &Testbed) -> Result<()> {
     };
     let (foreign, classless) = (create("example.com/other".into())?, create(Value::Null)?);
     let untouched = [foreign.object()?, classless.object()?];
-    // The controller receives the Services in order.
+    // The controller receives Services in order, so it has seen the first two once this third Service is served.
     bed.service("class", Policy::Cluster)?.wait_until_served()?;
     classless.expect_unserved()?;
     ensure!(classless.object()? == untouched[1], "the Service without a class was changed");

@@ -27,7 +27,7 @@ pub fn type_change_adds_and_removes_load_balancer(bed: &Testbed) -> Result<()> {
 
 pub fn port_changes_keep_address(bed: &Testbed) -> Result<()> {
     let _pod = bed.pod("ports", 1)?;
-    // Kubernetes allocates the lowest node ports last.
+    // These fixed node ports are free, because Kubernetes allocates the lowest node ports last.
     concurrently([(Policy::Cluster, 30001), (Policy::Local, 30002)], |(policy, node_port)| {
         let service = bed.service("ports", policy)?;
         let before = service.wait_until_served()?;

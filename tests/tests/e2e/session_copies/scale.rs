@@ -21,8 +21,8 @@ fn share_of_eight_directors_follows_copies() -> Result<()> {
     lab.down()
 }
 
-/// The longest round trip after the crash, without the time in the backend's socket. A lost datagram counts with the time
-/// from the crash until it was sent.
+/// The longest round trip after the crash, excluding the time in the backend's socket. For a lost datagram, the delay
+/// is the time from the crash until the datagram was sent.
 fn delay(flow: &[&Datagram], crash: SystemTime) -> Duration {
     let delays = flow.iter().filter_map(|datagram| {
         let sent = *datagram.sent.get().filter(|sent| **sent >= crash)?;

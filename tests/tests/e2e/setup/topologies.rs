@@ -310,7 +310,7 @@ fn policy_adds_communities_and_limits_a_vip_to_one_router() -> Result<()> {
         &d1.ok("echo '# a note' >>/etc/bird/bird.conf; holdfast setup")?,
         "nothing to change",
     );
-    // The other router does not make up for the limited VIP's session, and is not blamed for it.
+    // The second VIP is announced only to r2. Losing r2's session is therefore an outage, although r1 remains healthy.
     r2.ok("systemctl stop bird")?;
     fabric.wait_for_status(&[
         "OUTAGE",

@@ -14,7 +14,7 @@ use super::transfer::exchange_blocks;
 pub fn refusal_resets_or_is_retried(bed: &Testbed<'_>) -> Result<()> {
     let service = bed.add(IPV4, ALWAYS)?;
     let read = bed.connect(&service).and_then(|mut client| {
-        // A director would also reset the client after 15 s without an answer.
+        // Wait less than 15 s. After that time, a director resets the client even if the backend has not refused.
         client.set_read_timeout(Some(Duration::from_secs(10)))?;
         Ok(client.read_exact(&mut [0])?)
     });
@@ -109,7 +109,7 @@ pub fn each_segment_may_reach_another_director(bed: &Testbed<'_>) -> Result<()> 
 pub fn lost_segments_are_repeated(bed: &Testbed<'_>) -> Result<()> {
     let service = bed.add(IPV4, &format!("{ALWAYS}client-address = \"proxy-v2\""))?;
     let (listener, port) = (bed.listen(&service)?, service.vip.port());
-    // The connections stay open, so that the filters do not drop their last segments instead.
+    // Keep the connections open, so that a later filter does not drop their closing segments instead of its target.
     let mut open = Vec::new();
     let (syn, other) = ("tcp flags & syn != 0", "tcp flags & syn == 0");
     for (lost, netns, (end, flags), count, request) in [

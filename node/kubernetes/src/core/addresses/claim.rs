@@ -41,10 +41,12 @@ pub struct AddressClaim {
     pub needs_all_families: bool,
     pub requested: Vec<IpAddr>,
     pub pool: Option<String>,
-    /// The annotation of another load balancer that requests the addresses or the pool, unless Holdfast's does.
+    /// The name of another load balancer's annotation that requests the addresses or the pool. It is `None` if one of
+    /// Holdfast's annotations requests them too.
     pub foreign: Option<&'static str>,
     pub key: Option<String>,
-    /// Holdfast's key demands a common address. The other keys only permit it.
+    /// Whether Services with the same sharing key must share an address. Holdfast's annotation requires sharing,
+    /// whereas the annotations of other load balancers only permit it.
     pub must_share: bool,
     pub errors: Vec<String>,
     /// Whether an annotation for addresses is wrong or misspelt. The Service then keeps its addresses, and gets no others.

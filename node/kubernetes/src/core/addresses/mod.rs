@@ -4,7 +4,8 @@
 //! 2. requested addresses;
 //! 3. automatic addresses.
 //!
-//! Within a step, older Services come first. A Service that moves holds its old address until both sides have the new one.
+//! Within a step, older Services come first. A Service that changes its address holds the old address until both
+//! Holdfast and the Service's status have the new address.
 
 pub mod claim;
 pub mod pool;
@@ -384,7 +385,8 @@ impl Allocator<'_> {
         }
         result.vips.sort();
         result.is_pinned = self.is_pinned(index);
-        // Holdfast needs equal keys at all times, but Services change theirs one by one.
+        // Holdfast requires the same sharing key from all services on a VIP, but Services change their keys one at a
+        // time. Therefore prefer the key that the VIP's other services already have.
         let common = result
             .vips
             .iter()

@@ -84,7 +84,8 @@ impl Annotations {
         for (key, text) in own.filter(|(key, _)| !claim::KEYS.contains(key)) {
             if let Err(error) = parsed.add(key, text) {
                 errors.push(format!("annotation {PREFIX}{key}: {error}"));
-                // Whatever was meant, a mistake must not admit denied clients.
+                // Keep the running value of the most similar key, and also of `deny`, so that a misspelt annotation
+                // cannot admit denied clients.
                 let meant = closest(key, PERMITTED.iter().copied()).into_iter().chain(["deny"]);
                 wrong.extend(
                     meant.filter(|key| !all.contains_key(&format!("{PREFIX}{key}"))).chain([key]),
@@ -135,7 +136,8 @@ impl Annotations {
         Ok(())
     }
 
-    /// Restores the inherited values from a listener of the same protocol, on which some defaults depend.
+    /// Copies the inherited values from a running listener. That listener must have the same protocol, because some
+    /// defaults depend on the protocol.
     pub fn restore(&self, listener: &mut ListenerSpec, running: &ServiceSpec) {
         let Some(old) = running.listeners.iter().find(|old| old.protocol == listener.protocol)
         else {
@@ -149,7 +151,8 @@ impl Annotations {
     }
 
     fn inherit(&mut self, name: &str, running: &ServiceSpec) {
-        /// A key has its default in the items that it does not suit.
+        /// The key's running value. Prefers a non-default value, because the items to which the key does not apply have
+        /// the default.
         fn value<'t, T: Keys + Default + 't>(
             key: &str,
             items: impl Iterator<Item = &'t T>,
@@ -158,7 +161,8 @@ impl Annotations {
         }
         let (key, fields, old) = match name.strip_prefix("health.") {
             Some(key) => {
-                // The check of kube-proxy must follow the Service's fields.
+                // Do not inherit the type, port or path of a check of kube-proxy. They derive from the Service's
+                // fields.
                 let is_own = |health: &&HealthSpec| {
                     !matches!(key, "type" | "port" | "path") || health.check.path != "/healthz"
                 };

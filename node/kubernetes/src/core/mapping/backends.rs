@@ -18,8 +18,8 @@ use crate::core::scope::shorten;
 
 /// How suitable a pod or a node is for new sessions, from best to worst.
 ///
-/// The middle states become backup tiers. The directors then leave such a backend exactly when a better one has
-/// passed its check, which the controller cannot observe.
+/// The states between `Ready` and `Draining` become backup tiers. The directors then stop choosing a backend as soon as
+/// a better backend passes its health check. The controller cannot observe that moment itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
     Ready,
@@ -27,7 +27,7 @@ enum State {
     Leaving,
     /// The pods are terminating, but still serving.
     Terminating,
-    /// The node has no serving pod. Its check finds a new pod without the controller.
+    /// The node has no serving pod. If a pod starts there, the health check detects it without the controller's help.
     Spare,
     /// Only existing sessions continue.
     Draining,
@@ -95,9 +95,10 @@ pub fn fill(mut spec: ServiceSpec, inputs: &Inputs<'_>, warnings: &mut Vec<Notic
             ),
             Members::Pods => routable_pods(inputs, listener, family, warnings),
         };
-        // A backend that Holdfast does not have has no sessions to drain.
+        // Omit a draining backend that is not in Holdfast yet, because it has no sessions to drain.
         backends.retain(|backend| !backend.draining || known.contains(&backend.address));
-        // The Node of a replaced machine may still have the address of its successor.
+        // Keep the best backend for each address. After a machine is replaced, the old and the new Node may have the
+        // same address.
         backends.sort_by_key(|backend| {
             (backend.address, backend.draining, backend.backup, backend.priority)
         });
@@ -295,7 +296,8 @@ fn check_overrides(inputs: &Inputs<'_>, health: &HealthSpec, pods: State) -> Fie
         State::Terminating => {
             NumberSet::parse("200,503", &limits::HTTP_STATUS).ok().map(|set| ("status", set.into()))
         }
-        // The node must pass a new check before it returns. Adding and removing this key restarts the check at once.
+        // The node must pass a new check before it serves again. Adding or removing this override restarts the check at
+        // once.
         State::Spare | State::Draining => Some(("fall", Value::Number(1))),
         State::Ready | State::Leaving => None,
     };

@@ -36,7 +36,7 @@ pub struct Inputs<'a> {
     pub assignment: &'a Assignment,
     pub detour: Detour,
     pub withheld: Withheld,
-    /// Whether other services need the room of this one's surplus nodes.
+    /// Whether the owner is short of backends, so that this service must give up its surplus nodes.
     pub is_crowded: bool,
 }
 

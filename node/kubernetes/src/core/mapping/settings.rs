@@ -61,9 +61,9 @@ pub fn derive(
     spec
 }
 
-/// The checks to which the annotations apply. With `health.type`, they go to the application instead of kube-proxy.
-/// Beside a port that suits that type, a port of the other protocol keeps its default check, because it would fail the
-/// new one.
+/// The checks to which the annotations apply. With `health.type`, they test the application instead of kube-proxy. If
+/// the type suits only the TCP ports or only the UDP ports of a Service with both, the other ports keep their default
+/// check, because they would fail the new check.
 fn annotated_checks<'s>(
     spec: &'s mut ServiceSpec,
     given: &Annotations,
@@ -77,7 +77,7 @@ fn annotated_checks<'s>(
     for (listener, group) in pairs.filter(|(l, _)| protocol.is_none_or(|p| l.transport() == p)) {
         let check = &mut group.health.check;
         let mut node_port = None;
-        // A node serves the listener's own port only at the VIP.
+        // With direct server return, check the node port, because a node serves the listener's port only on the VIP.
         if implied.is_some() && listener.mode != FullNat {
             let port = ports.iter().find(|(p, port)| {
                 (*p, port.number()) == (listener.transport(), Some(listener.port))
@@ -215,8 +215,8 @@ impl Path {
             let missing = || format!("port {number} has no nodePort; set one");
             options.backend_port = Some(port.node_port.ok_or_else(missing)?);
         }
-        // Like kube-proxy, reject the clients of a Service without pods. Otherwise a drop lets them retry until a new
-        // backend has passed its check.
+        // Like kube-proxy, reject the clients of a Service without pods. If the Service has pods, keep the default of
+        // dropping packets, so that clients retry until a new backend has passed its check.
         if backends::serving_nodes(inputs).is_empty() {
             listener.options.no_backend = NoBackend::Reject;
         }
@@ -254,7 +254,8 @@ fn default_check(
     if check.kind == CheckType::Http {
         check.path = "/healthz".to_owned();
     }
-    // The second check comes from a LIP, which source ranges and network policies would block.
+    // Skip direct server return's additional check of the VIP. It connects from a LIP, which source ranges and network
+    // policies would block.
     check.skip_vip_check = listener.mode != FullNat;
     health
 }

@@ -20,7 +20,7 @@ const REFUSAL_RETRY: Duration = Duration::from_secs(30);
 /// By default, kube-proxy updates its rules at most once a second.
 const KUBE_PROXY_DELAY: Duration = Duration::from_millis(1_100);
 const EVENT_INTERVAL: Duration = Duration::from_secs(60);
-/// This interval limits a contest with another controller that writes the same status.
+/// Limits the rate of patches, in case another controller keeps overwriting the same status.
 const PATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The time that the directors get to check new backends before their results are requested.
@@ -47,7 +47,7 @@ pub struct Plan {
 pub struct Entry {
     pub service: Option<Box<Service>>,
     pub running: Option<ServiceDocument>,
-    /// It has no families unless the Service should be served.
+    /// The addresses that the Service requests. The claim has no address families if the Service should not be served.
     pub claim: AddressClaim,
     pub assignment: Assignment,
     /// The time of the last successful change. An earlier listing of the services is outdated for this entry.
@@ -183,7 +183,7 @@ impl Entry {
             let patch = plan.write.filter(|_| {
                 is_certain && is_current && self.patch_budget.take(PATCH_INTERVAL, now)
             });
-            // These warnings concern the patch, so they precede it.
+            // Record these warnings before sending the patch, because they are about that patch.
             let mut urgent = self
                 .events
                 .pending()
@@ -302,7 +302,8 @@ impl Entry {
         }
     }
 
-    /// Forgets the requests in progress, and what another leader may decide differently.
+    /// Forgets the requests in progress. Also resets the search for a path, because another leader may choose a
+    /// different path.
     pub fn abandon(&mut self) {
         (
             self.holdfast.in_progress,

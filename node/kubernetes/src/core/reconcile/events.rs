@@ -6,7 +6,8 @@ use crate::core::notice::{Notice, Reason};
 
 /// A lasting warning is repeated, because the API server deletes Events after an hour.
 const WARNING_REPEAT: Duration = Duration::from_secs(30 * 60);
-/// An obstacle is reported after this time, which exceeds the interval of the listings. Every new Service has one briefly.
+/// How long an obstacle must last before it is reported, because every new Service briefly has an obstacle. This time
+/// exceeds the interval between two listings.
 const GRACE: Duration = Duration::from_secs(8);
 
 #[derive(Default)]
@@ -18,7 +19,7 @@ pub struct Events {
     pub inherited: Option<String>,
     obstacle: Option<Reason>,
     reported: Vec<Notice>,
-    /// The Events that are no warnings, at most one for each reason.
+    /// The queued Events other than warnings, at most one for each reason.
     queued: Vec<Notice>,
     awaits_recovery: bool,
 }

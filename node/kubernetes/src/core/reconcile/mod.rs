@@ -32,7 +32,7 @@ use super::scope::{Scope, service_name, shorten};
 
 /// The number of requests in progress at which ordinary work waits. Urgent work may use twice as many.
 const MAX_REQUESTS: usize = 6;
-/// The number of dry runs in progress. They do not count as requests.
+/// The maximum number of dry runs in progress. They do not count towards `MAX_REQUESTS`.
 const MAX_TRIALS: usize = 4;
 
 /// The numbers of Services by their state.
@@ -354,7 +354,8 @@ impl Reconciler {
         let entry = self.entries.get_mut(name)?;
         let actions = entry.start(plan, now);
         self.timers.extend(entry.deadline().map(|at| (at, name.to_owned())));
-        // The entry of a deleted service stays until the next listing, because an earlier listing would revive it.
+        // Keep a deleted service's entry until a newer listing arrives. Without the entry, a listing that was requested
+        // before the deletion would add the service again.
         if entry.is_empty() && entry.changed_at < self.grant.as_ref().map(|(_, at)| *at) {
             self.entries.remove(name);
         }

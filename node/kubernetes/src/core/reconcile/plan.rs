@@ -45,7 +45,8 @@ impl Situation<'_> {
             foreign.spec.origin
         );
         let warnings = vec![Notice::new(Reason::NameInUse, &text)];
-        // A cluster that was restored from a backup still shows the address, and regains it after the removal.
+        // Keep the address in the status. If Kubernetes was restored from a backup, the Service regains that address
+        // once the operator has removed the old service.
         Plan {
             write: self.status(service, None, warnings.first(), None),
             warnings,
@@ -53,8 +54,9 @@ impl Situation<'_> {
         }
     }
 
-    /// Removes the status, the service and the finalizer, in this order. The service shows which addresses in the
-    /// status are Holdfast's. A status that cannot be written does not keep the service.
+    /// Removes the status, the service and the finalizer, in this order. The status comes first, because only the
+    /// service shows which addresses in the status are Holdfast's. If the status cannot be written, the service is
+    /// deleted anyway.
     fn release(&self) -> Plan {
         let (service, running) = (
             self.entry.service.as_deref(),
@@ -108,7 +110,8 @@ impl Situation<'_> {
     fn inputs<'s>(&'s self, service: &'s Service) -> Inputs<'s> {
         let Situation { options, grant, nodes, slices, entry, is_crowded, .. } = *self;
         let running = entry.running.as_ref().map(|running| &running.spec);
-        // No check would show that the pods of such a Service are unreachable.
+        // Without node ports and without a TCP port, no health check could show that the pods are unreachable. The
+        // Service therefore starts with the path through the nodes.
         let is_uncheckable = service.spec.allocate_load_balancer_node_ports == Some(false)
             && service.spec.ports.iter().all(|p| p.protocol != "TCP");
         let detour = entry

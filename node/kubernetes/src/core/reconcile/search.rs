@@ -40,7 +40,8 @@ impl Search {
         is_new
     }
 
-    /// The paths of a round, in order. A working service only returns to a better check, which ends no connection.
+    /// The paths to try in one round, in order. A working service may only switch back from the plain check to
+    /// kube-proxy's health port, because that change ends no connection.
     pub fn candidates(&self, current: Detour) -> Vec<Detour> {
         match self.problem() {
             _ if !self.is_current => Vec::new(),

@@ -121,7 +121,7 @@ impl Link {
             DirectorMessage::Explain { id, revision, front, query } => {
                 let Ok(slot) = answers.clone().try_reserve_owned() else { return };
                 let (server, mut outgoing) = (self.server.clone(), self.outgoing.clone());
-                // The question can overtake the configuration that the operator has just applied.
+                // Wait for the query's revision, because the query can arrive before a newly applied configuration.
                 tokio::spawn(timeout(SILENCE_LIMIT, async move {
                     if outgoing.wait_for(|state| state.report.revision >= revision).await.is_ok() {
                         slot.send(ProxyMessage::Explained {

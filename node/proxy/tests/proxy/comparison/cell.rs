@@ -208,7 +208,8 @@ impl<'a> Cell<'a> {
         endpoint::drop_packets(&SockRef::from(self.listener.as_ref().unwrap()));
     }
 
-    /// A backend waits beyond a failed attempt, for a retry or for the end of the client's exchange.
+    /// Whether a side has received the message up to `stage`. After an aborted attempt, the backend keeps waiting for a
+    /// retry or for the end of the client's exchange.
     fn has_reached(&self, side: Side, stage: Stage) -> bool {
         let has_ended =
             |side| self.stream(side, self.selected).is_some_and(|stream| stream.ending.is_some());

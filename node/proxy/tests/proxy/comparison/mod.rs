@@ -90,7 +90,7 @@ async fn run_row(
     for &route in &row.routes {
         let (addresses, certificates) = (setup.addresses(route), certificates.clone());
         let logs = running.directory.path().to_owned();
-        // A step must not be interrupted, because the next one may close its connection.
+        // Keep tokio's task budget from interrupting a step, because the next step may close the connection.
         cells.spawn_local(unconstrained(async move {
             let mut cell = Cell::new(row, route, addresses, &certificates).await;
             cell.run(addresses.proxy).await;

@@ -81,7 +81,7 @@ impl Testbed {
             |d: &Director| d.request(&format!("GET /v1/owners/{OWNER}"), None, Value::Null).ok();
         let document = self.lab.directors.iter().find_map(get).context("no director is running")?;
         let mut owner: OwnerDocument = serde_json::from_value(document)?;
-        // The cases compare what the controller has sent.
+        // Clear the problems that the directors report, because the cases compare only what the controller has sent.
         owner.services.iter_mut().for_each(|service| service.problem = None);
         Ok(owner)
     }

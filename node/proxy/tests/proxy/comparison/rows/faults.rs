@@ -57,14 +57,16 @@ fn backend() -> Vec<Row> {
     ];
     for (name, fault) in FAULTS.into_iter().chain([("sends GOAWAY", GoAway)]) {
         for (stage, before, after) in &stages {
-            // No frame can interrupt another one, and a close is the regular end of a response without a length.
+            // Skip the combinations that make no sense. An HTTP/2 frame cannot be sent in the middle of another frame,
+            // and a close is the regular end of a response without a length.
             let is_frame = matches!(fault, Cancel(_) | GoAway);
             if stage.contains("in a response's header") && is_frame
                 || stage.contains("until the close") && (is_frame || fault == Close)
             {
                 continue;
             }
-            // The backend answers a retry. A stalled backend would take its first request for one.
+            // The backend answers a retry, except after a stall, when it would mistake the original request for the
+            // retry.
             let retry = if fault == Stall { &[] } else { OK };
             rows.push(Row::new(
                 format!("backend {name} {stage}"),
@@ -128,7 +130,8 @@ fn client() -> Vec<Row> {
             let steps = [&before[..], &[Fail(Client, fault)], &after];
             let row = Row::new(format!("client {name} {stage}"), &steps);
             if has_request && fault == Close {
-                // After the last request, Holdfast takes a close for a half-close. Only a timeout ends a silent backend.
+                // After a client's last request, Holdfast treats a close as a half-close. If the backend stays silent,
+                // only a timeout ends the exchange.
                 let is_last = |route: &Route| route.client.version == Version::Http10;
                 let name = format!("client closes {stage} to its last request");
                 rows.push(Row::new(name, &steps).only(is_last).timing_out());
