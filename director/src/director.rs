@@ -271,15 +271,15 @@ impl Director {
         &self.sessions
     }
 
-    /// The hook that is called when a worker has queued a query. A young session calls it only while the consumer is
-    /// [dormant](Director::set_dormant), so the consumer must otherwise poll often. If a worker's ring of young sessions
-    /// overflows, a counter records each session that did not fit.
+    /// The hook that is called when a worker has queued a query. Queuing a young session calls the hook only while the
+    /// consumer is [dormant](Director::set_dormant), so the consumer must otherwise poll often. If a worker's ring of
+    /// young sessions overflows, a counter records each session that did not fit.
     pub fn on_queries(&self) -> &Hook {
         &self.consumer.wake
     }
 
-    /// Sets whether young sessions call [`Director::on_queries`]. After enabling this, poll once more before a long
-    /// wait, because a worker may just have queued a session.
+    /// Sets whether queuing a young session calls the hook [`Director::on_queries`]. After enabling this, poll once
+    /// more before a long wait, because a worker may just have queued a session.
     pub fn set_dormant(&self, dormant: bool) {
         self.consumer.dormant.store(dormant, Ordering::Relaxed);
     }
@@ -386,7 +386,8 @@ impl Director {
     }
 
     fn update_syn_maps(&self) {
-        // The tables are read under the lock, so that a concurrent call cannot restore older ones.
+        // Read the tables only after taking the lock, so that a concurrent call cannot overwrite the maps with older
+        // tables.
         let mut syns = self.syns.lock();
         let keys = self.sessions.cookie_keys.issuing();
         if let Err(error) = syns.update(self.tables(), keys, self.sessions.counter_slots()) {

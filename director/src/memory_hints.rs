@@ -38,7 +38,7 @@ pub(crate) fn prefer_huge_pages<T>(memory: &[T]) -> bool {
 /// blocks a processor for about 2 ms for each megabyte, which can expire heartbeats and BFD sessions. A map that reuses
 /// the freed pages takes a tenth of that time.
 pub(crate) fn prefault_kernel_memory(bytes: usize) {
-    // Each step holds a file descriptor until the end.
+    // Limit the number of steps to 64, because each step creates a map whose file descriptor stays open until the end.
     let step_bytes = (bytes / 64).max(4 << 20);
     let step = |_| aya::maps::Array::<_, u64>::create((step_bytes / 8) as u32, 0).ok();
     drop((0..bytes / step_bytes).map_while(step).collect::<Vec<_>>());

@@ -111,7 +111,7 @@ pub struct Core {
     young: Vec<Slot>,
     denials: DenialCache,
     limiter: Limiter,
-    /// Limits the cookies that are verified for the keys of open sessions.
+    /// Limits how many SYN cookies are verified for flow keys that already have an open session.
     guess_budget: PrefixBudget,
     /// Limits ICMP packet-too-big errors. Path MTU discovery depends on them, so they have their own budget, which
     /// neither other ICMP errors nor a single prefix can use up.
@@ -295,7 +295,8 @@ impl Core {
         if self.room.len() > 0 && ctx.waited.is_none() && !meta.opens() && self.room.contains(key) {
             match self.defer(ctx, frame.packet(), key) {
                 Ok(()) => return Verdict::Parked,
-                // With a session or a record to fall back on, reordering this packet is better than dropping it.
+                // The packet could not be queued. If this director has a session or a record for the flow, process the
+                // packet out of order rather than drop it.
                 Err(_)
                     if self.room.get(key).is_some_and(|flow| {
                         flow.query.known.is_some() || self.has_session_arrived(flow)

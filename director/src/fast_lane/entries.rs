@@ -212,7 +212,7 @@ impl FastLane {
         Some(index)
     }
 
-    /// Lets an entry's next packet overtake those that wait for a worker.
+    /// Allows an entry's next packet to overtake earlier packets that still wait for a worker.
     pub(crate) fn clear_order(&self, index: u32) {
         let Some(entry) = self.entry(index) else { return };
         let cleared = |word: u64| Some(word >> 32 << 32 | u64::from(CLEAR));

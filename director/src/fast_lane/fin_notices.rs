@@ -13,8 +13,9 @@ use super::FastLane;
 /// The capacity of a ring. If it is full, the XDP program passes FINs to the worker, which also wakes the worker.
 pub(crate) const FIN_NOTICES: usize = 256;
 
-/// The time, in milliseconds, for which a ring accepts notices after the worker has read it. The notices of a daemon
-/// that dies are lost, and their sessions stay until they expire, so the time is just above a worker's short sleep.
+/// The time, in milliseconds, for which a ring accepts notices after the worker has last read it. It is only just
+/// longer than a worker's short sleep, because unread notices are lost if the daemon dies, and their sessions then stay
+/// until they expire.
 const ACCEPT_MS: u64 = 25;
 
 const NOTICE_WORDS: usize = 5;

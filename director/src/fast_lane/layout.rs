@@ -117,8 +117,8 @@ pub(super) mod state {
 /// A state of [`word::ORDER`]: any packet in flight on the queue may belong to this direction.
 pub(super) const UNKNOWN: u32 = 0;
 
-/// Added to [`word::ORDER`] for each consecutive packet that was passed to the worker. The bits below are the low bits of
-/// the last such packet's ticket.
+/// Added to [`word::ORDER`] for each consecutive packet that was passed to the worker. The word's low 16 bits hold the
+/// low bits of the latest packet's ticket.
 pub(super) const TICKETED: u32 = 1 << 16;
 
 /// A state of [`word::ORDER`]: the worker holds no packet of this direction.

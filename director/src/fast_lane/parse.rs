@@ -34,7 +34,7 @@ pub(super) fn is_v6(frame: &[u8]) -> bool {
         .is_some_and(|link| be16!(link, 12) == ethernet::TYPE_IPV6)
 }
 
-/// Reads the key that a frame has if it is valid. Also returns the bytes from the IP header on.
+/// Reads a frame's flow key without fully validating the frame. Also returns the bytes from the IP header on.
 #[inline(always)]
 pub(super) fn flow_key(frame: &[u8], is_v6: bool) -> Option<(FlowKey, &[u8])> {
     let ip = frame.get(ethernet::HEADER_LEN..)?;

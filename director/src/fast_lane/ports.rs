@@ -31,7 +31,8 @@ impl FastLane {
         PortEntry { index: indexes as u32, mac, accepts_xdp: indexes >> 32 != 0 }
     }
 
-    /// Sets the interface of a port. Returns false if the programs could not distinguish it from another port's.
+    /// Sets the interface of a port. Returns false if the BPF programs could not distinguish this interface from
+    /// another port's interface.
     pub(crate) fn set_port(&self, port: u8, entry: PortEntry) -> bool {
         let PortEntry { index, mac: [a, b, c, d, e, f], accepts_xdp } = entry;
         let (word, position) =

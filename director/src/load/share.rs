@@ -56,7 +56,8 @@ impl AtomicRule {
 }
 
 impl Load {
-    /// Changes this director's share. An existing session follows at its next transition or recount.
+    /// Changes the rule for this director's share. The new rule applies to an existing session at its next transition
+    /// or recount.
     pub fn set_share_rule(&self, rule: &ShareRule) {
         self.rule.owners.iter().zip(&rule.owners).for_each(|(to, id)| to.store(id.0, Relaxed));
         self.rule.shards.store(rule.shards.0, Relaxed);
@@ -89,8 +90,8 @@ impl Load {
     }
 }
 
-/// The client cells that this director has reported. They are too many for one report, so a report has the cells that
-/// have changed, and repeats a range of the others.
+/// The client cells that this director has reported. They do not all fit into one report, so each report contains the
+/// changed cells and repeats one range of the other cells.
 #[derive(Default)]
 pub struct SentClients {
     counts: BTreeMap<u64, [u32; 2]>,

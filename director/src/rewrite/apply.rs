@@ -3,7 +3,8 @@
 //! Checksums are updated incrementally (RFC 1624), so a packet that arrived damaged still has a wrong checksum when it
 //! leaves. Translation between IPv4 and IPv6 follows RFC 7915 sections 4.1, 5.1 and 5.1.1.
 //!
-//! Steps that are not inlined receive copies, because a reference would force the whole rewrite into memory.
+//! Functions that are not inlined take the rewrite's fields by value, because a reference would force the compiler to
+//! store the whole rewrite in memory.
 
 use holdfast_schema::flow::{Addr, Protocol};
 

@@ -1,5 +1,6 @@
-//! Joins the two handshakes of a session that began with a [SYN cookie](crate::syn_cookie). The client knows the cookie as
-//! the backend's initial sequence number, and a fixed window scale as the backend's scale.
+//! Joins the two handshakes of a session that began with a [SYN cookie](crate::syn_cookie). The client takes the cookie
+//! for the backend's initial sequence number, and was given a fixed window scale. The backend chooses its own values,
+//! so sequence numbers and windows must be translated.
 
 use super::shift::edit_sack_edges;
 use crate::syn_cookie::Cookie;
@@ -27,7 +28,8 @@ impl Splice {
         u16::try_from(scaled).unwrap_or(u16::MAX)
     }
 
-    /// Edits a segment. A SYN opens another connection, and stays as it is. Returns `None` if the options are malformed.
+    /// Edits a segment. A SYN is left unchanged, because it opens another connection. Returns `None` if the options are
+    /// malformed.
     #[inline(always)]
     pub(super) fn apply(self, segment: &mut [u8], from_backend: bool) -> Option<()> {
         let header: &mut [u8; tcp::HEADER_LEN] = segment.first_chunk_mut()?;

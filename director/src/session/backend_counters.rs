@@ -86,14 +86,14 @@ impl SessionTable {
         self.counter_slots.count_opened(self.counter_slot(slot));
     }
 
-    /// Returns a state word in which `IN_SHARE` follows the current rule.
+    /// Returns the state word `bits`, with `IN_SHARE` set or cleared according to the current `ShareRule`.
     #[inline]
     pub(super) fn with_share(&self, record: Record<'_>, bits: u64) -> u64 {
         let (rule, has) = (&self.load.rule, |mask| bits & mask == mask);
         let in_share = if rule.is_empty() {
             false
         } else if has(state::ACKED | state::ADOPTED) {
-            // The session stays in its previous share until the adoption is sent to the store.
+            // Leave `IN_SHARE` unchanged for an adopted session until the adoption has been sent to the store.
             has(state::IN_SHARE)
         } else {
             let replaces_owner = |shard| rule.replaces(record.owner(), shard);

@@ -106,7 +106,7 @@ impl SessionTable {
         }
     }
 
-    /// Lets a session's next packets in the fast lane overtake those that wait for a worker.
+    /// Allows a session's next packets in the fast lane to overtake earlier packets that still wait for a worker.
     pub(crate) fn permit_overtaking(&self, slot: Slot) {
         let Some(fast_lane) = self.fast_lane() else { return };
         let entries = self.record(slot).0[word::FLOW_ENTRIES].load(Ordering::Acquire);

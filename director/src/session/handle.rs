@@ -93,7 +93,7 @@ impl Session<'_> {
         self.record.cookie()
     }
 
-    /// Stores the backend's answer to a cookie session's SYN, unless an answer is known.
+    /// Stores the backend's answer to a cookie session's SYN, unless the session already has an answer.
     pub(crate) fn learn_cookie(&self, answered: Cookie) {
         self.record.learn_cookie(answered);
     }

@@ -21,7 +21,8 @@ const TIMESTAMPS: usize = 8_192;
 /// Timestamps from the session table's clock, indexed by the hash of a key.
 pub(super) struct RegistrationTimes {
     timestamps: Box<[AtomicU64]>,
-    /// Hashes of the latest keys. Unlike the timestamps, they distinguish a registered key from a forged one.
+    /// Hashes of the most recently registered keys. Unlike the timestamps, the hashes distinguish a registered key from
+    /// a forged key.
     fingerprints: Fingerprints,
     hasher: RandomState,
 }
@@ -54,7 +55,8 @@ impl SessionTable {
         self.registrations.fingerprints.remove(key);
     }
 
-    /// Whether a session was registered for this key. A later registration of another key may erase that fact.
+    /// Whether a session was registered for this key. False negatives are possible, because registering another key may
+    /// overwrite this key's fingerprint.
     pub fn was_registered(&self, key: &FlowKey) -> bool {
         self.registrations.fingerprints.contains(key)
     }

@@ -28,7 +28,8 @@ pub struct PassCounts {
     pub expiring: u64,
 }
 
-/// The counts that include a session, with one bit for each field of [`PassCounts`], in the order of the fields.
+/// The set of counters in which a session is counted, with one bit for each field of [`PassCounts`], in the order of
+/// the fields.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Categories(u8);
 

@@ -60,7 +60,8 @@ pub struct TableHooks {
     pub reregistration: Hook,
     /// Called when a SYN flood begins on a listener.
     pub flood: Hook,
-    /// Called when a duplicate has queued a reset. Other resets come from workers, which send them before they sleep.
+    /// Called when a reset is queued for a duplicate session. Other resets need no hook, because workers queue them and
+    /// send them before they sleep.
     pub(crate) reset: Hook,
 }
 
@@ -209,7 +210,8 @@ impl SessionTable {
 
     /// Sets the result of [`SessionTable::shards_with_quorum`].
     pub fn set_shards_with_quorum(&self, shards: ShardSet) {
-        // Workers read the neighbouring fields for each packet, so an unchanged value is not written.
+        // Write only if the value has changed, because a write invalidates the cache line, and workers read the
+        // neighbouring fields for each packet.
         if self.shards_with_quorum() != shards {
             self.shards_with_quorum.store(shards.0, Ordering::Relaxed);
         }

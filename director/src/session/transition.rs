@@ -36,7 +36,7 @@ pub(super) enum Transition {
     OwnerConfirmed,
     /// The local sequence numbers are far from the replicated ones.
     SeqDrifted,
-    /// The session becomes tentative. It must still count as half-open.
+    /// The session becomes tentative. Apply this only to a session that still counts as half-open.
     Tentative,
     /// The session is no longer tentative.
     Confirmed,
@@ -176,7 +176,8 @@ fn derive(bits: u64) -> u64 {
         bits &= !state::TENTATIVE;
     }
     let is_tentative = bits & state::TENTATIVE != 0;
-    // An update of the store cannot carry a backend's answer to a cookie session, so the creation must include it.
+    // Do not replicate a cookie session before its backend has answered. The answer must be part of the session's
+    // creation in the store, because a later update cannot carry it.
     if bits & exempt == 0 && !is_tentative && !flags.closing() && !flags.awaits_backend() {
         bits |= state::UNREPLICATED;
     }

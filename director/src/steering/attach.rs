@@ -87,7 +87,8 @@ impl Programs {
         Some(map.fd().as_fd())
     }
 
-    /// Attaches to a card's driver. If one of a previous process's links is there, its program is replaced atomically.
+    /// Attaches the XDP program in a card's driver. If a previous process's link is still attached to the card, that
+    /// link's program is replaced atomically.
     pub(crate) fn attach_native(
         &mut self,
         interface: &Interface,
@@ -160,7 +161,8 @@ impl Programs {
 
     fn add_filter(&mut self, interface: &str, name: &str) -> Result<(), ProgramError> {
         let program: &mut SchedClassifier = self.program(name)?.try_into()?;
-        // The qdisc may exist already, and so may the filter of a previous process.
+        // Add the qdisc, and remove any filter of a previous process. Ignore errors, because the qdisc may exist
+        // already and there may be no old filter.
         let _ = tc::qdisc_add_clsact(interface);
         let _ = tc::qdisc_detach_program(interface, TcAttachType::Ingress, name);
         let mut attach = |priority| {
@@ -171,17 +173,18 @@ impl Programs {
                 TcAttachOptions::Netlink(options),
             )
         };
-        // Filters of different kinds cannot share a priority.
+        // Try successive priorities, because attaching fails if a filter of another kind already has the priority.
         let mut link = attach(1);
         for priority in 2..=64 {
             link = link.or_else(|_| attach(priority));
         }
-        // Aya would remove the filter together with the program.
+        // Leak the link, because Aya would otherwise remove the filter when the program is dropped.
         program.take_link(link?).map(std::mem::forget)
     }
 }
 
-/// Whether a link, or else a classic filter, is still in place. Other programs can remove both.
+/// Whether `link` is still attached to the interface. If `link` is `None`, checks the classic filter instead. Other
+/// programs can remove either.
 pub(crate) fn is_attached(interface: &Interface, link: Option<&OwnedFd>) -> bool {
     match link {
         Some(link) => link_interface(link.as_fd()).map(|index| index == interface.index()),
@@ -193,7 +196,8 @@ pub(crate) fn is_attached(interface: &Interface, link: Option<&OwnedFd>) -> bool
 /// Removes the director's classic filter from an interface, if there is one.
 pub(crate) fn remove_filter(interface: &Interface) {
     if tc::qdisc_detach_program(interface.name(), TcAttachType::Ingress, FILTER).is_ok() {
-        // The request fails if the interface has the qdisc `ingress`, which is not the director's.
+        // Ignore errors. The removal fails if the interface has an `ingress` qdisc instead of `clsact`, and the
+        // director did not create that qdisc.
         let _ = remove_unused_clsact(interface.index());
     }
 }
@@ -209,7 +213,8 @@ pub fn remove_leftovers(interfaces: &[&str]) -> Result<(), XdpError> {
     Ok(())
 }
 
-/// `EBUSY` reports another native program, and `EEXIST` a generic one.
+/// Whether attaching failed because the interface already has an XDP program: `EBUSY` for a native program, and
+/// `EEXIST` for a generic program.
 fn is_occupied(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EBUSY | libc::EEXIST))
 }

@@ -73,7 +73,8 @@ pub struct SteerCounters {
     pub dropped_vlan: u64,
     /// Frames that were dropped because their listener denies the client.
     pub dropped_denied: u64,
-    /// Frames that a program could not send, or that the driver did not send, if the driver counts them.
+    /// Frames that a BPF program could not send. Also includes the frames that the driver did not send, if the driver
+    /// counts those.
     pub unsent: u64,
     /// Frames that the private pair has dropped.
     pub dropped_in_pair: u64,

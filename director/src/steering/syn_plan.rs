@@ -108,7 +108,8 @@ impl Plan {
                 plan.add_ports(listener, index);
             }
         }
-        // A listener with a single port takes precedence over a range, even if only the range is defended.
+        // A single-port listener takes precedence over a port range, so overwrite the entry of its port. Do so even if
+        // the listener is not in the plan, because the range's defence would otherwise handle its SYNs.
         for (position, listener) in tables.listeners().iter().enumerate() {
             if listener.protocol == Protocol::Tcp
                 && listener.options.ports.is_none()
@@ -122,7 +123,8 @@ impl Plan {
         plan
     }
 
-    /// Whether the plan still has each listener's offer, which can change without a change of the tables.
+    /// Whether the plan still has each listener's current window and MSS (see `offer`). These can change while the
+    /// tables stay the same.
     pub(super) fn has_current_offers(&self, tables: &ForwardingTables, defended: &[usize]) -> bool {
         let listeners = defended.iter().map(|position| &tables.listeners()[*position]);
         listeners.zip(&self.listeners).all(|(listener, [_, planned, ..])| {
@@ -156,14 +158,15 @@ impl Plan {
         let first_slot = self.first_slots.get(&group).copied().unwrap_or(self.slots.len());
         let fits = first_slot + slots.len() <= SYN_SLOTS
             && first_target + schedule.eligible().len() <= SYN_TARGETS;
-        // Only the workers edit options.
+        // Leave listeners with `mss` to the workers, because the XDP program does not edit a SYN's TCP options.
         if !fits || slots.is_empty() || options.mss.is_some() || !options.fast_lane {
             return None;
         }
         if self.first_slots.insert(group, first_slot).is_none() {
             self.slots.extend_from_slice(slots);
         }
-        // An empty target has an MTU of 0, which passes its SYNs to the workers.
+        // Use an all-zero target for a backend that cannot be encoded. Its MTU of 0 makes the XDP program pass that
+        // backend's SYNs to the workers.
         let encode = |(id, _): &_| target(tables, counters, listener, *id).unwrap_or([0; 64]);
         self.targets.extend(schedule.eligible().iter().map(encode));
         let port_mask = if options.scheduler == Scheduler::SourceHash { 0 } else { 0xffff };

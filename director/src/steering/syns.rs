@@ -56,8 +56,8 @@ impl SynMaps {
         }
     }
 
-    /// Writes the plan and the key, if they have changed. The workers handle all SYNs meanwhile. After an error they
-    /// continue to do so, until a later call succeeds.
+    /// Writes the plan and the key, if they have changed. The workers handle all SYNs during the write. If the write
+    /// fails, they keep handling all SYNs until a later call succeeds.
     pub(crate) fn update(
         &mut self,
         tables: Arc<ForwardingTables>,

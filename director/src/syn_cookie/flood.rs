@@ -13,8 +13,9 @@ use parking_lot::Mutex;
 
 use super::offer::Offer;
 
-/// The number of incomplete handshakes within a second that starts the defence. The handshakes that were completed in the
-/// previous second are added, because a busy listener with distant clients has that many in progress.
+/// The number of incomplete handshakes within a second that starts the defence. The threshold is raised by the number
+/// of handshakes completed in the previous second, because a busy listener with distant clients has that many in
+/// progress.
 const START_THRESHOLD: i64 = 512;
 
 /// Like `START_THRESHOLD`, for a *heavy* flood, which needs more cookies than the workers can remember. A flood stops
@@ -28,7 +29,8 @@ const CONTINUE_RATE: u64 = 100;
 /// starts if at least this many SYN-ACKs a second, and at least half of all SYN-ACKs, stay unanswered.
 const LIMITED_RATE: u64 = 5;
 
-/// The number of reviews that must find a flood before it is reported. A burst of real connections lasts for only one.
+/// The number of reviews that must find a flood before it is reported. A burst of real connections shows up in only one
+/// review.
 const CONFIRMING_REVIEWS: u32 = 2;
 
 /// The defence ends after this many milliseconds without a flood.
@@ -45,7 +47,7 @@ const MIN_REVIEW_MS: u64 = 900;
 pub struct SynCounts {
     /// SYNs that were answered with a cookie or, without full NAT, forwarded without a session.
     pub stateless: u64,
-    /// Handshakes of such SYNs that a client has completed.
+    /// The handshakes counted in `stateless` that a client has completed.
     pub accepted: u64,
     /// Segments without a session or a valid cookie that arrived while the listener issued cookies.
     pub rejected: u64,
@@ -120,7 +122,7 @@ impl FloodWatch {
         self.heavy.load(Relaxed) || self.is_overloading()
     }
 
-    /// Whether a flood has outlasted any burst of real connections, and continues.
+    /// Whether a flood is still going on and has lasted too long to be a burst of real connections.
     pub(crate) fn is_confirmed(&self) -> bool {
         self.confirmed.load(Relaxed)
     }
@@ -219,8 +221,8 @@ impl FloodWatch {
         self.overloading.fetch_and(is_confirmed, Relaxed);
     }
 
-    /// Starts the defences against a flood that is spread over a director's listeners, or over the directors. Each part may
-    /// stay below the threshold, but all parts share the pool of half-open sessions and the witnesses.
+    /// Starts the defences against a flood that is spread over several listeners or directors. Each part of the flood
+    /// may stay below the threshold, but the parts add up in the pool of half-open sessions and on the witnesses.
     pub(crate) fn review_together<'w>(all: impl Iterator<Item = &'w FloodWatch> + Clone) {
         let suspects = all.filter(|watch| watch.review.lock().is_suspect);
         let (count, total) = suspects

@@ -13,7 +13,8 @@ const MIN_MSS: u16 = 536;
 /// connection.
 const MIN_WINDOW: u16 = 1_024;
 
-/// The director holds at most this much data until the backend has answered.
+/// The largest window that a cookie announces. It limits the data that the director must hold until the backend has
+/// answered.
 const MAX_WINDOW: u16 = 14_600;
 
 const WORDS: usize = 64;
@@ -44,7 +45,8 @@ impl Offer {
         (&self.answered[backend.0 as usize / 64 % WORDS], 1 << (backend.0 % 64))
     }
 
-    /// Records a SYN-ACK, in which 0 stands for an unknown value. Returns whether the offer has shrunk.
+    /// Records the MSS and window of a backend's SYN-ACK. Pass 0 for an unknown value. Returns whether the offer has
+    /// shrunk.
     pub(crate) fn learn(&self, backend: BackendId, mss: u16, window: u16) -> bool {
         let lower = |cell: &AtomicU16, value: u16, min: u16| {
             let new = value.max(min);

@@ -38,7 +38,8 @@ impl SynOptions {
         found
     }
 
-    /// Packs a client's options into seven bits: the scale (0 to 3), the segment size (4 and 5) and SACK (6).
+    /// Packs a client's options into seven bits: the window scale (bits 0 to 3), the segment size (bits 4 and 5) and
+    /// SACK (bit 6).
     pub(super) fn pack(self, is_v6: bool) -> u8 {
         let size = SEGMENT_SIZES[usize::from(is_v6)].iter().rposition(|size| *size <= self.mss);
         self.scale.unwrap_or(NO_SCALE) | (size.unwrap_or(0) as u8) << 4 | u8::from(self.sack) << 6

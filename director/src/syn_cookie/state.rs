@@ -14,7 +14,8 @@ use super::{SynOptions, WINDOW_SCALE};
 const CLIENT_OPTIONS: u32 = 0x7f;
 /// The offset of the four bits that hold the backend's window scale.
 const BACKEND_SCALE_SHIFT: u32 = 8;
-/// The backend has answered. The answer only adds bits, as [`SessionRecord::merge`] requires.
+/// Set once the backend has answered. Recording the answer sets bits but never clears any, as [`SessionRecord::merge`]
+/// requires.
 const ANSWERED: u32 = 1 << 12;
 /// The offset of the 16 bits that hold the [segment limit](Cookie::segment_limit), or 0.
 const LIMIT_SHIFT: u32 = 16;
@@ -83,7 +84,8 @@ impl Cookie {
         let scale = |offset: u32| (self.options >> offset & 15) as u8;
         match (scale(0), scale(BACKEND_SCALE_SHIFT), from_backend) {
             (NO_SCALE, ..) => 0,
-            // The client scales its windows, although the backend has declined the option.
+            // The client has negotiated window scaling with the director, but the backend has declined it. Convert the
+            // client's windows to unscaled values.
             (client, NO_SCALE, false) => client.cast_signed(),
             (_, NO_SCALE, true) => -WINDOW_SCALE.cast_signed(),
             (_, _, false) => 0,

@@ -1,6 +1,7 @@
-//! Finds the VIP and port that a `dnat` backend's TCP segment replies for, without a session.
+//! Finds the VIP and port to which a `dnat` backend's TCP segment belongs, without using a session.
 //!
-//! A listener is *ambiguous* if a backend's address and port serve several of its ports, or another `dnat` listener too.
+//! A listener is *ambiguous* if one backend address and port serve several of the listener's ports, or also serve
+//! another `dnat` listener.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

@@ -11,7 +11,8 @@ use holdfast_schema::cluster::{BackendId, ClusterState, Drain, GroupId, Listener
 
 use super::forwarding::ForwardingTables;
 
-/// A director's permission to forward to the active backend of a group. Its end changes without new tables.
+/// A director's permission to forward to the active backend of a group. Its end time can change without a rebuild of
+/// the tables.
 #[derive(Debug)]
 pub struct Lease {
     /// The active backend.
@@ -52,7 +53,7 @@ pub(crate) enum Fence {
 /// A `drain-deadline`.
 struct Deadline {
     duration_ms: u32,
-    /// The stored countdown, from format 10.
+    /// The drain's countdown in the cluster state, which stores it from format 10 on.
     stored: Option<Drain>,
     at_ms: u64,
 }
@@ -134,7 +135,8 @@ impl ForwardingTables {
         if let Some(deadline) = self.fences.deadlines.get(&backend).filter(|d| now_ms >= d.at_ms) {
             return Some(Fence::Ended { since_ms: deadline.at_ms });
         }
-        // Another director may have opened the session with a backend that these tables do not have yet.
+        // Fall back to the listener's group if the backend is unknown. Another director may have opened the session
+        // with a backend that these tables do not have yet.
         let group = self
             .backend(backend)
             .map(|b| b.group)
@@ -151,7 +153,7 @@ impl ForwardingTables {
         self.dead.iter().chain(self.draining_since.keys()).copied()
     }
 
-    /// The backends for which this director has a lease, which may have ended.
+    /// The backends for which this director has a lease, including leases that have expired.
     pub(crate) fn leased_backends(&self) -> impl Iterator<Item = BackendId> + Clone {
         self.fences.leases.values().flatten().map(|lease| lease.backend)
     }

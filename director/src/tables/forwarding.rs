@@ -124,7 +124,8 @@ pub struct BackendEntry {
     pub vanished: bool,
     /// Whether the backend is healthy in the health version that the tables were built from.
     pub healthy: bool,
-    /// Whether the backend is in the tier that serves. With `single-active`, only the active backend is.
+    /// Whether the backend is in the tier that currently serves its group. With `single-active`, this is true only for
+    /// the active backend.
     pub in_serving_tier: bool,
     /// The number of open sessions at which the schedulers skip the backend.
     pub max_connections: Option<u32>,

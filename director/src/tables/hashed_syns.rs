@@ -85,7 +85,7 @@ impl ForwardingTables {
         }
     }
 
-    /// Notes for how long each listener's hash has been unchanged.
+    /// Records how long each listener's mapping from hash values to backends has been unchanged.
     pub(super) fn review_hashes(&self, now_ms: u64, is_current: bool) {
         for listener in self.listeners.iter().filter(|l| l.mode != ForwardingMode::FullNat) {
             let choice = &listener.hashing.choice;

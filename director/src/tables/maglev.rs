@@ -94,7 +94,8 @@ impl Maglev {
                 }
                 permutation.credit -= max_weight;
                 while slots[permutation.next_slot] != FREE {
-                    // Both terms are below `size`, and a division would take most of the build's time.
+                    // Wrap around by subtracting, because `%` would take most of the build's time. One subtraction
+                    // suffices, because both terms are below `size`.
                     let next = permutation.next_slot + permutation.step;
                     permutation.next_slot = if next < size { next } else { next - size };
                 }

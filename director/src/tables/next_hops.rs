@@ -34,7 +34,8 @@ impl NextHop {
 pub enum Route {
     /// The prefix is unreachable: the route uses another interface, or its gateway or backend does not answer.
     Unusable,
-    /// The flow's hash selects one of these gateways. They have one MTU, and are repeated in proportion to their weights.
+    /// The flow's hash selects one of these gateways. All have the same MTU, and each is repeated in proportion to its
+    /// weight.
     Gateway(Arc<[NextHop]>),
     /// Packets go directly to the neighbour. The daemon keeps the neighbour's MAC address current.
     Neighbour(NextHop),

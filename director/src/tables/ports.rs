@@ -129,7 +129,7 @@ impl PortCursors {
         PortGrant { usable, confined: pool.confined.load(Ordering::Relaxed) }
     }
 
-    /// Records the number of sessions in a class whose ports are hard to find.
+    /// Records the number of sessions in a class in which a search for a free port needed many tries.
     pub fn note_load(&self, protocol: Protocol, class_used: u32) {
         let peak = &self.pools[protocol_index(protocol)].peak;
         let (before, grant) = (peak.fetch_max(class_used, Ordering::Relaxed), self.grant(protocol));

@@ -5,7 +5,8 @@ use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::limits;
 use parking_lot::Mutex;
 
-/// The number of copies. A copy is needed for one round trip, or for a second if the backend is silent.
+/// The number of SYN copies that can be stored. Each copy is needed for one round trip, or for one second if the
+/// backend is silent.
 const COPIES: usize = 16_384;
 /// The size of the largest SYN that is copied: Ethernet, IPv6 and TCP headers with all options, but no data.
 const MAX_FRAME_BYTES: usize = 14 + 40 + 60;

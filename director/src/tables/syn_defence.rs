@@ -53,9 +53,9 @@ impl ForwardingTables {
         automatic.filter(|l| l.has_stateless_syns()).map(|l| l.id).collect()
     }
 
-    /// Call this every second, and when an argument or the tables change. `elsewhere` holds the
-    /// [listeners](Self::defending_listeners) of the other directors, and `is_current` states whether this director receives
-    /// all replicated sessions.
+    /// Updates the state of the listeners' SYN defences. Call this every second, and when an argument or the tables
+    /// change. `elsewhere` holds the [listeners](Self::defending_listeners) that other directors defend, and
+    /// `is_current` states whether this director receives all replicated sessions.
     pub fn review_defences(&self, now_ms: u64, elsewhere: &BTreeSet<ListenerId>, is_current: bool) {
         self.listeners.iter().for_each(|l| l.flood.set_elsewhere(elsewhere.contains(&l.id)));
         FloodWatch::review_together(self.listeners.iter().map(|listener| &*listener.flood));

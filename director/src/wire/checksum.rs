@@ -20,7 +20,8 @@ pub fn sum(bytes: &[u8]) -> u64 {
 /// Folds a sum to 16 bits with end-around carry.
 #[inline]
 pub fn fold(total: u64) -> u16 {
-    // Adding a number to its rotation leaves the sum of its halves, with the end-around carry, in the high half.
+    // Each step adds the value to a copy with its halves swapped. The high half of the result is the sum of both
+    // halves, including the end-around carry.
     let half = (total.wrapping_add(total.rotate_left(32)) >> 32) as u32;
     (half.wrapping_add(half.rotate_left(16)) >> 16) as u16
 }

@@ -87,7 +87,8 @@ impl Control {
         }
     }
 
-    /// Closes the sockets of a worker that has ended. Wakers may keep this value alive.
+    /// Closes the sockets of a worker that has ended. They are closed explicitly, because a `Waker` may keep this
+    /// `Control` alive.
     pub(super) fn close(&self) {
         self.new_channels.lock().clear();
         self.endpoints.store(Arc::default());

@@ -201,7 +201,7 @@ impl PacketCore for Forwarder {
             let Some(check) = self.shared.checks.pop() else { break };
             self.core.check_reach(tables, now_ns, &check, release);
         }
-        // Timers recover from the loss of these resets and probes.
+        // Ignore failures to send these resets and probes, because timers recover from their loss.
         let send_once = &mut |frame: &mut Frame<'_>, verdict| {
             observer.released(tables, now_ns, frame.packet(), verdict);
             let _ = send(frame.packet());

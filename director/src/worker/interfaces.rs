@@ -86,7 +86,8 @@ pub(super) struct Interfaces {
     pub(super) keeper: Keeper,
     /// The links of the previous process, until they have been replaced.
     pub(super) previous: Vec<OwnedFd>,
-    /// Sockets that a worker may still use. A worker must not close them, because that takes milliseconds.
+    /// Retired sockets that a worker may still use. They are kept here so that a worker never drops the last reference,
+    /// because closing a socket takes milliseconds.
     pub(super) retired: Vec<Arc<Endpoint>>,
     pub(super) disabled: Vec<DisabledFeatures>,
 }
@@ -113,7 +114,8 @@ impl Interfaces {
 
     /// Detaches from all interfaces, even if another process holds the links.
     pub(super) fn detach_all(&mut self, ports: &mut [Port]) {
-        // After a failure, the programs stay attached until the last holder has exited.
+        // If clearing the keeper fails, the programs stay attached until the last process that holds the links has
+        // exited.
         let _ = self.keeper.set(std::iter::empty());
         ports.iter_mut().for_each(|port| self.detach(port));
         self.disabled.iter_mut().rev().for_each(DisabledFeatures::restore);
@@ -170,7 +172,7 @@ impl Interfaces {
             port.attachment = Some(Attachment { interface: interface.clone(), mode, link });
         }
         if port.is_native() {
-            // Attaching can add queues, as it does with virtio_net.
+            // Match the sockets to the queues again, because attaching can add queues, as it does with virtio_net.
             self.open_sockets(port, &interface)?;
             self.check_unsent(port, &interface);
         }
@@ -223,7 +225,7 @@ impl Interfaces {
         if interface.crashes_on_xdp_tx() {
             self.fast_lane.close("virtio_net would crash the kernel, because it uses more queues than there are processors");
         }
-        // The sockets come first, so that the program drops no frame.
+        // Open the sockets before attaching the program, which would otherwise drop frames for lack of a socket.
         let link = self.open_sockets(port, interface).and_then(|()| {
             let mut disabled = interface.prepare_for_xdp();
             let link = self.programs.lock().attach_native(interface, &mut self.previous);
@@ -272,7 +274,7 @@ impl Interfaces {
         }
     }
 
-    /// Closes the fast lane if the driver does not send its packets.
+    /// Disables the fast lane if the driver fails to transmit the fast lane's packets.
     fn check_unsent(&self, port: &mut Port, interface: &Interface) {
         let frames = self.fast_lane.sent_by(port.number);
         if port.checked_frames.replace(frames) != Some(frames)
@@ -283,7 +285,8 @@ impl Interfaces {
         }
     }
 
-    /// Lets the cards' XDP program redirect frames to a port for as long as its interface sends them.
+    /// Allows the cards' XDP program to redirect frames to a port only while the port's interface transmits redirected
+    /// frames.
     fn check_redirect(&self, port: &Port) {
         let Some(Attachment { interface, .. }) = &port.attachment else { return };
         let path = RedirectPath {

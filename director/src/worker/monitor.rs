@@ -1,5 +1,5 @@
-//! Runs the thread that follows the interfaces. Requests about an interface take a kernel lock that may be held for
-//! seconds while a card resets, so no other thread makes them.
+//! Runs the thread that monitors the interfaces. Only this thread makes requests about an interface, because they take
+//! a kernel lock that may be held for seconds while a card resets.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -38,7 +38,7 @@ pub const DEFAULT_CHUNKS: u32 = 4096;
 pub struct PoolConfig {
     /// The name of the network interface.
     pub interface: String,
-    /// The names of the interfaces of the following [ports](port).
+    /// The names of the data interfaces after the first, in the order of their [ports](port).
     pub other_interfaces: Vec<String>,
     /// Whether the [local link](local_link) exists, and the workers serve it.
     pub local_link: bool,
@@ -261,8 +261,10 @@ impl Pool {
     }
 
     /// Records a heartbeat for each sleeping worker whose receive rings are empty. A worker that does not wake for a
-    /// frame therefore counts as hung. Workers sleep long only after the first call, and the caller must then repeat
-    /// the call at a fraction of the guard's timeout and of the length of a stall. Never blocks.
+    /// frame therefore counts as hung. Never blocks.
+    ///
+    /// The first call allows the workers to take long sleeps. The caller must then repeat the call at an interval well
+    /// below both the guard's timeout and the stall threshold.
     pub fn supervise(&self, now_ns: u64) {
         for (queue, control) in self.workers.iter().enumerate() {
             if !control.asleep.load(Ordering::Acquire) {
@@ -270,7 +272,8 @@ impl Pool {
                 continue;
             }
             let endpoints = control.endpoints.load();
-            // The removal of the private pair does not end poll(). It affects all queues, so checking the first suffices.
+            // Check for a socket error on the sleeping worker's behalf, because removing the private pair does not wake
+            // a worker from poll(). The removal affects all queues, so checking queue 0 suffices.
             match endpoints.first().filter(|_| queue == 0).and_then(|pair| pair.take_error()) {
                 Some(error) => control.fail(error),
                 None if endpoints.iter().all(|endpoint| endpoint.receive_ring.is_empty()) => {
@@ -279,7 +282,8 @@ impl Pool {
                 None => {}
             }
         }
-        // The fast lane's packets are lost if a driver fails to send them, so the first ones are checked at once.
+        // When the fast lane first sends on a card, wake the monitor to check the driver's counters at once. If the
+        // driver cannot send these packets, they are lost until the monitor notices.
         for (card, has_sent) in (0..).zip(&self.has_sent) {
             if !has_sent.load(Ordering::Relaxed) && self.fast_lane.sent_by(card) > 0 {
                 has_sent.store(true, Ordering::Relaxed);

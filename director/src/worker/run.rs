@@ -22,7 +22,8 @@ use crate::xdp::sys::{self, Ready};
 /// The maximum time that an idle worker sleeps. It then releases old tables and corrects its wall clock.
 const LONG_WAIT_MS: i32 = 1_000;
 
-/// The maximum time that a worker sleeps while it accepts FIN notices, which do not wake it, or is not supervised.
+/// The maximum time that a worker sleeps while it is unsupervised or accepts FIN notices. FIN notices do not wake the
+/// worker, so it must poll for them.
 const SHORT_WAIT_MS: i32 = 5;
 
 /// The time for which a worker accepts FIN notices after a packet with a ticket.
@@ -175,7 +176,8 @@ impl<C: PacketCore> Worker<C> {
 
     /// Prepares for a long sleep. Returns false if work may arrive that would not wake the worker.
     fn suspend(&mut self, now_ns: u64) -> bool {
-        // Without a free chunk, the fill ring may be empty until the kernel completes transmissions.
+        // Do not sleep long without a spare chunk. The fill ring may then be empty, so no frame could arrive to wake
+        // the worker. Chunks become free again only when the kernel completes transmissions.
         let may_sleep = |channel: &Channel| {
             let fins = self.fast_lane.fin_ring(channel.endpoint.index);
             channel.queue_pair.spare_chunks() > 0 && fins.is_none_or(|ring| ring.close())
@@ -210,8 +212,8 @@ impl<C: PacketCore> Worker<C> {
         if ready.socket {
             return Ok(());
         }
-        // When an interface is unregistered, its sockets get ENETDOWN, but on some kernels poll() never reports the
-        // error. The loss of the private pair is fatal.
+        // Read the error of the private pair's socket explicitly, because the loss of the pair is fatal. When an
+        // interface is unregistered, its sockets get ENETDOWN, but on some kernels poll() never reports that error.
         match self.channels.first().and_then(|pair| pair.endpoint.take_error()) {
             Some(error) => Err(error),
             None if ready.failed => {

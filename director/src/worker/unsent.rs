@@ -23,7 +23,8 @@ impl UnsentTracker {
     /// Records a reading, and returns whether errors prevented the driver from sending most packets. A card that is
     /// being reset reports no counters, and may restart them from zero.
     pub(super) fn record(&mut self, unsent: UnsentFrames, forwarded: u64) -> bool {
-        // A full ring is a sign of overload, which closing the fast lane would make worse.
+        // Count overflows as lost packets, but not as a reason to close the fast lane. A full ring is a sign of
+        // overload, which closing the fast lane would make worse.
         if let Some(overflows) = unsent.overflows
             && let Some(before) = self.last_overflows.replace(overflows)
         {

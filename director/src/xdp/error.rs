@@ -28,7 +28,7 @@ pub enum XdpError {
         "interface `{interface}` has an MTU of {mtu}, but the daemon has started with buffers for {max}; restart holdfastd"
     )]
     MtuRaised { interface: String, mtu: u32, max: u32 },
-    /// The private pair has sockets.
+    /// Another daemon still has sockets on the private pair.
     #[error("a running holdfastd uses interface `{interface}`")]
     InUse { interface: String },
     /// The private pair could not be set up.

@@ -158,14 +158,14 @@ impl Interface {
         disabled
     }
 
-    /// Disables the kinds of merging that cannot be undone. The lowest interfaces come first, because a change may
-    /// propagate downwards, and their original settings could then no longer be read.
+    /// Disables the offloads that merge packets irreversibly. The lowest interfaces are handled first, because a change
+    /// to an upper interface may propagate downwards and overwrite their original settings before those are saved.
     pub(crate) fn prepare_for_tc(&self, disabled: &mut DisabledFeatures) {
         self.lower_interfaces().iter().for_each(|lower| lower.prepare_for_tc(disabled));
         Offload::AT_TC.iter().for_each(|offload| self.turn_off(disabled, *offload));
     }
 
-    /// Makes the kernel complete the packets that it sends through this interface.
+    /// Makes the kernel finish the checksums and segmentation of the packets that it sends through this interface.
     pub(super) fn complete_checksums(&self) -> Result<(), XdpError> {
         self.query("disabling its checksum offload", |r| {
             match r.has(Offload::TransmitChecksums)? {

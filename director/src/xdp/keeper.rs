@@ -1,7 +1,7 @@
-//! Lets one descriptor keep a changing set of others open.
+//! Lets one file descriptor keep a changing set of other descriptors open.
 //!
-//! The descriptors are an unread message in a Unix socket. A process that holds the socket, such as the guard or systemd,
-//! thereby keeps the programs attached to all interfaces, including those that appear later.
+//! The descriptors are stored in an unread message on a Unix socket. A process that holds the socket, such as the guard
+//! or systemd, thereby keeps the programs attached to all interfaces, including those that appear later.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};

@@ -1,5 +1,5 @@
-//! Decides whether native XDP suits an interface. Some drivers accept the program and then drop every frame for a
-//! socket without a counter, so a successful attachment proves nothing.
+//! Decides whether native XDP suits an interface. A successful attachment is no proof: some drivers accept the program,
+//! and then drop every frame that it redirects to a socket, without counting the drops.
 
 use super::{Interface, MAX_QUEUES};
 
@@ -41,7 +41,8 @@ impl NativeSupport {
             None => driver.is_none_or(|name| !WITHOUT_REDIRECT.contains(&name)),
         };
         if has_lower {
-            // A socket accepts only the frames of the device to which it is bound.
+            // The frames would not reach this interface's AF_XDP sockets, because a socket accepts only frames that
+            // arrive on the device to which it is bound.
             NativeSupport::Missing("its packets arrive on a lower interface")
         } else if !redirects {
             NativeSupport::Missing("the driver lacks XDP_REDIRECT, which AF_XDP requires")
@@ -68,7 +69,8 @@ mod tests {
 
     #[test]
     fn native_mode_is_tried_only_if_it_reaches_sockets() {
-        // The result is whether native mode is tried automatically, and whether it is tried on request.
+        // `tried` holds two expectations: whether native mode is tried by default, and whether it is tried when the
+        // node file selects it.
         for (features, driver, has_lower, tried) in [
             (Some(0b111), Some("ice"), false, [true, true]),
             (None, Some("ice"), false, [true, true]),

@@ -13,12 +13,13 @@ pub(super) struct Netlink(File);
 
 impl Netlink {
     pub(super) fn open(protocol: SockProtocol) -> io::Result<Netlink> {
-        // The kernel replies while it receives a request, so the socket need not block.
+        // A non-blocking socket suffices, because the kernel queues its reply before the write of the request returns.
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         Ok(Netlink(socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?.into()))
     }
 
-    /// Returns the first reply without its header. An acknowledgement and the end of a dump are empty.
+    /// Sends a request, and returns the first reply without its header. The result is empty if that reply is an
+    /// acknowledgement or the end of a dump.
     pub(super) fn request(&self, kind: u16, flags: i32, body: &[u8]) -> io::Result<Vec<u8>> {
         let length = ((HEADER_LEN + body.len()) as u32).to_ne_bytes();
         let flags = ((libc::NLM_F_REQUEST | flags) as u16).to_ne_bytes();

@@ -1,5 +1,5 @@
-//! Decides which receive offloads an interface must not use, and switches them by name (linux/ethtool.h). The kernel's
-//! numbers of the offloads differ between its releases.
+//! Decides which receive offloads an interface must not use, and switches them (linux/ethtool.h). Offloads are looked
+//! up by name, because their numbers differ between kernel releases.
 
 use std::io;
 
@@ -75,7 +75,7 @@ impl Offload {
         words.resize(2 + 2 * blocks, 0);
         words[2 + 2 * block..][..2].copy_from_slice(&[mask, if on { mask } else { 0 }]);
         request(ethtool, &words, 0)?;
-        // The kernel ignores a change that the device does not support.
+        // Read the setting back, because the kernel silently ignores a change that the device does not support.
         match self.is_on(ethtool)? == on {
             true => Ok(()),
             false => Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)),

@@ -81,7 +81,7 @@ impl PrivatePair {
             .map_err(XdpError::Pair)
     }
 
-    /// Sets the state that the pair needs, which another program may change.
+    /// Applies the settings that the pair needs. This is called repeatedly, because another program may change them.
     pub(crate) fn configure(&self) -> Result<(), XdpError> {
         self.kernel_end.complete_checksums()?;
         for end in [&self.kernel_end, &self.worker_end].into_iter().filter(|end| !end.is_up()) {
@@ -108,7 +108,7 @@ impl PrivatePair {
 
 impl Drop for PrivatePair {
     fn drop(&mut self) {
-        // The pair may be gone already.
+        // Ignore errors, because the pair may be gone already.
         let _ = remove(&self.netlink, &self.kernel_end);
     }
 }

@@ -37,13 +37,14 @@ impl UnsentFrames {
     fn of(counters: &[(String, u64)]) -> UnsentFrames {
         let sum = |part: &str| {
             let named = counters.iter().filter(|(name, _)| name.contains(part));
-            // Some drivers list a total beside the counters of the queues, whose names contain the queue's number.
+            // Some drivers list a total as well as per-queue counters. Use only the total in that case, to avoid
+            // counting frames twice. The total is the counter whose name has no queue number.
             let is_total = |name: &str| !name.contains(|c: char| c.is_ascii_digit());
             let has_total = named.clone().any(|(name, _)| is_total(name));
             let summed = named.filter(|(name, _)| is_total(name) == has_total);
             summed.map(|(_, value)| *value).reduce(u64::wrapping_add)
         };
-        // The first name of an overflow is that of mlx4 and mlx5, and the second is that of virtio_net.
+        // mlx4 and mlx5 call this counter `xdp_tx_full`, and virtio_net calls it `xdp_tx_drops`.
         let overflows = sum("xdp_tx_full").or_else(|| sum("xdp_tx_drops"));
         UnsentFrames { errors: sum("xdp_tx_err"), overflows }
     }
@@ -147,7 +148,7 @@ mod tests {
             let UnsentFrames { errors, overflows } = UnsentFrames::of(&counters);
             (errors, overflows)
         };
-        // The counters that begin with `tx_xdp` are about redirected frames.
+        // mlx5's `tx_xdp_*` counters must be ignored, because they count redirected frames instead of `XDP_TX` frames.
         let mlx5 = [
             ("rx_xdp_tx_full", 7),
             ("rx_xdp_tx_err", 2),

@@ -1,4 +1,4 @@
-//! Tests that a connection whose end no director has seen does not delay its backend's drain.
+//! Tests that a connection that has ended without any director noticing does not delay its backend's drain.
 
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_schema::session::ForwardingMode::{self, Dnat, DsrTunnel, FullNat};

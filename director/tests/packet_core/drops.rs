@@ -161,7 +161,7 @@ fn full_table_refuses_new_sessions_and_keeps_existing_ones() {
     }
     let mut refused = 0;
     for port in 1..20 {
-        // After a reply and a second datagram, a UDP flow cannot be evicted.
+        // Fill the table with UDP flows. Each gets a reply and a second datagram, so that it cannot be evicted.
         let (client, vip) = (at(CLIENT, port), at(VIP, DNS));
         for (local, backend) in [local, backend].chunks(2).map(|_| (local, backend)) {
             let answer = Packet::tcp(backend, local, SYN | ACK, 5, 2);

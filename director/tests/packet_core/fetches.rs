@@ -70,7 +70,8 @@ fn only_queries_for_other_shards_are_fetches() {
 fn successful_fetches_use_no_budget() {
     for udp in [false, true] {
         let (mut lab, mut record) = (outsider(), replicated(udp).record);
-        // No time passes, and all flows come from one address.
+        // All flows come from one address and the clock stands still, so the budget would run out if the fetches were
+        // charged to it.
         for first in (2_000..12_000).step_by(2_000) {
             let ports = first..first + 2_000;
             lab.batch(&ports.map(|port| request(at(CLIENT, port), udp)).collect::<Vec<_>>());
@@ -164,7 +165,8 @@ fn fetch_timeouts_shed_only_the_flood() {
     let datagram = request(real.client, true);
     assert_eq!(lab.process_one(&datagram).0, Verdict::Drop(DropReason::AskBudget));
     lab.advance_ms(200);
-    // Fetches that time out do not use up the flow's retransmissions.
+    // Fetches that time out do not count towards the two queries that a flow's retransmissions may cause, so all three
+    // attempts are parked.
     for n in 0..3 {
         flood(&mut lab, 210 + 2 * n..212 + 2 * n, 0);
         assert_eq!(lab.process_one(&datagram).0, Verdict::Parked);
@@ -226,8 +228,8 @@ fn spent_budget_drops_a_moved_flow_but_not_a_new_one() {
     {
         let mut lab = outsider();
         lab.table.set_shards_with_quorum(ShardSet::ALL);
-        // Both TCP and UDP packets exhaust the budget. Only the denied UDP lookups also suggest to the director that
-        // the listener's unknown flows are new.
+        // Exhaust the budget, with UDP packets if `is_new` and with TCP packets otherwise. Only the denied UDP lookups
+        // also suggest to the director that the UDP listener's unknown flows are new.
         lab.batch(&(1..=1_500).map(|port| request(at(CLIENT, port), is_new)).collect::<Vec<_>>());
         lab.take_queries().iter().for_each(|query| drop(lab.answer(unopposed(query))));
         assert_eq!(lab.process_one(&request(at(CLIENT, 3_000), true)).0, verdict);

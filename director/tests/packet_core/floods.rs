@@ -58,7 +58,8 @@ fn unknown_packet_flood_is_rate_limited_and_spares_known_sessions() {
                     true => std::net::Ipv4Addr::new(198, 51, 100, b),
                     false => std::net::Ipv4Addr::new(11, a, b, 1),
                 };
-                // A registered key needs no allowance, so only the budget limits these queries.
+                // Register each key, which exempts its query from the allowance, so that only the budget limits these
+                // queries.
                 let (from, mut record) = (at(ip, 1_024 + number % 60_000), record.clone());
                 (record.key.src, record.key.src_port) =
                     (std::net::IpAddr::from(ip).into(), from.port());
@@ -125,7 +126,8 @@ fn generated(lab: &mut Lab) -> Vec<((SocketAddrV4, SocketAddrV4), u8, u32)> {
     sent
 }
 
-/// The client's ACK may have passed through another director.
+/// A session that is half-open on this director may be established at the backend, because the client's ACK may have
+/// passed through another director.
 #[test]
 fn eviction_resets_backend_only_if_still_half_open() {
     for is_established in [false, true] {

@@ -27,9 +27,10 @@ impl Core {
         let (key, incarnation) = (session.key(), session.incarnation());
         let expected = session.seq_numbers(Side::Backend).map_or(ack, |(end, _)| end);
         let (first, own) = (incarnation.isn.wrapping_add(1), self.table.cookie_keys.own());
-        // An acknowledgement beyond the SYN-ACK shows that the cookie is committed to some session. If another director
-        // created this session, it is the committed one, because a director that took over the cookie would have found
-        // this copy. Only the creator's copy can have been missed.
+        // An acknowledgement beyond the SYN-ACK shows that the cookie is already committed to some session. If another
+        // director created this session, forward the segment: a director that wanted to take over the cookie would have
+        // found this copy of the session, and would not have opened a second session. The creator cannot conclude the
+        // same, because a lookup may have missed the creator's copy.
         if ack != expected && incarnation.creator != self.table.me()
             || ctx.claim == Some(CookieOutcome::Committed(incarnation.stamp))
             || own.is_some_and(|keys| keys.verify(&key, first, expected).is_some())
@@ -39,7 +40,7 @@ impl Core {
         let cookie = Cookie::new(expected.wrapping_sub(1));
         let kind = match ctx.outcome {
             _ if ctx.claim != Some(CookieOutcome::Undecided(cookie)) => MissKind::Commit(cookie),
-            // The commit has failed, and another director may have the established session.
+            // The commit has failed. Look up the session, because another director may have established it.
             None => MissKind::Reset,
             Some(_) if ack == expected && self.end_if_overdue(ctx, slot) => {
                 return Some(self.repeat_reset(ctx, frame, &key));

@@ -1,8 +1,9 @@
 //! Records which handshakes clients complete. The counts [reveal floods](crate::syn_cookie::FloodWatch).
 //!
-//! A *known client* has completed a handshake at this director. During a heavy flood, the XDP program passes its SYNs to
-//! a worker, which [remembers their cookies](super::pending). Its address can be forged too, so each such SYN costs a
-//! credit. The credits are [notes](crate::fast_lane::syns), which `bpf/syn_cookie.h` reads.
+//! A *known client* has completed a handshake at this director, and has thereby earned credits. During a heavy flood,
+//! the XDP program passes the SYNs of known clients to a worker, which [remembers their cookies](super::pending). Each
+//! of these SYNs costs a credit, because a known client's address can be forged too. The credits are stored as
+//! [notes](crate::fast_lane::syns), which `bpf/syn_cookie.h` reads.
 
 use holdfast_schema::config::SynCookies;
 use holdfast_schema::flow::Addr;
@@ -38,7 +39,7 @@ impl Core {
         }
     }
 
-    /// Records a client's ACK that a limit keeps from the backend. The client has answered its SYN-ACK nevertheless.
+    /// Records that a client has answered its SYN-ACK, although a limit prevents the ACK from being forwarded.
     pub(in crate::core) fn note_limited_ack(
         &self,
         ctx: &BatchContext<'_>,

@@ -12,5 +12,6 @@ pub(super) use backend::write_syn;
 pub(super) use client::CookieOutcome;
 pub(super) use pending::PendingCookies;
 
-/// A client that its listener still refuses after this time is reset, because it considers itself connected.
+/// How long a listener may keep refusing a client that has a cookie. The client is then reset, because it considers
+/// itself connected.
 const CONNECT_TIMEOUT_MS: u64 = 60_000;

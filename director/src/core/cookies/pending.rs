@@ -24,10 +24,11 @@ const INTERVAL_MS: (u64, u64) = (1_000, 8_000);
 /// A client's flow, and the number that acknowledges its cookie.
 type Id = (FlowKey, u32);
 
-/// The progress of a handshake. Each stage has its own share of the table, so a flood fills only the first.
+/// The progress of a handshake. Each stage has its own share of the table, so a SYN flood can fill only the share of
+/// `Issued`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Stage {
-    /// The SYN may be forged.
+    /// The cookie has been sent, but the client's address may be forged.
     Issued,
     /// The client has proved its address, with this cookie or an earlier handshake.
     Verified,
@@ -40,7 +41,8 @@ struct Handshake {
     stage: Stage,
     /// The sequence number of the client's first byte.
     first: u32,
-    /// The destination and the source of the client's frame. Probes need no neighbour resolution.
+    /// The destination and source MAC addresses of the client's frame, kept so that probes need no neighbour
+    /// resolution.
     macs: [[u8; 6]; 2],
     since_ms: u64,
     due_ms: u64,
@@ -52,7 +54,7 @@ struct Handshake {
 /// One worker's handshakes. All memory is allocated at startup.
 pub(in crate::core) struct PendingCookies {
     handshakes: HashMap<Id, Handshake, RandomState>,
-    /// The timer of a removed handshake stays until it is due.
+    /// The handshakes' timers. Removing a handshake leaves its timer in the heap until the timer is due.
     timers: BinaryHeap<Reverse<(u64, Id)>>,
     /// The unused share of each stage.
     free: [usize; 3],
@@ -63,7 +65,8 @@ pub(in crate::core) struct PendingCookies {
 impl PendingCookies {
     pub(in crate::core) fn new(capacity: usize, hasher: RandomState) -> PendingCookies {
         PendingCookies {
-            // A map that is at most half full reclaims its deleted entries without allocating.
+            // Reserve twice the capacity, because a map that is at most half full reclaims its deleted entries without
+            // allocating.
             handshakes: HashMap::with_capacity_and_hasher(2 * capacity + 2, hasher),
             timers: BinaryHeap::with_capacity(2 * capacity),
             free: [capacity / 2, capacity / 4, capacity / 4],

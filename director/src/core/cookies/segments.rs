@@ -1,7 +1,8 @@
-//! Divides a client's segments that exceed the backend's MSS, which was unknown when the cookie announced one. A
-//! backend with a small MTU would drop them silently.
+//! Splits a client's segments that exceed the backend's MSS, because a backend with a small MTU would drop them
+//! silently. They occur because the director announces an MSS with the cookie, before it knows the backend's MSS.
 //!
-//! Such a segment passes through the waiting room, because only a released packet can become several frames.
+//! An oversized segment passes through the waiting room, because only a packet that is released from there can become
+//! several frames.
 
 use holdfast_schema::flow::FlowKey;
 

@@ -61,7 +61,8 @@ impl Core {
         if !listener.is_none_or(allows) {
             return;
         }
-        // Only a worker can divide segments.
+        // Keep the session out of the fast lane if its segments may exceed the backend's MSS, because only a worker can
+        // split them.
         if session.cookie().is_some_and(|cookie| cookie.segment_limit().is_some()) {
             return;
         }

@@ -210,8 +210,9 @@ impl Core {
             {
                 return Err(Obstacle::Refused);
             }
-            // A router that has lost its uplink sends this error until the routes have converged. Clients give up at once
-            // (RFC 5461), although their next SYN would pass another router.
+            // Drop "no route" errors during the handshake. A router that has lost its uplink sends them until the
+            // routes have converged. The client would give up at once (RFC 5461), although its next SYN would pass
+            // through another router.
             if meta.reports(frame.packet(), icmp::NO_ROUTE)
                 && !self.table.session(slot).flags().established()
             {

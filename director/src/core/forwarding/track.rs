@@ -22,8 +22,8 @@ use crate::session::{Side, Slot};
 use crate::wire::TcpFlags;
 
 impl Core {
-    /// Updates a session from a segment or datagram, unless the segment may be forged. Only a reset, or a segment of
-    /// another connection, can still meet an obstacle at this stage.
+    /// Updates a session from a segment or datagram, unless the segment may be forged. Returns an `Obstacle` only for a
+    /// reset or for a segment of another connection.
     #[inline]
     pub(super) fn track(
         &mut self,
@@ -67,13 +67,14 @@ impl Core {
             && (segment.flags.has(TcpFlags::FIN)
                 || !self.is_remotely_learned(ctx.now_ms, (slot, side)))
         {
-            // The SYN has overtaken a segment of the previous connection from this port. If that segment established
-            // the session, a late reset of the previous connection would match the recorded numbers and end it. A FIN may also
-            // be forged.
+            // Do not record this segment. It belongs to the previous connection from this port and was overtaken by the
+            // SYN, or it is a forged FIN. If an old segment established the session, a late reset of the previous
+            // connection would match the recorded sequence numbers and end the session.
             self.counters.add(Count::SegmentsUnbelieved, 1);
             return Ok(());
         }
-        // A reset has already been validated, and need not have an acknowledgement number.
+        // A reset has already been validated. It may lack an acknowledgement number, in which case it skips the
+        // `continues_stream` check below.
         let reset = segment.flags.has(TcpFlags::RST);
         if reset && half_open && flags.has(SessionFlags::RESET.with(SessionFlags::SYN_COOKIE)) {
             // The client answers each probe with a reset. If these resets counted as activity, the session would never
@@ -108,8 +109,10 @@ impl Core {
         // The next check is skipped for direct server return. In that mode the backend's sequence numbers are unknown,
         // and after a failover most of the client's numbers are unknown too.
         if tcp && flags.established() && !direct && contradicts_record(&session, side, segment) {
-            // The segment may be forged. Or the backend may have sent a lot of data through another director, in which case
-            // its new sequence numbers are recorded, so that the next segments from both sides match the session again.
+            // The segment contradicts the recorded sequence numbers and may be forged, so it is normally not recorded.
+            // The exception is a backend's segment when the record was learned remotely: the backend may have sent a
+            // lot of data through another director. Recording its new numbers lets the next segments from both sides
+            // match the session again.
             if side == Side::Client || !self.is_remotely_learned(ctx.now_ms, (slot, side)) {
                 // Drop a client's segment. The client may have reconnected through another director, and this session's
                 // backend would then reset the new connection. The segment's retransmission revalidates the record.
@@ -142,7 +145,8 @@ impl Core {
         // During the handshake, a recorded acknowledgement number shows that the sender has acknowledged something.
         let ack = if half_open && !segment.flags.has(TcpFlags::ACK) { 0 } else { segment.ack };
         if half_open && !flags.is_verified() {
-            // With `dnat`, the SYN-ACK may have passed through another director, so any first ACK counts.
+            // With `dnat`, count the client's first ACK as completing the handshake whatever it acknowledges, because
+            // the SYN-ACK may have passed through another director.
             let is_first_ack =
                 || ack != 0 && session.seq_numbers(side).is_some_and(|last| last.1 == 0);
             let completes = match mode {

@@ -25,7 +25,8 @@ impl Core {
                 established
                     || session.key().protocol == Protocol::Udp && session.age_ms(ctx.now_ms) > 0
             }
-            // With `dnat`, this director may receive only the replies.
+            // A backend's packet also confirms the session, because with `dnat` this director may receive only the
+            // replies.
             Side::Backend => established && session.owner() != self.table.me(),
         };
         if continues {

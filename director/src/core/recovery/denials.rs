@@ -1,4 +1,5 @@
-//! Caches denials for a short time. A *refusal* is the record of a client's segment that was dropped because of a denial.
+//! Briefly caches denials, the peers' answers that a session does not exist. A *refusal* records that a client's
+//! segment was dropped because of a denial.
 
 use std::ops::Range;
 

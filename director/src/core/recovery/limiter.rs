@@ -33,7 +33,7 @@ pub(in crate::core) enum Priority {
 #[derive(Clone, Copy, Default)]
 struct Sighting {
     tag: u16,
-    /// The time in halves of `RETRANSMISSION_NS`. It wraps around.
+    /// The time, in units of half of `RETRANSMISSION_NS`. It wraps around.
     time: u8,
     queries: u8,
 }
@@ -50,7 +50,8 @@ pub(in crate::core) struct Limiter {
     overloaded_until_ns: u64,
 }
 
-/// Separates the kinds of packets and the UDP listeners, so that a flood spends only the allowance of its own kind.
+/// The index of a query's allowances. Kinds of packets and UDP listeners have separate allowances, so that a flood
+/// spends only the allowance of its own class.
 fn class(ctx: &BatchContext<'_>, MissQuery { key, kind, .. }: &MissQuery) -> usize {
     match (kind, ctx.tables.listener(&key.dst, key.dst_port, key.protocol)) {
         (MissKind::Udp, Some(listener)) => 4 + listener.id.0 as usize % 252,
@@ -69,8 +70,8 @@ fn is_costly(query: &MissQuery) -> bool {
 
 /// The source address, if the key belongs to a client's packets.
 fn client<'k>(ctx: &BatchContext<'_>, key: &'k FlowKey) -> Option<&'k Addr> {
-    // A fragment's key does not show whether the destination is a VIP, so a backend's fragments count as a client's
-    // too.
+    // Treat every fragment as a client's, even if a backend sent it, because a fragment's key does not show whether the
+    // destination is a VIP.
     (key.is_fragment() || ctx.tables.is_vip(&key.dst)).then_some(&key.src)
 }
 
@@ -95,7 +96,7 @@ impl Limiter {
         }
     }
 
-    /// Checks the shares of the budget and of the room for a priority, without taking anything.
+    /// Checks that this priority has not used up its share of the budget or of the waiting room. Consumes neither.
     pub(in crate::core) fn check(
         &self,
         ctx: &BatchContext<'_>,
@@ -186,7 +187,7 @@ impl Limiter {
         is_admitted
     }
 
-    /// Records that the session of an unproven packet exists.
+    /// Credits the allowances after an `Unproven` query has found its session.
     pub(super) fn on_found(&mut self, ctx: &BatchContext<'_>, query: &MissQuery) {
         let weight = if is_costly(query) { 1 + FOUND_CREDIT } else { 1 };
         for (allowance, rate) in self.allowances[class(ctx, query)].iter_mut().zip(&self.rates) {
@@ -217,7 +218,7 @@ impl Limiter {
         }
     }
 
-    /// Whether no replica has answered a recent fetch.
+    /// Whether a recent fetch went unanswered by all replicas.
     pub(super) fn is_overloaded(&self, now_ns: u64) -> bool {
         now_ns < self.overloaded_until_ns
     }

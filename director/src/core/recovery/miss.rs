@@ -6,7 +6,8 @@ use holdfast_schema::session::{Incarnation, SessionRecord};
 
 use crate::syn_cookie::Cookie;
 
-/// The packet that waits for a query. The kinds from `Claim` on are *claims*, and the others are *lookups*.
+/// The kind of packet that waits for a query. The queries for `Claim` and all later variants are *claims*, and the
+/// others are *lookups*.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum MissKind {
     /// A client's TCP segment.
@@ -71,7 +72,7 @@ impl MissKind {
     }
 }
 
-/// A worker's query. The worker passes it on once.
+/// A worker's query. The worker sends each query to the resolver only once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MissQuery {
     /// Matches a result to its query.
@@ -85,7 +86,7 @@ pub struct MissQuery {
     /// The client's acknowledgement number, if this director's half-open session does not expect it. The query then
     /// looks for the duplicate session that does.
     pub ack: Option<u32>,
-    /// Whether this director does not store the shard of the unknown session, which may therefore be of any age.
+    /// True if this director does not store the unknown session's shard. The session may then be of any age.
     pub is_fetch: bool,
     /// Whether similar queries mostly find nothing, so that this query may wait for a larger batch.
     pub is_bulk: bool,

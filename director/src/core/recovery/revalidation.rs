@@ -217,8 +217,8 @@ impl Core {
         if !session.may_hide_connection() || follows_syn(session.incarnation().isn, segment) {
             return None;
         }
-        // Keep a very new session. Its SYN may be real, and may have overtaken the last segments of the previous
-        // connection. A witness also needs time to report the hidden connection.
+        // Do not replace a very new session, because its SYN may be real and may have overtaken the last segments of
+        // the previous connection. The delay also gives a witness time to report the hidden connection.
         if session.age_ms(ctx.now_ms) < REMOTELY_LEARNED_AFTER_MS {
             return Some(self.drop(DropReason::OtherBackend));
         }

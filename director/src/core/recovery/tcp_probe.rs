@@ -34,8 +34,9 @@ use crate::tables::ForwardingTables;
 use crate::wire::TcpFlags;
 use crate::wire::emit::{BARE_FRAME, BareSegment, bare_frame};
 
-/// The option in the second copy of a probe. A strict endpoint drops a segment without timestamps (RFC 7323 section 3.2),
-/// whereas others may drop one with an old timestamp. An endpoint does not record the timestamp of an old segment.
+/// The timestamp option for the second copy of a probe. Probes are sent with and without it, because a strict endpoint
+/// drops a segment without timestamps (RFC 7323 section 3.2), whereas others may drop a segment with an old timestamp.
+/// The zeros are harmless, because an endpoint does not record the timestamp of an old segment.
 const ZERO_TIMESTAMPS: [[u8; 4]; 3] = [[1, 1, 8, 10], [0; 4], [0; 4]];
 
 /// The end sequence number and the acknowledgement number of one direction's last packet.
@@ -275,7 +276,8 @@ impl Core {
             return match (session.note_idle_reply(side, ctx.now_ms), outcome) {
                 (IdleVerdict::AwaitingPeer, _) => ExpiryAction::Wait,
                 (IdleVerdict::PeerSilent, None) => ExpiryAction::Query,
-                // The director that has not answered may have the other endpoint's reply.
+                // Also keep the session if a director has not answered the query, because that director may have
+                // received the other endpoint's reply.
                 (IdleVerdict::BothIdle, _)
                 | (IdleVerdict::PeerSilent, Some(Outcome::Unanswered)) => {
                     self.keep_idle(ctx, slot);

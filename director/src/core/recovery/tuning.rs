@@ -3,8 +3,8 @@
 
 const MS: u64 = 1_000_000;
 
-/// The least margin over a peer's round trip, which is `G` in RFC 6298, and the least pause between two queries for
-/// one packet. A thread often waits this long for a processor.
+/// The minimum margin that a timeout adds to a peer's round-trip time (`G` in RFC 6298), and the minimum pause between
+/// two queries for one packet. It allows for scheduling delays, which are often this long.
 pub const MARGIN_NS: u64 = 5 * MS;
 
 /// The minimum time to wait for a peer's reply if the packet has no record to fall back on. Giving up sooner gains
@@ -24,16 +24,16 @@ pub const CLAIM_NS: u64 = 5_000 * MS;
 /// The longest time for which a director collects new sessions before it sends them to their witnesses.
 pub const REGISTRATION_NS: u64 = 10 * MS;
 
-/// The least interval between two batches of lookups, and between two checks of a waiting flow. A message costs much
-/// more CPU time than a lookup in it.
+/// The minimum interval between two batches of lookups, and between two checks of a waiting flow. Lookups are batched
+/// because a message costs much more CPU time than each lookup in it.
 pub const BATCH_NS: u64 = MS;
 
 /// Like `BATCH_NS`, for lookups that will probably find nothing, and for claims whose arbiter has yet to reply. It is
 /// also the time after which a worker counts as overloaded if its receive rings have never been empty.
 pub const BULK_NS: u64 = 25 * MS;
 
-/// A packet that repeats a key after this time counts as a retransmission, and a denial is cached until then. TCP waits
-/// for at least 200 ms.
+/// A packet counts as a retransmission if it repeats a flow key after at least this time. Denials are cached for the
+/// same time. The value is below TCP's minimum retransmission timeout of 200 ms.
 pub const RETRANSMISSION_NS: u64 = 100 * MS;
 
 /// After a key has been silent for this long, its retransmissions may cause queries again. A real sender's exponential

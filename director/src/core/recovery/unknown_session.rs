@@ -18,7 +18,7 @@ use crate::drop_reason::DropReason;
 use crate::tables::{ForwardingTables, ListenerEntry};
 use crate::wire::TcpFlags;
 
-/// The shard of a key of either direction.
+/// The shard of a flow key, which may be the key of either direction.
 fn shard_of(tables: &ForwardingTables, key: &FlowKey) -> ShardId {
     tables.shard(match () {
         () if tables.is_vip(&key.dst) => tables.bucket(key.protocol, &key.src, key.src_port),
@@ -213,7 +213,8 @@ impl Core {
     ) -> Verdict {
         let replicates = listener.replicate_after != ReplicateAfter::Never;
         let is_fetch = replicates && !self.stores_shard_of(ctx, key);
-        // A registered flow can arrive here without a change in the cluster, because routers hash fragments without ports.
+        // Also query for a flow that is known to be registered, even if the cluster has not changed. Routers hash
+        // fragments without ports, so one flow's packets can reach different directors.
         let must_query = is_fetch
             || listener.new_udp == NewUdp::Ask
             || replicates
@@ -221,8 +222,9 @@ impl Core {
         if !(must_query || replicates && self.query_udp) {
             return self.open_udp(ctx, frame, key, meta, listener);
         }
-        // During a flood, a datagram without a token from the allowance gets no query. Fetches are exempt unless the
-        // replicas are overloaded, because a replicated flow cannot continue here without a fetch.
+        // A datagram that gets no token from the allowance may fall back to an optional query below, but not during a
+        // flood. For a fetch, a flood counts only if the replicas are also overloaded, because a replicated flow cannot
+        // continue on this director without a fetch.
         let is_flood = match (is_fetch, self.table.has_flood_of_flows(listener.id)) {
             (true, flood) => {
                 self.limiter.is_overloaded(ctx.now_ns) && (flood || self.table.is_flooded())

@@ -1,4 +1,4 @@
-//! Puts packets into the waiting room, and passes their queries on.
+//! Puts packets into the waiting room, and hands out their queries for the resolver.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 
@@ -107,7 +107,8 @@ impl Core {
         let id = self.room.park(flow, packet)?;
         self.counters.add(Count::Parked, 1);
         if let Some(id) = id {
-            // A packet that waits for the same event again pauses first, because a loop would delay the other flows.
+            // Add a pause if a released packet waits for the same event again, because retrying in a tight loop would
+            // delay the other flows.
             let event = |f: &Flow| (f.wait_for, f.query.kind, f.query.ack);
             let repeats = u64::from(ctx.waited.is_some_and(|waited| event(waited) == event(flow)));
             self.room.checks.set(id, ctx.now_ns + repeats * BATCH_NS / 4);
@@ -128,7 +129,8 @@ impl Core {
         }
     }
 
-    /// Counts a query that was just taken and did not fit into its queue, and offers it again later.
+    /// Handles a query from `take_queries` that did not fit into the caller's queue: counts the failure, and offers the
+    /// query again later.
     pub fn query_refused(&mut self, now_ns: u64, query: &MissQuery) {
         self.counters.add(Count::QuestionsRefused, 1);
         if let Some(flow) = self.room.by_id(query.id) {

@@ -63,7 +63,7 @@ impl BatchContext<'_> {
     }
 }
 
-/// Whether a flow has waited for so long that its result was lost, or that the worker has stalled.
+/// Whether a flow has waited so long that either its query's result was lost or the worker has stalled.
 fn is_overdue(flow: &Flow, now_ns: u64) -> bool {
     let claim_ns = flow.query.kind.cookie().map_or(0, |_| CLAIM_NS);
     now_ns >= flow.since_ns.max(flow.queried_ns) + HOLD_NS + claim_ns
@@ -113,7 +113,8 @@ impl Core {
                 if self.install(ctx, record) {
                     self.credit(ctx, flow);
                 } else if flow.query.known.is_some_and(|known| record.incarnation > known) {
-                    // The stale record would send the packets to the wrong backend.
+                    // A newer session exists but could not be installed. Drop the packets, because the stale local
+                    // record would send them to the wrong backend.
                     return self.discard(key, DropReason::MissUnknown, release);
                 }
                 Some(Outcome::Found)
@@ -193,7 +194,8 @@ impl Core {
             else {
                 break;
             };
-            // Other threads do not report their changes to the table, so a flow is checked at growing intervals.
+            // Poll the flow again later, because other threads do not notify this worker when they change the session
+            // table. The interval grows with the time that the flow has waited.
             let interval_ns = BATCH_NS.max(now_ns.saturating_sub(flow.since_ns) / 4);
             self.room.checks.set(flow.query.id, now_ns + interval_ns);
             let ctx = self.begin_batch(tables, now_ns);
@@ -239,7 +241,7 @@ impl Core {
             && !self.is_half_open(flow, (slot, side))
     }
 
-    /// Like `release`, for packets that get the full time and number of queries again.
+    /// Like `release`, but resets the packets' waiting time and their count of queries.
     pub(in crate::core) fn release_afresh(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -59,7 +59,8 @@ impl Pair<'_> {
     }
 }
 
-/// Passes a frame through the tc program, and through the private pair if it goes there. The verdict is that of XDP.
+/// Passes a frame through the tc program, and then through the private pair's program if the frame is redirected there.
+/// The result is expressed as an XDP verdict.
 fn run_at_tc([tc, pair]: &[OwnedFd; 2], sent: &[u8], is_summed: bool) -> RunResult {
     let mut result =
         if is_summed { run_summed(tc.as_fd(), sent) } else { run(tc.as_fd(), sent, 1) };
@@ -153,7 +154,8 @@ fn compare(packets: u32, frame_bytes: u32, is_tc: bool) {
             };
         match outcome {
             XdpOutcome::Forwarded => {
-                // At tc, a packet that becomes IPv4 may get a random ID. `check` verifies the header's checksum.
+                // At tc, a packet that is translated to IPv4 may get a random IP ID, so copy the ID and the header
+                // checksum from the output. `check` still verifies that checksum.
                 if is_tc && expected.len() < sent.len() {
                     [18, 19, 24, 25].into_iter().for_each(|at| expected[at] = output[at]);
                 }

@@ -105,7 +105,7 @@ impl Flow {
         })
     }
 
-    /// The numbers with which a side continues after [`Flow::last_packet`], in that side's own numbering.
+    /// The sequence and acknowledgement numbers that a side sends after [`Flow::last_packet`], as that side sees them.
     pub(super) fn next_numbers(&self, side: usize) -> (u32, u32) {
         let (seq, ack) = self.last_packet().seq_ack;
         let splice = self.splice(side).filter(|_| side == 1);

@@ -13,7 +13,8 @@ use super::layout::word;
 use super::*;
 use flows::Flow;
 
-/// An entry keeps 16 bits of its last ticket, and the queue's tickets advance while the flow is idle.
+/// An entry stores only 16 bits of its last ticket. The ordering must remain correct when the queue's tickets advance
+/// while the flow is idle.
 #[test]
 fn packet_waits_only_for_its_own_ticket() {
     let (flow, mut packet) = (Flow::new(4), Vec::new());

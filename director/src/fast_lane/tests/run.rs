@@ -18,7 +18,8 @@ pub(crate) fn run(program: BorrowedFd<'_>, frame: &[u8], times: u32) -> RunResul
     try_run(program, frame, frame.len(), times).unwrap()
 }
 
-/// Runs a tc program on a packet whose sum a card has reported. Linux 6.11 and later verify the sum afterwards.
+/// Runs a tc program on a packet as if a network card had supplied its checksum. Linux 6.11 and later verify that
+/// checksum afterwards.
 pub(crate) fn run_summed(program: BorrowedFd<'_>, frame: &[u8]) -> RunResult {
     const BPF_F_TEST_SKB_CHECKSUM_COMPLETE: u32 = 1 << 2;
     match run_with(program, frame, frame.len(), 1, BPF_F_TEST_SKB_CHECKSUM_COMPLETE) {

@@ -59,7 +59,8 @@ impl Mode {
     fn rewrite(self, n: u32, side: usize, hop: NextHop) -> Rewrite {
         let (key, other) = (packet_key(n, side), packet_key(n, 1 - side));
         let nat = Rewrite { from_backend: side == 1, ..Rewrite::translating(&key, &other, hop) };
-        // The backend's window scale differs from the cookie's, so its windows are converted.
+        // Model a backend whose window scale differs from the cookie's, so that the benchmark includes converting its
+        // windows.
         let splice = Some(Splice { delta: 1_000, window_shift: [0, 2][side] });
         match self {
             Mode::Nat => nat,

@@ -14,8 +14,8 @@ use crate::tables::Fence;
 /// probing lasts longer if the table holds many sessions.
 const DEAD_BACKEND_PROBE_MS: u64 = 5 * PROBE_INTERVAL_MS;
 
-/// The idle time from which a drain probes a client. An earlier probe would only restart the client's TIME_WAIT, whose
-/// timer can be an eighth late in Linux.
+/// How long a draining backend's client must be idle before it is probed. An earlier probe would only restart the
+/// client's TIME_WAIT timer. The extra eighth is added because that timer can fire this much late in Linux.
 const DRAIN_IDLE_MS: u64 = TIME_WAIT_LINGER_MS as u64 * 9 / 8;
 
 /// A drain spreads its probes over this many passes.

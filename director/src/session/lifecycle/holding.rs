@@ -9,8 +9,8 @@ use super::sweep::{REPEAT_MS, Step};
 use crate::session::Side;
 use crate::session::storage::record::{Record, high, state, word};
 
-/// For this long after a closed session's last packet, the proposal to hold it is repeated. The time is long enough for
-/// a leader election.
+/// For this long after a closed session's last packet, the sweep repeats its proposal to hold the session. The time is
+/// long enough for a leader election.
 const HOLD_CLOSED_MS: u64 = 4_000;
 
 impl Step<'_> {
@@ -56,8 +56,8 @@ impl Step<'_> {
         Some(self.now + REPEAT_MS)
     }
 
-    /// Gives up a copy that has forwarded nothing for its idle timeout. The owner of the LIP keeps its copy, because
-    /// that reserves the local port.
+    /// Releases this director's copy of a session if the copy has been unused for the idle timeout. The owner of the
+    /// LIP keeps its copy, because the copy reserves the local port.
     pub(super) fn release_if_unused(&mut self, record: Record<'_>, bits: u64, due: u64) {
         let used = record.last_local_packet().max(record.get(word::REFRESHED));
         if self.now >= due.max(used + u64::from(high(record.get(word::TIMES))))

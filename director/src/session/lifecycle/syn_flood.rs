@@ -30,8 +30,9 @@ use crate::tables::CLASS_PORTS;
 /// The number of half-open sessions that are chosen as candidates for eviction. The oldest candidate is evicted.
 const CANDIDATES: usize = 4;
 
-/// If all candidates were active within this many milliseconds, up to `MAX_CANDIDATES` are compared. A backend repeats
-/// its SYN-ACK after one and three seconds, so a client whose ACK was lost gets two more attempts.
+/// If all eviction candidates so far were active within this many milliseconds, the search continues, up to
+/// `MAX_CANDIDATES`. The time covers a backend's SYN-ACK retransmissions after one and three seconds, which give a
+/// client whose ACK was lost two more attempts.
 const RETRANSMISSIONS_MS: u64 = 4_000;
 const MAX_CANDIDATES: usize = 16;
 
@@ -59,14 +60,15 @@ struct Candidate {
     is_tentative: bool,
 }
 
-/// Chooses the session that makes room for a new one of `protocol`. Tentative sessions precede all others. Otherwise the
-/// oldest session of the protocol with more candidates is chosen, so that a flood of one protocol spares the other.
+/// Chooses the session to evict for a new session of `protocol`. Tentative sessions are evicted first. Otherwise the
+/// victim is the oldest session of the protocol with more candidates, so that a flood of one protocol spares the other.
 fn victim(
     protocol: Protocol,
     now: u64,
     candidates: impl Iterator<Item = Candidate>,
 ) -> Option<Candidate> {
-    // The number of candidates and the oldest one, for the other protocol and for the same protocol.
+    // Each group holds a count of candidates and its oldest candidate. Index 1 is for `protocol`, and index 0 for the
+    // other protocol.
     let mut groups: [(usize, Option<Candidate>); 2] = [(0, None); 2];
     let mut chosen = None;
     for (seen, candidate) in (1..=MAX_CANDIDATES).zip(candidates) {
@@ -110,8 +112,10 @@ impl SessionTable {
     ) -> Result<usize, OpenError> {
         let add = |n: u32| (n < self.max_half_open).then(|| n + 1);
         let half_open = &self.counts.half_open;
-        // The half-open sessions of other directors can fill seven eighths of the table, so the pool stops growing before it
-        // has taken the rest. A tiny table has too few candidates to distinguish a flood from real clients.
+        // Other directors' half-open sessions can fill seven eighths of the table, so the table could fill up before
+        // the local pool reaches its limit. Once only a sixteenth of the table is free, evict a session instead of
+        // growing the pool. Skip this for a tiny table, which has too few candidates to distinguish a flood from real
+        // clients.
         let reserve = self.slab.capacity() / 16;
         if reserve as usize >= MAX_CANDIDATES
             && half_open.load(Ordering::Relaxed) >= reserve
@@ -206,7 +210,8 @@ impl SessionTable {
         let may_reset = exclusive_port && !reopened;
         if may_reset && reply.protocol == Protocol::Tcp && self.has_room_for_optional_reset() {
             let (next, counter_slot) = (isn.wrapping_add(1), Some(counter_slot));
-            // Only a client that has received the SYN-ACK can have completed its handshake.
+            // If the backend has sent its SYN-ACK, the client may have completed the handshake through another
+            // director. In that case, probe the backend by repeating the SYN instead of resetting it at once.
             let is_probe = flags.has(SessionFlags::BACKEND_ANSWERED) && !flags.closing();
             if is_probe {
                 self.evicted.insert(&(reply, next));

@@ -26,7 +26,8 @@ const COUNTERS: usize = 1_024;
 /// The number of a listener's young, forgeable sessions that counts as a flood, however large the table is.
 const MAX_YOUNG: u32 = 16_384;
 
-/// The limit is divided by this number while half of the table, the pool or the port class is in use.
+/// The limit on a listener's young sessions is divided by this number while half of the table, the pool or the port
+/// class is in use.
 const SCARCITY_DIVISOR: u32 = 16;
 
 /// The age from which the sweep may confirm a session whose client is silent, in milliseconds.
@@ -105,11 +106,13 @@ impl SessionTable {
         let capacity = self.slab.capacity();
         let is_scarce = self.sessions() >= capacity / 2
             || self.classes.is_half_used(self.classes.counter_index(&record.key(Side::Backend)));
-        // Sessions that are never replicated are not counted as young.
+        // Sessions that are never replicated do not count towards the limit on young sessions, so only a shortage of
+        // slots or ports makes them tentative.
         if bits & state::NEVER_REPLICATE != 0 {
             return is_scarce;
         }
-        // A flood of several listeners can fill the pool before any of them reaches its limit.
+        // Also lower the limit when the pool is half full, because a flood of several listeners could fill the pool
+        // before any one listener reaches its normal limit.
         let is_scarce =
             is_scarce || self.counts.half_open.load(Ordering::Relaxed) > self.max_half_open / 2;
         self.exceeds_young_limit(listener_of(record), if is_scarce { SCARCITY_DIVISOR } else { 1 })
@@ -136,7 +139,7 @@ impl SessionTable {
     }
 
     /// Whether a flush confirms the session with this state word. A burst of real flows looks like a flood, so a flush
-    /// keeps tentative sessions if those of all directors would fit into half of the table.
+    /// confirms tentative sessions as long as all directors' tentative sessions would fit into half of the table.
     pub(in crate::session) fn flush_confirms(&self, bits: u64) -> bool {
         let flags = SessionFlags(bits as u16);
         let exempt = state::NEVER_REPLICATE | state::DETACHED | state::EXPIRING;

@@ -179,8 +179,9 @@ impl SessionTable {
             && other_established
             && supersedes((&other.incarnation, other.flags), (&local.incarnation, flags));
         if flags.is_verified() && !has_moved && !self.hides_replicated(local, other) {
-            // If both sessions are established, the store decides. A half-open session is not registered again, because
-            // its registration would find the same duplicate and repeat without end.
+            // Keep the local session. If both sessions are established, the store decides between them. If only the
+            // local session is, register it again. Do not re-register a half-open session, because each registration
+            // would find the same duplicate and trigger another registration.
             if flags.established() && !other_established {
                 count(&self.duplicates.rejected);
                 self.queue_reregistration(local.slot);
@@ -238,8 +239,8 @@ impl SessionTable {
             Wait::No => self.duplicates.candidates.try_lock(),
         };
         let Some(mut candidates) = candidates else { return false };
-        // An established record is a connection that a half-open session hides. Such records may fill only half of the
-        // map, so that room remains for duplicates.
+        // If `other` is established, it is an earlier connection hidden by a half-open session with the same key.
+        // Hidden connections may fill only half of the map, so that room remains for duplicates.
         let room = if other.flags.established() { MAX_CANDIDATES / 2 } else { MAX_CANDIDATES };
         if candidates.len() >= room {
             candidates.retain(|_, (since, _)| now < *since + CANDIDATE_TIMEOUT_MS);

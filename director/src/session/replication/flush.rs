@@ -7,8 +7,9 @@ use crate::session::Slot;
 use crate::session::storage::record::{Record, TIME_BASE_MS, state, word};
 use crate::session::table::SessionTable;
 
-/// The sessions that a flush waits for. The set never grows, so sessions that this director fetches later cannot prolong
-/// the flush. They were on other directors when it began, and those directors flush too.
+/// The sessions that a flush waits for. The set never grows, so sessions that this director fetches later cannot
+/// prolong the flush. Omitting them is safe: they were on other directors when the flush began, and those directors
+/// flush too.
 #[derive(Debug)]
 pub struct AwaitedSessions(Vec<(Slot, u64)>);
 
@@ -30,7 +31,8 @@ impl AwaitedSessions {
 }
 
 impl SessionTable {
-    /// Whether the store lacks a session or its current handshake state, and a flush replicates the session.
+    /// Whether a flush must wait for this session: the session is one that a flush replicates, and the store lacks
+    /// either the session or its current handshake state.
     fn delays_flush(&self, record: Record<'_>, flooded: bool) -> bool {
         let bits = record.get(word::STATE);
         !(flooded && state::is_unverified(bits))

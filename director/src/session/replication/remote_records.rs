@@ -347,8 +347,8 @@ impl SessionTable {
         if remote.owner == self.me {
             bits |= state::OWNED;
         }
-        // A peer's session can be tentative too. Otherwise, with `dnat`, the director that receives the reply to a
-        // forged datagram would replicate the forged flow.
+        // During a flood, make a session from a peer tentative too. Otherwise, with `dnat`, the director that receives
+        // the reply to a forged datagram would replicate the forged flow.
         if source == Source::Peer
             && self.must_be_tentative(record, bits)
             && self.reserve_half_open(reply, remote.mode).is_ok()

@@ -138,9 +138,9 @@ impl SessionTable {
         }
     }
 
-    /// The previous process's known blocks of local ports. A block is omitted if that process had a stored session in
-    /// it that this table lacks. Call this method after [`SessionTable::recover_from`] has succeeded and the stored
-    /// sessions are loaded.
+    /// The previous process's known blocks of local ports. A block is omitted if one of that process's stored sessions
+    /// used the block and is missing from this table. Call this method after [`SessionTable::recover_from`] has
+    /// succeeded and the stored sessions are loaded.
     pub fn inherited_ports(&self, previous: &PreviousSlab) -> [PortBlocks; 2] {
         let mut known = [0, 1].map(|index| previous.header(header::KNOWN_PORTS + index));
         let _guest = self.slab.epochs.guest();
@@ -195,8 +195,9 @@ impl SessionTable {
         Ok(recovered)
     }
 
-    /// Restores the stored sessions of the shards to which this director subscribes. Only a shard's leader lists these
-    /// sessions, and their local ports must stay reserved until it does. The list then frees those that have ended.
+    /// Restores the stored sessions of the shards to which this director subscribes. This keeps their local ports
+    /// reserved until each shard's leader sends its list of these sessions. Sessions that have ended are freed when the
+    /// list arrives.
     fn restore_subscribed(&self, previous: &PreviousSlab, now: u64) {
         let on_disk = self.stored_shards();
         if on_disk == ShardSet::ALL {

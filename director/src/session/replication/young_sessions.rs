@@ -17,11 +17,12 @@ const HANDSHAKE_MS: u64 = 1_000;
 
 impl SessionTable {
     /// Returns the record to register with the witnesses for the session in `slot`, or `None` if the session needs no
-    /// registration. A session needs it if this director owns the session and the store lacks the session or its
-    /// handshake state. If the backend has rejected the connection with a reset, any director registers the session,
-    /// because the owner may be gone or may never see the reset. With full NAT, so does a director that has received
-    /// the SYN-ACK in the owner's place. If the slot has been reused for another session, the result describes that
-    /// session.
+    /// registration. If the slot has been reused for another session, the result describes that session.
+    ///
+    /// The owner registers a session if the store lacks the session or its handshake state. Any director registers a
+    /// session whose backend has rejected the connection with a reset, because the owner may be gone or may never see
+    /// the reset. With full NAT, a director also registers a session if it has received the SYN-ACK in the owner's
+    /// place.
     ///
     /// A session that has closed without being replicated is registered too, so that its witnesses learn of the close.
     pub fn young_record(&self, slot: Slot, now_ms: u64) -> Option<SessionRecord> {
@@ -41,7 +42,8 @@ impl SessionTable {
         let exempt = state::NEVER_REPLICATE | state::ACKED | state::DETACHED | state::DEAD;
         let closed = with_closed && bits & exempt == 0 && flags.established() && flags.closing();
         let unstored = bits & state::UNREPLICATED != 0 || record.handshake_unstored(bits) || closed;
-        // Any director may be the one that connects a cookie session to its backend.
+        // A director that has handled a cookie session's packets registers the session even if it is not the owner,
+        // because any director may connect that session to its backend.
         let is_cookie =
             flags.has(SessionFlags::SYN_COOKIE) && bits & exempt == 0 && !flags.closing();
         let is_owned = bits & state::OWNED != 0;
@@ -87,7 +89,8 @@ impl SessionTable {
         };
         if is_old() {
             self.slab.maybe_young.take(slot / CHUNK_SLOTS, 1 << (slot % CHUNK_SLOTS));
-            // Another thread may have changed and marked the record meanwhile.
+            // Check again after clearing the mark, because another thread may have changed and marked the record
+            // meanwhile.
             if !is_old() {
                 self.slab.mark_maybe_young(record);
             }
@@ -103,8 +106,9 @@ pub struct YoungScan {
 }
 
 impl YoungScan {
-    /// Reads up to `slots` records or skips as many chunks, and visits at most `max_sessions` sessions. Returns whether
-    /// the walk is complete. A session that is opened in an already scanned slot is not visited.
+    /// Advances the walk by up to `slots` units of work, each of which reads one record or skips one chunk. Visits at
+    /// most `max_sessions` sessions, and returns whether the walk is complete. A session that is opened in an already
+    /// scanned slot is not visited.
     pub fn step(
         &mut self,
         table: &SessionTable,

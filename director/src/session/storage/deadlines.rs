@@ -4,14 +4,15 @@
 
 use super::changed_slots::CHUNK_SLOTS;
 
-/// The unit of a deadline, with which 32 bits cover 34 years. Rounding can only cause an additional, early visit.
+/// The unit in which deadlines are stored. With this unit, 32 bits cover 34 years. Rounding can only cause an
+/// additional, early visit.
 const UNIT_MS: u64 = 256;
 
 fn to_units(time: u64) -> u32 {
     u32::try_from(time / UNIT_MS).unwrap_or(u32::MAX)
 }
 
-/// The conditions for the next visit to a slot that does not change.
+/// When the sweep must next visit a slot, assuming that its record does not change before then.
 #[derive(Clone, Copy)]
 pub(in crate::session) struct NextVisit {
     /// The table time from which every pass visits the slot.

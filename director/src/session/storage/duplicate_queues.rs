@@ -32,11 +32,12 @@ pub(in crate::session) const CANDIDATE_TIMEOUT_MS: u64 = 30_000;
 pub struct HalfOpenReset {
     /// The flow key from the backend to the LIP.
     pub reply: FlowKey,
-    /// The sequence number that the backend expects, or that of the SYN in a probe.
+    /// The sequence number to send: the number that the backend expects for a reset, or the SYN's number for a probe.
     pub seq: u32,
-    /// Whether to repeat the SYN instead, to learn whether the connection is still half-open.
+    /// Whether to repeat the SYN instead of sending a reset, to learn whether the connection is still half-open.
     pub is_probe: bool,
-    /// The index of the counters for the session's listener and backend, unless a probe was counted there.
+    /// The index of the counters for the session's listener and backend. `None` if the preceding probe was already
+    /// counted.
     pub(crate) counter_slot: Option<CounterSlot>,
 }
 

@@ -372,7 +372,8 @@ impl Record<'_> {
         self.put(word::COOKIE, pack(cookie.options, cookie.delta));
     }
 
-    /// Stores the backend's answer, unless one is known. Call this before setting `BACKEND_ANSWERED`.
+    /// Stores the backend's answer to the SYN, unless the record already has an answer. Call this before setting
+    /// `BACKEND_ANSWERED`.
     pub(in crate::session) fn learn_cookie(&self, new: Cookie) {
         if let Some(old) = self.cookie().filter(|old| !old.is_answered()) {
             let [old, new] = [old, new].map(|cookie| pack(cookie.options, cookie.delta));

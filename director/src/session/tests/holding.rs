@@ -30,7 +30,7 @@ fn close_of_a_fetched_session_reaches_the_store() {
 #[test]
 fn only_an_unused_copy_outside_its_shard_is_released() {
     for (shards, expected) in [(ShardSet::ALL, vec![]), (ShardSet::NONE, vec![false])] {
-        // The session's LIP belongs to no director.
+        // The session's LIP belongs to no director. This matters because the LIP's owner would keep its copy.
         let (mut bench, stored) = (Bench::new(), record(1, 20_000_000, 5, established()));
         bench.table.set_stored_shards(shards);
         bench.table.created(&stored);

@@ -338,7 +338,8 @@ fn session_of_departed_owner_is_adopted_on_client_packet() {
     assert_eq!((updates[0].key, updates[0].owner), (key(1), ME));
     assert_eq!((session(1).owner(), session(2).owner()), (ME, OTHER));
     assert_eq!(bench.pass(2_502, OTHER_GONE), []);
-    // The first proposal is lost with the shard's leader, and the client sends nothing more.
+    // Suppose that the first proposal was lost when the shard's leader failed. The sweep must repeat it, although the
+    // client sends nothing more.
     let repeated = bench.updates(3_501, OTHER_GONE);
     assert_eq!(Vec::from_iter(repeated.iter().map(|u| (u.key, u.owner))), [(key(1), ME)]);
     table.updated(&repeated[0]);

@@ -172,7 +172,7 @@ fn both_programs_steer_single_buffer_frames() {
 #[test]
 fn tc_program_leaves_foreign_frames_to_other_programs() {
     for_each_case(AT_TC, 4_096, |program, name, frame, verdict| {
-        // The kernel refuses to run a program on a truncated header.
+        // Skip the frames with truncated headers, because the kernel refuses to test-run a tc program on them.
         if name.starts_with("a truncated") {
             return;
         }

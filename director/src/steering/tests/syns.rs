@@ -231,7 +231,8 @@ impl Pair {
                 continue;
             };
             let expected = self.by_worker(&frame).unwrap_or_default();
-            // Only the worker removes the padding of a frame that enters a tunnel.
+            // Ignore trailing padding in the comparison. The worker removes it from a frame that enters a tunnel, but
+            // the XDP program does not.
             if got.len() > expected.len() && got.ends_with(&frame[34..]) {
                 got.truncate(expected.len().max(54));
             }

@@ -30,7 +30,8 @@ const SMALL_BATCH: usize = 4;
 /// worker's next loop iteration.
 const MAX_KICKS: u32 = 32;
 
-/// The maximum number of unreported tickets. If a ticket is not reported, one more packet of its queue needs the worker.
+/// The maximum number of tickets that wait to be reported. Omitting a ticket only causes one more packet of its queue
+/// to be passed to the worker.
 const MAX_TICKETS: usize = 1_024;
 
 /// A received frame that the worker holds.

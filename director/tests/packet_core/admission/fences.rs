@@ -109,7 +109,7 @@ fn both_ends_of_idle_connection_are_reset() {
     activate(&mut director, 2);
     assert_eq!(sweep(&mut director), [FROM, backend]);
     let ack = director.ack(FROM);
-    // The first resets are lost.
+    // Act as if the first resets were lost: the director must keep probing both ends and resetting them.
     for _ in 0..2 {
         assert_reset(&mut director, &ack);
         assert_reset(&mut director, &Packet::tcp(backend, lip, ACK, BACKEND_ISN + 1, ISN + 1));

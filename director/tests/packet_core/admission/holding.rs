@@ -50,7 +50,8 @@ fn ack_waits_for_report_of_closed_connection() {
     }
 }
 
-/// The close of a replicated session arrives only after a pass of the sweep, which takes up to half a second.
+/// A held SYN must wait longer than one pass of the sweep, which takes up to half a second, because the close of a
+/// replicated session is reported only after a pass.
 #[test]
 fn syn_outwaits_a_sweep_but_not_its_retransmission() {
     let (_, mut other) = full_pair(FullNat, OPEN_LIMITS[0]);

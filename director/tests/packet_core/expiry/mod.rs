@@ -126,7 +126,8 @@ impl Case {
                 assert_eq!(verdict, Verdict::Transmit);
                 frames.push(frame.packet().to_vec());
             });
-            // Each probe of an expired session has a copy with timestamps.
+            // Each probe of an expired session is sent a second time with timestamps. Check those copies, and leave
+            // them out of the result.
             let copies = frames
                 .extract_if(.., |frame| frame.ends_with(&[1, 1, 8, 10, 0, 0, 0, 0, 0, 0, 0, 0]));
             let copies: Vec<_> = copies.map(|frame| verified_endpoints(&frame)).collect();

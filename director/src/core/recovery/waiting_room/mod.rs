@@ -97,7 +97,7 @@ pub(in crate::core) struct WaitingRoom {
     serial: u32,
     /// The time at which each flow is checked next.
     pub(in crate::core) checks: Timers,
-    /// The time at which each flow's query leaves.
+    /// The time at which each flow's query is sent.
     pub(in crate::core) queries: Timers,
 }
 
@@ -111,7 +111,8 @@ impl WaitingRoom {
                 .map(|index| Packet { data: data(), len: 0, index, next: NONE })
                 .collect(),
             flows: vec![None; flows],
-            // A map that is at most half full reclaims its deleted entries without allocating.
+            // Reserve twice the capacity, because a map that is at most half full reclaims its deleted entries without
+            // allocating.
             by_key: HashMap::with_capacity_and_hasher(2 * flows + 2, hasher),
             free_packets: (0..packets).rev().collect(),
             free_flows: (0..flows).rev().collect(),
@@ -149,19 +150,20 @@ impl WaitingRoom {
         self.flows.get_mut(id as u32 as usize)?.as_mut().filter(|flow| flow.query.id == id)
     }
 
-    /// Makes the check of a flow due, if its packets wait.
+    /// Schedules an immediate check of this flow, if it is in the waiting room.
     pub(in crate::core) fn wake(&mut self, key: &FlowKey) {
         if let Some(id) = self.get(key).map(|flow| flow.query.id) {
             self.checks.set(id, 0);
         }
     }
 
-    /// Packets that wait for capacity stay long and are easy to forge, so they get a quarter of the room.
+    /// The share of the room for packets that wait for capacity. It is only a quarter, because these packets stay long
+    /// and are easy to forge.
     fn held_share(&self) -> usize {
         self.packets.len().min(self.flows.len()) / 4
     }
 
-    /// Whether another flow of this client may wait for capacity. One client gets a quarter of that share.
+    /// Whether another flow of this client may wait for capacity. One client may use a quarter of `held_share`.
     pub(in crate::core) fn may_hold(&self, client: &Addr) -> bool {
         self.used_packets < self.held_share()
             && self.by_key.keys().filter(|key| key.src == *client).count() < self.held_share() / 4
@@ -175,7 +177,8 @@ impl WaitingRoom {
         }
         let is_crowded = match flow.wait_for {
             WaitFor::Capacity(_) => self.used_packets >= self.held_share(),
-            // Half of the buffers are kept for first packets, so that a few busy flows cannot delay the other queries.
+            // Reserve half of the buffers for each flow's first packet, so that a few busy flows cannot delay the
+            // queries of other flows.
             WaitFor::Answer => self.used_packets - self.by_key.len() >= self.packets.len() / 2,
             WaitFor::Lock => false,
         };

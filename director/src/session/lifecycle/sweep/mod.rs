@@ -158,7 +158,7 @@ impl Sweeper {
         self.probes.drain(..)
     }
 
-    /// Makes the next step skip no slot.
+    /// Makes every slot due, so that the next step skips none of them.
     #[cfg(test)]
     pub(in crate::session) fn make_all_due(&mut self) {
         self.schedule.deadlines.make_all_due();
@@ -292,7 +292,8 @@ impl Step<'_> {
         Some(bits)
     }
 
-    /// Whether the policy makes a record due before its time. [`Step::next_visit`] must cover the same cases.
+    /// Whether the policy requires handling a record before its due time. [`Step::next_visit`] must cover the same
+    /// cases.
     fn is_urgent(&self, record: Record<'_>, bits: u64, flags: SessionFlags) -> bool {
         let unproposed = bits & state::UNREPLICATED != 0 && bits & state::PROPOSED == 0;
         let open = flags.established() && !flags.closing();
@@ -419,8 +420,9 @@ impl Step<'_> {
             let close_stored = flags.closing() && stored.has(flags);
             match self.quorum_since(record) {
                 None => !open && (close_stored || self.table.blocks_new_sessions(record)),
-                // With a quorum, a long-overdue session counts as lost by the store. The exception is when all
-                // directors have departed, because the store then deliberately keeps its connections.
+                // With a quorum, the store should have expired the session, so assume that it has lost a long-overdue
+                // session. This does not apply if all directors have departed, because the store then deliberately
+                // keeps its connections.
                 Some(since) => {
                     self.now >= expires.max(since) + limit + LOST_BY_STORE_MS
                         && !(self.has_departed(self.table.me)

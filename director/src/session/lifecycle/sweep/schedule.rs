@@ -82,7 +82,8 @@ impl Step<'_> {
     fn next_visit(&self, slot: Slot) -> NextVisit {
         let record = self.table.record(slot);
         if record.live_version().is_none() {
-            // A record that is still being written stays due, because this visit may have consumed its change mark.
+            // Keep a record due while it is still being written. This visit may have cleared the slot's change mark, so
+            // the finished record might otherwise not be visited.
             return NextVisit { at: if record.is_free() { u64::MAX } else { 0 }, unsettled: false };
         }
         let bits = record.get(word::STATE);
