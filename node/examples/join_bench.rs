@@ -171,7 +171,8 @@ async fn run(sessions: u32) -> Result<()> {
     fill(&sender, &table, &cluster, sessions).await?;
     report(&format!("{sessions} sessions stored"), started)?;
 
-    // The first intervals include the expiry walk and the checkpoints of the last sessions.
+    // Report each interval separately. The first intervals are not fully idle, because they include the expiry walk and
+    // the checkpoints of the last sessions.
     for second in (3..=30).step_by(3) {
         let (started, before) = (Instant::now(), driver_cpu_time()?);
         tokio::time::sleep(Duration::from_secs(3)).await;

@@ -33,7 +33,7 @@ pub(super) fn member(id: DirectorId) -> Member {
     }
 }
 
-/// One of two directors.
+/// Creates a director that belongs to a cluster of two.
 fn director(mode: ForwardingMode, replicate_after: ReplicateAfter) -> Lab {
     let mut cluster = cluster();
     cluster.members = [ME, OTHER].map(|id| (id, member(id))).into();

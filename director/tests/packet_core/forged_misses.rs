@@ -103,7 +103,8 @@ fn every_kind_of_flood_causes_few_queries() {
         [ack, lip_ack, reset, icmp_error, datagram, fragment].into_iter().enumerate()
     {
         let queries = Flood::start(packet).run(1_000);
-        // A futile query for a datagram or a fragment costs five tokens.
+        // Expect fewer queries from the last two floods, because a query for a datagram or a fragment costs five tokens
+        // if it finds no session.
         let expected = if kind >= 4 { 0..=2 } else { 9..=11 };
         assert!(expected.contains(&queries), "flood {kind} caused {queries} queries");
     }

@@ -252,7 +252,8 @@ fn session_on_another_director_overrides_the_hash_unless_the_syn_was_repeated() 
     other.forwards(&[OPEN]);
     let mut record = other.0.session(Tcp).unwrap();
     (record.incarnation.creator, record.owner) = (super::support::OTHER, super::support::OTHER);
-    // A client repeats its SYN only if the first backend's answer has not reached it.
+    // A repeated SYN shows that the first backend's answer has not reached the client. In that case, the session must
+    // use the second backend, which received the repeated SYN.
     for (repeated_syn, backend) in [(&[][..], FIRST), (&[OPEN], SECOND)] {
         let mut director = Director::new(DsrTunnel, false).flooded();
         director.change(replace_backend);
@@ -297,7 +298,7 @@ fn reused_port_replaces_only_a_closed_session() {
         assert!(director.0.session(Tcp).unwrap().flags.closing());
         director.change(replace_backend);
         director.review_after_ms(10_000, true);
-        // This connection's SYN has passed through another director.
+        // Continue a new connection without sending its SYN, as if the SYN had passed through another director.
         for data in [&b""[..], b"GET"] {
             let frame = director.request((ACK, (1 << 30) + 1, 1 << 31), data);
             assert!(director.forwards_after(&frame, UNKNOWN));

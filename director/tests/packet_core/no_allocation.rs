@@ -225,7 +225,7 @@ fn the_packet_path_allocates_nothing() {
         (0..FLOWS).map(|n| make(20_000 + n).bytes()).collect()
     };
     for round in 0..3u32 {
-        // The allowance for futile queries refills between the rounds.
+        // Advance the clock to refill the allowance for queries that find no session.
         bench.lab.advance_ms(8_000);
         let isn = round * 1_000;
         // Open sessions, establish them and reset them. The next round opens them again.
@@ -402,7 +402,7 @@ fn probing_and_resetting_expired_sessions_allocates_nothing() {
     bench.lab.advance_ms(1_000);
     bench.process(&backends);
     assert_eq!(bench.take_queries(), ends.len());
-    // No other director has received packets from the clients.
+    // Deny the queries, which means that no other director has received packets from the clients.
     bench.deny_all();
     bench.process(&clients.collect::<Vec<_>>());
     let reset = |count| bench.lab.counters().count(count);

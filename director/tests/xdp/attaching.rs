@@ -238,7 +238,8 @@ fn new_program_replaces_the_previous_one() {
         return;
     }
     let link = Link::new(1);
-    // The first link belongs to an interface of another namespace.
+    // Start on an interface of another namespace, so that the first BPF link to be handed over belongs to the wrong
+    // interface.
     let elsewhere = Link::new(1);
     let mut pool = start(&elsewhere, &config(1, XdpMode::Native)).unwrap();
     elsewhere.director.ip("link del d0");
@@ -263,7 +264,7 @@ fn added_queue_gets_a_socket() {
     let pool = start(&link, &config(1, XdpMode::Native)).unwrap();
     link.director.command("ethtool", "-L d0 rx 2");
     link.peer.command("ethtool", "-L p0 tx 2");
-    // The new queue has no transmit queue.
+    // Frames must still be reflected, although the new receive queue has no matching transmit queue.
     let raw = link.raw();
     (0..32).for_each(|port| wait_for_reflection(&raw, &datagram(VIP, port)));
     assert_eq!(pool.interfaces()[0].fault, None);

@@ -16,7 +16,8 @@ use nix::sys::socket::{setsockopt, sockopt};
 use crate::cluster::ME;
 use crate::director::{PEER, VIP, link, ready_tables, start};
 
-/// Starts a director at tc. Its own end finishes checksums, so that the receivers verify them.
+/// Starts a director at tc. The director's end of the link computes checksums in full, so that the receivers verify
+/// them.
 fn start_at_tc(link: &Link, tables: Arc<ForwardingTables>) -> Director {
     link.peer.ethtool("p0", ETHTOOL_STXCSUM, 1);
     link.peer.ethtool("p0", ETHTOOL_SGRO, 0);
@@ -66,14 +67,15 @@ fn segments_keep_their_order_and_are_counted_singly() {
     let [client, server] = udp_sockets(&link);
     let tables = || ready_tables(&[server.local_addr().unwrap()]);
     let director = start_at_tc(&link, tables());
-    // A veth device reorders the packets of a sender that changes its processor.
+    // Pin this thread to one processor, because a veth device reorders packets if their sender changes processors.
     let mut cpus = CpuSet::new();
     cpus.set(sched_getcpu().unwrap()).unwrap();
     sched_setaffinity(nix::unistd::Pid::from_raw(0), &cpus).unwrap();
     setsockopt(&client, sockopt::UdpGsoSegment, &100).unwrap();
     let data = Vec::from_iter((0..60u8).flat_map(|n| [n; 100]));
     for round in 0..200 {
-        // With new next hops, the first packet goes to the worker, which reopens the fast lane at its first segment.
+        // Install new next hops in every other round. The next GSO packet then goes to the worker, which reopens the
+        // fast lane as soon as it handles the packet's first segment.
         if round % 2 == 0 {
             director.install(tables()).unwrap();
         }

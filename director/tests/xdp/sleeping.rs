@@ -77,7 +77,7 @@ fn each_source_of_work_wakes_the_worker() {
     assert_wakes(director, "the end of a capture", || drop(capture));
     assert_wakes(director, "a request to discard", || director.discard_rings());
 
-    // An hour later, the sweep probes the ends of the idle connection.
+    // Run the sweep as if an hour had passed, so that it probes the client and the backend of the idle connection.
     let (mut sweeper, later_ms) = (Sweeper::new(table), monotonic_ns() / 1_000_000 + 3_600_000);
     let probe = (0..100).find_map(|step| {
         sweeper.step(
@@ -122,7 +122,7 @@ fn duplicate_session_wakes_worker_and_registration() {
     assert_eq!(reregistrations.try_iter().count(), 1);
 }
 
-/// Reports its thread before each long sleep.
+/// A core that sends its thread's ID to the channel before each long sleep.
 struct ReportingCore(mpsc::Sender<libc::pthread_t>);
 
 impl PacketCore for ReportingCore {
@@ -194,7 +194,7 @@ fn long_sleep_is_not_a_stall() {
     }
     let link = Link::new(1);
     let pool = reflector::start(&link, &config(1, XdpMode::Native)).unwrap();
-    // The second call waits for the end of the first sleep.
+    // Wait until a second long sleep has begun, so that the worker has completed the first.
     pool_falls_asleep(&pool);
     pool_falls_asleep(&pool);
     assert_eq!(pool.counters().unwrap().queues[0].io.stalls, 0);

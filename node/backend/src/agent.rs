@@ -171,7 +171,8 @@ impl Agent {
     }
 
     fn warn_about_order(&mut self, findings: &[Finding]) {
-        // Until this process has attached its programs, the findings describe the previous process's program order.
+        // Do not warn before this process has attached its programs, because the findings still describe the order of
+        // the previous process's programs.
         if self.attached.is_empty() {
             return;
         }

@@ -31,7 +31,7 @@ use Counter::{
 pub struct Family {
     /// The metric's name.
     pub name: &'static str,
-    /// The name of the metric's label, unless it has only one counter.
+    /// The name of the metric's label. The list is empty if the metric has only one counter.
     pub labels: &'static [&'static str],
     /// The metric's help text.
     pub help: &'static str,

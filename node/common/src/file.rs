@@ -19,7 +19,8 @@ pub fn replace_through(
     mode: u32,
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> io::Result<()> {
-    // A crash may have left the temporary file behind, and `mode` applies only to a new file.
+    // Remove any temporary file that a crash has left behind. It cannot be reused, because `mode` applies only to a new
+    // file.
     let _ = fs::remove_file(temporary);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(temporary)?;
     write(&mut file)

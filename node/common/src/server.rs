@@ -25,7 +25,8 @@ const SCRAPE_LIMITS: Limits = Limits { connections: 128, duration: Duration::fro
 /// The limits of a server.
 #[derive(Clone, Copy)]
 pub struct Limits {
-    /// A further connection closes the oldest one, so that idle clients cannot block a scrape or a health check.
+    /// The maximum number of open connections. At the limit, a new connection replaces the oldest one, so that idle
+    /// clients cannot block a scrape or a health check.
     pub connections: usize,
     /// The time after which a connection is closed.
     pub duration: Duration,

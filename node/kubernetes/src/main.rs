@@ -21,7 +21,8 @@ fn main() -> ExitCode {
         return code;
     }
     let arguments = Arguments::parse();
-    // kube would log every repetition of a failure that the controller has already logged.
+    // Turn off kube's log by default, because it would report every repetition of a failure that the controller has
+    // already logged.
     let filter = EnvFilter::try_from_env("HOLDFAST_LOG")
         .unwrap_or_else(|_| EnvFilter::new("info,kube_client=off"));
     tracing_subscriber::fmt()
@@ -42,7 +43,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let result = runtime.block_on(shell::run(arguments));
-    // A name lookup that hangs must not delay the exit.
+    // Do not wait for blocking tasks, because a name lookup that hangs would delay the exit.
     runtime.shutdown_background();
     result
 }

@@ -131,7 +131,8 @@ impl File {
         let mut bytes = Vec::new();
         file.take(MAX_BYTES).read_to_end(&mut bytes)?;
         if self.kind == Kind::Passwords && !bytes.contains(&0) {
-            // A comment or a name in Latin-1 must not lock out the other users.
+            // Replace invalid UTF-8 instead of rejecting the file, so that a comment or a name in Latin-1 does not lock
+            // out all users.
             bytes = String::from_utf8_lossy(&bytes).into_owned().into();
         }
         let text =

@@ -64,11 +64,12 @@ pub(crate) const SAFE_POOL_TIME: Duration = Duration::from_secs(1);
 pub(crate) const SILENCE_TIME: Duration = Duration::from_secs(8);
 /// The number of responses that a thread compresses at the same time. Each needs about 400 KiB.
 pub(crate) const COMPRESSORS: usize = 128;
-/// The size of an `Authorization` field with a password. The cost of SHA-crypt grows with the square of the length.
+/// The maximum size of an `Authorization` field with a password. It is limited because the cost of SHA-crypt grows with
+/// the square of the password's length.
 pub(crate) const CREDENTIAL_BYTES: usize = 1 << 10;
 /// How long a request waits until the check of its password begins.
 pub(crate) const PASSWORD_QUEUE_TIME: Duration = Duration::from_secs(5);
 /// The time in which an authentication server must respond. One other server is then tried.
 pub(crate) const APPROVAL_TIME: Duration = Duration::from_secs(5);
-/// How long an approved request waits for the unused body of the approval.
+/// How long an approved request waits for the body of the authentication server's response, which is discarded.
 pub(crate) const APPROVAL_BODY_TIME: Duration = Duration::from_millis(100);

@@ -87,7 +87,8 @@ impl Passwords {
 
     /// Computes the user's hash, which is slow on purpose.
     pub fn verify(&self, name: &str, password: &[u8]) -> bool {
-        // An unknown user costs a hash too, so that the response time does not reveal which users exist.
+        // For an unknown user, compute another user's hash, so that the response time does not reveal which users
+        // exist.
         let known = self.users.get(name);
         let Some(user) = known.or_else(|| self.users.values().next()) else { return false };
         let hash = user.hash.as_str();
@@ -116,8 +117,8 @@ impl Passwords {
     }
 }
 
-/// Computes MD5-crypt with the variant and the salt of `hash`. It is still the default of `htpasswd`. The crates
-/// `md5crypt` and `pwhash` lack that program's variant `apr1`.
+/// Computes MD5-crypt with the variant and the salt of `hash`. It is implemented here because the crates `md5crypt` and
+/// `pwhash` lack the variant `apr1`, which is still the default of `htpasswd`.
 fn md5_crypt(password: &[u8], hash: &str) -> Option<String> {
     const ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let (setting, _) = hash.rsplit_once('$')?;

@@ -44,7 +44,8 @@ struct Attack {
     replies: Vec<Vec<u8>>,
     /// The frames that the client has sent from its current port. They are kept so that the client can replay them.
     sent: Vec<Vec<u8>>,
-    /// The first segment's numbers for each SYN cookie that the director has sent to the current port.
+    /// For each SYN cookie that the director has sent to the current port, the sequence and acknowledgement numbers of
+    /// the segment that completes the handshake.
     cookies: Vec<(u32, u32)>,
     claimed: Vec<MissKind>,
 }
@@ -111,7 +112,8 @@ impl Attack {
             6..=8 => self.backend.cookie_for(seq.wrapping_add(shift)),
             _ => self.rng.random(),
         };
-        // The client may reuse any earlier cookie, and knows how the director translates acknowledgement numbers.
+        // Assume the worst case: the client sometimes replays an earlier cookie, and otherwise compensates for the
+        // director's translation of acknowledgement numbers.
         let delta = self.case.session(Protocol::Tcp).map_or(0, |session| session.isn_delta);
         let (seq, ack) = match self.cookies.choose(&mut self.rng) {
             Some(first_segment) if self.rng.random_ratio(1, 4) => *first_segment,

@@ -253,7 +253,8 @@ pub(super) fn first_ack(rig: &mut Rig) -> Vec<u8> {
     write_with(&rig.case.to_vip(Tcp, ack, b""), &[])
 }
 
-/// Leaves a claim undecided after `ms`, and answers the lookup without a session. Returns the segment's verdict.
+/// Sends `ack`, lets the claim of its cookie go unanswered for `ms`, and answers the following lookup with "unknown".
+/// Returns the segment's verdict.
 fn fail_claim(rig: &mut Rig, ack: &[u8], ms: u64) -> Verdict {
     let lab = &mut rig.case.lab;
     lab.process_one(ack);

@@ -34,7 +34,7 @@ fn window_and_options(frame: &[u8]) -> (u16, &[u8]) {
     (u16::from_be_bytes([tcp[14], tcp[15]]), &tcp[20..usize::from(tcp[12] >> 4) * 4])
 }
 
-/// The flags and numbers of segments.
+/// Returns the flags, the sequence number and the acknowledgement number of each segment.
 fn numbers(frames: &Frames) -> Vec<(u8, u32, u32)> {
     frames.iter().map(|frame| read(frame).tcp).collect()
 }
@@ -109,7 +109,7 @@ impl Rig {
         numbers(&self.client((SYN, CLIENT_FIRST - 1, 0), b"", options))[0].1 + 1
     }
 
-    /// Completes the client's handshake, and returns the number that the client expects.
+    /// Completes the client's handshake, and returns the sequence number that the client expects next.
     fn open(&mut self) -> u32 {
         let expected = self.cookie(&LINUX);
         let sent = self.client((ACK, CLIENT_FIRST, expected), b"", &[]);

@@ -20,7 +20,7 @@ impl Rig {
         self
     }
 
-    /// The probes of a pass of the sweep, a second later.
+    /// Runs a pass of the sweep a second later, and returns the probes that it sends.
     fn sweep(&mut self) -> Frames {
         self.case.lab.advance_ms(1_000);
         let Lab { core, table, tables, now_ns, .. } = &mut self.case.lab;
@@ -103,7 +103,7 @@ fn session_resumes_a_handshake_that_left_the_waiting_room() {
     assert_eq!(rig.case.lab.core.parked(), 0);
     assert_eq!(numbers(&rig.sweep()), probe);
 
-    // Another client fills the room.
+    // Only one flow may have parked packets. Let another client take that slot.
     rig.case.client.set_port(9);
     rig.open();
     rig.case.client = client;

@@ -26,7 +26,7 @@ impl Election {
         spec["holderIdentity"] == *self.identity
     }
 
-    /// The holder's class, if this instance has another class.
+    /// The class of the Lease's holder, if it differs from this instance's class.
     pub fn other_class<'s>(&self, spec: &'s Value) -> Option<&'s str> {
         let (_, class) = spec["holderIdentity"].as_str()?.rsplit_once('@')?;
         (self.identity.rsplit_once('@')?.1 != class).then_some(class)
@@ -53,7 +53,8 @@ impl Election {
     }
 }
 
-/// The name of an instance in the Lease. It includes the class, which reveals that two classes share one Lease.
+/// The name of an instance in the Lease. It includes the class, so that an instance can detect that a controller of
+/// another class uses the same Lease.
 pub fn identity(instance: &str, class: &str) -> String {
     format!("{instance}@{class}")
 }

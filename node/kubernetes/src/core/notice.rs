@@ -43,7 +43,8 @@ impl Notice {
         }
     }
 
-    /// Whether the notice replaces earlier ones, unlike a warning about one setting.
+    /// Whether the notice describes the Service's overall state, and so supersedes earlier notices. A warning about one
+    /// setting does not.
     pub fn describes_state(&self) -> bool {
         use Reason::*;
         matches!(

@@ -78,7 +78,7 @@ pub struct Spec {
 pub struct Port {
     pub name: String,
     pub protocol: String,
-    /// The API server accepts any number in an EndpointSlice.
+    /// This is not a `u16`, because the API server accepts any number in an EndpointSlice.
     port: i32,
     pub node_port: Option<u16>,
     target_port: serde_json::Value,

@@ -104,7 +104,7 @@ impl Options {
     /// Applies the flags to a node, and clears the fields that have no further effect.
     pub fn adapt(&self, node: &mut Node) {
         let labels = std::mem::take(&mut node.labels);
-        // Kubernetes reads the label as a boolean, and excludes the node if that fails.
+        // Like Kubernetes, parse the label as a boolean, and treat an invalid value as true.
         let is_set = |value: &String| {
             !matches!(value.as_str(), "0" | "f" | "F" | "false" | "False" | "FALSE")
         };

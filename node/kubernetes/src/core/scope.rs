@@ -62,7 +62,8 @@ impl Scope {
     }
 }
 
-/// The name of a Service's service. It is unambiguous, because neither part can contain a dot.
+/// The name of the Holdfast service for a Kubernetes Service. It is unambiguous, because neither `namespace` nor `name`
+/// can contain a dot.
 pub fn service_name(namespace: &str, name: &str) -> String {
     shorten(&format!("{namespace}.{name}"))
 }

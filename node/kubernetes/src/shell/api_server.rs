@@ -113,7 +113,8 @@ impl ApiServer {
                 anyhow!("there is no service account ({error}); outside a pod, use --kubeconfig")
             })?,
         };
-        // kube would apply $HTTPS_PROXY without regard to $NO_PROXY.
+        // Use a proxy only if the kubeconfig names it. kube also takes a proxy from $HTTPS_PROXY, but ignores
+        // $NO_PROXY.
         config.proxy_url.take_if(|url| !proxies.contains(url));
         let agent = concat!("holdfast-kubernetes/", env!("CARGO_PKG_VERSION"));
         config.headers.push((USER_AGENT, HeaderValue::from_static(agent)));
@@ -216,7 +217,8 @@ impl ApiServer {
         }
         let event = self.send(Method::POST, &path, Some(&self.event(service, notice))).await?;
         let mut series = series();
-        // kubectl lists Events in the order of their creation, so no series continues past a change of state.
+        // End the Service's series when its state changes. kubectl lists Events in the order of their creation, so a
+        // later repetition in an old series would appear before the change.
         series.retain(|(uid, _), _| *uid != service.uid || !notice.describes_state());
         if series.len() >= MAX_SERIES {
             series.clear();
@@ -244,7 +246,7 @@ impl ApiServer {
 fn describe(error: KubeconfigError) -> String {
     match error {
         KubeconfigError::ReadConfig(error, _) => error.to_string(),
-        // The parser's message would quote the file, which may be a secret.
+        // Replace the parser's message, because it would quote the file, which may contain secrets.
         KubeconfigError::InvalidStructure(_) => {
             "it has the wrong structure; check it with `kubectl config view`".into()
         }

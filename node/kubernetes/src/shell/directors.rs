@@ -19,7 +19,8 @@ use crate::args::Arguments;
 use crate::core::reconcile::action::{Change, Outcome};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The admin API has no watch, so only a listing reveals a lost service or a changed grant.
+/// How often the services are listed. The admin API has no watch, so only polling reveals a lost service or a changed
+/// grant.
 const LISTING_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two listings. The pause is also at least four times as long as a listing takes.
@@ -184,7 +185,8 @@ fn read(path: &Path) -> anyhow::Result<String> {
 fn describe(failure: &Failure) -> String {
     match failure.hint() {
         "" => failure.message().to_owned(),
-        // The client's hints for a socket name options that only `holdfast` has.
+        // Replace the client library's hint about the socket, because it names options that only the `holdfast` command
+        // has.
         hint if hint.contains("$HOLDFAST_SOCKET") => {
             format!("{} (start holdfastd, or use --socket or --token-file)", failure.message())
         }
@@ -202,7 +204,8 @@ mod tests {
     #[tokio::test]
     async fn token_file_is_followed_unless_damaged() {
         let (_open, file) = crate::shell::temporary_file();
-        // The directors are sockets that refuse connections, so each failure names the token's address.
+        // Give each token its own director address, which refuses connections. The address in the error then shows
+        // which token is in use.
         let save_token = || {
             let socket = tokio::net::TcpSocket::new_v4().unwrap();
             socket.bind(([127, 0, 0, 1], 0).into()).unwrap();

@@ -47,7 +47,8 @@ impl Controller {
         let (mut writer, mut resign_at, mut batch) = (None::<Writer>, None, Vec::new());
         loop {
             let now = Instant::now();
-            // A process that was frozen may get here before it runs the Lease's timer.
+            // Check the Lease's deadline here too, because a process that was frozen may get here before the Lease's
+            // timer fires.
             if now >= authority.get() {
                 return Ok("the Lease was not renewed in time");
             }
@@ -97,7 +98,7 @@ impl Controller {
     }
 
     fn request_listing(&self) {
-        // A full channel already holds a request.
+        // Ignore the error, because a full channel means that a listing has already been requested.
         let _ = self.listing_requests.try_send(());
     }
 }

@@ -47,8 +47,8 @@ impl Lease {
         format!("{}/{}", self.collection, self.name)
     }
 
-    /// Tries to acquire or renew the Lease. Returns the end of the authority, or `None` if another instance is the
-    /// holder.
+    /// Tries to acquire or renew the Lease. Returns the time until which this instance may lead, or `None` if another
+    /// instance is the holder.
     pub async fn claim(&mut self) -> Result<Option<Instant>, Error> {
         let until = Instant::now() + AUTHORITY;
         let result = within(TIMEOUT, self.exchange()).await;
@@ -84,7 +84,8 @@ impl Lease {
         }
     }
 
-    /// Extends `authority` for as long as possible, and then returns the reason for its end.
+    /// Keeps renewing the Lease and advancing `authority`, the time until which this instance may lead. Returns the
+    /// reason why the leadership has ended.
     pub async fn keep(&mut self, authority: &Cell<Instant>) -> &'static str {
         loop {
             let renewal = async {

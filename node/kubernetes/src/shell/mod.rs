@@ -105,7 +105,7 @@ impl Controller {
             reconciler.suspend();
             self.status.set_role(Role::Starting);
             lease.release().await;
-            // The other instances get the first attempt.
+            // Wait before standing by again, so that the other instances can try to acquire the Lease first.
             sleep(lease::INTERVAL * 3 / 2).await;
         }
     }
@@ -132,9 +132,9 @@ impl Controller {
         uid.map(str::to_owned).ok_or_else(|| Error::other("the namespace kube-system has no UID"))
     }
 
-    /// Waits until this instance holds the Lease, and returns the end of its authority. An instance that cannot reach
-    /// the directors waits for `MAX_IMPAIRMENT` before each attempt, because as the leader it could only report that
-    /// problem in Events.
+    /// Waits until this instance holds the Lease, and returns the time until which it may lead. An instance that cannot
+    /// reach the directors waits for `MAX_IMPAIRMENT` before each attempt. This favours the other instances, because as
+    /// the leader it could do nothing but report the problem in Events.
     async fn stand_by(&mut self, lease: &mut Lease) -> anyhow::Result<Instant> {
         loop {
             tokio::time::timeout(leader::MAX_IMPAIRMENT, self.listings.wait_for(Option::is_some))
@@ -151,7 +151,8 @@ impl Controller {
     }
 }
 
-/// An unlinked file and its path. The crate tempfile would change rustix's features, and so compile clap a second time.
+/// Creates an unlinked file, and returns it with its path. This avoids the crate tempfile, which would change rustix's
+/// features and so cause a second build of clap.
 #[cfg(test)]
 fn temporary_file() -> (std::fs::File, String) {
     let name = std::env::temp_dir().join(format!("holdfast-{:x}", api_server::random()));

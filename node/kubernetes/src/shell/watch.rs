@@ -1,5 +1,5 @@
-//! Lists and watches one kind of object. Unlike kube's watcher, it reports both an interruption and the recovery, on
-//! which deletions and readiness depend.
+//! Lists and watches one kind of object. Unlike kube's watcher, this module reports when a watch is interrupted and
+//! when it recovers. The controller needs both to decide whether it is ready and may delete services.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -31,7 +31,8 @@ fn path(kind: Kind) -> &'static str {
     }
 }
 
-/// The label selector. The slices of headless Services can be large, and never belong to a load balancer.
+/// The label selector, which excludes the EndpointSlices of headless Services. They can be large, and never belong to a
+/// load balancer.
 fn selector(kind: Kind) -> Option<&'static str> {
     (kind == Kind::EndpointSlice).then_some("!service.kubernetes.io/headless")
 }
@@ -61,7 +62,7 @@ impl Watch {
     }
 
     async fn send(&self, update: Update) {
-        // The receiver is closed only while this task is being aborted.
+        // Ignore the error, because the receiver is closed only while this task is being aborted.
         let _ = self.updates.send(update).await;
     }
 
@@ -70,7 +71,8 @@ impl Watch {
         loop {
             let earliest = Instant::now() + MIN_PAUSE;
             match within(WATCH_TIMEOUT, self.watch(&mut version)).await {
-                // The expiry of a resource version is an ordinary event.
+                // Status 410 means that the resource version has expired. That is routine, so list again without
+                // reporting an interruption.
                 Err(Error { status: Some(410), .. }) => version = self.list().await?,
                 result => result?,
             }

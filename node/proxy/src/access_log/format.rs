@@ -93,7 +93,7 @@ impl Line<'_> {
     /// Writes the fields of the combined log format, followed by the fields that only Holdfast logs.
     fn combined(&mut self, listener: &str, entry: &Entry, time: &str) {
         self.address(entry.client.ip()).raw(" - ");
-        // This field has no quotes, so a space would shift the others.
+        // Escape spaces in the user's name. The field is not quoted, so a space would shift the following fields.
         for (index, word) in entry.user.split(' ').enumerate() {
             self.raw(if index > 0 { "\\x20" } else { "" }).escaped(word.as_bytes(), MAX_NAME_BYTES);
         }

@@ -128,7 +128,7 @@ impl Client {
         Some(listener)
     }
 
-    /// The sender of this connection's requests, unless a trusted header names another.
+    /// The origin of this connection's requests. A header from a trusted proxy can override it for a request.
     pub fn origin(&self) -> Origin {
         let certificate = self.tls.as_ref().and_then(|tls| tls.certificate.clone());
         Origin { certificate, ..Origin::new(self.address, self.front.port(), self.tls.is_some()) }

@@ -203,7 +203,7 @@ fn after_error(client: &Rc<Client>, error: &hyper::Error) -> End {
     if !error.is_parse() {
         return End::Aborted;
     }
-    // hyper has already sent the error response.
+    // Only record the failure, because hyper has already sent the error response.
     let failure =
         if error.is_parse_too_large() { Failure::HeaderTooLarge } else { Failure::Unparsable };
     let detail = [format!("{error}: ").as_bytes(), client.scanner.borrow().request_line()].concat();

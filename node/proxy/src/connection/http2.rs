@@ -137,7 +137,8 @@ impl Watch<'_> {
         Poll::Ready(Step::GoAway)
     }
 
-    /// The time at which an idle connection receives GOAWAY or, after that, is closed. PING frames do not postpone it.
+    /// The time at which to send GOAWAY on an idle connection, or to close the connection if GOAWAY has been sent. PING
+    /// frames do not postpone it.
     fn idle_deadline(&self) -> Option<Instant> {
         let client = self.client;
         if client.requests.get() > 0 {
@@ -148,7 +149,8 @@ impl Watch<'_> {
             let deadline = since + if client.excess { timeouts.header } else { timeouts.idle };
             return Some(client.end_of_grace().map_or(deadline, |end| end.min(deadline)));
         };
-        // Either the end of the last response is still queued, or the client has not acknowledged GOAWAY.
+        // The connection is still open after GOAWAY. If the end of the last response is still queued, allow the whole
+        // idle timeout. Otherwise the client has not acknowledged GOAWAY, so close after `drain_grace` of silence.
         let since = since.max(goaway);
         let silence = since.max(self.last_moved) + client.worker.shared.limits.drain_grace;
         Some(if client.unflushed.get() {

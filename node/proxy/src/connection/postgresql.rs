@@ -12,9 +12,9 @@ use crate::routing::Listener;
 
 const GSSENC_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x30];
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
-/// A process ID and its secret key follow.
+/// The start of a cancel request. A process ID and its secret key follow.
 const CANCEL_REQUEST: [u8; 8] = [0, 0, 0, 16, 0x04, 0xd2, 0x16, 0x2e];
-/// The number of backends that receive a cancel request.
+/// The maximum number of backends that receive a cancel request.
 const CANCELLED_BACKENDS: usize = 16;
 
 /// Declines GSSAPI and accepts TLS. Returns `None` if no handshake follows.
@@ -52,7 +52,8 @@ async fn cancel(request: Bytes, listener: &Listener, client: &Client) {
                 .await
                 .ok()?;
         stream.write_all(&request).await.ok()?;
-        // Wait for the close, as the client does. The request could otherwise cancel the client's next query.
+        // Wait until the backend closes its connection, because the client takes our close to mean that the cancel
+        // request was processed. A request that is processed later could cancel the client's next query.
         stream.read_u8().await.ok()
     });
     join_all(deliveries).await;

@@ -46,7 +46,8 @@ pub(super) async fn read(
 /// The longest header of version 1, which is one line.
 const LINE_BYTES: usize = 107;
 
-/// Reads a trusted proxy's header of either version, and returns its source. A health check has none.
+/// Reads a trusted proxy's header of either version, and returns the source address in it. The header of a health check
+/// has no address.
 pub(super) async fn read_trusted(
     stream: &mut Rewind<TcpStream>,
 ) -> Result<Option<SocketAddr>, Invalid> {
@@ -100,7 +101,8 @@ pub(super) fn build(
     client: SocketAddr,
     front: SocketAddr,
 ) -> std::io::Result<Vec<u8>> {
-    // A header has one family, but the client of a trusted proxy can have another family than the VIP.
+    // Map IPv4 to IPv6 if the families differ, because both addresses of a header must have the same family. They can
+    // differ if a trusted proxy has supplied the client's address.
     let [client, front] = [client, front].map(|socket| match socket.ip() {
         IpAddr::V4(ip) if client.is_ipv6() || front.is_ipv6() => {
             (ip.to_ipv6_mapped(), socket.port()).into()

@@ -85,7 +85,8 @@ impl Direction {
             self.backlog = Bytes::new();
             if self.source_ended {
                 match ready!(to.as_mut().poll_shutdown(cx)) {
-                    // The receiver has already closed. If it sent a reset, the other direction reports that.
+                    // Ignore these errors, which mean that the receiver has already closed. If it sent a reset, the
+                    // relay's other direction reports the failure.
                     Err(error)
                         if matches!(
                             error.kind(),

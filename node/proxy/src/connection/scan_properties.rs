@@ -41,7 +41,8 @@ fn check_http2(scanner: &Scanner, mut bytes: &[u8]) {
         match (kind, block) {
             (1, None) => block = Some(stream),
             (9, Some(open)) if open == stream => {}
-            // h2 ends the connection with a protocol error.
+            // Stop checking, because h2 ends the connection after a stray CONTINUATION frame or an interrupted field
+            // block.
             (9, _) | (_, Some(_)) => return,
             _ => {}
         }

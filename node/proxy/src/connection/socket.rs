@@ -165,7 +165,8 @@ impl Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         self.client.unwritten.take();
-        // Send a reset. After a FIN, the client would mistake a truncated response for a complete one.
+        // Abort a close-delimited response with a reset. After a FIN, the client would mistake the truncated response
+        // for a complete one.
         if self.client.ends_by_close.get() {
             let _ = SockRef::from(self.stream.inner.tcp()).set_linger(Some(Duration::ZERO));
         }
@@ -181,7 +182,8 @@ impl AsyncRead for Socket {
         let start = buffer.filled().len();
         self.client.scanner.borrow_mut().begin_read();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        // Hide the half-close, because hyper would abandon the request. The response wakes the task later.
+        // Hide the half-close, because hyper would abandon the request. Returning `Pending` without registering a waker
+        // is safe, because the response wakes the task later.
         if buffer.filled().len() == start && self.client.may_half_close.get() {
             return Poll::Pending;
         }

@@ -59,7 +59,7 @@ impl<F: Future> Future for Waiting<F> {
         if std::mem::take(this.awaits_continue) {
             let mut interim = Response::new(());
             *interim.status_mut() = StatusCode::CONTINUE;
-            // This fails only after a reset.
+            // Ignore the error. Sending fails only if the stream was reset, which `poll_reset` detects below.
             let _ = reply.send_informational(interim);
         }
         reply.poll_reset(cx).map(|_| None)
@@ -76,7 +76,8 @@ async fn respond(
     let is_grpc = request::is_grpc(&head.headers);
     let mut is_empty = body.is_end_stream();
     if is_call && let Some(status) = local_status(&exchange) {
-        // gRPC clients read the status only from a response with status 200. Logs and metrics keep the HTTP status.
+        // Send the proxy's error with HTTP status 200, because gRPC clients read the gRPC status only from such a
+        // response. Logs and metrics keep the original HTTP status.
         (head.status, is_empty) = (StatusCode::OK, true);
         head.headers.remove(CONTENT_LENGTH);
         head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));

@@ -100,7 +100,8 @@ mod tests {
     #[tokio::test]
     async fn only_empty_frames_change_at_any_split() {
         let header = |length, kind, flags| [0, 0, length, kind, flags, 0, 0, 0, 1];
-        // The payload of the second frame looks like an empty frame, and the last frame ends its stream.
+        // Two things must stay unchanged: the second frame's payload, which only looks like an empty frame, and the
+        // last frame, which is empty but ends its stream.
         let frames = |kind| {
             let empty = header(0, kind, 0);
             [empty, header(9, DATA, 0), header(0, DATA, 0), empty, header(0, DATA, 1)].concat()

@@ -66,7 +66,7 @@ impl Receiver {
         if queue.has_data() {
             let data = queue.fragments.pop_front();
             let data = data.unwrap_or_else(|| std::mem::take(&mut queue.joined).freeze());
-            // This fails only for a stream that has ended.
+            // Ignore the error, because releasing capacity fails only if the stream has ended.
             let _ = queue.stream.flow_control().release_capacity(data.len());
             self.remaining = self.remaining.map(|left| left.saturating_sub(data.len() as u64));
             return Poll::Ready(Some(Ok(Frame::data(data))));
@@ -107,7 +107,8 @@ impl Queue {
             }
         };
         self.end = Some(match end {
-            // A server that has sent its whole response may reset the stream to stop the request's upload.
+            // Ignore a reset that follows a complete body. A server that has sent its whole response may reset the
+            // stream to stop the request's upload.
             Err(_) if self.stream.is_end_stream() => Ok(None),
             end => end.map(|trailers| trailers.map(Box::new)),
         });

@@ -62,7 +62,8 @@ impl Sender {
             }
             if self.next.is_some() {
                 ready!(self.poll_queue(cx, QUEUED_FRAGMENTS - 1));
-                // h2 raises the reservation to the whole fragment when it is queued.
+                // Reserving one byte is enough, because h2 raises the reservation to the fragment's size when the
+                // fragment is queued.
                 self.stream.reserve_capacity(1);
                 while self.stream.capacity() == 0 {
                     ready!(self.stream.poll_capacity(cx)).ok_or(Unsent::Reset)??;

@@ -1,4 +1,4 @@
-//! Derives the requests of the last seconds from the counters, for the directors' status.
+//! Derives the request counts of the last few seconds from the counters, for the status that the directors show.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, VecDeque};
@@ -15,7 +15,7 @@ const WINDOW: Duration = Duration::from_secs(HttpTraffic::WINDOW_S);
 /// The minimum time between two readings of the counters.
 const INTERVAL: Duration = Duration::from_millis(900);
 
-/// This many items with the longest names fit into a message to a director.
+/// The maximum number of items in a report. Even with the longest names, they fit into one message to a director.
 const MAX_ITEMS: usize = 1_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -76,7 +76,8 @@ fn between(old: &Reading, new: &Reading, scale: f64) -> HttpTraffic {
     for (key @ (kind, parent, name), now) in
         new.iter().filter(|(key, now)| old.get(key) != Some(now))
     {
-        // An item that was removed and added again counts from zero.
+        // Ignore an old reading that exceeds the new one. The item was removed and added again, so its counters
+        // restarted at zero.
         let before = old
             .get(key)
             .filter(|before| before.total() <= now.total())

@@ -103,7 +103,7 @@ impl Open {
             }
             Poll::Ready(())
         };
-        // A short body has often arrived already, and then needs no task.
+        // Poll the upload once before spawning a task for it, because a short body has often arrived already.
         let is_sent = upload(&mut Context::from_waker(Waker::noop())).is_ready();
         let task = (!is_sent).then(|| tokio::task::spawn_local(poll_fn(upload)).abort_handle());
         Ok((response, task.map(UploadTask)))

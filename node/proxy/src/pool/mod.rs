@@ -175,7 +175,8 @@ impl Pool {
         if idle.len() >= IDLE_PER_BACKEND {
             idle.remove(0);
         }
-        // Prefer the authenticated connection to the extra connections that concurrent requests have opened.
+        // Connections are taken from the end of the list. In a private pool, put a connection without credentials at
+        // the front, so that the authenticated connection is preferred to those that concurrent requests have opened.
         let position = if self.is_private && !connection.had_credentials { 0 } else { idle.len() };
         idle.insert(
             position,
@@ -209,7 +210,8 @@ impl Pool {
         let position = pool.iter().rposition(|Idle { connection, .. }| {
             connection.sender.is_ready() && connection.host.as_deref() == host
         })?;
-        // Close an expired connection instead of keeping it, because the request opens a replacement.
+        // Remove the connection even if it is too old for this request. It is then closed, and the request opens a
+        // replacement.
         let idle = pool.remove(position);
         let end = if reuse == Reuse::Safe { idle.safe_until } else { idle.expires };
         (Instant::now() < end).then_some(idle.connection)

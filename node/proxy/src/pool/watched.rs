@@ -33,7 +33,8 @@ pub(crate) struct Watched {
 impl Watched {
     pub(super) fn new(stream: TcpStream) -> io::Result<Watched> {
         stream.set_nodelay(true)?;
-        // The kernel sends these probes only while no data is in flight.
+        // Keep-alive probes detect a dead machine only while no data is in flight. `poll_silence` covers the other
+        // case.
         let probes = TcpKeepalive::new()
             .with_time(SILENCE_TIME)
             .with_interval(INTERVAL)
@@ -53,7 +54,8 @@ impl Watched {
         while let Some((since, check)) = self.sending {
             ready!(self.timer.poll_until(cx, check));
             let info = tcp_info(&self.stream)?;
-            // A live backend with a full buffer answers every retransmission and every window probe.
+            // Require an unanswered window probe or retransmission. A live backend with a full buffer also accepts no
+            // data, but it answers both.
             let is_unanswered = info.tcpi_probes > 1
                 || info.tcpi_retransmits > 0 && info.tcpi_last_data_sent < info.tcpi_last_ack_recv;
             let silence =
@@ -125,7 +127,9 @@ impl AsyncRead for Watched {
             return self.poll_silence(cx);
         };
         self.has_read_all = room > 0 && buffer.remaining() == room;
-        // The kernel reports a reset only once. After the backend's FIN, it reports `BrokenPipe` instead.
+        // Report the reset that an earlier write has consumed, because the kernel reports it only once and this read
+        // would look like a clean close. A deferred `BrokenPipe` is not reported: it means that the backend sent its
+        // FIN before the reset.
         if self.has_read_all && self.write_error == Some(ErrorKind::ConnectionReset) {
             return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
         }

@@ -75,7 +75,8 @@ impl Successor {
 
     /// Stops the new process gracefully, because it may already have clients.
     pub fn stop(self) {
-        // The PID is valid until the task has reaped the process, which the task does only after a failure.
+        // Send the signal only while the `started` task runs. If that task has failed, it has reaped the process, and
+        // the PID may have been reused.
         if !self.started.is_finished() {
             let _ = kill(Pid::from_raw(self.pid as i32), Signal::SIGTERM);
         }

@@ -57,7 +57,8 @@ pub(super) async fn check_password(
         let user = name.clone();
         let check = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            // A browser sends many requests at once, and an earlier one may have computed the hash meanwhile.
+            // Check the remembered password again. A browser sends many requests at once, so another request may have
+            // verified the password while this one was waiting.
             passwords.is_remembered(&user, &password) || passwords.verify(&user, &password)
         });
         if !check.await.unwrap_or(false) {

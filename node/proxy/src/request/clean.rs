@@ -12,14 +12,15 @@ use super::{Failure, headers};
 use crate::connection::Head;
 use crate::routing::{Listener, Origin, Subject, canonical};
 
-/// A request without the client's values of the headers that the proxy owns.
+/// A request from which the headers that only the proxy may set have been removed.
 pub(super) struct CleanRequest {
     head: Parts,
     valid: Valid,
     failure: Option<Failure>,
     header_bytes: usize,
     has_connection: bool,
-    /// Whether a field other than `Connection` is meant for this proxy alone. Conditions can still test it.
+    /// Whether the request has a field, other than `Connection`, that is meant only for this proxy. The field is not
+    /// removed yet, so that the rules' conditions can test it.
     has_local_fields: bool,
 }
 

@@ -14,7 +14,7 @@ use crate::routing::{
     Action, Listener, Origin, Presented, Restrictions, Routing, Target, needs_resolution,
 };
 
-/// The client of a query that names none. The address is reserved, so lists rarely contain it (RFC 7600).
+/// The client address to assume if the query gives none. It is reserved (RFC 7600), so address lists rarely contain it.
 const ANY_CLIENT: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 const MAX_BACKENDS: usize = 100;
 

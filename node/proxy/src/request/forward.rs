@@ -121,7 +121,8 @@ pub(super) fn destinations(
     let (subject, variables) =
         (request.subject(origin.client.ip()), request.valid().variables(origin));
     match Destinations::read(listener, rule, &subject, variables) {
-        // These methods have no destination, so an application may use the names for another purpose.
+        // Accept invalid WebDAV fields with these methods. WebDAV defines no destination for them, so an application
+        // may use the same field names for another purpose.
         None if matches!(request.head().method, Method::GET | Method::HEAD | Method::POST) => {
             Ok(None)
         }
@@ -194,7 +195,8 @@ impl Reply {
         let mut reusable =
             std::mem::replace(&mut head.version, Version::HTTP_11) != Version::HTTP_10;
         if head.status == StatusCode::NO_CONTENT {
-            // HTTP/2 clients reject a 204 response with a length. The backend may also still send the announced body.
+            // Remove `Content-Length`, because HTTP/2 clients reject a 204 response that has it. If the backend has
+            // announced a body, do not reuse the connection, because that body may still arrive.
             let length = head.headers.remove(CONTENT_LENGTH);
             reusable &= length.is_none_or(|length| length == "0")
                 && !head.headers.contains_key(TRANSFER_ENCODING);

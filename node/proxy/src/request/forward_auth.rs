@@ -26,7 +26,7 @@ pub(super) async fn check(
     if needs_resolution(request.head().uri.path()) {
         return Err(Failure::AmbiguousPath);
     }
-    // The client's body stays unread while the exchange carries the subrequest.
+    // Set the client's body aside, so that the subrequest, which uses the same exchange, does not consume it.
     let body = exchange.source.take();
     exchange.source.borrow_mut().attach(Inbound::Empty);
     let reply = send(auth, listener, rule, request, exchange).await;
@@ -86,7 +86,8 @@ async fn send(
     (request.uri, request.headers) = (auth.path.clone(), original.end_to_end_fields());
     let fields = &mut request.headers;
     headers::join_cookies(fields);
-    // A server would wait for an announced body, and could answer a conditional request with status 304.
+    // Remove the fields that would mislead the authentication server. For example, it would wait for a body that
+    // `Content-Length` announces, and could answer a conditional request with status 304.
     let starts = ["content-", "if-", "range", "trailer", "x-original", "x-auth-request-redirect"];
     headers::remove_where(fields, |name| {
         let name = canonical(name);

@@ -50,7 +50,8 @@ pub(super) fn negotiate(
     compressors: &Rc<()>,
 ) -> Option<Box<Compressor>> {
     if status == StatusCode::NOT_MODIFIED {
-        // A cache that holds the compressed response must receive the same weak `ETag` again.
+        // If the client is revalidating the compressed response, weaken the `ETag` here too, so that it matches the tag
+        // in the client's cache.
         if let Some(weak) = weak_etag(headers)
             && items(request, &IF_NONE_MATCH).any(|tag| tag == weak.as_bytes())
         {

@@ -102,7 +102,8 @@ pub(super) async fn send(
                 let is_unprocessed = broken.loss == Loss::Unprocessed;
                 let repeatable = exchange.source.borrow().is_replayable()
                     && (is_unprocessed || is_lost && idempotent);
-                // A server that limits the requests per connection can send GOAWAY on several connections in a row.
+                // Allow several retries after GOAWAY, because a server that limits the requests per connection can send
+                // it on several connections in a row.
                 let is_goaway = is_http2 && is_unprocessed && !broken.was_reset;
                 goaways += u32::from(is_goaway);
                 let has_attempt = reuse != Reuse::Never || is_goaway && goaways <= GOAWAYS_RETRIED;
@@ -177,7 +178,8 @@ async fn attempt(
         };
         ready!(timer.poll_until(cx, deadline));
         Poll::Ready(Err(match source.waits_for_client() {
-            // gRPC clients report status 504 as UNAVAILABLE, but status 408 as UNKNOWN.
+            // Fail a gRPC call with status 504 instead of 408, because gRPC clients report 504 as UNAVAILABLE, but 408
+            // as UNKNOWN.
             true if headers::is_grpc(&request.headers) => Setback::Client(Failure::CallTimeout),
             true => Setback::Client(Failure::BodyTimeout),
             false => Setback::Timeout,
@@ -197,7 +199,8 @@ fn copy(original: &Parts, valid: &Valid, exchange: &Rc<Exchange>) -> Request<Upl
         return request;
     }
     if request.body().is_end_stream() {
-        // Some servers answer these methods with status 411 unless they state a length (RFC 9110 section 8.6).
+        // Add `Content-Length: 0`, because some servers answer these methods with status 411 if the request has no
+        // length (RFC 9110 section 8.6).
         if matches!(original.method, Method::POST | Method::PUT | Method::PATCH) {
             request.headers_mut().entry(CONTENT_LENGTH).or_insert(HeaderValue::from_static("0"));
         }

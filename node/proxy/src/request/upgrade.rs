@@ -18,7 +18,8 @@ pub(super) fn offered(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 fn may_pass(protocol: &[u8]) -> bool {
-    // Check every word, because a lenient server could find a forbidden name in a malformed item or a draft's name.
+    // Check every word of the item, because a lenient server could recognise a forbidden protocol in a malformed item
+    // or in the name of a draft version, such as `h2c-14`.
     let mut words = protocol.split(|byte| !byte.is_ascii_alphanumeric());
     !protocol.is_empty()
         && !words.any(|word| FORBIDDEN.iter().any(|name| word.eq_ignore_ascii_case(name)))

@@ -114,7 +114,8 @@ pub(super) fn response(headers: &mut HeaderMap) -> bool {
     if headers.contains_key(TRANSFER_ENCODING) {
         return is_only_chunked(headers) && !headers.contains_key(CONTENT_LENGTH);
     }
-    // hyper has already rejected conflicting lengths, and will generate the field again.
+    // Removing a repeated length is safe, because hyper has already rejected conflicting values, and will generate the
+    // field again.
     if !has_plain_length(headers) {
         headers.remove(CONTENT_LENGTH);
     }

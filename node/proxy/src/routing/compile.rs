@@ -225,7 +225,8 @@ impl Compiler {
             .as_ref()
             .and_then(Trust::address_header)
             .map(|name| format!("{name}: {{client}}"));
-        // `CleanRequest` removes the owned headers too, but trailers arrive later and need these removals.
+        // Add edits that remove the headers that only the proxy may set. `CleanRequest` already removes them from the
+        // request's header, but only these edits apply to the trailers, which arrive later.
         let identity = Edits::default().then(
             &Vec::from_iter(owned_headers.clone()),
             address.as_slice(),

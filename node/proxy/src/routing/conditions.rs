@@ -115,7 +115,7 @@ impl Field {
 }
 
 fn compile(pattern: &str) -> anyhow::Result<Regex> {
-    // With the flag, `.` matches a decoded `%0A`, which would otherwise evade `^/admin/.*$`.
+    // The flag `(?s)` makes `.` match a line feed. Otherwise, a path with `%0A` would evade `^/admin/.*$`.
     let regex = holdfast_schema::pattern::compile(&format!("(?s){pattern}"));
     regex.map_err(|error| anyhow::anyhow!("a rule {}", error.message))
 }
@@ -158,7 +158,8 @@ impl Conditions {
     }
 
     pub fn hold_except_path(&self, subject: &Subject) -> bool {
-        // Some servers accept `delete` for `DELETE`, so another case must not evade a rule.
+        // Ignore the method's case. Some servers accept `delete` for `DELETE`, so a client could otherwise evade a
+        // rule.
         let is_method = |name: &String| {
             subject.request.is_some_and(|r| name.eq_ignore_ascii_case(r.method.as_str()))
         };

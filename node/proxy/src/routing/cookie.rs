@@ -74,7 +74,7 @@ impl Cookie {
         secret: &hmac::Key,
     ) -> anyhow::Result<Cookie> {
         let name = listener.options.http.cookie_name().to_owned();
-        // Cookie names and header names have the same syntax (a token).
+        // Validate the name as a header name, because cookie names have the same syntax (a token).
         anyhow::ensure!(name.parse::<HeaderName>().is_ok(), "{name:?} is not a cookie name");
         let lifetime_seconds = listener.options.http.cookie_lifetime_ms.map(|ms| ms.div_ceil(1000));
         let mut attributes = "; Path=/; HttpOnly".to_owned();

@@ -7,7 +7,8 @@ use super::path::has_parent_segment;
 use super::url::{self, Url};
 use super::{Listener, Rule, Subject, Variables};
 
-/// The number of URLs in one request. Each is matched against the rules, and can become longer.
+/// The maximum number of URLs in one request. It is limited because each URL is matched against the rules, and
+/// rewriting can make it longer.
 const MAX_URLS: usize = 256;
 
 /// The header fields with their paths rewritten for the backend. Each value is split wherever the backend's scheme and
@@ -24,7 +25,7 @@ impl Destinations {
     ) -> Option<Destinations> {
         let internal = |reference: &str| {
             let (path, tail) = url::split_path(reference);
-            // Some servers take a query for a part of the file's name.
+            // Reject `..` in the query too, because some servers treat the query as part of the file's path.
             if !path.starts_with('/') || has_parent_segment(tail) {
                 return None;
             }

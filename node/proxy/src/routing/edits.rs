@@ -46,7 +46,8 @@ impl Value {
     fn get(&self, variables: Variables) -> HeaderValue {
         match self {
             Value::Fixed(value) => value.clone(),
-            // HTTP/2 forbids the outer spaces that an empty variable can leave. No variable has a control character.
+            // Trim the spaces that an empty variable can leave at either end, because HTTP/2 forbids them. The
+            // conversion cannot fail, because no variable contains a control character.
             Value::Variable(template) => {
                 HeaderValue::from_str(variables.in_header(template).trim_matches(' '))
                     .unwrap_or(const { HeaderValue::from_static("") })

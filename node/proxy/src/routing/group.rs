@@ -135,8 +135,8 @@ impl Group {
         self.backends.iter().any(|backend| backend.spec.weight > 0)
     }
 
-    /// The rank of the tier for the next attempt. The serving tier and the reserves each have [`BACKENDS_TRIED`]
-    /// attempts, so that a large tier cannot use up those of its backups.
+    /// The rank of the tier for the next attempt. The serving tier gets [`BACKENDS_TRIED`] attempts, and the backup
+    /// tiers together get as many again, so that a large serving tier cannot use up all attempts.
     fn next_rank(&self, tried: &[BackendId]) -> Option<u32> {
         if tried.is_empty() {
             return Some(0);

@@ -39,7 +39,7 @@ pub(crate) struct Listener {
     pub gzip: bool,
     pub serves_postgresql: bool,
     pub terminates_tls: bool,
-    /// `None` also while the listener has no usable certificate.
+    /// The TLS configuration. It is `None` if the listener does not terminate TLS, or has no usable certificate.
     pub tls: Option<Arc<ListenerTls>>,
     pub(super) challenges: Arc<BTreeMap<String, String>>,
 }
@@ -113,7 +113,8 @@ impl Listener {
             let later = RuleIndex(one.0.zip(other.0).map(|(one, other)| one.max(other)));
             (one == other || self.rule(one).forwards_like(self.rule(other))).then_some(later)
         });
-        // A path with too many readings is harmless if no rule would compare it.
+        // The path is ambiguous, or has too many interpretations to check. Accept it anyway if the choice of the rule
+        // does not depend on the path.
         agreed.or_else(|| {
             let rules = &self.matcher.rules;
             let first = rules.iter().position(|rule| rule.hold_except_path(subject));
@@ -121,7 +122,7 @@ impl Listener {
         })
     }
 
-    /// The backends of all rules whose lists admit the client, each once.
+    /// The backends of all rules whose address lists admit the client, without duplicates.
     pub fn backends_open_to(&self, client: IpAddr) -> Vec<&Arc<Backend>> {
         let mut backends = BTreeMap::new();
         for rule in self.rules.iter().chain([&self.default]) {

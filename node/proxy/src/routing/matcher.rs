@@ -132,7 +132,7 @@ impl Matcher {
         Ok(matcher)
     }
 
-    /// The position of the first rule that matches one reading of the subject's path.
+    /// The position of the first rule that matches the subject if its path is normalized to `path`.
     pub fn first(&self, subject: &Subject, path: &[u8]) -> Option<usize> {
         if self.rules.len() <= FEW_RULES {
             return self.rules.iter().position(|rule| rule.hold(subject, path));

@@ -70,7 +70,8 @@ pub(super) fn agreed<T>(
     if count > MAX_READINGS || count * path.len() > MAX_BYTES_READ {
         return None;
     }
-    // Some servers keep a final slash only if the client has written it, and serve the file `/a` for `/a/.`.
+    // If normalization adds a final slash that the client did not write, also decide on the path without it. Some
+    // servers drop that slash, and serve the file `/a` for `/a/.`.
     let implies_slash = !matches!(path.rsplit(|byte| *byte == b'/').next(), Some([] | [b';', ..]));
     let decide_reading = |reading| {
         let path = read(path, reading);
@@ -91,8 +92,8 @@ pub(super) fn has_parent_segment(path: &str) -> bool {
     decoded.split(|byte| b"/\\;".contains(byte)).any(|segment| segment == b"..")
 }
 
-/// Whether a server that resolves the path as a URL reference can get another path: some reading begins with a host,
-/// or has a dot segment or a backslash as a separator.
+/// Whether resolving the path as a URL reference could change it. That is the case if any reading begins with a host,
+/// has a dot segment, or has a backslash as a separator.
 pub(crate) fn needs_resolution(path: &str) -> bool {
     let decoded: Cow<[u8]> = percent_decode(path.as_bytes()).into();
     begins_with_host(&decoded)

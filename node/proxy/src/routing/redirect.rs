@@ -27,7 +27,8 @@ impl Redirect {
     }
 
     pub fn status(&self, method: &Method) -> StatusCode {
-        // Use status 308 for other methods, because clients follow status 301 with a GET request without the body.
+        // Default to status 308 for methods other than GET and HEAD, because clients follow status 301 with a GET
+        // request without the body.
         self.status.unwrap_or(match *method {
             Method::GET | Method::HEAD => StatusCode::MOVED_PERMANENTLY,
             _ => StatusCode::PERMANENT_REDIRECT,

@@ -31,7 +31,7 @@ pub(crate) struct Rate {
     pub interval: Duration,
     pub burst: u32,
     pub header: Option<HeaderName>,
-    /// The same on all proxies, and different for each limit.
+    /// The key for hashing clients. It is the same on all proxies, and different for each rate limit.
     hash_key: [u8; 16],
 }
 
@@ -161,7 +161,8 @@ impl Rate {
     pub fn key(&self, client: IpAddr, headers: &HeaderMap) -> u64 {
         let mut hasher = SipHasher13::new_with_key(&self.hash_key);
         let mut values = self.header.iter().flat_map(|name| headers.get_all(name));
-        // A repeated header is ignored, because the client could vary the value that the backend does not read.
+        // Use the client's address if the header is repeated. The client could otherwise evade the limit by varying a
+        // copy of the header that the backend does not read.
         let value = values.next().filter(|value| !value.is_empty() && values.next().is_none());
         hasher.write_u8(value.is_some().into());
         match (value, client) {

@@ -24,7 +24,8 @@ struct Internal {
     prefix: String,
     /// The path that the backend has received.
     path: String,
-    /// Whether a path below the public prefix comes from an application that knows its public URL.
+    /// Whether to leave a path in the response unchanged if it is already below the public prefix. Such a path is
+    /// assumed to come from an application that knows its public URL.
     may_be_public: bool,
 }
 
@@ -51,7 +52,7 @@ impl Rewrite {
         })
     }
 
-    /// The target for the backend, or `None` if it could leave the new prefix.
+    /// The request target for the backend, or `None` if a `..` segment could take it out of the backend's prefix.
     pub fn target(&self, variables: Variables) -> Option<Uri> {
         let path = self.internal_path(&variables.get(Variable::Path), variables)?;
         (path + &variables.get(Variable::Query)).try_into().ok()
@@ -126,8 +127,9 @@ impl Rewrite {
             if text.starts_with('/') {
                 return self.public_path(text, internal);
             }
-            // Keep a relative path if the client would resolve it to the correct public path. This can fail: relative
-            // to `/wiki`, the path `a` resolves to `/a`, which is outside the prefix.
+            // Keep a relative path only if the client would resolve it to the correct public path. For example, the
+            // client resolves `a` relative to `/wiki` as `/a`, which is outside the prefix, so that path must be
+            // replaced.
             let public = self.public_path(&url::resolve(&internal.path, text)?, internal)?;
             return (public != url::resolve(&variables.get(Variable::Path), text)?)
                 .then_some(public);
@@ -149,7 +151,7 @@ impl Rewrite {
     }
 
     fn public_cookie(&self, cookie: &str, internal: &Internal) -> Option<String> {
-        // Browsers reject a `__Host-` cookie whose path is not `/`.
+        // Leave a `__Host-` cookie unchanged, because browsers reject it unless its path is `/`.
         if self.is_exact || url::after(cookie, "__Host-").is_some() {
             return None;
         }
@@ -157,9 +159,11 @@ impl Rewrite {
             let (name, path) = attribute.split_once('=')?;
             let path = Some(path.trim())
                 .filter(|path| path.starts_with('/') && name.trim().eq_ignore_ascii_case("path"))?;
-            // `Path=/` becomes `/wiki`, because a cookie for `/wiki/` would not be sent to `/wiki`.
+            // With the public prefix `/wiki`, turn `Path=/` into `/wiki` instead of `/wiki/`, because browsers would
+            // not send a cookie for `/wiki/` to `/wiki`.
             let path = if path == "/" && internal.prefix.is_empty() { "" } else { path };
-            // A cookie for a parent of the new prefix must cover the whole public prefix.
+            // A cookie for a parent of the backend's prefix applies to the whole application. Change its path to the
+            // public prefix, unless the path already covers that prefix.
             let covers = |prefix: &str| below(prefix, path.trim_end_matches('/')).is_some();
             let whole = || {
                 (covers(&internal.prefix) && !covers(&self.public)).then(|| join(&self.public, ""))

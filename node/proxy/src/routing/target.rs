@@ -59,7 +59,8 @@ impl Target {
         let mut hasher = SipHasher13::new_with_key(&listener.hash_key);
         let mut scheduler = listener.scheduler;
         if let Some(session) = cookie.session() {
-            // Hash the session, so that it stays on one substitute if the cookie identifies no usable backend.
+            // Schedule by the hash of the session. If the cookie identifies no usable backend, all requests of the
+            // session then go to the same substitute.
             scheduler = Scheduler::SourceHash;
             hasher.write(session);
         } else {

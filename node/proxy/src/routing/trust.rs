@@ -42,13 +42,14 @@ impl Trust {
         self.header.as_ref().filter(|name| *name != FORWARDED && *name != "x-forwarded-for")
     }
 
-    /// Replaces a trusted peer by the client that it names, and removes that client's own items from the lists.
-    /// Returns whether the peer's headers are trusted.
+    /// If the peer is a trusted proxy, sets `origin` to the client that its headers name, and removes the list items
+    /// that the client itself has supplied. Returns whether the peer's headers are trusted.
     pub fn resolve(&self, origin: &mut Origin, headers: &mut HeaderMap) -> bool {
         let Some(name) = self.header.as_ref().filter(|_| self.trusts(origin.client.ip())) else {
             return false;
         };
-        // Each proxy appends its own peer. Everything before the first untrusted address is that client's own text.
+        // Each proxy appends its peer's address, so the last untrusted address in a list is the client's. Drop the
+        // items before it, because the client could have forged them.
         for list in [&FORWARDED, &FORWARDED_FOR].into_iter().chain(self.address_header()) {
             let is_proxy =
                 |item: &&[u8]| address(list, item).is_some_and(|peer| self.trusts(peer.ip()));
@@ -109,7 +110,8 @@ fn split_from_end(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (text, mut is_quoted) = (rest?, false);
         let found = (0..text.len()).rfind(|at| {
-            // Within a string, a quotation mark after a backslash is escaped. Any other mark is the string's start.
+            // The scan runs backwards, so it leaves a quoted string at the opening quotation mark. A mark that follows
+            // a backslash inside the string is escaped, and does not count.
             is_quoted ^= text[*at] == b'"' && !(is_quoted && text[..*at].ends_with(b"\\"));
             text[*at] == separator && !is_quoted
         });

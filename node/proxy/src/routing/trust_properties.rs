@@ -16,7 +16,7 @@ const PROXY: [u8; 4] = [10, 0, 0, 1];
 pub fn check(data: &[u8]) {
     let text: Vec<u8> =
         data.iter().copied().filter(|b| *b == b'\t' || !b.is_ascii_control()).collect();
-    // A proxy copies the client's `Host` into a quoted string.
+    // Model a trusted proxy that copies the client's `Host` into a quoted string of `Forwarded`.
     let escaped =
         text.iter().flat_map(|b| b"\"\\".contains(b).then_some(b'\\').into_iter().chain([*b]));
     let host = Vec::from_iter(escaped);

@@ -43,7 +43,7 @@ fn host_and_port(authority: &str) -> (&str, Option<u32>) {
     (host.strip_suffix('.').unwrap_or(host), port.parse().ok())
 }
 
-/// The rest of a text that begins with `start` in any case.
+/// Strips the prefix `start` from a text, ignoring case.
 pub(super) fn after<'a>(text: &'a str, start: &str) -> Option<&'a str> {
     let (first, rest) = text.split_at_checked(start.len())?;
     first.eq_ignore_ascii_case(start).then_some(rest)
@@ -54,7 +54,7 @@ pub(super) fn split_path(text: &str) -> (&str, &str) {
     text.split_at(text.find(['?', '#']).unwrap_or(text.len()))
 }
 
-/// The rest of a reference whose path begins with the whole segments in `prefix`.
+/// Strips `prefix` from a reference's path. The prefix must match whole segments.
 pub(super) fn below<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
     prefix.split('/').skip(1).try_fold(text, |rest, expected| {
         let rest = rest.strip_prefix('/')?;

@@ -23,7 +23,7 @@ pub(crate) struct Origin {
     pub port: u16,
     pub certificate: Option<Rc<ClientCertificate>>,
     pub user: OnceCell<Box<str>>,
-    /// The ID is drawn when a variable first needs it.
+    /// The request's ID, which is generated when a variable first needs it.
     pub request_id: OnceCell<Box<str>>,
 }
 

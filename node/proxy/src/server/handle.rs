@@ -17,7 +17,8 @@ impl Handle {
         self.0.metrics.recent(std::time::Instant::now())
     }
 
-    /// Waits until rate-limited requests have been admitted, and returns their charges. Cancelling it loses none.
+    /// Waits until rate-limited requests have been admitted, and returns their charges. Cancelling the future loses no
+    /// charges.
     pub async fn charges(&self) -> Charges {
         self.0.rates.charged.notified().await;
         self.0.rates.take_charges()

@@ -37,7 +37,7 @@ impl Selection {
         let (mut exact, mut wildcard) = (HashMap::<_, Vec<_>>::new(), HashMap::new());
         let (mut default, mut substitutes) = (Vec::new(), Vec::new());
         for certificate in ordered {
-            // A server name is never an address.
+            // Skip IP addresses, because a client's server name (SNI) is never an address.
             for name in certificate.names.iter().filter(|name| name.parse::<IpAddr>().is_err()) {
                 let list = match name.strip_prefix("*.") {
                     Some(parent) => wildcard.entry(parent.to_owned()),
@@ -103,7 +103,8 @@ fn rate(
 }
 
 /// Whether the client offers TLS 1.2, but its cipher suites or curves exclude this certificate's key in that version.
-/// rustls does not expose the negotiated version, and some clients without TLS 1.3 still list TLS 1.3 suites.
+/// The proxy cannot tell whether TLS 1.3 will be used instead: rustls does not expose the negotiated version, and some
+/// clients without TLS 1.3 still list TLS 1.3 suites.
 fn fails_in_tls12(
     certificate: &Certificate,
     scheme: SignatureScheme,
@@ -132,7 +133,7 @@ impl ResolvesServerCert for Selection {
             let rated = rated.filter_map(|c| Some((rate(c, &hello, now_s)?, c)));
             rated.min_by_key(|(rating, _)| *rating).map(|(_, certificate)| certificate.key.clone())
         };
-        // rustls has converted the name to lower case.
+        // `covering` needs the name in lower case, to which rustls has already converted it.
         best(self.covering(hello.server_name().unwrap_or_default()))
             .or_else(|| best(self.defaults()))
             // Fall back to a certificate that the client cannot use, so that rustls sends an alert with the cause.

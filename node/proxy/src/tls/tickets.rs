@@ -59,8 +59,8 @@ impl Tickets {
         if !(hour.saturating_sub(LIFETIME_HOURS)..=hour + 1).contains(&issued) {
             return None;
         }
-        // Require a full handshake each day. A resumed session receives new tickets, so a client could otherwise keep
-        // resuming after its certificate has expired.
+        // With client certificates, require a full handshake each day. A resumed session receives new tickets, so a
+        // client could otherwise keep resuming after its certificate has expired.
         if self.verifies_clients && issued / 24 != hour / 24 {
             return None;
         }

@@ -32,7 +32,7 @@ async fn idle_connection_is_closed_at_the_shorter_limit() {
         );
         server.respond(fields, "").await;
         assert_eq!(client.message().await.field("keep-alive"), None);
-        // This limit is shorter than the default time of the pool.
+        // Wait for less than the pool's default idle time, so that the default cannot be what closes the connection.
         let closed = tokio::time::timeout(Duration::from_secs(25), server.rest()).await;
         assert_eq!(closed.unwrap(), "");
     }
@@ -46,7 +46,8 @@ async fn is_reused(request: &str, fields: &[&str], idle_ms: u64) -> bool {
     config.app().keep_alive_ms = None;
     let proxy = Proxy::start(config);
     proxy.get("/", fields).await.backend();
-    // The age of the connection is the subject of the test, and a longer pause does not change the result.
+    // A fixed sleep is appropriate, because the test is about the connection's idle time, and oversleeping does not
+    // change the result.
     tokio::time::sleep(Duration::from_millis(idle_ms)).await;
     proxy.ask(request).await.backend();
     echo.connections() == 1
@@ -92,7 +93,8 @@ async fn with_vanished_connection(proxy: &Proxy, backend: &Scripted) -> (Wire, W
     server.head().await;
     server.respond(&[], "").await;
     client.message().await;
-    // A delayed acknowledgement must still arrive, or the backend would repeat its response.
+    // Drop only segments with data. The proxy's delayed acknowledgement must still arrive, or the backend would
+    // retransmit its response.
     drop_segments(&copy, LONGEST_HEADER);
     (client, server)
 }
@@ -115,7 +117,8 @@ async fn unreachable_backend_times_out_but_paused_backend_does_not() {
     let other = Echo::start("other").await.spec();
     for proxy in &mut proxies[1..] {
         proxy.change(|config| {
-            // Least connections chooses the heavier backend when both are idle.
+            // Make the first attempt go to the vanished backend: when both backends are idle, least connections chooses
+            // the one with the higher weight.
             config.web().options.scheduler = Scheduler::LeastConnections;
             config
                 .app()
@@ -141,7 +144,8 @@ async fn backend_unreachable_before_its_response_times_out() {
     client.send(POST).await;
     let stream = backend.accept_stream().await;
     stream.readable().await.unwrap();
-    // This acknowledges the request, so that only keep-alive probes can detect the failure.
+    // Acknowledge the request at once. The proxy then has no data in flight, so only keep-alive probes can detect the
+    // failure.
     SockRef::from(&stream).set_tcp_quickack(true).unwrap();
     drop_segments(&stream, 0);
     assert_eq!(client.message().await.status(), 504);

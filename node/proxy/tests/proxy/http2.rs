@@ -258,7 +258,7 @@ async fn small_frames_wait_for_a_paused_backend() {
     let (response, mut up) = client.open("POST", "http://a/", &[], false).await;
     let (mut request, mut respond) = soon(calls.recv()).await.unwrap();
     let sent = send_small_frames(&mut up, 25_000);
-    // The frames fit into the proxy's window. These round trips give it the time to receive them.
+    // All frames fit into the proxy's window. Make some round trips, so that the proxy has time to receive the frames.
     for _ in 0..20 {
         assert_eq!(client.get("http://a/", &[("expect", "nothing")]).await.status(), 417);
     }
@@ -279,7 +279,8 @@ async fn paused_streams_of_small_frames_do_not_affect_other_clients() {
         let mut down = respond.send_response(Response::new(()), false).unwrap();
         paused.push((soon(response).await.unwrap(), send_small_frames(&mut down, 10_000), down));
     }
-    // The backend takes turns among its streams, so this one ends after the others.
+    // Send one more frame than on the paused streams. The backend serves its streams in turn, so this stream ends after
+    // it has sent all their frames.
     let (response, _) = other.open("GET", "http://a/", &[], true).await;
     let (_, mut respond) = soon(calls.recv()).await.unwrap();
     let sent =
@@ -381,7 +382,7 @@ async fn request_is_retried_after_repeated_goaway() {
             server.bytes(header[2].into()).await;
             kind = header[3];
         }
-        // After HEADERS, a GOAWAY frame that excludes every stream.
+        // Answer the HEADERS frame with a GOAWAY whose last stream ID is 0, which means that no request was processed.
         server.send([0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).await;
         refusing.push(server);
     }
@@ -406,7 +407,7 @@ async fn slow_but_steady_reader_is_not_stalled() {
     let (response, _) =
         sender.send_request(Request::get("http://a/").body(()).unwrap(), true).unwrap();
     let mut body = soon(response).await.unwrap().into_body();
-    // The 300 windows together take longer than the timeout.
+    // Read slowly, so that the whole body (300 windows) takes longer than the timeout, although it never stalls.
     while let Some(data) = soon(body.data()).await {
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         body.flow_control().release_capacity(data.unwrap().len()).unwrap();

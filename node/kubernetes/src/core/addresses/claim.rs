@@ -11,7 +11,7 @@ use crate::core::scope::digest;
 /// Holdfast's annotations for addresses, without their prefix.
 pub const KEYS: [&str; 3] = ["vips", "pool", "sharing-key"];
 
-// Of each list, the first annotation that is present applies.
+// Each of the following lists is in order of precedence: the first annotation that a Service has applies.
 const VIPS: [&str; 6] = [
     "holdfast.internal/vips",
     "metallb.io/loadBalancerIPs",
@@ -51,7 +51,7 @@ pub struct AddressClaim {
     pub errors: Vec<String>,
     /// Whether an annotation for addresses is wrong or misspelt. The Service then keeps its addresses, and gets no others.
     pub is_frozen: bool,
-    /// The other namespaces with which the Service shares, if they are limited.
+    /// The other namespaces whose Services may share this Service's address. `None` sets no restriction.
     consent: Option<Vec<String>>,
     ports: Vec<(String, u16)>,
 }
@@ -103,7 +103,8 @@ impl AddressClaim {
                 .contains("cilium")
                 .then(|| namespaces.map(|item| item.trim().to_owned()).collect());
         } else if vips.is_some_and(|(name, _)| name == KUBE_VIP) {
-            // kube-vip lets any Services request the same address.
+            // Give all Services with kube-vip's annotation the same sharing key, because kube-vip lets any of them
+            // request the same address.
             claim.key = Some("kube-vip".to_owned());
         }
         let mut unknown = annotations

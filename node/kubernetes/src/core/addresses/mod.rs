@@ -31,7 +31,7 @@ pub struct Claimant<'a> {
     pub claim: &'a AddressClaim,
     pub published: Vec<IpAddr>,
     pub running: Option<&'a ServiceDocument>,
-    /// The result of the previous allocation, which may be on its way to Holdfast.
+    /// The result of the previous allocation, which Holdfast may not have applied yet.
     pub previous: &'a [IpAddr],
 }
 
@@ -203,7 +203,7 @@ impl Allocator<'_> {
     }
 
     fn free(&self, claim: &AddressClaim, family: Family, pool: Option<&Pool>) -> Step {
-        // A namespace's own pools come before those of all namespaces.
+        // Search the pools that list the Service's namespace before the pools that are open to all namespaces.
         let own = self.pools.iter().filter(|pool| pool.namespaces.contains(&claim.namespace));
         let all = own.chain(self.pools).flat_map(|pool| &pool.prefixes).chain(&self.grant.vip_pool);
         let mut prefixes: Vec<&Prefix> =
@@ -220,7 +220,8 @@ impl Allocator<'_> {
             .filter(is_free))
         .filter(|vip| self.is_granted(*vip) && (pool.is_some() || self.is_automatic(claim, *vip)))
         .peekable();
-        // Some equipment drops packets for addresses that look like those of a network or a broadcast.
+        // Avoid addresses that look like a network or broadcast address if possible, because some equipment drops
+        // packets for them.
         let is_ordinary = |vip: &IpAddr| match vip {
             IpAddr::V4(vip) => !matches!(vip.octets()[3], 0 | 255),
             IpAddr::V6(vip) => vip.segments()[7] != 0,
@@ -253,7 +254,7 @@ impl Allocator<'_> {
         })
     }
 
-    /// Without named pools, MetalLB's annotation for a pool is ignored.
+    /// Returns the pool that the Service requests. MetalLB's pool annotation is ignored if no named pools exist.
     fn requested_pool(&self, claim: &AddressClaim) -> Result<Option<&Pool>, String> {
         let Some(name) = claim.pool.as_ref().filter(|_| !self.ignores_pool(claim)) else {
             return Ok(None);
@@ -340,8 +341,9 @@ impl Allocator<'_> {
         Some(format!("service {name} uses {vip}; {remedy}"))
     }
 
-    /// Release 0.4.0 ignored the annotations of other load balancers, and left the VIPs of its listeners unspecified. An
-    /// upgrade must not move such a service.
+    /// Whether the service must keep the addresses that release 0.4.0 gave it. That release ignored the annotations of
+    /// other load balancers, and an upgrade must not move a service because of them. A service of 0.4.0 is recognised
+    /// by the unspecified VIPs of its listeners.
     fn is_pinned(&self, index: usize) -> bool {
         let claimant @ Claimant { claim, running, .. } = &self.claimants[index];
         let is_outside = |pool: &Pool| !claimant.served().iter().all(|vip| pool.contains(*vip));

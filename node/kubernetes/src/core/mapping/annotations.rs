@@ -13,8 +13,8 @@ pub const PREFIX: &str = "holdfast.internal/";
 
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
-/// The annotations without their prefix. Keys that follow from the Service's fields are absent, as are keys that would
-/// give a Service's author access to the directors or to other machines.
+/// The permitted annotations, without their prefix. The list omits keys that are derived from the Service's fields, and
+/// keys that would give a Service's author access to the directors or to other machines.
 pub const PERMITTED: &[&str] = &[
     "vips",
     "pool",
@@ -161,8 +161,8 @@ impl Annotations {
         }
         let (key, fields, old) = match name.strip_prefix("health.") {
             Some(key) => {
-                // Do not inherit the type, port or path of a check of kube-proxy. They derive from the Service's
-                // fields.
+                // If the running health check targets kube-proxy (`/healthz`), do not inherit its type, port or path,
+                // because they were derived from the Service's fields.
                 let is_own = |health: &&HealthSpec| {
                     !matches!(key, "type" | "port" | "path") || health.check.path != "/healthz"
                 };
@@ -194,7 +194,7 @@ fn not_permitted(name: &str) -> String {
     format!("it is not a permitted key ({remedy})")
 }
 
-/// Kubernetes accepts spaces around a range, and bits beyond its length.
+/// Parses the Service's source ranges. Like Kubernetes, accepts spaces around a range and non-zero host bits.
 fn source_ranges(service: &Service) -> Result<Vec<Prefix>, String> {
     let ranges = match (
         &service.spec.load_balancer_source_ranges[..],
@@ -215,8 +215,8 @@ fn source_ranges(service: &Service) -> Result<Vec<Prefix>, String> {
     ranges.into_iter().map(|text| parse(text).ok_or_else(|| error(text))).collect()
 }
 
-/// Sets each key in the items for which it has an effect, so that a key for TCP suits a Service that also has UDP
-/// ports. An annotation that suits no item is an error. `table` precedes the key in the annotation's name.
+/// Sets each key only in the items for which it has an effect, so that a Service with TCP and UDP ports can use a
+/// TCP-only key. An annotation that applies to no item is an error. `table` precedes the key in the annotation's name.
 pub fn apply<T: Settings>(
     service: &Service,
     fields: &Fields,

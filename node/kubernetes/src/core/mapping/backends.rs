@@ -114,7 +114,8 @@ pub fn fill(mut spec: ServiceSpec, inputs: &Inputs<'_>, warnings: &mut Vec<Notic
     spec
 }
 
-/// Full NAT translates to the other family of a dual-stack Service if the nodes or the LIP pool lack the VIP's family.
+/// The address family of a listener's backends, which is normally the VIP's family. If the nodes or the LIP pool lack
+/// that family, a full-NAT listener of a dual-stack Service uses the other family.
 fn backend_family(inputs: &Inputs<'_>, listener: &ListenerSpec, members: Members) -> Family {
     let own = Family::of(listener.vip);
     let is_reachable = |family: &Family| {
@@ -178,7 +179,8 @@ fn routable_pods(
             "pods outside the owner's `backend-subnets` receive no traffic; extend that list",
         ));
     }
-    // Like kube-proxy, move the UDP flows of a pod that does not serve.
+    // Remove a draining pod from a UDP listener at once, so that its flows move to other pods, as they do with
+    // kube-proxy.
     pods.retain(|address, (state, _)| {
         inputs.permits(address.ip())
             && (*state, listener.transport()) != (State::Draining, Protocol::Udp)
@@ -211,7 +213,8 @@ fn some_nodes(
     if backends.iter().all(|backend| backend.draining) {
         warnings.push(unusable("no node can receive traffic"));
     }
-    // kube-proxy's check also passes without pods, so Holdfast would report a healthy service that refuses every client.
+    // Drain all nodes if the Service has no serving pod. kube-proxy's check passes even without pods, so Holdfast would
+    // otherwise report a healthy service that refuses every client.
     if hosts.is_empty() {
         backends.iter_mut().for_each(|backend| backend.draining = true);
     }
@@ -231,7 +234,7 @@ fn nodes_with_pods(
     }
     let (mut backends, mut unreachable) = (Vec::new(), None);
     for (name, mut counts) in hosts {
-        // kube-proxy uses only those of a node's pods that are in the best state.
+        // Count only the node's pods that are in the best state, because kube-proxy sends no traffic to the others.
         let (Some(node), Some((best, count))) =
             (inputs.nodes.get(&shorten(name)), counts.pop_first())
         else {
@@ -259,7 +262,8 @@ fn nodes_with_pods(
         && !inputs.withheld.further_backends
         && included().nth(subset::quota(inputs)).is_none()
     {
-        // The caller keeps the best backend of each address.
+        // Add every included node as a spare. A node with pods is then listed twice, but the caller keeps only the best
+        // backend for each address.
         let health = check_overrides(inputs, check, State::Spare);
         let spare = |(name, node): (&String, _)| {
             Some(BackendSpec {
@@ -292,12 +296,13 @@ fn check_overrides(inputs: &Inputs<'_>, health: &HealthSpec, pods: State) -> Fie
         return Fields::new();
     }
     let field = match pods {
-        // kube-proxy responds with 503, although it still forwards to these pods.
+        // Accept 503 too. kube-proxy responds with that status if the node has only terminating pods, although it still
+        // forwards to them.
         State::Terminating => {
             NumberSet::parse("200,503", &limits::HTTP_STATUS).ok().map(|set| ("status", set.into()))
         }
-        // The node must pass a new check before it serves again. Adding or removing this override restarts the check at
-        // once.
+        // Override `fall`, so that the node must pass a new check before it serves again. This works because adding or
+        // removing an override restarts the check at once.
         State::Spare | State::Draining => Some(("fall", Value::Number(1))),
         State::Ready | State::Leaving => None,
     };

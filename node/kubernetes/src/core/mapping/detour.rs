@@ -1,10 +1,12 @@
-//! Defines the alternatives to a Service's default path. A service's origin stores them, so they survive a restart.
+//! Defines detours: alternatives to the default way of reaching and checking a Service's pods. They are stored in the
+//! service's `origin` field, so they survive a restart.
 
 use std::fmt;
 
 use holdfast_schema::admin::ServiceSpec;
 
-/// The word in the origin and the description of each alternative, in the order of their bits.
+/// For each alternative, the word that represents it in `origin`, and its description. The index is its bit in
+/// `Detour`.
 const ALTERNATIVES: [(&str, &str); 3] = [
     (
         " via=nodes",

@@ -36,11 +36,12 @@ pub struct Inputs<'a> {
     pub assignment: &'a Assignment,
     pub detour: Detour,
     pub withheld: Withheld,
-    /// Whether the owner is short of backends, so that this service must give up its surplus nodes.
+    /// Whether the owner is close to its limit on backends, so that this service must give up the nodes beyond its
+    /// quota.
     pub is_crowded: bool,
 }
 
-/// The changes that are left out after a refusal, so that the others take effect.
+/// The changes to leave out after Holdfast has refused a service, so that the remaining changes can take effect.
 #[derive(Clone, Copy, PartialEq, Default)]
 pub struct Withheld {
     pub new_ports: bool,
@@ -68,7 +69,8 @@ impl Inputs<'_> {
             && !contains(lip_pool, ip)
     }
 
-    /// The node's address. The first is preferred, because kube-proxy's nftables mode serves node ports only there by default.
+    /// Chooses one of the node's addresses. Prefers the first, because by default kube-proxy's nftables mode serves
+    /// node ports only on that address.
     fn address(&self, node: &Node, family: Family) -> Option<IpAddr> {
         let usable = node
             .internal

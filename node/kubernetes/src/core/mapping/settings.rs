@@ -122,8 +122,8 @@ fn sends_client_address(given: &Annotations) -> bool {
     method.is_some_and(|method| method != ClientAddress::None)
 }
 
-/// Whether the nodes suit `dsr-l2`. A running service keeps that mode while it can reach a pod, so that one new node in
-/// another subnet does not hide the clients' addresses from every Service.
+/// Whether the nodes suit `dsr-l2`. A running service keeps that mode as long as it can reach any pod. Otherwise, one
+/// new node in another subnet would switch every Service to full NAT, which hides the clients' addresses.
 fn suits_direct_return(inputs: &Inputs<'_>, family: Family) -> bool {
     let included = || inputs.nodes.values().filter(|node| !node.is_excluded);
     if included().all(|node| inputs.is_adjacent(node, family)) {
@@ -148,7 +148,8 @@ impl Path {
     fn choose(inputs: &Inputs<'_>, given: &Annotations, family: Family) -> Path {
         let service = inputs.service;
         let has_node_ports = service.spec.allocate_load_balancer_node_ports != Some(false);
-        // kube-proxy can keep a client on one pod only if it sees the client's address.
+        // Session affinity needs the client's source address too, because kube-proxy uses that address to keep a client
+        // on one pod.
         let needs_source =
             service.is_local() || (has_node_ports && service.affinity_ms().is_some());
         let mode = match given.listener.get("mode").and_then(ForwardingMode::from_value) {
@@ -204,7 +205,8 @@ impl Path {
         let mut listener = ListenerSpec::new(&name, vip, number, protocol, &name);
         listener.mode = self.mode;
         let options = &mut listener.options;
-        // The ranges of the other family stay in the list, because an empty list would admit every client.
+        // Copy the ranges of both address families. Filtering by family could leave an empty list, which would admit
+        // every client.
         options.allow = given.allow.clone();
         options.persistence_ms = inputs.service.affinity_ms();
         options.persistence_table = options.persistence_ms.map(|_| "clients".to_owned());

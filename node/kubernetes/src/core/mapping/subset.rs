@@ -8,7 +8,7 @@ use holdfast_schema::config::limits;
 use super::Inputs;
 use crate::core::objects::Node;
 
-/// More nodes would add neither capacity nor redundancy to one Service.
+/// The maximum number of nodes for one Service. More nodes would add neither capacity nor redundancy.
 const MAX_NODES: usize = 32;
 const MIN_NODES: usize = 3;
 
@@ -18,7 +18,8 @@ pub fn quota(inputs: &Inputs<'_>) -> usize {
     (room * 9 / 10 / inputs.grant.max_listeners.max(1) as usize).max(MIN_NODES)
 }
 
-/// Returns the nodes in use and enough others. A node leaves only to make room, because its connections then end.
+/// Returns the nodes in use, and adds others if they are too few. A node in use is removed only to make room, because
+/// removing it ends its connections.
 pub fn choose<'n>(
     inputs: &Inputs<'_>,
     mut chosen: Vec<&'n Node>,

@@ -35,7 +35,7 @@ pub enum Change {
 /// A write to the API server.
 pub enum Write {
     Finalizers(Vec<String>),
-    /// The addresses, unless they stay as they are, and all conditions.
+    /// Sets the addresses and the complete list of conditions. `None` leaves the addresses unchanged.
     Status(Option<Vec<Ingress>>, Vec<serde_json::Value>),
     Event(Notice),
 }

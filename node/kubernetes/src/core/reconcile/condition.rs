@@ -9,7 +9,7 @@ use crate::core::mapping::{Inputs, backends};
 use crate::core::notice::{Notice, Reason};
 use crate::core::objects::{Ingress, Port, Service};
 
-/// The obstacle of a running service.
+/// Returns the problem that keeps a running service from serving clients, if there is one.
 pub fn obstacle(inputs: &Inputs<'_>, search: &Search, warnings: &[Notice]) -> Option<Notice> {
     let has_target = |port: &&Port| {
         inputs
@@ -74,7 +74,8 @@ pub fn build(
         });
     let status = match obstacle.map(|notice| notice.reason) {
         None => "True",
-        // The directors may still be forwarding.
+        // Do not report "False" for a Service that has an address, because directors that the controller cannot reach
+        // may still be forwarding.
         Some(Reason::DirectorsUnavailable) if !service.ingress().is_empty() => "Unknown",
         Some(_) => "False",
     };
@@ -85,7 +86,8 @@ pub fn build(
     json!({ "type": kind, "status": status, "reason": reason, "message": message, "lastTransitionTime": since })
 }
 
-/// The write that sets the addresses and replaces or removes the condition, unless the Service has both already.
+/// Returns the write that sets the addresses and replaces or removes the condition, or `None` if it would change
+/// nothing.
 pub fn write(
     service: &Service,
     ingress: Option<Vec<Ingress>>,

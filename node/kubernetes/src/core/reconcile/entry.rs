@@ -17,7 +17,7 @@ use crate::core::objects::Service;
 
 /// A refused service is sent again after this time, because the cause may lie outside the owner's services.
 const REFUSAL_RETRY: Duration = Duration::from_secs(30);
-/// By default, kube-proxy updates its rules at most once a second.
+/// The time that kube-proxy gets to apply a change. By default, it updates its rules at most once a second.
 const KUBE_PROXY_DELAY: Duration = Duration::from_millis(1_100);
 const EVENT_INTERVAL: Duration = Duration::from_secs(60);
 /// Limits the rate of patches, in case another controller keeps overwriting the same status.
@@ -62,7 +62,8 @@ pub struct Entry {
     pub kubernetes: Requests,
     pub search: Search,
     pub events: Events,
-    /// A dry run can take seconds, so changes do not wait for it.
+    /// Whether a dry run is in progress. It is tracked separately, because it can take seconds and must not delay
+    /// changes.
     is_trying: bool,
     sent_whole: bool,
     retry_at: Option<Instant>,
@@ -165,7 +166,8 @@ impl Entry {
         self.write_failure.take_if(|_| plan.write.is_none());
         plan.warnings.extend(self.write_failure.clone());
         self.events.update(plan.warnings, plan.obstacle, plan.is_served, now);
-        // While a change is in progress, the service's existence and addresses are uncertain.
+        // Do not patch the Service while a change in Holdfast is in progress, because that change may create or delete
+        // the service, or alter its addresses.
         let is_certain = !self.holdfast.in_progress;
         let change = plan.change.filter(|change| match change {
             _ if !self.holdfast.may_send() || self.prepares_nodes => false,
@@ -210,7 +212,9 @@ impl Entry {
             self.search.is_probe(detour),
             self.running.iter().flat_map(|r| &r.spec.listeners).any(|l| l.mode.is_direct()),
         );
-        // Network policies and firewalls may block a probe on a path that the clients do not take.
+        // With direct server return or the policy `Local`, a probe takes a different path than the clients, and a
+        // network policy or firewall may block only the probe. In that case, only a refused connection counts as a
+        // failure.
         let may_be_blocked = is_probe
             && (is_direct || self.service.as_ref().is_some_and(|service| service.is_local()));
         let result = match outcome {
@@ -268,7 +272,8 @@ impl Entry {
         if old.is_some_and(|old| Detour::of(&old.spec) != detour) {
             self.events.queue(Reason::PathChanged, &detour.describe());
         }
-        // Clients connect as soon as the status has an address, so kube-proxy first gets time to open the node ports.
+        // Delay the status of a new service, so that kube-proxy has time to open the node ports. Clients connect as
+        // soon as the status has an address.
         if old.is_none() && new.spec.listeners.iter().all(|l| l.options.backend_port.is_some()) {
             self.kubernetes.not_before = Some(now + KUBE_PROXY_DELAY);
         }
@@ -284,7 +289,8 @@ impl Entry {
     pub fn finish_write(&mut self, version: String, write: Write, outcome: &Outcome, now: Instant) {
         let mut failed = matches!(outcome, Outcome::Failed(_));
         match (write, outcome) {
-            // A refused Event is dropped. For example, a namespace that is being deleted accepts none.
+            // Retry an Event after a failure, but drop it after a refusal, which may be permanent. For example, a
+            // namespace that is being deleted accepts no Events.
             (Write::Event(_), Outcome::Failed(_)) => {}
             (Write::Event(notice), _) => self.events.finish(notice, now),
             (_, Outcome::Refused(reason) | Outcome::Failed(reason)) => {

@@ -57,14 +57,15 @@ pub struct Reconciler {
     wants_listing: bool,
     /// The time at which Holdfast last accepted a change.
     accepted_at: Option<Instant>,
-    /// The Services whose pods have changed or whose work has begun. They overtake changes that affect all Services.
+    /// The Services whose pods have changed or whose reconciliation has begun. They are handled before changes that
+    /// affect all Services.
     urgent: Queue,
     ordinary: Queue,
     /// The Services that wait for a dry run.
     waiting: Queue,
     trials: usize,
     needs_allocation: bool,
-    /// Whether Holdfast has refused a service while its backends are nearly used up.
+    /// Whether Holdfast has refused a service while the owner is close to its limit on backends.
     is_crowded: bool,
     /// The reason why the services cannot be listed.
     outage: Option<String>,
@@ -252,7 +253,7 @@ impl Reconciler {
         }
     }
 
-    /// Records why the services cannot be listed. Until the first listing, every Service then reports it.
+    /// Records why the services cannot be listed. Until a listing has succeeded, every Service reports this reason.
     pub fn set_outage(&mut self, reason: Option<String>) {
         self.outage = reason;
     }

@@ -139,8 +139,8 @@ impl Situation<'_> {
         let (mut next, has_pods) =
             (self.next_spec(inputs, &mut plan), !backends::serving_nodes(&inputs).is_empty());
         if let Some(running) = &entry.running {
-            // Nodes accept a VIP's packets only with `ipMode: VIP`. That mode therefore enters the status before direct
-            // server return begins, and leaves it afterwards.
+            // Nodes accept a VIP's packets only with `ipMode: VIP`. Build the status from both the running and the
+            // upcoming service, so that it has this mode from before direct server return begins until after it ends.
             let upcoming =
                 next.as_ref().filter(|_| entry.refusal.is_none()).unwrap_or(&running.spec);
             let status = ingress(service, &running.vips, &[&running.spec, upcoming]);
@@ -158,7 +158,8 @@ impl Situation<'_> {
                 Some(Notice::new(Reason::AddressChanged, &text))
             }));
         } else if next.is_none() || entry.failure.is_some() {
-            // The Service keeps its status, so that it can regain its address, until another service has that address.
+            // Leave the address in the status, so that the Service can regain it. Remove it only if another service has
+            // taken it.
             let cause = plan
                 .warnings
                 .iter()
@@ -180,7 +181,8 @@ Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old},
         if !self.scope.has_finalizer(service) && (next.is_some() || entry.running.is_some()) {
             let finalizers = service.metadata.finalizers.iter().chain([&self.scope.finalizer]);
             plan.write = Some(Write::Finalizers(finalizers.cloned().collect()));
-            // A new address is allocated only after the finalizer guarantees its release.
+            // Do not allocate a new address before the Service has the finalizer, which guarantees that the address is
+            // released.
             next.take_if(|_| entry.running.is_none() && service.published().is_empty());
         }
         let expected_generation =
@@ -194,7 +196,7 @@ Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old},
                 .flatten()
                 .map(|spec| Change::Try(request(spec))),
         };
-        // A recovery is reported only after the dry run, which may contradict it.
+        // Do not report the Service as served while a dry run is due, because the dry run may still find a problem.
         plan.is_served &= (entry.search.is_current || entry.search.probe.is_some())
             && !matches!(plan.change, Some(Change::Try(_)));
         plan

@@ -13,7 +13,7 @@ use crate::core::mapping::detour::Detour;
 pub struct Search {
     /// The directors' last report, if there is one.
     pub observed: Option<Option<ServiceProblem>>,
-    /// Whether that report is newer than the service.
+    /// Whether `observed` is newer than the last change of the service.
     pub is_current: bool,
     /// The path that has passed a dry run most recently.
     pub chosen: Option<Detour>,
@@ -46,7 +46,8 @@ impl Search {
         match self.problem() {
             _ if !self.is_current => Vec::new(),
             Some(ServiceProblem { listener: Some(_), message }) => {
-                // A pod that refuses the check is reachable.
+                // If the check's connection was refused, the pod is reachable, so a detour through the nodes would not
+                // help.
                 let is_useful = |new: &Detour| {
                     !new.without(current).has(Detour::NODES) || !message.contains("refused")
                 };

@@ -20,7 +20,7 @@ use super::connection::{Credentials, Messages, send};
 /// A director that has sent nothing for this long is no longer the source of the configuration.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
-/// The number of requests for an explanation that may be in progress. Further ones time out at the director.
+/// The maximum number of `Explain` requests in progress. Further requests are dropped, and time out at the director.
 const QUESTIONS: usize = 16;
 
 /// The pause before a new connection.

@@ -74,8 +74,8 @@ impl Fixture {
         Arc::new(builder.with_no_client_auth().with_cert_resolver(selection))
     }
 
-    /// A client of TLS 1.3, and clients of TLS 1.2 with only RSA suites and with only ECDSA suites. The latter two also
-    /// list the suites of TLS 1.3. The last client has no curve of a certificate among its groups.
+    /// Returns four clients. The first uses TLS 1.3. The next two use TLS 1.2 with only RSA suites and only ECDSA
+    /// suites, but also list the suites of TLS 1.3. The fourth offers none of the certificates' curves.
     fn clients(&self) -> [Arc<ClientConfig>; 4] {
         let all = || (**PROVIDER).clone();
         let only = |algorithm| {
@@ -143,7 +143,7 @@ async fn acceptable_certificate_is_presented_in_any_order() {
         fixture.server(&list.iter().map(|index| pool[*index].clone()).collect::<Vec<_>>())
     };
     let (servers, clients) = (lists.iter().map(server).collect::<Vec<_>>(), fixture.clients());
-    // The servers are not rebuilt when the certificates expire or become valid.
+    // Use the same servers in both years, because the selection must follow the clock without being rebuilt.
     for year in [2035, 2045] {
         fixture.clock.set_year(year);
         for (number, client) in clients[..3].iter().enumerate() {

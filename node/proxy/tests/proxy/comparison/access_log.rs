@@ -11,10 +11,10 @@ use super::endpoint::Ending;
 use super::proxies::listener_name;
 use super::script::{Side, Step};
 
-/// Waits for the lines of a finished cell, and returns what is wrong with them.
+/// Waits for the log lines of a finished cell (one row run along one route), and returns what is wrong with them.
 pub async fn check(cell: &Cell<'_>, steps: &[Step], logs: &Path) -> Option<String> {
     let directory = logs.join(listener_name(cell.route));
-    // A request needs a line only if its header is complete.
+    // Expect a log line only if the client has sent a complete request header.
     let has_header = !steps.iter().any(|step| matches!(step, Step::PartialHeader(Side::Client)));
     let deadline = Instant::now() + PATIENCE;
     let mut lines = read(&directory);

@@ -71,7 +71,8 @@ impl<'a> Cell<'a> {
         for &step in &self.row.steps {
             self.step(step, proxy).await?;
         }
-        // A side that has stopped reading resumes when the proxy has given up on it, and then sees the result.
+        // Wait until the exchanges have ended for the sides that still read. Then resume any side that has stopped
+        // reading, so that it sees its outcome too.
         self.wait(Cell::is_settled).await?;
         for connection in self.connections.iter_mut().flatten() {
             connection.is_stalled = false;

@@ -35,7 +35,8 @@ const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/proxy/compar
 /// The number of rows that run at once. Most of their time passes in waiting.
 const CONCURRENT_ROWS: usize = 12;
 
-/// The number of times that the peers run a row. A race in a peer can have several outcomes.
+/// The number of times that nginx and haproxy run each row. Rows are repeated because a race in either can have several
+/// outcomes.
 const ROUNDS: usize = 4;
 
 /// The rows whose names contain `HOLDFAST_ROWS`, or all rows.
@@ -90,7 +91,8 @@ async fn run_row(
     for &route in &row.routes {
         let (addresses, certificates) = (setup.addresses(route), certificates.clone());
         let logs = running.directory.path().to_owned();
-        // Keep tokio's task budget from interrupting a step, because the next step may close the connection.
+        // Disable tokio's task budget. It could interrupt a step before its data is written, and the next step may
+        // close the connection.
         cells.spawn_local(unconstrained(async move {
             let mut cell = Cell::new(row, route, addresses, &certificates).await;
             cell.run(addresses.proxy).await;
@@ -186,7 +188,8 @@ fn manual_explains_every_departure_from_both_peers() {
     assert_eq!(exceptions, explained.collect());
 }
 
-/// With `HOLDFAST_WRITE_PEERS`, replaces the record of the selected rows instead.
+/// Compares nginx and haproxy with `peers.txt`. If `HOLDFAST_WRITE_PEERS` is set, records their outcomes for the
+/// selected rows instead.
 #[test]
 #[ignore = "runs nginx and haproxy for several minutes"]
 fn peers_behave_as_recorded() {

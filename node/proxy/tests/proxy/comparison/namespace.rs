@@ -8,7 +8,7 @@ use holdfast_test_support::netns::{Namespace, ip};
 pub fn isolated<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     Namespace::unnamed().run(|| {
         ip("link set lo up mtu 16384");
-        // With these limits, a body of a few megabytes blocks its sender.
+        // Limit the socket buffers, so that a body of a few megabytes is enough to block its sender.
         for buffer in ["tcp_rmem", "tcp_wmem"] {
             fs::write(format!("/proc/sys/net/ipv4/{buffer}"), "4096 131072 131072").unwrap();
         }

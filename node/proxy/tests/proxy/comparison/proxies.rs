@@ -162,7 +162,8 @@ impl Setup<'_> {
         config
     }
 
-    /// nginx 1.22 uses HTTP/2 towards backends only in its gRPC module, which also forwards other requests.
+    /// Builds nginx's configuration. HTTP/2 backends use the gRPC module, which also forwards ordinary requests,
+    /// because nginx 1.22 has no other way to send HTTP/2 to a backend.
     fn nginx(&self, directory: &Path) -> String {
         let directory = directory.display();
         let mut text = format!(

@@ -1,4 +1,5 @@
-//! Defines the rows of the table, and the routes along which each row runs.
+//! Defines rows and routes. A *row* is one scripted scenario of the comparison, and a *route* is a combination of
+//! client and backend protocols along which it runs.
 
 use std::fmt;
 

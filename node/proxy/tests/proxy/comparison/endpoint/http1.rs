@@ -59,9 +59,9 @@ impl Http1 {
         }
     }
 
-    /// Is ready when the connection has ended.
+    /// Sends and receives as much as possible. Returns `Ready` when the connection has ended.
     pub fn poll(&mut self, cx: &mut Context, streams: &mut Vec<Stream>) -> Poll<()> {
-        // After a failed write, an early response may still wait to be read.
+        // Keep reading after a failed write, because an early response may be waiting.
         let _ = self.write(cx, streams);
         while !streams.iter().any(|stream| stream.is_paused) {
             let mut buffer = ReadBuf::new(&mut self.space);

@@ -11,7 +11,7 @@ use tokio::io::AsyncWrite;
 use super::{Ending, Io, Part, Stream};
 use crate::comparison::script::{Body, Fields, HOST, Protocol, Side};
 
-/// Is so large that paused streams cannot block the others.
+/// The connection's flow-control window, which is large enough that paused streams cannot block the others.
 const CONNECTION_WINDOW: u32 = 64 << 20;
 
 /// The beginning of a HEADERS frame of 1,000 bytes for stream 1.
@@ -74,7 +74,7 @@ impl Http2 {
         }
     }
 
-    /// Is ready when the connection has ended.
+    /// Sends and receives as much as possible. Returns `Ready` when the connection has ended.
     pub fn poll(&mut self, cx: &mut Context, streams: &mut Vec<Stream>) -> Poll<()> {
         self.handles.resize_with(streams.len(), Handles::default);
         for (index, stream) in streams.iter_mut().enumerate() {
@@ -181,7 +181,7 @@ impl Http2 {
             }
             (Part::End, _, Some(sender), _) => sender.send_data(Bytes::new(), true),
             (Part::PartialHeader, role, ..) => {
-                // The settings must precede the frame.
+                // Poll the connection first, so that h2 writes its SETTINGS frame before the partial frame.
                 if let Role::Client(_, connection) = role {
                     let _ = Pin::new(connection).poll(cx);
                 }

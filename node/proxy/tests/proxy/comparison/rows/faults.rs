@@ -65,8 +65,8 @@ fn backend() -> Vec<Row> {
             {
                 continue;
             }
-            // The backend answers a retry, except after a stall, when it would mistake the original request for the
-            // retry.
+            // Let the backend answer a retry. Omit these steps after a stall, because the backend would mistake the
+            // original request for the retry.
             let retry = if fault == Stall { &[] } else { OK };
             rows.push(Row::new(
                 format!("backend {name} {stage}"),
@@ -117,7 +117,8 @@ fn client() -> Vec<Row> {
             if stage.contains("header") && matches!(fault, Cancel(_)) {
                 continue;
             }
-            // A proxy notices a silent client only when its buffers are full.
+            // Send a large response to a stalled or vanished client, because a proxy notices a silent client only once
+            // the buffers towards it are full.
             let mut after = Vec::new();
             if has_request && matches!(fault, Stall | Vanish | HalfClose) {
                 after.extend((fault == HalfClose).then_some(Settle));
@@ -130,8 +131,9 @@ fn client() -> Vec<Row> {
             let steps = [&before[..], &[Fail(Client, fault)], &after];
             let row = Row::new(format!("client {name} {stage}"), &steps);
             if has_request && fault == Close {
-                // After a client's last request, Holdfast treats a close as a half-close. If the backend stays silent,
-                // only a timeout ends the exchange.
+                // HTTP/1.0 clients get a separate row with short timeouts. Their request is the connection's last, so
+                // Holdfast treats their close as a half-close. If the backend stays silent, only a timeout ends the
+                // exchange.
                 let is_last = |route: &Route| route.client.version == Version::Http10;
                 let name = format!("client closes {stage} to its last request");
                 rows.push(Row::new(name, &steps).only(is_last).timing_out());
@@ -157,7 +159,7 @@ fn client() -> Vec<Row> {
     rows
 }
 
-/// Transfers that outlast the timeouts, but never pause for as long.
+/// Transfers whose total duration exceeds the timeouts, although no single pause does.
 fn slow() -> Vec<Row> {
     let trickle = |side| [Data(side, 1), Delay(250)].repeat(16);
     let upload = [&[Request("POST", Sized(16), &[])], &trickle(Client)[..], &[End(Client)], OK];

@@ -15,7 +15,8 @@ pub fn rows() -> Vec<Row> {
 
 fn requests() -> Vec<Row> {
     let mut rows = Vec::new();
-    // The pauses keep a proxy from learning the length of a streamed body in advance.
+    // Wait until each part has reached the backend, so that a proxy cannot learn the length of a streamed body before
+    // forwarding it.
     let parts = [
         Await(Backend, Header),
         Data(Client, 5),

@@ -22,7 +22,7 @@ fn messages(side: Side, count: usize) -> Vec<Step> {
     [vec![Data(side, 20); count], vec![End(side)]].concat()
 }
 
-/// Without TLS, or with TLS on both sides. The other combinations would only add load.
+/// Whether the route has TLS on both sides or on neither. Testing the mixed routes would only add load.
 fn is_uniform(route: &Route) -> bool {
     route.client.tls == route.backend.tls
 }
