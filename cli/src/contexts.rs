@@ -26,12 +26,14 @@ pub fn local(socket: Option<PathBuf>) -> Client {
     Client::new(socket.unwrap_or_else(|| DEFAULT_ADMIN_SOCKET.into()))
 }
 
-/// Returns the client that the flags, the environment or the selected context name, in this order.
+/// Returns the client for a command. The flags take precedence over the environment, and the environment over the
+/// selected context.
 pub fn select(socket: Option<PathBuf>, context: Option<String>) -> Result<Client, Failure> {
     if socket.is_some() {
         return Ok(local(socket));
     }
-    // An empty token usually means that a CI system lacks the secret, so it must not select another cluster.
+    // Treat an empty `HOLDFAST_TOKEN` as an invalid token rather than as unset. It usually means that a CI job lacks
+    // its secret, and falling back could select another cluster.
     if let Some(text) = std::env::var_os("HOLDFAST_TOKEN").filter(|_| context.is_none()) {
         let origin = "$HOLDFAST_TOKEN";
         let token = parse_token(&text.to_string_lossy()).map_err(|f| f.with_context(origin))?;
@@ -127,7 +129,7 @@ impl Contexts {
         Some(std::fs::read_to_string(self.folder.join(SELECTED)).ok()?.trim().to_owned())
     }
 
-    /// Makes commands use a context by default, or else the socket.
+    /// Selects the context that commands use by default. With `None`, they use the local socket.
     pub fn select(&self, name: Option<&str>) -> Result<(), Failure> {
         let path = self.folder.join(SELECTED);
         match name {

@@ -102,7 +102,7 @@ fn arguments<'a>(out: &mut String, all: impl Iterator<Item = &'a Arg>) {
             arg.get_default_values().iter().map(|v| format!("`{}`", v.to_string_lossy())).collect();
         let default =
             if arg.get_action().takes_values() { defaults.join(" ") } else { String::new() };
-        // A bar ends a cell even inside backticks.
+        // Escape `|`, because it ends a Markdown table cell even inside backticks.
         let name = flag(arg).replace('|', "\\|");
         let _ = writeln!(out, "| {short}`{name}` | {help}{words} | {default} |");
     }

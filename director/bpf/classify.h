@@ -353,7 +353,10 @@ static __always_inline int classify(struct context *ctx)
 		if (!is_dnat_source(&source))
 			return count(PASSED, pass_verdict(ctx));
 	}
-	/* With several data interfaces, a tagged frame is passed, because its VLAN may be one of them. */
+	/*
+	 * With several data interfaces, pass a tagged frame to the kernel, because its VLAN may be a data interface
+	 * too.
+	 */
 	if (is_for_other_mac(ctx, &ethernet) || (vlans && setup.interfaces > 1))
 		return count(PASSED, pass_verdict(ctx));
 	if (kind >> KIND_BITS && !offset && (source.protocol == TCP || source.protocol == UDP) &&

@@ -30,7 +30,7 @@ enum hook {
 	BEHIND_PAIR, /* XDP at the workers' end of the private pair */
 };
 
-/* What tc knows about the current packet. This is kept in a map, so that the verifier does not track each value. */
+/* The current packet's properties at tc. They are kept in a map, so that the verifier does not track each value. */
 struct shape {
 	__u32 bucket;  /* a hash of the flow, which takes the place of a receive queue */
 	__u32 headers; /* the length of the IP and transport headers */
@@ -84,7 +84,10 @@ static __always_inline int read_at(struct context *ctx, __u64 at, void *to, cons
 	if (ctx->hook == AT_TC)
 		return !bpf_skb_load_bytes(ctx->skb, at, to, length);
 #ifdef MULTI_BUFFER
-	/* Some drivers leave the first buffer empty (mlx5 with striding receive queues). Linux 5.10 lacks this helper. */
+	/*
+	 * Copy with the helper, because some drivers leave the first buffer empty (mlx5 with striding receive queues).
+	 * The single-buffer build cannot always do this, because Linux 5.10 lacks the helper.
+	 */
 	return !bpf_xdp_load_bytes(ctx->xdp, at, to, length);
 #else
 	if (setup.copies_headers)

@@ -97,7 +97,7 @@ static __always_inline int parse(struct context *ctx, void *ip, void *end, struc
 		if (ipv4->ttl <= 1 || header_sum(ipv4) != 0xffff)
 			p->flags |= NEEDS_WORKER;
 	}
-	/* A packet of more than 64 KiB (BIG TCP) has no length in its header. */
+	/* Take the length from the skb for a packet of more than 64 KiB (BIG TCP), whose IP length field is 0. */
 	if (SHAPE(ctx, extra) && p->length == (is_v6 ? 40 : 0))
 		p->length = FIELD(ctx->skb, len) - LINK_LEN;
 	if (!frame_holds(ctx, p->length))
@@ -185,7 +185,10 @@ static __always_inline int can_push(struct context *ctx, const struct packet *p,
 	/* Only the worker removes bytes after the packet, sums a payload, and fragments. */
 	if (frame_holds(ctx, (p->length > MAX_PADDED_LEN ? p->length : MAX_PADDED_LEN) + 1))
 		return 0;
-	/* The kernel cannot be asked for an outer UDP checksum in each segment, which IPv6 requires. */
+	/*
+	 * Pass a merged packet to the worker if it would exceed 64 KiB, or if it needs GUE over IPv6. IPv6 requires an
+	 * outer UDP checksum in each segment, and a BPF program cannot ask the kernel to compute those checksums.
+	 */
 	if (SHAPE(ctx, extra) && (p->length + added > 0xffff || (r->action == GUE && r->to_v6)))
 		return 0;
 	if (!r->to_v6)
@@ -308,7 +311,7 @@ static __always_inline int forward_by(struct context *ctx, struct pass_info *pas
 	/* This clock may be a tick behind the worker's. Setting the time back would make newer numbers look older. */
 	if (ONCE(entry->seen_ms) < now)
 		ONCE(entry->seen_ms) = now;
-	/* Each segment has its own headers on the wire. */
+	/* Count a merged packet as its separate segments, each with its own headers, as they appear on the wire. */
 	count_packets(cpu_stats, slot_index, r.from_backend, 1 + SHAPE(ctx, extra),
 		      LINK_LEN + added + p->length + SHAPE(ctx, extra) * (LINK_LEN + added + SHAPE(ctx, headers)));
 	return send_frame(ctx, cpu_stats, egress.ifindex);
@@ -345,9 +348,9 @@ static __always_inline int forward(struct context *ctx, struct pass_info *pass, 
 
 	word = ONCE(entry->word);
 	/*
-	 * Prefetch the next entry, which is usually the extension. Reading the extension's stored position would have
-	 * to wait for the first entry. With this guess, a processor that predicts the branch fetches both cache lines
-	 * at once.
+	 * Prefetch the next entry, which usually holds this entry's IPv6 extension. The extension's exact position is
+	 * known only once `word` has been loaded. By guessing the position, a processor that predicts the branch
+	 * fetches both cache lines at once.
 	 */
 	if (word & (IS_V6 | TO_V6))
 		(void)*(volatile __u64 *)entry_at(group, index + 1);

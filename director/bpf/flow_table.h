@@ -68,7 +68,10 @@ struct extension {
 enum order {
 	UNKNOWN, /* any packet in flight on the queue may belong to this direction */
 	CLEAR,   /* no packet of this direction is in flight through the worker */
-	/* Added for each consecutive packet passed to the worker. The low 16 bits are those of the last ticket. */
+	/*
+	 * `order` grows by this amount for each consecutive packet that is passed to the worker. Its low 16 bits hold
+	 * the low 16 bits of the last ticket.
+	 */
 	TICKETED = 0x10000,
 };
 

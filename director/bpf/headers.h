@@ -109,8 +109,8 @@ static __always_inline int has_only_timestamps(struct tcp_fields *tcp, void *end
 }
 
 /*
- * Whether a segment's options are only timestamps, selective acknowledgements, both or neither, in the usual layout.
- * A client's other options may include a TOA option, which the worker removes.
+ * Whether a segment has no options other than timestamps and SACK blocks, in their usual layout. A client's segment
+ * with other options needs the worker, because it may contain a TOA option that must be removed.
  */
 static __always_inline int has_usual_options(struct tcp_fields *tcp, void *end)
 {

@@ -47,7 +47,10 @@ static long (*const bpf_xdp_load_bytes)(struct xdp_md *ctx, __u32 offset, void *
 #define ONCE(value) (*(volatile typeof(value) *)&(value))
 #define barrier() asm volatile("" ::: "memory")
 
-/* An element of an array whose length is a power of two. The mask is in assembly, so that the compiler keeps it. */
+/*
+ * A pointer to an element of an array whose length is a power of two. The index is masked in assembly, so that the
+ * compiler cannot remove the mask, which the verifier needs as a bound.
+ */
 #define ELEMENT(array, index)                                                                  \
 	({                                                                                     \
 		__u64 masked = (index);                                                        \

@@ -64,7 +64,10 @@ static __always_inline __u64 add_to_number(__u16 *at, __u32 amount)
 	return (__u64)(__u32)~old + new;
 }
 
-/* Adds to the SACK blocks of a segment that has_usual_options accepts. Returns the checksum delta. */
+/*
+ * Adds `amount` to the edges of a segment's SACK blocks, and returns the checksum delta. The segment must have passed
+ * `has_usual_options`.
+ */
 static __always_inline __u64 add_to_sack_edges(struct tcp_fields *tcp, void *end, __u32 amount)
 {
 	__u32 *word = (void *)(tcp + 1), words = (tcp->offset >> 4) - 5;
@@ -75,7 +78,10 @@ static __always_inline __u64 add_to_sack_edges(struct tcp_fields *tcp, void *end
 	first = *word == hf_htonl(0x0101080a) ? 4 : 1; /* timestamps may precede the option */
 #pragma nounroll
 	for (__u64 i = 1; i < MAX_OPTION_WORDS; i++) {
-		/* The verifier needs the constant bound, and the same pointer in the check and in the access. */
+		/*
+		 * The empty asm stops the compiler from restructuring this loop. The verifier needs to see the constant
+		 * loop bound, and the same pointer in the bounds check and in the access.
+		 */
 		word++;
 		asm volatile("" : "+r"(word), "+r"(i));
 		if (i >= words || (void *)(word + 1) > end)
@@ -210,8 +216,8 @@ static __always_inline int push_header(struct context *ctx, const struct rewrite
 		ttl--;
 		if (!to_v6 && segment_len(ctx, length) + added <= MAX_FRAGMENTABLE_LEN) {
 			/*
-			 * At tc the checksum cannot serve as the IP ID. It may be unfinished, and is then equal for all
-			 * packets of one flow and length.
+			 * Use a random IP ID at tc instead of the checksum. The checksum may be unfinished there, and
+			 * would then be the same for all packets of a flow that have the same length.
 			 */
 			id = ctx->hook == AT_TC ? bpf_get_prandom_u32() : checksum;
 			fragment = 0;

@@ -21,7 +21,10 @@ struct {
 	__type(value, __u32);
 } sockets SEC(".maps");
 
-/* Holds `holdfast_tc` for `holdfast_filter`. The kernel empties this map when its last descriptor is closed. */
+/*
+ * The tail-call map through which `holdfast_filter` calls `holdfast_tc`. The kernel empties this map when its last
+ * descriptor is closed.
+ */
 struct {
 	__uint(type, BPF_MAP_TYPE_PROG_ARRAY);
 	__uint(max_entries, 1);
@@ -70,7 +73,10 @@ static __always_inline void prepend_ticket(struct context *ctx, __u32 queue, __u
 {
 	struct ticket *ticket;
 
-	/* Without the fast lane there are no tickets, and the verifier may forbid the following addition. */
+	/*
+	 * Tickets are needed only with the fast lane. Returning here also hides the pointer arithmetic below from the
+	 * verifier, which may forbid it on a system where the fast lane is disabled.
+	 */
 	if (!setup.enabled)
 		return;
 #ifndef MULTI_BUFFER
@@ -85,7 +91,10 @@ static __always_inline void prepend_ticket(struct context *ctx, __u32 queue, __u
 		*ticket = (struct ticket){ TICKET, queue, number };
 }
 
-/* Without a socket a packet gets no ticket, because no worker would ever report the ticket as finished. */
+/*
+ * Whether a worker's socket exists. If it does not, a packet must not take a ticket, because no worker would ever
+ * report the ticket as finished.
+ */
 static __always_inline int has_socket(__u32 socket)
 {
 	if (!bpf_map_lookup_elem(&sockets, &socket))
@@ -159,7 +168,7 @@ int holdfast_tc(struct __sk_buff *skb)
 	int action;
 
 	ctx->shape = bpf_map_lookup_elem(&shapes, &(__u32){ 0 });
-	/* A tagged packet belongs to the interface of its VLAN. */
+	/* Pass a VLAN-tagged packet to the kernel, because it belongs to the VLAN's interface and not to this one. */
 	if ((FIELD(skb, vlan_present) && FIELD(skb, vlan_tci) & 0xfff) || !ctx->shape || !find_port(ctx))
 		return count(PASSED, TC_ACT_UNSPEC);
 	if (FIELD(skb, protocol) == hf_htons(ETHERTYPE_IPV4))
@@ -204,7 +213,10 @@ int holdfast_filter(struct __sk_buff *skb)
 	return TC_ACT_UNSPEC;
 }
 
-/* Receives single segments with finished checksums. A packet's ticket goes to its last segment. */
+/*
+ * Runs at the workers' end of the private pair, where the kernel has already segmented packets and finished their
+ * checksums. A merged packet's ticket is attached to its last segment.
+ */
 SEC(XDP)
 int holdfast_pair(struct xdp_md *xdp)
 {

@@ -21,7 +21,10 @@ static __always_inline __u64 reaches(__u64 mss, const int size)
 	return (size - 1 - mss) >> 63;
 }
 
-/* Packs the options up to the first malformed one into seven bits. Returns -1 if there are too many. */
+/*
+ * Packs a SYN's MSS, window scale and SACK permission into seven bits. Parsing stops at the first malformed option.
+ * Returns -1 if the SYN has more than MAX_SYN_OPTIONS options.
+ */
 static __always_inline int pack_options(struct tcp_fields *tcp, void *end, const int is_v6)
 {
 	/*
@@ -41,7 +44,9 @@ static __always_inline int pack_options(struct tcp_fields *tcp, void *end, const
 		option = (void *)tcp + at;
 		if (i == MAX_SYN_OPTIONS)
 			return -1;
-		/* An option in the frame's last byte is padding or malformed. */
+		/*
+		 * Stop if fewer than two bytes remain, because a single byte can only be padding or a malformed option.
+		 */
 		if ((void *)(option + 2) > end || !option[0])
 			break;
 		if (option[0] == 1) {
@@ -66,7 +71,7 @@ static __always_inline int pack_options(struct tcp_fields *tcp, void *end, const
 
 static __always_inline __u32 compute_cookie(const __u64 *key, void *ip, __u8 low_byte, const int is_v6)
 {
-	/* The addresses, the ports and the sequence number are adjacent. */
+	/* Hash the addresses, the ports and the sequence number in place, because they are adjacent in the packet. */
 	const __u64 words = is_v6 ? 5 : 2;
 	void *message = ip + (is_v6 ? 8 : 12);
 	struct siphash hash = sip_start(key);
@@ -99,7 +104,7 @@ static __always_inline __u32 padded_len(struct context *ctx, __u32 length)
 		field[i + count] = old;                        \
 	}
 
-/* Turns a SYN, whose frame has the reply's length, into the SYN-ACK. */
+/* Turns a SYN into the SYN-ACK in place. The frame must already have been resized to the reply's length. */
 static __always_inline void write_reply(struct link_fields *link, __u32 cookie, __u32 offer, const int is_v6)
 {
 	void *ip = link + 1;

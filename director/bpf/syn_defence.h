@@ -83,7 +83,10 @@ static __always_inline __u32 packet_len(void *ip, const int is_v6)
 		       hf_htons(ONCE(((struct ipv4_fields *)ip)->length));
 }
 
-/* One half of the source (0) or the destination (1). An IPv4 address is mapped. */
+/*
+ * Returns 64 bits of the source address (`which` = 0) or the destination address (`which` = 1). An IPv4 address is
+ * treated as an IPv4-mapped IPv6 address.
+ */
 static __always_inline __u64 address_half(void *ip, const int which, const int half, const int is_v6)
 {
 	if (is_v6)
@@ -91,7 +94,7 @@ static __always_inline __u64 address_half(void *ip, const int which, const int h
 	return half ? (__u64)WORD32(ip + 12 + 4 * which) << 32 | 0xffff0000 : 0;
 }
 
-/* The sum of the source (0) or the destination (1). */
+/* The sum of the words of the source address (`which` = 0) or the destination address (`which` = 1). */
 static __always_inline __u64 address_sum(void *ip, const int which, const int is_v6)
 {
 	return is_v6 ? sum_words(ip + 8 + 16 * which, 4) : WORD32(ip + 12 + 4 * which);
@@ -102,7 +105,7 @@ static __always_inline __u64 pseudo_header_sum(void *ip, __u32 tcp_len, const in
 	return address_sum(ip, 0, is_v6) + address_sum(ip, 1, is_v6) + hf_htons(TCP + tcp_len);
 }
 
-/* Whether the IP header needs no decision of the worker, and its source is a unicast address. */
+/* Whether the IP header can be handled without the worker, and has a unicast source address. */
 static __always_inline int is_plain_header(void *ip, const int is_v6)
 {
 	struct ipv4_fields *ipv4 = ip;
@@ -176,7 +179,7 @@ static __always_inline int recognize_syn(struct context *ctx, struct syn *syn, c
 /* Forwarded SYNs and known clients (director/src/fast_lane/syns.rs). Resized with the flow table. */
 SHARED(syn_notes, NOTES_PER_GROUP, __u64);
 
-/* `Maglev::hash` in director/src/tables/maglev.rs. */
+/* Mirrors `Maglev::hash` in director/src/tables/maglev.rs. */
 static __always_inline __u64 maglev_hash(const __u64 *key, void *ip, __u64 port, const int is_v6)
 {
 	__u64 first = address_half(ip, 0, 0, is_v6), second = address_half(ip, 0, 1, is_v6);

@@ -10,7 +10,7 @@
 
 #define GUE_PORT 6080
 
-/* `source_port` in director/src/rewrite/tunnel.rs. */
+/* Mirrors `source_port` in director/src/rewrite/tunnel.rs. */
 static __always_inline __u16 tunnel_port(void *ip, struct tcp_fields *tcp, const int is_v6)
 {
 	__u16 source = hf_htons(fold_checksum(address_sum(ip, 0, is_v6)));
@@ -19,7 +19,7 @@ static __always_inline __u16 tunnel_port(void *ip, struct tcp_fields *tcp, const
 			 hf_htons(tcp->ports[0] ^ tcp->ports[1]));
 }
 
-/* `flow_label` in director/src/rewrite/tunnel.rs. */
+/* Mirrors `flow_label` in director/src/rewrite/tunnel.rs. */
 static __always_inline __u32 tunnel_label(void *ip, struct tcp_fields *tcp, const int is_v6)
 {
 	__u64 hash = 0;
@@ -39,7 +39,10 @@ static __always_inline __u16 checksum_delta(__u64 old, __u64 new)
 	return fold_checksum((__u16)~fold_checksum(old) + new);
 }
 
-/* `Rewrite::compile` in director/src/rewrite/compile.rs. The prefix of a mapped address does not change a sum. */
+/*
+ * Mirrors `Rewrite::compile` in director/src/rewrite/compile.rs. IPv4 addresses can be summed in their mapped form,
+ * because the prefix ::ffff does not change a one's complement sum.
+ */
 static __always_inline void compile_rewrite(struct rewrite *r, const struct syn_target *target, void *ip, const int is_v6)
 {
 	struct tcp_fields *tcp = ip + IP_LEN(is_v6);
@@ -95,7 +98,10 @@ static __always_inline int forward_syn(struct context *ctx, const struct syn *sy
 	hash = maglev_hash(syn->plan->hash_key, ip, hf_htons(tcp->ports[0]) & listener->port_mask, is_v6);
 	index = *ELEMENT(syn->plan->slots, listener->first_slot + hash % listener->slots);
 	target = ELEMENT(syn->plan->targets, listener->first_target + index);
-	/* With dnat, the worker chooses another backend for a client that is itself the backend. */
+	/*
+	 * Pass the SYN to the worker if the client may be the selected backend itself. With dnat, the worker then
+	 * chooses another backend.
+	 */
 	if (WORD32(is_v6 ? ip + 20 : ip + 12) == target->destination[3])
 		return -1;
 

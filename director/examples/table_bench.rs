@@ -78,8 +78,8 @@ fn print_per_item(name: &str, count: u32, took: Duration) {
     println!("{name:<44} {:>9.1} ns", took.as_nanos() as f64 / f64::from(count));
 }
 
-/// Prints the share of a core that the sweep needs for idle sessions. The steps cover 450 s without pauses, in which
-/// every session becomes due twice.
+/// Prints the share of a core that the sweep needs for idle sessions. The steps run back to back and simulate 450 s,
+/// during which every session becomes due twice.
 fn measure_idle(name: &str, table: &SessionTable, mut step: impl FnMut(usize) -> usize) {
     const SECONDS: u64 = 450;
     let (started, budget) = (CpuTimer::now(), Sweeper::budget(table, STEP_MS));

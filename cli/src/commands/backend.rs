@@ -241,7 +241,8 @@ fn origin(id: &BackendId) -> Option<(SourceId, SocketAddr)> {
     ))
 }
 
-/// Fails for a discovered backend that does not exist. The configuration would accept any address.
+/// Fails if `id` names a discovered backend that does not exist. The check is needed because the configuration accepts
+/// any address for a discovered backend.
 async fn require_if_discovered(context: &Context, id: &BackendId) -> Result<(), Failure> {
     if origin(id).is_none() {
         return Ok(());

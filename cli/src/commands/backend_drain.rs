@@ -126,7 +126,8 @@ async fn watch(
     loop {
         let status = get_with_retry::<Status>(context, "/v1/status").await?.value;
         let cluster = status.cluster.ok_or_else(|| node::no_cluster(&status.director))?;
-        // A discovered backend that has vanished is removed after its last session.
+        // If a discovered backend no longer exists, its drain is complete: a vanished backend is removed after its last
+        // session ends.
         let exists = cluster.backends.iter().any(|b| b.group == id.group && b.name == id.name);
         if !exists && source_of(&id.name).is_some() {
             return Ok(Vec::new());

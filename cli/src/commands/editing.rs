@@ -1,4 +1,4 @@
-//! Defines the options that all changes of the configuration have, and prints their results.
+//! Defines the options that all configuration-changing commands share, and prints the results of those commands.
 
 use clap::Args;
 use holdfast_schema::admin::{BackendAdjustment, ChangeResponse, Forecast};

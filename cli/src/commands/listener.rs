@@ -78,7 +78,8 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
             editor(note.forcible(force))
                 .edit(Item::Listener(&name), &message, |spec| {
                     let listener = find(spec, &name)?;
-                    // The second pass resets the keys whose defaults depend on a key that the first pass has set.
+                    // Apply the options twice. A key's default can depend on another key that the flags set, so the
+                    // second pass resets the unset keys to their final defaults.
                     (0..2).try_for_each(|_| {
                         unset.apply::<ChangedListener>(listener);
                         flags.apply(listener)

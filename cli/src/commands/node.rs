@@ -184,7 +184,7 @@ async fn add_tie_breaker(
 ) -> Result<(), Failure> {
     let status = context.client.get::<Status>("/v1/status").await?.value;
     let cluster = status.cluster.ok_or_else(|| no_cluster(&status.director))?;
-    // An older release would admit the machine as a director.
+    // Require format 10, because a release with an older format would admit the tie-breaker as an ordinary director.
     let is_supported = cluster
         .format
         .is_some_and(|format| format.in_use >= holdfast_schema::format::Format::TENTH);

@@ -78,7 +78,7 @@ fn text(status: &Status, all_groups: bool) -> String {
     let mut out = String::new();
     let ready = if status.not_ready.is_empty() { "ready" } else { "not ready" };
     let Status { director, version, xdp_mode, .. } = status;
-    // Releases up to 0.4.0 report no hooks.
+    // Fall back to `xdp_mode` for releases up to 0.4.0, which do not report `hooks`.
     let mode = if status.hooks.is_empty() && xdp_mode != "none" {
         format!("{xdp_mode} XDP, ")
     } else {
@@ -187,7 +187,8 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
         let _ = writeln!(out, "copies    {copies} of each replicated session{moves}");
     }
     let _ = write!(out, "\n{}", node::table(cluster, director));
-    // With a single router, the outages cover everything that this table would show.
+    // Show the router table only if a director has several routers. With a single router, the list of outages already
+    // gives the same information.
     if cluster.routers.windows(2).any(|pair| pair[0].director == pair[1].director) {
         let mut table =
             Table::new(&["ROUTER", "OF", "INTERFACE", "BGP", "BFD", "DELIVERY", "SENT"]);

@@ -22,7 +22,7 @@ use crate::failure::Failure;
 
 const MAX_LOGINS: usize = 128;
 
-/// At this limit, a new login ends the token's login that has been idle longest.
+/// The maximum number of logins with one token. A further login ends the login that has been idle longest.
 const MAX_LOGINS_PER_TOKEN: usize = 8;
 
 /// The time without a request after which a login ends.
@@ -57,7 +57,8 @@ pub async fn identify(client: &Client) -> Result<Option<Identity>, Failure> {
     }
 }
 
-/// One browser's rights. Logins with the same role share a monitor, so each one verifies its own token.
+/// One browser's login and rights. Each login verifies its own token, because the monitor is shared by all logins with
+/// the same role and may poll with another token.
 pub struct Login {
     pub client: Client,
     pub identity: Identity,
@@ -71,7 +72,7 @@ pub struct Login {
 }
 
 impl Login {
-    /// Fails if the token was removed or has expired. A valid token becomes the one with which the monitor polls.
+    /// Fails if the token was removed or has expired. If the token is valid, the monitor uses it for later polls.
     pub async fn verify(self: &Rc<Self>) -> Result<(), Problem> {
         if self.verified.get().elapsed() >= VERIFY_INTERVAL || self.monitor.lacks_token() {
             self.verified.set(Instant::now());

@@ -59,7 +59,8 @@ pub struct ConsoleArgs {
 
 /// The state that all connections share.
 struct Console {
-    /// On loopback, this client has the rights of every login. For a team, it only determines the directors.
+    /// On loopback, every login uses this client and has its rights. In a team's console, the client only selects the
+    /// directors, and each login brings its own token.
     client: Client,
     output: Output,
     site: Site,
@@ -71,7 +72,8 @@ impl Console {
     fn print_link(&self) -> Result<(), Failure> {
         let mut url = self.site.url();
         if !self.site.is_team() {
-            // Browsers do not send the fragment, so a preview of the link does not use the code up.
+            // Put the code in the URL's fragment, which is never sent to a server, so that a link preview cannot redeem
+            // the code.
             url += &format!("#code={}", self.logins.new_code());
         }
         self.output.text(&if self.output.is_json() {
@@ -100,7 +102,8 @@ pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
                 "add --certificate and --key, or listen on 127.0.0.1 and forward the port with `ssh -L`",
             ));
         }
-        // Report a wrong socket or token here rather than in the browser.
+        // Contact the director now, so that a wrong socket or token is reported in the terminal rather than in the
+        // browser.
         logins::identify(&context.client).await?;
     }
     let failed = |error: std::io::Error| {

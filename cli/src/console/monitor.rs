@@ -74,7 +74,7 @@ impl Monitor {
         self.view.borrow().clone()
     }
 
-    /// Waits briefly for the next status, so that a page is refreshed as soon as there is one.
+    /// Waits briefly for the next status, so that a page is refreshed as soon as that status arrives.
     pub async fn next_status(&self) {
         let state = |view: &View| (view.updated, view.failure.is_some());
         let before = state(&self.view.borrow());
@@ -148,7 +148,8 @@ impl Monitor {
             () = self.poll_traffic() => {}
             () = self.poll_events() => {}
         }
-        // The next request must not receive old data, because the login's token may have been removed by then.
+        // Discard the cached data when polling stops. The next request must not receive it, because that request's
+        // token may have been removed in the meantime.
         self.update(|view| *view = View::default());
         self.config.take();
         self.wanted_until.set(None);
@@ -158,7 +159,7 @@ impl Monitor {
         // `usual` is the shorter of the last two response times, so that one slow response does not delay the warning
         // about the next late response.
         let (mut usual, mut previous) = (PATIENCE / 2, PATIENCE / 2);
-        // This task has the last reference once all logins have ended.
+        // Also stop when all logins have ended, which leaves this task with the only reference to the monitor.
         while self.wanted_until.get() > Some(Instant::now()) && Rc::strong_count(self) > 1 {
             let (started, client) = (Instant::now(), self.client());
             let mut request =

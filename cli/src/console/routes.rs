@@ -32,7 +32,7 @@ const MAX_FORM_BYTES: usize = 4 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(20);
 
 const HEADERS: [(&str, &str); 7] = [
-    // The script distinguishes the console's responses from a proxy's by this header.
+    // The browser's script uses this header to tell the console's responses from those of a reverse proxy.
     ("x-console", "1"),
     (
         "content-security-policy",
@@ -191,7 +191,8 @@ async fn log_in(console: &Console, peer: IpAddr, body: Incoming) -> Result<[Stri
     form.extend(&read(body, MAX_LOGIN_BYTES).await?);
     if console.site.is_team() {
         let client = console.client.with_token(form.text("token"), Some(peer))?;
-        // A director without roles ignores the token, and would grant the rights of its socket.
+        // Require the director to identify the token. A release without roles ignores tokens, so any token would get
+        // the rights of the admin socket.
         let identity = identify(&client).await?.filter(|identity| identity.token.is_some());
         let identity = identity.ok_or_else(|| {
             Problem::new(
@@ -210,7 +211,7 @@ async fn log_in(console: &Console, peer: IpAddr, body: Incoming) -> Result<[Stri
         ));
     }
     console.note("A browser has used the link. For another browser, open this one:");
-    // The console remains useful if its standard output has been closed.
+    // Ignore a failure to print, so that the login succeeds even if standard output has been closed.
     let _ = console.print_link();
     let identity = identify(&console.client).await?.unwrap_or_else(Identity::local);
     Ok(console.logins.add(console.client.clone(), identity))
@@ -232,7 +233,7 @@ fn text_of<'h>(head: &'h Parts, name: &str) -> Option<&'h str> {
 }
 
 fn login_page(console: &Console, problem: Option<&Problem>) -> Response {
-    // The director's hint for a refused token addresses clients of the API.
+    // Omit the director's hint for a refused token, because the hint is written for API clients.
     let problem = problem.map(|problem| match problem.ends_login() {
         true => Problem::new(problem.code, &problem.message, ""),
         false => problem.clone(),

@@ -20,7 +20,8 @@ use super::{Console, routes};
 #[derive(Clone, Copy)]
 pub struct Limits {
     connections: usize,
-    /// A browser opens six connections, and several browsers may share an address.
+    /// The maximum number of connections from one address. It must allow for several browsers with six connections
+    /// each.
     per_address: usize,
     /// The time limit for a TLS handshake, and for the header of each request.
     header_timeout: Duration,
@@ -59,7 +60,8 @@ pub async fn serve(listener: TcpListener, console: Rc<Console>, limits: Limits) 
             continue;
         };
         let peer = peer.ip().to_canonical();
-        // Behind a proxy, all members have its address.
+        // Lift the per-address limit behind a reverse proxy, because all connections then come from the proxy's
+        // address.
         let per_address =
             if console.site.public.is_some() { limits.connections } else { limits.per_address };
         make_room(&mut open, peer, Limits { per_address, ..limits });
@@ -283,7 +285,8 @@ mod tests {
     #[tokio::test]
     async fn oversized_header_is_refused() {
         run(FEW, None, async |console: Rc<Console>| {
-            // Any further byte would stay unread, and cause a reset that could discard the response.
+            // Send exactly `MAX_HEADER_BYTES`. The server would leave any further byte unread, so closing its socket
+            // would send a reset that could discard the response.
             let mut header = b"GET / HTTP/1.1\r\nx-long: ".to_vec();
             header.resize(MAX_HEADER_BYTES, b'a');
             let mut stream = connect(&console, 1).await;

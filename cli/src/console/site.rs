@@ -93,7 +93,7 @@ pub struct Site {
     pub address: SocketAddr,
     pub tls: Option<Tls>,
     pub public: Option<Public>,
-    /// The reverse proxies that may name a member's address.
+    /// The reverse proxies that are trusted to report a user's address in `X-Forwarded-For`.
     pub proxies: Vec<IpAddr>,
 }
 
@@ -115,7 +115,8 @@ impl Site {
         }
     }
 
-    /// Adds the prefix to the paths in a page. Templates escape quotes, so only attributes can match.
+    /// Adds the prefix to the paths in a page's attributes. The replacement cannot match ordinary text, because
+    /// templates escape the quotes in text.
     pub fn with_prefix(&self, html: String) -> String {
         let attributes = ["href", "src", "action", "data-review", "data-next"]
             .into_iter()

@@ -37,7 +37,7 @@ pub struct Point {
     pub at: Instant,
     pub directors: BTreeMap<String, Numbers>,
     pub listeners: HashMap<String, Numbers>,
-    /// The numbers of the listeners that are not in `listeners`.
+    /// The values to use for any listener that is missing from `listeners`.
     pub other_listeners: Numbers,
 }
 
@@ -56,7 +56,7 @@ pub fn total(directors: &BTreeMap<String, Numbers>) -> Numbers {
 /// The movement of sessions since a director has failed or begun to drain.
 #[derive(Clone)]
 pub struct Handover {
-    /// The end of the time in which `gains` is updated.
+    /// The time at which updates of `gains` stop.
     until: Instant,
     /// The last rates from the time when the director served.
     before: Rc<Point>,
@@ -75,7 +75,7 @@ pub struct View {
     pub failure: Option<Problem>,
     pub counters: Rc<BTreeMap<String, Traffic>>,
     pub rates: Rc<Rates>,
-    /// The reason why the counters of a director, or of all directors under the empty name, are missing.
+    /// The reason why a director's counters are missing, by director name. The empty name stands for all directors.
     pub uncounted: BTreeMap<String, String>,
     pub history: VecDeque<Rc<Point>>,
     /// The listeners whose pages were requested last.
@@ -157,7 +157,8 @@ impl View {
                     .insert(format!("{}/{}", backend.group, backend.name), (now, reason.clone()));
             }
         }
-        // With this many entries, most belong to removed backends. Keep only the current failures.
+        // Bound the map. Once it has more than twice as many entries as there are backends, most entries belong to
+        // removed backends, so keep only the current failures.
         if failures.len() > 2 * cluster.backends.len() {
             failures.retain(|_, (at, _)| *at == now);
         }

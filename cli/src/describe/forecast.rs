@@ -8,7 +8,7 @@ const MAX_LINES: usize = 10;
 /// Returns each line, and whether it is a warning.
 pub fn lines(forecast: &Forecast) -> Vec<(bool, String)> {
     let Forecast { listeners, failed_checks, passed_checks, skipped_checks } = forecast;
-    // A listener that only redirects has no backends.
+    // Omit listeners that have neither backends nor unserved groups, such as a listener that only redirects.
     let mut listeners = Vec::from_iter(
         listeners.iter().filter(|l| l.before + l.after > 0 || !l.unserved_groups.is_empty()),
     );

@@ -31,7 +31,7 @@ const STEPS: [(&str, &str); 8] = [
     ("status", "respond with status"),
 ];
 
-/// The values are in backticks. Keys without a phrase follow in parentheses.
+/// Describes a rule, with its values in backticks. Keys that have no phrase of their own are appended in parentheses.
 pub fn sentence(rule: &RuleSpec) -> String {
     let phrase = |(key, words): (&str, &str)| {
         let value = rule.get(key).filter(|_| !rule.same(&RuleSpec::default(), key))?;

@@ -1,5 +1,5 @@
-//! Checks that a difference determines the new configuration: from one old configuration, two different new ones never
-//! have the same difference. The changes come from the key table, so they include every key that is added later.
+//! Checks that a diff is complete: two different changes of the same configuration never produce the same diff. The
+//! changes are generated from the key table, so new keys are covered automatically.
 
 use std::collections::BTreeMap;
 
@@ -81,7 +81,7 @@ fn change_list<T: Settings>(
     match if list.is_empty() { 0 } else { rng.random_range(0..16) } {
         0..4 if is_free => {
             let mut item = T::default();
-            // Only a rule can lack a name.
+            // Leave some rules unnamed. Every other kind of item requires a name.
             if item.get("name").is_some() || rng.random() {
                 item.set("name", Some(&name));
             }
@@ -99,7 +99,8 @@ fn change_rule(rng: &mut StdRng, rule: &mut RuleSpec) -> String {
     let change = change_key(rng, &mut new);
     let mut given =
         RuleSpec::section().keys().filter(|key| new.to_fields("").contains_key(key.name));
-    // A cluster refuses the other rules.
+    // Keep the change only if every key that is set applies to the rule, because a cluster would refuse the rule
+    // otherwise.
     if given.all(|key| new.objection(key).is_none()) {
         *rule = new;
     }
@@ -134,7 +135,7 @@ fn change(rng: &mut StdRng, spec: &mut ClusterSpec) -> String {
         6..19 => change = change_list(rng, listeners, change_listener),
         _ => change = change_list(rng, groups, change_group),
     }
-    // The order of these lists has no effect.
+    // Sort these lists, because their order has no effect and a diff deliberately ignores it.
     listeners.sort_by(|a, b| a.name.cmp(&b.name));
     groups.sort_by(|a, b| a.name.cmp(&b.name));
     owners.sort_by(|a, b| a.name.cmp(&b.name));

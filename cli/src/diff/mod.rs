@@ -162,8 +162,9 @@ fn by_name<T>(all: &[T], name: impl Fn(&T) -> &String) -> BTreeMap<String, &T> {
     all.iter().map(|item| (name(item).clone(), item)).collect()
 }
 
-/// Lists the changes of the backends or the discovery sources of all groups. Their order has an effect, so an item's
-/// position is shown unless the old items keep their order and the new items follow them in the order of their names.
+/// Lists the changes of the backends or the discovery sources of all groups. The order of these items matters, so their
+/// positions are shown too. Positions are omitted if the old items keep their order and the new items are appended in
+/// name order.
 fn compare_members<'s, T: Settings + 's>(
     found: &mut Vec<Change>,
     kind: &'static str,
@@ -290,7 +291,8 @@ fn group(g: &GroupSpec) -> String {
     format!("health {}{}", whole_health(&g.health), other_keys(g, |key| key.name == "name"))
 }
 
-/// Adds the keys that the check's own type does not use, because a backend with another type inherits them.
+/// Formats a health check, including the keys that its type does not use. Those keys matter because a backend that
+/// overrides the type inherits them.
 fn whole_health(spec: &HealthSpec) -> String {
     let is_summarised = |key: &Key| match (&spec.check.track, spec.check.kind) {
         (Some(_), _) => key.name == "track",

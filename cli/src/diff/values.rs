@@ -28,7 +28,8 @@ pub fn shown(key: &Key, value: Option<Value>) -> String {
 pub fn key_change(key: &Key, old: Option<Value>, new: Option<Value>) -> String {
     let (name, before, after) = (key.name, texts(&old), texts(&new));
     if matches!(key.kind, Kind::Prefixes) && before.len().max(after.len()) > SHORT_LIST {
-        // Addresses are allocated in the order of a pool. The other lists are sets.
+        // Only `vip-pool` is compared as an ordered list, because VIPs are allocated in its order. The other prefix
+        // lists are sets.
         return format!("{name}: {}", list_change(&before, &after, name == "vip-pool").join(" "));
     }
     format!("{name}: {} -> {}", shown(key, old), shown(key, new))

@@ -232,7 +232,8 @@ fn mtu(facts: &Facts, link: &Link, report: &mut Report) {
 
 fn reverse_path(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report) {
     let loosen = |name: &str| format!("set net.ipv4.conf.{}.rp_filter=2", name.replace('.', "/"));
-    // A daemon in LAN mode loosens these filters if it is permitted to.
+    // In LAN mode, the daemon tries to loosen these filters itself. Warn only if a filter is still strict while the
+    // daemon runs.
     if let Some(local) = facts.link("hf-local")
         && subject.daemon_runs
         && subject.mode == Some(AnnounceMode::Lan)
@@ -329,7 +330,7 @@ fn routes(facts: &Facts, subject: &Subject, report: &mut Report) {
 }
 
 fn bird(facts: &Facts, subject: &Subject, report: &mut Report) {
-    // Releases up to 0.4.0 wrote this line.
+    // Detect a `bird.conf` from release 0.4.0 or earlier, which wrote this line.
     let prepends_once = facts.bird_config.contains("if krt_metric >= 200 then bgp_path.prepend(");
     if prepends_once && subject.mode == Some(AnnounceMode::Bgp) {
         report.warning(

@@ -15,7 +15,8 @@ pub const BFD_INTERVAL_MS: u32 = 100;
 /// The address from which BIRD connects to FRR on the same machine.
 pub const LOCAL_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
-/// The next hops in that session, which are dummy addresses (RFC 7600, RFC 6666). FRR rejects its own addresses.
+/// The next hops in the BGP session with the local FRR. They are dummy addresses (RFC 7600, RFC 6666), because FRR
+/// rejects its own addresses as next hops.
 pub const LOCAL_NEXT_HOPS: [&str; 2] = ["192.0.0.8", "100::1"];
 
 /// The BGP sessions of a director.
@@ -37,7 +38,7 @@ impl Peering {
         Peering { peers: routers.into_iter().map(peer).collect(), local_as, is_declared: false }
     }
 
-    /// The addresses of the routers that have one.
+    /// The routers' addresses. Peers without an address are omitted.
     pub fn routers(&self) -> Vec<IpAddr> {
         self.peers.iter().filter_map(|peer| peer.address).collect()
     }
@@ -108,7 +109,7 @@ pub fn as_number(text: &str) -> Result<u32, String> {
 /// The beginning of the line with a session's password.
 pub const PASSWORD: &str = "  password ";
 
-/// Extracts a password from the text of its file. The excluded characters are syntax for BIRD or FRR.
+/// Extracts a password from the text of its file. Rejects characters that have a special meaning for BIRD or FRR.
 pub fn password(path: &Path, text: &str) -> Result<String, Failure> {
     let text = text.trim_start_matches('\u{feff}').trim();
     match (1..=80).contains(&text.len())

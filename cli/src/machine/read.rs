@@ -90,7 +90,8 @@ pub async fn facts() -> Result<Facts, Failure> {
     let mut has_firewall = query("nft", &["--json", "list", "ruleset"])
         .await
         .is_some_and(|all| all.contains("{\"rule\":"));
-    // Listing the rules of iptables would load its kernel modules.
+    // Run `iptables-save` only if /proc lists a table, because the program would otherwise load the kernel modules of
+    // iptables.
     for (tables, program) in
         [("ip_tables_names", "iptables-save"), ("ip6_tables_names", "ip6tables-save")]
     {
@@ -125,7 +126,8 @@ async fn inspect(link: &mut Link) {
     let ethtool = async |option: &str| query("ethtool", &[option, &name]).await.unwrap_or_default();
     link.driver = parse::field(&ethtool("-i").await, "driver").map(str::to_owned);
     link.offloads = parse::offloads(&ethtool("-k").await);
-    // Packets arrive on the queues of the lowest interfaces.
+    // For a stacked interface such as a VLAN or bond, count the queues of the underlying cards, because packets arrive
+    // there.
     let cards =
         lower_interfaces(&name).into_iter().filter(|lower| lower_interfaces(lower).is_empty());
     link.queues =

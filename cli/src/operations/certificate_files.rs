@@ -15,7 +15,8 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 /// The directory of Let's Encrypt.
 pub const DEFAULT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
-/// A file chooses its own cost of decryption, so that cost needs a limit.
+/// The limit on key derivation iterations. The file specifies the count, so it could otherwise make decryption
+/// arbitrarily slow.
 const MAX_ITERATIONS: u32 = 1_000_000;
 
 #[derive(PartialEq, Debug, thiserror::Error)]

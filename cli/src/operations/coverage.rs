@@ -8,8 +8,8 @@ use holdfast_schema::config::{ClusterSpec, ListenerSpec};
 
 use crate::client::Client;
 
-/// Returns the notes about a change from `old` to `new`. An error is ignored, because notes must not prevent a change.
-/// The notes about listeners that do not change are included only with `unchanged`.
+/// Returns the notes about a change from `old` to `new`. Errors are ignored, because notes must not prevent a change.
+/// If `unchanged` is true, the notes also cover listeners that do not change.
 pub async fn notes(
     client: &Client,
     old: &ClusterSpec,

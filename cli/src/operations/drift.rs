@@ -67,7 +67,8 @@ pub async fn changes(
         serde_json::from_value(visible).map_err(|e| Failure::error(e.to_string(), ""))?;
     let changes = diff::changes(current, &visible.spec);
     match client.send::<Comparison>(Method::POST, "/v1/config/compare", &request).await {
-        // An earlier release cannot compare, so every secret counts as changed.
+        // A director of an earlier release cannot compare secrets. Compare the file with the redacted configuration
+        // instead, in which case every secret counts as changed.
         Err(failure) if matches!(failure.code(), "not-found" | "unsupported") => {
             Ok(diff::changes(current, &request.spec))
         }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use holdfast_schema::config::{ClusterSpec, GroupSpec, format_millis};
 
-/// Describes each such effect of a change from `old` to `new`.
+/// Describes each way in which a change from `old` to `new` ends sessions that the dry run does not count.
 pub fn uncounted(old: &ClusterSpec, new: &ClusterSpec) -> Vec<String> {
     let mut effects = Vec::new();
     let listeners: HashMap<_, _> = old.listeners.iter().map(|l| (&l.name, &l.options)).collect();

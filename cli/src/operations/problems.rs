@@ -96,7 +96,8 @@ pub fn backend_warnings(cluster: &ClusterStatus) -> Vec<String> {
         .collect();
     let unhealthy = cluster.backends.iter().filter(|b| b.healthy == Some(false) && !b.draining);
     let mut warnings: Vec<String> = unhealthy
-        // With `single-active`, the check may pass only on the writer, so an unhealthy standby is normal.
+        // Do not warn about an unhealthy standby. With `single-active`, the check may be designed to pass only on the
+        // active backend.
         .filter(|b| !failed_groups.contains(&b.group) && b.active != Some(false))
         .map(|b| {
             let reason = b.reason.as_ref().map_or_else(String::new, |reason| format!(": {reason}"));

@@ -26,7 +26,8 @@ pub async fn wait(
         async {
             loop {
                 let result = match client.send::<CheckResult>(Method::POST, &path, &()).await {
-                    // Another director may respond to the next request.
+                    // After the first result, count an unavailable director as a failed check instead of giving up,
+                    // because another director may respond to the next request.
                     Err(failure)
                         if state.is_some()
                             && matches!(failure.code(), "unreachable" | "unavailable") =>

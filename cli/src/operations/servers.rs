@@ -138,8 +138,8 @@ fn row_with_headings(cells: &[&str], columns: &[Column]) -> Result<Server, Strin
 
 /// Reads a list of servers, or one server with its name. Numbers after a server are its port, and then its weight.
 fn row(cells: &[&str], is_list: bool) -> Result<Vec<Server>, String> {
-    // Read the cells by position if the name is a number, or if a weight follows an empty port. The number's meaning
-    // would otherwise be ambiguous.
+    // Read the cells as name, address, port and weight if the name is a number, or if a weight follows an empty port.
+    // In both cases, only the number's position shows what it means.
     if let [name, address, rest @ ..] = cells
         && address.contains(['.', ':'])
         && rest.len() <= 2

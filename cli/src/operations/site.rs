@@ -31,8 +31,8 @@ impl Site {
         listener
     }
 
-    /// Returns the name of the site's listener, or the reason why its address cannot be used. An HTTPS site without a
-    /// certificate gets a plain listener, with which a director can check everything else.
+    /// Adds the site. Returns the name of its listener, or the reason why its address cannot be used. An HTTPS site
+    /// without a certificate gets an HTTP listener, so that a dry run can still validate the other settings.
     pub fn add_to(&self, spec: &mut ClusterSpec) -> Result<String, String> {
         let name = &self.group.name;
         let position = |spec: &ClusterSpec, new: &ListenerSpec| {
@@ -67,7 +67,8 @@ impl Site {
             certificates.extend(self.certificate.clone().filter(|new| !certificates.contains(new)));
             return Ok(shared.name.clone());
         }
-        // The rule reserves the names against later sites.
+        // Add a rule for the site's host names even on its own listener, so that a site that later shares the listener
+        // cannot take these names.
         own.options.http.rules.extend((!self.hosts.is_empty()).then_some(forward));
         own.options.http.certificates.extend(self.certificate.clone());
         if own.protocol == ListenerProtocol::Https && self.certificate.is_none() {

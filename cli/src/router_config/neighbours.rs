@@ -42,7 +42,7 @@ fn declarations<'m>(
     machines: &[&'m Machine],
 ) -> Result<Vec<(&'m Machine, &'m PeerSpec)>, Failure> {
     let every = || machines.iter().flat_map(|m| m.peers.iter().map(|peer| (*m, peer)));
-    // Each director has its own local FRR.
+    // Include a local FRR peer only for the first machine, because each director's local FRR is a separate router.
     let all = || every().filter(|(machine, peer)| !peer.is_local() || *machine == machines[0]);
     let names: BTreeSet<_> = all().map(|(_, peer)| peer.label()).collect();
     let at_address = all().find(|(_, peer)| args.router.is_some() && peer.address == args.router);

@@ -111,7 +111,8 @@ impl Cluster {
         if let (Some(_), Some(address)) = (self.router.multihop, self.router.address) {
             body =
                 bird::with_multihop_bfd(&body).replace("local as", &format!("local {address} as"));
-            // The kernel's routes resolve the directors' addresses.
+            // Import the kernel's routes and the connected routes, because a multihop session needs them to resolve the
+            // directors' addresses.
             body = body
                 .replace("  merge paths", "  learn;\n  merge paths")
                 .replace("import none", "import all");
@@ -159,13 +160,13 @@ impl Cluster {
                      ! Repeat this when a VIP or a prefix of the LIP pool is added.\n".to_owned(),
  false => self.introduction('!', installation),
 };
-        // Only BGP may give a director its default route.
+        // Set the lifetime in router advertisements to 0, so that a director learns its default route only from BGP.
         out.extend(
             self.interfaces
                 .iter()
                 .map(|name| format!("interface {name}\n ipv6 nd ra-lifetime 0\nexit\n")),
         );
-        // BIRD sends multihop BFD with the default TTL.
+        // Accept any TTL for multihop BFD, because BIRD sends those packets with the system's default TTL.
         let ttl = if self.router.multihop.is_some() { "  minimum-ttl 1\n" } else { "" };
         let profile = format!(
             "bfd\n profile holdfast\n  receive-interval {BFD_INTERVAL_MS}\n  transmit-interval {BFD_INTERVAL_MS}\n  \

@@ -54,7 +54,8 @@ pub fn generate(
     let (common, template) = filled.split_once("protocol bgp router1").unwrap_or((&filled, ""));
     let mut text = common.to_owned();
     if is_local {
-        // Omit BFD, because the local FRR already uses the BFD ports. FRR also manages the machine's own routes.
+        // Omit BFD, because the local FRR already uses the BFD ports. Add no loopback or default routes either, because
+        // FRR manages the machine's own routes.
         text = text.replace(block(&text, "# BIRD sends BFD"), "");
     } else if peering.is_declared {
         text = text.replace(
@@ -96,7 +97,8 @@ pub fn generate(
         let rules: String =
             settings.policies.iter().map(|policy| bird::policy_rules(policy, peer)).collect();
         if !rules.is_empty() {
-            // A filter cannot call another one.
+            // Give this peer a copy of the common filter with its policy rules added, because a BIRD filter cannot call
+            // another filter.
             let header = format!("filter {filter} {{\n");
             filter = format!("to_router{number}");
             text +=

@@ -181,7 +181,8 @@ impl Executor {
     }
 
     async fn create_cluster(&self) -> Result<String, Failure> {
-        // A stopped daemon of an earlier release leaves no identity file, so the plan may have missed its membership.
+        // Check the membership again now that the daemon runs. The plan may have missed it, because a stopped daemon of
+        // an earlier release leaves no identity file.
         if self.status().await?.phase == "member" {
             return Ok("this machine already belongs to a cluster".to_owned());
         }

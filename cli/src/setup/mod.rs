@@ -74,7 +74,7 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
         }
     };
     if !host.is_member && token.is_none() && !args.new_cluster && args.root.is_none() {
-        // Ignore errors: listening fails only without CAP_NET_RAW, which the daemon reports.
+        // Ignore errors. The probe fails only if CAP_NET_RAW is missing, and the daemon reports that problem itself.
         host.lan_director = probe::lan_director(&settings.link).unwrap_or_default();
     }
     let plan = plan::plan(&args, token.as_ref(), &settings, &host)?;

@@ -121,13 +121,14 @@ pub fn plan(
             plan.steps.insert(start, Step::AwaitRoute(*director));
         }
     }
-    // Without systemd, the operator starts the daemon. A running daemon must be restarted if a file changes or a join
-    // is pending, because it reads its files and the token only at startup.
+    // Without systemd, setup cannot start or restart the daemon. A daemon that already runs counts only if no file
+    // changes and no join is pending, because it reads its files and the token only at startup.
     let is_current = plan.steps.is_empty() && goal != Some(Goal::Join);
     plan.daemon_runs = host.has_systemd || host.daemon_runs && is_current;
     match token {
         _ if !plan.daemon_runs => {}
-        // A member's cluster ID is unknown while its daemon is stopped, so the token is checked after the start.
+        // Add this step for a member whose daemon is stopped too. Its cluster ID is unknown until the daemon starts, so
+        // only this step can check that the token is for the same cluster.
         Some(token) if host.cluster_id.is_none() => {
             plan.steps.push(Step::JoinCluster(token::cluster_id(token)))
         }
@@ -235,7 +236,8 @@ fn configuration(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<()
     let announce = kept.and_then(|node| node.announce.as_ref());
     let generated = bird_file::generate(settings, peering, announce, host)?;
     let agrees = |old: &str| {
-        // The first line has the checksum of the text from which the edits began.
+        // The first line holds the checksum of the file as setup wrote it. If the first lines match, the operator
+        // edited the same text that setup would generate now.
         old.lines().next() == generated.lines().next() && peering.is_declared
             || Peering::parse(old).as_ref() == Some(peering)
                 && without_comments(old).contains(&bird_file::table_statement(announce))

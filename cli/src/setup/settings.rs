@@ -180,7 +180,8 @@ impl Settings {
             }
         };
         options.extend(self.policies.iter().map(|policy| format!(" --policy {}", policy.flag())));
-        // The peer address is on another interface, which the next machine would mistake for its data interface.
+        // Name the data interface if the peer address is on a different interface. The next machine would otherwise
+        // choose its interface in the peer network as the data interface.
         if self.peering.is_none() && self.link.address_towards(self.peer_address.ip()).is_none() {
             options += &format!(" --interface {}", self.link.name);
         }
@@ -233,7 +234,8 @@ fn peering(args: &SetupArgs, host: &Host) -> Result<Option<Peering>, Missing> {
     Ok(Some(Peering::undeclared(routers, router_as, local_as)))
 }
 
-/// The data interfaces for a peer. Those for FRR on this machine are the interfaces of the default route.
+/// The data interfaces that lead to a peer. If the peer is FRR on this machine, returns the interfaces of the default
+/// route.
 fn uplinks<'f>(facts: &'f Facts, peer: &PeerSpec) -> Result<Vec<&'f Link>, Missing> {
     if !peer.is_local() {
         return Ok(vec![uplink(facts, peer)?]);
@@ -349,7 +351,8 @@ fn address(
             _ => Ok(given),
         };
     }
-    // A member always keeps its address. Any other machine keeps it unless the data interface changes.
+    // A member always keeps the peer address in its node file. A machine that is not a member yet keeps that address
+    // only if its data interface stays the same.
     let node = host
         .node
         .as_ref()

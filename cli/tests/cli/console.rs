@@ -434,7 +434,8 @@ fn team_member_has_the_rights_of_a_valid_token() {
         console.get("/groups/web").contains("The token is unknown")
     });
 
-    // A director without roles would grant the rights of its socket.
+    // The console must refuse a login at a director without roles, which would give any token the rights of the admin
+    // socket.
     let (older, _) = self::director(&fake::example());
     has(&start(&older).post("/login", &[&token]), "does not support tokens");
 }

@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 const USER: &str = "monitor";
 const PASSWORD: &str = "hunter2";
 
-/// The options.
+/// The option bits in the input's second byte.
 const LOGIN: u8 = 1;
 const WRITABLE: u8 = 2;
 const STARTTLS: u8 = 4;
@@ -26,7 +26,7 @@ const HEALTHY: [(u8, &[u8]); 4] = [
     (2, b"NR\0\0\0\x08\0\0\0\x0aR\0\0\0\x16\0\0\0\x0br=a,s=AAAA,i=1Z\0\0\0\x05ID\0\0\0\x07off"),
 ];
 
-/// The replies of servers that request the password itself, and repeat it.
+/// The replies of servers that request the password in clear text, and then echo it.
 const HOSTILE: [(u8, &[u8]); 4] = [
     (0, b"-ERR hunter2\r\n"),
     (1, b"\x05\0\0\0\x0a8.4\0\x08\0\0\x02\xfedialog\0\x0a\0\0\x04\xff\x15\x04hunter2"),
@@ -62,7 +62,8 @@ fn passes(kind: u8, options: u8, replies: &[u8]) -> bool {
     };
     let (result, sent) = converse(check.clone(), replies);
     let (sent_user, sent_password) = (contains(&sent, USER), contains(&sent, PASSWORD));
-    // The server cannot complete a TLS handshake.
+    // The fake server cannot complete a TLS handshake, so a check with `starttls` must fail without sending
+    // credentials.
     assert!(!check.starttls || result.is_err() && !sent_user && !sent_password, "TLS was omitted");
     assert!(kind != Mysql || !sent_password, "MySQL received the password without TLS");
     match &result {
@@ -99,7 +100,8 @@ async fn converse(check: HealthCheck, mut replies: &[u8]) -> (Result<(), Failure
     let (target, mut sent) = (Target::new(listener.local_addr().unwrap(), health), Vec::new());
     let server = async {
         let (mut stream, _) = listener.accept().await?;
-        // PostgreSQL's answer to a request for TLS must arrive alone.
+        // Send PostgreSQL's one-byte answer to a TLS request separately, because the check requires that byte to arrive
+        // without further data.
         if requests_tls && let [answer @ (b'S' | b'N'), rest @ ..] = replies {
             stream.read_u64().await?;
             stream.write_u8(*answer).await?;

@@ -53,7 +53,7 @@ impl CoreConfig {
                 .min(max_sessions.max(1024)),
             waiting_packets: share(4096, 512),
             waiting_flows: share(2048, 256),
-            // A merged packet of 64 KiB has about 45 segments.
+            // Enough for two merged packets of 64 KiB, each of which has about 45 segments.
             waiting_packets_per_flow: 96,
             waiting_bytes: 2048,
             pending_cookies: share(max_sessions.min(49_152), 1024),

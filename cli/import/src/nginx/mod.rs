@@ -82,7 +82,8 @@ impl Scope<'_> {
         Some(upstream)
     }
 
-    /// Returns a pool with these servers and `backend-*` keys. nginx sets those per location, so a pool may be copied.
+    /// Returns a pool with these servers and `backend-*` keys. nginx configures the equivalents of these keys per
+    /// location, so one upstream may need several copies of its pool.
     fn variant(
         &self,
         context: &mut Context<'_>,
@@ -126,7 +127,7 @@ impl Scope<'_> {
     }
 }
 
-/// A server's statements with this keyword, or else those among `outer`.
+/// Returns a server's statements with this keyword. If the server has none, returns the matching statements of `outer`.
 fn inherited<'s>(
     outer: &'s [Statement],
     server: &'s Statement,
@@ -141,7 +142,8 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement]) -> Result<Model
     for block in statements.iter().filter(|block| is_one_of(block.keyword(), "stream http")) {
         scope(context, &block.children, block.take(0) == "http", &mut model)?;
     }
-    // An included file that is imported on its own has its servers at the top level.
+    // Read the top level too, because an included file that is imported on its own has no `http` or `stream` block
+    // around its servers.
     let is_http =
         statements.iter().any(|block| block.last("location root return rewrite").is_some());
     scope(context, statements, is_http, &mut model)?;

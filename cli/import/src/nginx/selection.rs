@@ -17,7 +17,7 @@ pub struct Server<'s> {
     pub levels: Levels<'s>,
     pub names: Names<'s>,
     pub scripts: Vec<Script<'s>>,
-    /// The headers of the responses that `scripts` give.
+    /// The header edits for the responses that `scripts` produce.
     pub edits: Vec<Edit>,
     pub max_body: &'s str,
     pub locations: Vec<Location<'s>>,
@@ -178,7 +178,8 @@ fn select<'l, 's>(
     };
     let patterns = locations.iter().filter(|location| location.kind == Kind::Pattern);
     if is_final || longest.is_some_and(|location| location.kind == Kind::FinalPrefix) {
-        // If nginx selected a rival, it would try the regular expressions, so those are rivals too.
+        // For a request that matches a rival location, nginx would go on to try the regular expressions. Their
+        // locations are therefore rivals too.
         if has_rival_prefix || is_final && rivals.len() > before {
             patterns.for_each(|location| add_rivals(location, cell, rivals));
         }

@@ -69,7 +69,8 @@ pub fn read(context: &mut Context<'_>, scope: &Scope<'_>, model: &mut Model) -> 
     for block in scope.statements.iter().filter(|statement| statement.keyword() == "server") {
         let listens = sockets::of_server(context, block, Module::Stream);
         listens.iter().for_each(|listen| *counts.entry(address(&listen.front)).or_insert(0) += 1);
-        // The addresses with TLS may need another kind of listener.
+        // Translate the TLS and the plain addresses as separate servers, because they may need different kinds of
+        // listener.
         let (secure, plain): (Vec<_>, Vec<_>) =
             listens.into_iter().partition(|listen| listen.front.tls);
         let has_plain = !plain.is_empty() || secure.is_empty();
@@ -242,7 +243,9 @@ fn by_server_name(
                 reason += ", so the listener closes the connections of all other names; add rules, then set its `group`";
             }
             context.explain(entry, Class::LeftOut, reason);
-            // Only these kinds of name have lower precedence than every name that rules can match.
+            // nginx tries empty names, regular expressions and trailing wildcards after every name that rules can
+            // match. Close the listener for any other wildcard or an `include`, which could take precedence over a
+            // translated name.
             let ranks_last = name.is_empty() || name.starts_with('~') || name.ends_with('*');
             if !ranks_last && (has_wildcards || name == "include") {
                 service.close(context, &entry.origin(), UNKNOWN_CAUSE);

@@ -124,7 +124,8 @@ fn include(
 /// comments do not count.
 fn skip_lua(chars: &mut Peekable<Chars<'_>>) -> usize {
     let (mut depth, mut lines) = (1, 0);
-    // Whether the next characters open a long bracket such as `[==[`, and if so, the text that closes it.
+    // After a `[`, consumes the rest of an opening long bracket such as `[==[`, and returns the matching closing
+    // bracket.
     let long_bracket = |chars: &mut Peekable<Chars<'_>>| {
         let level: String = std::iter::from_fn(|| chars.next_if_eq(&'=')).collect();
         chars.next_if_eq(&'[').map(|_| format!("]{level}]"))

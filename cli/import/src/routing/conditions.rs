@@ -41,7 +41,7 @@ pub struct Cell<'c> {
     /// A path, a prefix without its final `/`, or the value of `path-start` followed by `*`.
     pub path: &'c str,
     pub is_exact: bool,
-    /// Without assumptions, every [`Field`] is unknown.
+    /// The assumed value of each [`Field`]. If this is `None`, every field is unknown.
     pub assumptions: Option<&'c Assumptions>,
 }
 
@@ -53,7 +53,7 @@ pub struct Cells {
     pub(super) paths: BTreeSet<(bool, String)>,
     /// Sets of additional paths, each of which applies only to the host names of one virtual host.
     pub(super) private_paths: Vec<BTreeSet<(bool, String)>>,
-    /// For each such host name, an index into `private_paths`.
+    /// Maps each host name that has additional paths to its index in `private_paths`.
     pub(super) owners: HashMap<String, usize>,
     /// The number of comparisons that are needed to evaluate one cell.
     pub(super) cost: usize,
@@ -134,7 +134,8 @@ impl Test {
         portable(pattern, END).map_or(Test::UNKNOWN, |pattern| Field::PathPattern(pattern).test())
     }
 
-    /// Tests the path with a regular expression. Alternatives of literal text after `^` need no `path-regex`.
+    /// Tests the path with a regular expression. Avoids `path-regex` if each alternative is only `^` followed by
+    /// literal text.
     pub fn path_pattern(pattern: &str) -> Test {
         let whole = std::cell::LazyCell::new(|| Test::path_regex(pattern));
         let branch = |one: &String| {
@@ -300,7 +301,8 @@ impl Cells {
             Test::Prefix(prefix) => {
                 let (parent, last) = prefix.rsplit_once('/').unwrap_or_default();
                 self.paths.insert((false, parent.to_owned()));
-                // Give `/a` a cell of its own, because the prefix `/a/` does not match it whereas `path-prefix` does.
+                // For the prefix `/a/`, give the exact path `/a` its own cell. The source program's prefix does not
+                // match `/a`, but Holdfast's `path-prefix` does.
                 match (parent, last) {
                     ("", "") => {}
                     (_, "") => _ = self.paths.insert((true, parent.to_owned())),

@@ -30,7 +30,7 @@ pub enum Field {
 }
 
 impl Field {
-    /// The test for this condition, which is unknown if no rule can have it.
+    /// Converts this condition to a test. The test's result is unknown if a rule cannot express the condition.
     pub fn test(mut self) -> Test {
         if let Field::Methods(methods) = &mut self {
             methods.sort();
@@ -134,7 +134,7 @@ fn intersection(first: &[Prefix], second: &[Prefix]) -> Vec<Prefix> {
 #[derive(Default, Debug)]
 pub struct Assumptions {
     values: Vec<(Rc<Field>, Truth)>,
-    /// The first condition without a value on which a test has depended.
+    /// The first condition that a test needed but that has no assumed value yet.
     wanted: OnceCell<Rc<Field>>,
     decisions: usize,
 }

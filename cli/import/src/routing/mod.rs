@@ -46,7 +46,7 @@ const COMPARISONS_PER_ITEM: usize = 64;
 struct Entry<'c> {
     path: &'c str,
     is_exact: bool,
-    /// The branches, if the rules are also correct for each more specific cell that has the same branches.
+    /// The cell's branches. Set only if `rules` are also correct for every more specific cell with the same branches.
     branches: Option<Vec<Branch<'c>>>,
     /// The rules, without their hosts, and the counters of their rates.
     rules: Vec<(RuleSpec, Option<Counter>)>,

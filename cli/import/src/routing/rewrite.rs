@@ -109,7 +109,8 @@ impl<'s> Rewrite<'s> {
             && !self.corrects.is_empty()
             && self.from.ends_with('/') == self.to.ends_with('/')
         {
-            // A rule corrects only the URLs below its own prefix.
+            // Use the whole `from` prefix instead of the cell's longer path, because `rewrite-corrects` applies only to
+            // URLs below the rule's own prefix.
             &cell.path[..whole.len()]
         } else {
             // A rule cannot replace a partial segment, so use only the whole segments of `path-start`.
@@ -123,7 +124,7 @@ impl<'s> Rewrite<'s> {
         Some((prefix, format!("^{}{end}", escape(start.unwrap_or(cell.path)))))
     }
 
-    /// The value of `rewrite` in a cell's rule. It ends with `/` only if the cell's path does after the rewrite.
+    /// The value of `rewrite` in a cell's rule. It ends with `/` only if the cell's rewritten path ends with `/`.
     fn at(&self, cell: &Cell<'_>) -> Option<String> {
         match cell.path.strip_prefix(&self.from) {
             _ if cell.path.ends_with('*') || cell.path.contains('{') => None,

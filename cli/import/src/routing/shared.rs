@@ -96,7 +96,7 @@ pub fn move_to_listener(service: &mut Service) {
     service.pool = http.rules.pop_if(is_plain).and_then(|rule| rule.group?.parse().ok());
 }
 
-/// Gives the listener the last forwarding rule's value of each setting that all forwarding rules have.
+/// For each setting that every forwarding rule has, sets the listener's value to that of the last forwarding rule.
 fn move_overrides(service: &mut Service) {
     let http = &mut service.options.http;
     if http.rules.iter().all(|rule| rule.response_timeout_ms == rule.idle_timeout_ms) {

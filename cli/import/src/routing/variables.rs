@@ -6,8 +6,8 @@ fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
-/// Converts a text in which `marker` begins each variable to a [`Template`]'s syntax. `known` has the names, without
-/// the marker, and their replacements. Returns `None` if the text has another variable.
+/// Converts a text whose variables begin with `marker` to [`Template`] syntax. `known` maps variable names, without the
+/// marker, to their replacements. Returns `None` if a variable is not in `known`.
 pub fn template(mut text: &str, marker: char, known: &[(&str, &str)]) -> Option<String> {
     let mut out = String::new();
     while let Some((before, rest)) = text.split_once(marker) {
@@ -16,7 +16,8 @@ pub fn template(mut text: &str, marker: char, known: &[(&str, &str)]) -> Option<
             let ends = |after: &&str| name.ends_with(']') || !after.starts_with(is_name_char);
             Some((*value, rest.strip_prefix(name).filter(ends).or_else(braced)?))
         })?;
-        // Braces around a variable would turn it into text.
+        // Give up if a `{` precedes the variable, because a template treats a variable in doubled braces as literal
+        // text.
         if before.ends_with('{') {
             return None;
         }
@@ -26,7 +27,7 @@ pub fn template(mut text: &str, marker: char, known: &[(&str, &str)]) -> Option<
     Some(out + &escape(text)).filter(|out| Template::parse(out).is_ok())
 }
 
-/// Doubles the braces that would form a variable.
+/// Escapes literal text by doubling any braces that a template would read as a variable.
 fn escape(text: &str) -> String {
     let escaped = |part: &str| match part.rfind('{').map(|at| part.split_at(at)) {
         Some((before, braced)) if !is_literal(braced) => format!("{before}{{{braced}}}"),

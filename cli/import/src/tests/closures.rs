@@ -1,4 +1,4 @@
-//! Tests that a setting that is not harmless is either translated or closes what it affects.
+//! Tests that every potentially harmful setting is either translated or makes the import refuse the affected traffic.
 
 use holdfast_schema::config::{BackendSpec, parse_cluster};
 

@@ -4,7 +4,7 @@ import * as drafts from "./drafts.js";
 import * as forms from "./forms.js";
 import { merge } from "./merge.js";
 
-/** The pause between two refreshes. The server also delays a refresh until it has new data. */
+/** The pause between two refreshes. The server also holds each refresh request until new data is available. */
 const REFRESH_MS = 150;
 const RETRY_MS = 1000;
 /** A live page includes the status. If no page arrives for this long, the status is fetched separately. */
@@ -52,7 +52,8 @@ async function request(url, body, otherHeaders) {
   const headers = { "x-console-key": localStorage.getItem(KEY) ?? "", ...otherHeaders };
   const signal = AbortSignal.timeout(body ? POST_TIMEOUT_MS : GET_TIMEOUT_MS);
   const before = responses;
-  // A proxy may hold a request for long while the console hangs.
+  // Show the offline notice after `SILENCE_MS` without any response. If the console hangs behind a proxy, the request
+  // itself may take a long time to fail.
   const silence = setTimeout(() => (byId("offline").hidden &&= responses !== before), SILENCE_MS);
   try {
     const response = await fetch(url, { method: body ? "POST" : "GET", headers, body, signal });
@@ -158,7 +159,7 @@ function duePage() {
   return address();
 }
 
-/** The status is fetched separately while the page is static, or while it waits for a director. */
+/** Returns the status URL if the status needs its own request: the page is not live, or is waiting for a director. */
 function dueStatus() {
   const patience = byId("app").dataset.refresh === "0" ? LIVE_PAGE_MS : 0;
   return performance.now() - shownAt >= patience ? `${BASE}/status` : null;
@@ -168,7 +169,7 @@ function dueStatus() {
 async function logIn(fields) {
   const response = await visibleRequest(`${BASE}/login`, fields);
   if (response?.status === 200) localStorage.setItem(KEY, response.text);
-  // A used link still works in the browser that has used it.
+  // A one-time link is refused the second time, but this browser may still be logged in from the first use.
   const isLoggedIn = response?.status === 200 || (await request(`${BASE}/status`))?.status === 200;
   if (isLoggedIn) await load();
   else if (response) show(parse(response.text), false);
@@ -309,7 +310,7 @@ document.addEventListener("reset", () => {
 });
 
 document.addEventListener("keydown", (event) => {
-  // Holding the key must not apply a change as soon as its review opens.
+  // Ignore auto-repeat, so that holding Enter does not apply a change as soon as its review dialog opens.
   if (event.key === "Enter" && event.repeat && dialog.open) event.preventDefault();
   const search = document.querySelector("input[type=search]");
   if (event.key === "/" && !forms.isControl(event.target) && search instanceof HTMLElement) {

@@ -7,7 +7,7 @@
  */
 export function merge(old, fresh) {
   if (old.isEqualNode(fresh)) return;
-  // An input that the user has not changed follows the server.
+  // A number input takes the server's new value, unless the user has edited the input.
   const follows = old instanceof HTMLInputElement && old.type === "number" && old.value === old.defaultValue;
   for (const name of old.getAttributeNames()) {
     if (!fresh.hasAttribute(name)) old.removeAttribute(name);

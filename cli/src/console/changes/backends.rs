@@ -89,7 +89,7 @@ pub async fn weights(visit: &Visit) -> Result<Plan, Problem> {
     Ok(Plan { force: Force::Never, ..plan })
 }
 
-/// Drains a backend, or undrains it unless `draining` is set.
+/// Plans to drain a backend if `draining` is true, and otherwise to undrain it.
 pub async fn drain(visit: &Visit, draining: bool) -> Result<Plan, Problem> {
     let (group_name, name) = (visit.text("group"), visit.text("name"));
     let (mut draft, index, path) = within_group(visit, None).await?;

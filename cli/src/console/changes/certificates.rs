@@ -32,7 +32,7 @@ fn summary(certificate: &StoredCertificate) -> String {
     )
 }
 
-/// Converts a field's pasted text, and its chosen files, which the browser sends in base64.
+/// Converts a field's pasted text and uploaded files to PEM. The browser sends the files in base64.
 fn pem(form: &Parameters, field: &str) -> Result<Option<Blob>, Problem> {
     let files = form
         .text(&format!("{field}.files"))

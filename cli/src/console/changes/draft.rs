@@ -166,7 +166,7 @@ async fn check_without_count(visit: &Visit, mut plan: Plan, path: &str) -> Resul
             plan.effects.push(failure.message().to_owned());
             plan.force = Force::Required;
         }
-        // The first releases cannot check a change.
+        // Ignore `not-found`, because the earliest releases have no route for checking a change.
         Err(failure) if failure.code() != "not-found" => return Err(failure.into()),
         _ => {}
     }

@@ -60,7 +60,8 @@ impl Submission {
     }
 }
 
-/// The item that a form duplicates. Its nested tables have no fields, so they are copied from here.
+/// Returns the item that a form duplicates. The form has no fields for nested tables, so the caller copies those tables
+/// from this item.
 fn original<T: Table>(visit: &Visit, items: &[T], kind: &str) -> Result<Option<T>, Problem> {
     Some(visit.text("from"))
         .filter(|name| !name.is_empty())
@@ -97,7 +98,8 @@ pub async fn remove_listener(visit: &Visit) -> Result<Plan, Problem> {
     Ok(plan.command(&["listener", "remove", name], &[]).then("/listeners".to_owned()))
 }
 
-/// Identifies a rule's content. A rule need not have a name, and its position changes when others are added.
+/// Identifies a rule by its content, because a rule need not have a name and its position changes when other rules are
+/// added.
 pub fn rule_version(rule: &RuleSpec) -> String {
     let mut hasher = DefaultHasher::new();
     rule.to_inline().hash(&mut hasher);
@@ -158,7 +160,7 @@ pub async fn group(visit: &Visit) -> Result<Plan, Problem> {
     group.health.reset_ineffective(&|_| false);
     let (item, flags) = (json!(group), [&form.edits.flags[..], &health.flags[..]].concat());
     let plan = draft.put(visit, form.title(), path, item).await?;
-    // No single command copies the backends.
+    // Show no equivalent command for a duplicated group, because no single command copies a group's backends.
     let plan = if original.is_some() {
         plan
     } else {

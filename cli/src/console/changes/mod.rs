@@ -31,7 +31,7 @@ use crate::operations::edit::BackendId;
 use crate::operations::readiness;
 use crate::values;
 
-/// Whether a request takes the reason that overrides a precondition.
+/// Whether a request accepts or requires `force`, the user's reason for overriding a precondition.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Force {
     Never,

@@ -51,7 +51,7 @@ fn required<T>(
     form.read(field, parse)?.ok_or_else(|| Problem::in_field(field, "this field is required"))
 }
 
-/// Reads everything but the certificate.
+/// Reads a site's settings from the form, except for a new certificate.
 fn read(form: &Parameters) -> Result<Site, Problem> {
     let mut group = GroupSpec::new(&required(form, "name", |text| {
         values::name(text).map_err(|cause| format!("the name {cause}"))
@@ -122,7 +122,8 @@ pub async fn add(visit: &Visit) -> Result<Plan, Problem> {
     let listener = site.add_to(&mut draft.spec).map_err(in_use)?;
     let mut plan = draft.replace(visit, format!("Add site {name}"), trial).await?;
     if let Some((source, change)) = certificate {
-        // The stored certificates do not include the new one yet.
+        // Drop the dry run's warnings about a missing certificate. They arise because the new certificate is not stored
+        // yet.
         plan.warnings.retain(|warning| !warning.contains("no certificate"));
         plan.warnings.extend(
             uncovered(&source, &site.hosts)

@@ -32,7 +32,7 @@ struct Field {
     value: String,
     /// The text of the value that applies if the field is empty.
     default: String,
-    /// The description of what applies if the field is empty.
+    /// A description of the default, shown while the field is empty.
     placeholder: String,
     is_fixed: bool,
     is_common: bool,
@@ -55,7 +55,8 @@ impl Fieldset {
         let field = |key: &'static Key| {
             let is_fixed = item.is_some() && T::FIXED.contains(&key.name);
             let shown = item.filter(|item| {
-                // A listener with `ports` also has a `port`, which is derived.
+                // Leave the field of a derived value empty. For example, a listener with `ports` derives its `port`
+                // from them.
                 let is_derived = is_required(key) && item.objection(key).is_some();
                 is_fixed || !item.same(&defaults, key.name) && !is_derived
             });
@@ -145,8 +146,8 @@ impl Fieldset {
         }
     }
 
-    /// The conditions under which the browser shows a field: pairs of another field's name and either its permitted
-    /// values or whether it must have a value.
+    /// The conditions under which the browser shows a field. Each condition pairs another field's name with either a
+    /// list of permitted values, or a boolean that states whether that field must be set.
     fn conditions(&self, Field { key, protocols, .. }: &Field) -> Option<String> {
         let pair = |only: &Only| {
             let name = format!("{}{}", self.prefix, only.key());

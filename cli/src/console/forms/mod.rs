@@ -70,7 +70,7 @@ impl Table for BackendSpec {
     const FIXED: &[&str] = flags::Backend::EXCLUDED;
 
     fn has_field(key: &Key) -> bool {
-        // A drain has its own button.
+        // The key `drain` gets no field, because a separate button drains a backend.
         key.name != "drain" && !key.is_nested() && !matches!(key.kind, Kind::Overrides(_))
     }
 }
@@ -141,7 +141,7 @@ impl Edits {
         }
         self.reset.iter().for_each(|key| flags::reset(settings, key));
         settings.update(&self.set);
-        // A default can depend on a key that has just been set.
+        // Reset the keys again, because their defaults can depend on a key that `update` has just set.
         self.reset.iter().for_each(|key| flags::reset(settings, key));
         self.check(settings)?;
         let is_missing = |key: &&Key| {

@@ -59,13 +59,14 @@ pub fn parse(key: &Key, input: &str) -> Result<(Value, String), String> {
         _ => input.to_owned(),
     };
     let value = match key.is_nested() {
-        // Only a rule's form has fields for nested tables, and those keys have no flags.
+        // A nested table has no flag syntax, so parse it as TOML within a rule. Only a rule's form has fields for
+        // nested tables.
         true => parse_rule(&format!("{} = [{argument}]", key.name))?
             .get(key.name)
             .ok_or("the list is empty")?,
         false => key.parse_flag(&argument)?,
     };
-    // An empty allow list would admit every client.
+    // Reject a list without items, because an empty `allow` list would admit every client.
     if value == Value::List(Vec::new()) {
         return Err("the list has no items; clear the field to remove the list".to_owned());
     }

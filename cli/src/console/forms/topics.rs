@@ -1,6 +1,6 @@
 //! Gives each key a topic and a label. A key that is not listed appears under "Other", labelled with its words.
 
-/// Each topic, with the beginnings of its keys. The longest match decides.
+/// Each topic, with the name prefixes of its keys. A key belongs to the topic with the longest matching prefix.
 pub const TOPICS: [(&str, &str); 15] = [
     ("Matching", "path- method header query client"),
     ("Actions", "split redirect rewrite body content-type"),

@@ -75,7 +75,7 @@ fn scale(highest: f64) -> f64 {
 
 fn draw(view: &View, title: &str, series: &[Series], is_stacked: bool) -> Markup {
     let end = view.history.back().map_or_else(Instant::now, |point| point.at);
-    // A young history fills the width, instead of leaving most of the graph empty.
+    // Shorten the time axis while the history is shorter than `WINDOW`, so that the graph is not mostly empty.
     let known = view.history.front().map_or(0, |point| (end - point.at).as_secs() + 1);
     let seconds = known.next_multiple_of(30).clamp(30, WINDOW.as_secs());
     let x = |index: usize| {

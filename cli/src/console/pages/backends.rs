@@ -27,7 +27,8 @@ pub fn backend_state(backend: &BackendStatus) -> (Tone, &'static str) {
     match backend.healthy {
         _ if backend.draining => (Tone::Warn, "draining"),
         _ if !backend.unusable_by.is_empty() => (Tone::Bad, "unusable"),
-        // With `single-active`, the check may pass only on the writer, so an unhealthy standby is normal.
+        // Do not show an unhealthy standby as a problem. With `single-active`, the check may be designed to pass only
+        // on the active backend.
         Some(false) if backend.active == Some(false) => (Tone::Idle, "unhealthy"),
         Some(false) => (Tone::Bad, "unhealthy"),
         Some(true) => (Tone::Good, "healthy"),

@@ -18,7 +18,8 @@ pub async fn page(visit: &Visit, kind: &str) -> Result<Page, Problem> {
     let config = visit.config().await?;
     let (spec, name) = (&config.spec, visit.text("name"));
     let is_new = name.is_empty() && visit.text("rule").is_empty();
-    // The form for a duplicate has the values of its original, and submits all of them.
+    // The parameter `from` names an item to duplicate. The form then starts with that item's values, and submits all of
+    // them.
     let (from, is_copy) = (visit.text("from"), is_new && !visit.text("from").is_empty());
     let shown = if is_copy { from } else { name };
     let own = |fields: Fieldset| if is_copy { fields.copied() } else { fields }.render("Settings");

@@ -50,7 +50,7 @@ fn unknown_page() -> Problem {
     Problem::new("not-found", "the console has no such page", "choose a section in the menu")
 }
 
-/// The page that replaces one that could not be rendered.
+/// The error page for a page that could not be rendered.
 pub fn failed(visit: &Visit, problem: &Problem) -> Markup {
     let (title, refresh) = match problem.code {
         "not-found" => ("Not found", Refresh::Slow),

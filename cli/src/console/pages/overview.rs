@@ -86,7 +86,7 @@ fn totals(view: &View, cluster: &ClusterStatus) -> Markup {
     }
 }
 
-/// A remedy for the problems whose text contains none.
+/// Suggests a remedy for a problem whose text does not include a remedy.
 fn remedy(cluster: &ClusterStatus, text: &str) -> Option<String> {
     let is_down = |name: &str| text.strip_prefix(name) == Some(" is down");
     if let Some(name) = cluster.nodes.iter().map(|node| &node.name).find(|name| is_down(name)) {
@@ -121,7 +121,8 @@ fn problems(view: &View, cluster: &ClusterStatus) -> Markup {
         @if rows.is_empty() { (empty("No problems", "All directors, listeners and backends are in order.")) }
         ul.entries {
             @for (tone, text) in rows.iter().take(MAX_PROBLEMS) {
-                // Only an outage has its remedy in its text. Other texts may quote a backend's response.
+                // Look the outage up to separate its message from its remedy. Do not search the text for a remedy,
+                // because the text of other problems may quote a backend's response.
                 @let outage = cluster.outages.iter().flatten().find(|outage| outage.to_string() == *text);
                 li {
                     (badge((*tone, if *tone == Tone::Bad { "problem" } else { "warning" })))

@@ -67,7 +67,7 @@ pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Mar
     let mut listeners: Vec<&ListenerSpec> = spec.listeners.iter().collect();
     listeners.sort_by_cached_key(|l| (!failing.contains(l.name.as_str()), Reverse(sessions(l))));
     listeners.truncate(MAX_ROWS);
-    // The order is independent of the traffic, so that the boxes do not move.
+    // Sort the selected listeners again by kind and name, so that the boxes do not move when the traffic changes.
     listeners.sort_by(|a, b| {
         (a.protocol.is_proxied(), &a.name).cmp(&(b.protocol.is_proxied(), &b.name))
     });
@@ -223,7 +223,8 @@ fn labelled_box(
     name: &str,
     detail: &str,
 ) -> Markup {
-    // SVG cannot shorten text by itself. The right part of a group's box is reserved for its dots.
+    // Truncate the labels here, because SVG does not truncate text. A group's label has less room, because the right
+    // part of its box holds the backends' dots.
     let room = ((width.min(if left == GROUPS.0 { 170.0 } else { width }) - 24.0) / 7.0) as usize;
     let fitted = |text: &str| match text.chars().count() > room {
         true => text.chars().take(room - 1).chain(['…']).collect(),

@@ -1,7 +1,8 @@
 //! Changes one listener, group or backend through the admin API's routes for single items.
 //!
-//! A command expresses its change as a function of a configuration. That function normally runs on an excerpt that holds
-//! only the item. It runs on the whole configuration to explain a refusal, and with a director that lacks these routes.
+//! A command expresses its change as a function that modifies a configuration. That function normally runs on an
+//! excerpt that holds only the item. It runs on the whole configuration if a refusal must be explained, or if the
+//! director lacks these routes.
 
 use std::fmt::Write;
 
@@ -61,7 +62,7 @@ struct Excerpt {
     key_level: u16,
 }
 
-/// Percent-encodes a segment of a path. The name of a discovered backend contains an address.
+/// Percent-encodes a path segment. This is needed because the name of a discovered backend contains an address.
 fn segment(name: &str) -> String {
     name.bytes().fold(String::new(), |mut text, byte| {
         match byte.is_ascii_alphanumeric() || b"-._@:".contains(&byte) {
@@ -210,8 +211,9 @@ impl<'c> Editor<'c> {
         Ok(committed)
     }
 
-    /// Drains, undrains or weights a backend, which is all that a deployer may do. A drain without a deadline keeps the
-    /// deadline of a running drain. `change` must have the same effect on a configuration.
+    /// Drains or undrains a backend, or sets its weight. The role `deployer` may make only these changes. A drain
+    /// without a deadline keeps the deadline of a running drain. `change` must express the same change as an edit of
+    /// the configuration.
     pub async fn adjust(
         &mut self,
         id: &BackendId,
@@ -258,8 +260,8 @@ impl<'c> Editor<'c> {
         })
     }
 
-    /// Makes the change through the whole configuration if the director lacks the route. Otherwise returns the failure,
-    /// with the suggestions and hints that only the whole configuration yields.
+    /// Handles a failed request for a single item. If the director lacks the route, edits the whole configuration
+    /// instead. Otherwise returns the failure, with suggestions and hints derived from the whole configuration.
     async fn recover(
         &mut self,
         failure: Failure,

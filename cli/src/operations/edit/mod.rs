@@ -68,7 +68,7 @@ pub async fn current(client: &Client) -> Result<Response<ConfigDocument>, Failur
     client.get("/v1/config").await
 }
 
-/// Fails if the director is older than a feature, whose fields it would ignore.
+/// Fails if the director's release predates a feature, because the director would silently ignore the feature's fields.
 pub async fn require_level(client: &Client, level: u16, feature: &str) -> Result<(), Failure> {
     if client.get_parsed::<ConfigDocument>("/v1/config").await?.key_level >= Some(level) {
         return Ok(());

@@ -95,7 +95,7 @@ impl Bench {
         let director = self.link.director.run(|| Director::start(config, tables))?;
         let keys = CookieKeys { keys: [[1, 2], [3, 4]], issues_second: false };
         director.sessions().cookie_keys.set(&keys);
-        // The XDP program issues cookies only during a heavy flood.
+        // Report a heavy flood on every listener, because the XDP program issues cookies only during such a flood.
         director.tables().listeners().iter().for_each(|l| _ = l.flood.count_begun(10_000));
         director.review_floods(1);
         let rate = self.warm_up_and_measure(|| 0)?;
@@ -108,7 +108,8 @@ impl Bench {
         self.with_synproxy(|bench| bench.warm_up_and_measure(|| 0))
     }
 
-    /// The rules drop any SYN that SYNPROXY does not answer, so that only its SYN-ACKs reach the sink.
+    /// Runs `work` with SYNPROXY rules installed. The rules drop any SYN that SYNPROXY does not answer, so that only
+    /// its SYN-ACKs reach the sink.
     fn with_synproxy<T>(&mut self, work: impl FnOnce(&mut Bench) -> Result<T>) -> Result<T> {
         self.nft(&format!(
             "table ip cookies {{\n\

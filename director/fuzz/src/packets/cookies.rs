@@ -22,7 +22,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let [tcp, _, failover] = session_seeds([0; 3]);
     let opening = step(SETUP, &[0; 3]).len() + step(OPEN, &[0; 5]).len();
     let seed = |n: u8| {
-        // The scripts continue this connection instead of opening their own.
+        // Cut the opening steps from the script, so that it continues the cookie's connection instead of opening a new
+        // one.
         let script = &[&tcp, &failover][usize::from(n % 3 / 2)][opening..];
         let numbers = [255, 255, 255, 200, 240, 0, 0, n, 200, n];
         [&[n % 4, n / 4 % 4, n / 16][..], &numbers, &options(5), &options(2 + n % 5), script]

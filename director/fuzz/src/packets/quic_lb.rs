@@ -62,7 +62,7 @@ pub fn check(data: &[u8]) {
     let options = &mut cluster.listeners.get_mut("dns").unwrap().spec.options;
     (options.scheduler, options.quic_config_id) = (Scheduler::QuicLb, config_id);
     (options.quic_key, options.quic_nonce_length) = (key.map(|key| hex(&key)), Some(nonce_len));
-    // This backend is draining, so only its server ID leads to it.
+    // Drain this backend, so that a datagram can reach it only through its server ID and not through the hash.
     let backends = &mut cluster.groups.get_mut("web").unwrap().backends;
     let backend = &mut backends.get_mut(&BACKENDS[0].to_string()).unwrap().spec;
     (backend.server_id, backend.draining) = (Some(hex(&plaintext[..id_len.into()])), true);

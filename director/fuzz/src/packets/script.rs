@@ -315,7 +315,8 @@ impl Run {
 
     /// Advances the time until every parked packet has timed out.
     fn drain(&mut self) {
-        // The segments of a cookie's session wait for the backend for up to 15 s, and others for two seconds.
+        // Use longer steps with SYN cookies. The segments of a cookie session wait up to 15 s for the backend, whereas
+        // other packets wait at most 2 s.
         let step_ms =
             if self.setup.options.syn_cookies == SynCookies::Always { 4_000 } else { 2_000 };
         // A packet that is no longer parked may be split into fragments, and the unsent rest is then parked again.

@@ -85,8 +85,8 @@ impl Core {
         Err(Verdict::Parked)
     }
 
-    /// Makes the first packet of a `dnat` flow wait if a replicated session that this director lacks may have the same
-    /// reply key. Otherwise returns the method for choosing the backend.
+    /// Holds the first packet of a `dnat` flow for a query, if its reply key could collide with that of a replicated
+    /// session that this director does not store. Otherwise returns the method for choosing the backend.
     pub(super) fn check_reply_key(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -107,8 +107,9 @@ impl Core {
             let port = listener.backend_port(backend, key.dst_port);
             fixed_reply_key(listener.mode, key, (backend.addr, port))
         };
-        // No query is needed if a reply can belong to only one VIP and port. Any backend will do for that test. It is
-        // chosen by hash, because the scheduler would advance its round-robin position.
+        // Skip the query if a backend's reply can belong to only one VIP and port, because reply keys then cannot
+        // collide. Any backend will do for that test. Pick the backend by hash, because the scheduler would advance its
+        // round-robin position.
         let sample = self.hashed_backend(ctx, listener, key).and_then(reply_key);
         if sample.is_some_and(|reply| tables.dnat_request(&reply).is_some())
             || !self.may_query(ctx, key)
@@ -127,8 +128,8 @@ impl Core {
         Ok(Method::Bound(backend.id, hash(tables, listener, key)))
     }
 
-    /// Installs another connection's session, which a query has found, if this director lacks it only because it does
-    /// not store the shard. The waiting packet is then handled as it would be on a replica of the shard.
+    /// Installs a replicated session that a query has found for another connection, if this director does not store the
+    /// session's shard. The waiting packet is then handled as it would be on a replica of that shard.
     fn learn_if_replicated(&self, ctx: &BatchContext<'_>, record: &SessionRecord) {
         let listener = ctx.tables.listener_by_id(record.listener);
         if !self.stores_shard_of(ctx, &record.key)
@@ -142,9 +143,10 @@ impl Core {
 
     /// The backend of the replaced session `old`, if the new session should use that backend too.
     ///
-    /// A partitioned director may still have the old session as an open one. With direct server return, that director
-    /// cannot probe the backend, so it forwards the new connection's segments by the old record. Any backend other than
-    /// the new connection's would reset the client. With `dnat`, an earlier copy of the SYN may have followed the old record.
+    /// A partitioned director may still consider the old session open. With direct server return, that director cannot
+    /// probe the backend, so it forwards the new connection's segments to the old backend. The old backend would reset
+    /// the client, unless it also serves the new connection. With `dnat`, an earlier copy of the SYN may already have
+    /// been forwarded to the old backend.
     #[cold]
     fn backend_to_keep(
         &self,
@@ -153,7 +155,8 @@ impl Core {
         old: Slot,
     ) -> Option<BackendId> {
         let session = self.table.session(old);
-        // A record that was fetched from another director does not show whether it is replicated, so its age decides.
+        // If this director does not store the shard, infer from the session's age whether it is replicated. The record
+        // was then fetched from another director, and does not carry that information.
         let may_be_replicated = session.replicated()
             || !self.stores_shard_of(ctx, &session.key())
                 && is_replicated_at(listener, session.age_ms(ctx.now_ms));

@@ -55,7 +55,8 @@ impl Method {
         key: &FlowKey,
     ) -> Method {
         match (listener.options.scheduler, listener.affinity) {
-            // `first` needs no hash, because all directors choose the same backend unless it is about to be full.
+            // The scheduler `first` needs no hash, because all directors already choose the same backend, except when
+            // that backend is close to its limit.
             (Scheduler::First, None) => Method::First,
             _ => Method::Hash(hash(tables, listener, key)),
         }
@@ -161,7 +162,8 @@ impl<'t> Chooser<'t, '_> {
                     .find(accepts)
                     .or_else(|| drawn(hash.rotate_left(32)))
             }
-            // Directors make this choice without a query, so it must be the same in every release.
+            // Do not change this algorithm. Directors make this choice without a query, so directors that run different
+            // releases must reach the same result.
             Method::Hash(hash) | Method::Bound(_, hash) | Method::ServerId(_, hash) => {
                 let mut preferred =
                     (0..PREFERRED_TRIES).map_while(|nth| tables.hashed_nth(listener, hash, nth));

@@ -47,15 +47,16 @@ impl Core {
             return self.drop(DropReason::NoRoute);
         };
         let session = self.table.session(slot);
-        // The session outlasts its reset by a few seconds, in which the sweep probes both ends.
+        // Restart the idle timers and mark the session as reset. The session then remains for a few more seconds,
+        // during which the sweep probes both ends.
         if side == Side::Client && !session.flags().has(SessionFlags::RESET) {
             session.note_both_idle(ctx.now_ms);
             session.set_flags(SessionFlags::RESET);
             self.queue_registration(slot);
         }
         if local_reply::reset(frame, &hop).is_none() {
-            // The segment was itself a reset. An endpoint is probed until it sends a reset, because the director's
-            // reset to that endpoint may have been lost.
+            // The segment is itself a reset, so it gets no reply. Record it to stop the probes of this endpoint. They
+            // continue until the endpoint sends a reset, because the director's own reset may have been lost.
             self.table.session(slot).note_reset(side);
             return self.drop(DropReason::SessionEnded);
         }

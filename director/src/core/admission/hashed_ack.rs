@@ -22,7 +22,8 @@ use crate::session::{Side, Slot};
 use crate::tables::{ListenerEntry, Refusals};
 use crate::wire::TcpFlags;
 
-/// The most by which a new connection's two sequence numbers together advance between two segments of its client.
+/// The maximum advance of the sequence and acknowledgement numbers, added together, between two client segments of a
+/// new connection.
 const MAX_PROGRESS: u32 = 1 << 16;
 
 /// A client's segment that may complete a hashed handshake.
@@ -89,8 +90,8 @@ impl Core {
         let is_lost =
             ctx.tables.is_dead(old) || ctx.tables.ends_sessions(listener.id, old, ctx.now_ms);
         let has_ended = !is_own_syn && (flags.closing() || expiring);
-        // If the session's backend has not answered, the client retransmits its SYN. The hash may have changed
-        // meanwhile, and sent the retransmission to another backend.
+        // An unanswered session may be replaced by a session with the noted backend. The client retransmits an
+        // unanswered SYN, and if the hash has changed meanwhile, the retransmission went to another backend.
         let is_unanswered =
             is_own_syn && !flags.established() && !flags.has(SessionFlags::BACKEND_ANSWERED);
         match noted {
@@ -147,8 +148,9 @@ impl Core {
     ) -> Option<Verdict> {
         let Candidate { key, meta, segment, listener, .. } = *candidate;
         let is_elsewhere = candidate.replaces.is_none() && self.table.was_registered(key);
-        // An inconclusive lookup can suffice. Handshakes move between directors after a failure or a drain, and
-        // authoritative denials are unavailable at exactly those times.
+        // The connection can count as new even after an inconclusive lookup, if that lookup shows that no session was
+        // replicated. Requiring an authoritative denial would not work: handshakes move between directors after a
+        // failure or a drain, which is exactly when such denials are unavailable.
         let is_new = denied || ctx.is_unfound() && listener.hashing.is_settled() && !is_elsewhere;
         if !is_new || !listener.hashing.is_agreed(ctx.now_ms) {
             return None;
@@ -200,14 +202,15 @@ impl Core {
             OpenOutcome::Contended => return self.park(ctx, frame, key),
             OpenOutcome::Refused(reason, _) => return self.drop(reason),
         };
-        // A late copy of this segment must not open another session.
+        // Erase the SYN's note, so that a late copy of this segment cannot open another session.
         if let Some(notes) = self.table.fast_lane() {
             notes.set_note(candidate.syn_fingerprint(ctx), None);
         }
         self.process_known(ctx, frame, key, meta, (slot, Side::Client))
     }
 
-    /// Records the SYN-ACK that a `dnat` client acknowledges, which a director has translated without the session.
+    /// Infers from a `dnat` client's ACK that the backend has answered. The session has no record of the SYN-ACK if a
+    /// director translated that segment without the session.
     fn assume_syn_ack(&self, ctx: &BatchContext<'_>, slot: Slot, ack: &Segment) {
         let session = self.table.session(slot);
         let flags = session.flags();

@@ -1,6 +1,6 @@
-//! Forwards the SYNs of a flooded listener without full NAT, and the replies to them, without a session. Each SYN leaves
-//! only a [note](crate::fast_lane::syns) of its backend, with which [`super::hashed_ack`] opens the session.
-//! `bpf/syn_hash.h` forwards the usual SYNs in the same way.
+//! Forwards SYNs and their replies without opening a session, for a flooded listener that does not use full NAT. Each
+//! SYN leaves only a [note](crate::fast_lane::syns) of its backend, with which [`super::hashed_ack`] opens the session.
+//! `bpf/syn_hash.h` forwards ordinary SYNs in the same way.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::FlowKey;
@@ -30,7 +30,7 @@ pub(super) fn fingerprint(
 }
 
 impl Core {
-    /// The backend that a session for this flow would get first.
+    /// The backend that the hash selects as the first choice for this flow.
     pub(super) fn hashed_backend<'t>(
         &self,
         ctx: &BatchContext<'t>,
@@ -98,7 +98,8 @@ impl Core {
         })
     }
 
-    /// Rewrites and counts a segment. Returns `None`, and leaves the frame unchanged, if that needs a session.
+    /// Rewrites and counts a segment. Returns `None`, and leaves the frame unchanged, if the segment cannot be
+    /// forwarded without a session.
     pub(super) fn send_without_session(
         &mut self,
         ctx: &BatchContext<'_>,

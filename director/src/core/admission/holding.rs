@@ -53,7 +53,8 @@ impl Core {
     ) -> bool {
         let mut flow = ctx.flow(MissQuery::new(*key, MissKind::Tcp), WaitFor::Capacity(backend));
         flow.since_ns = ctx.now_ns;
-        // A packet may still be held if it has waited only for its cookie's claim, or for its cookie session's backend.
+        // A packet that has already waited is not held again. The exception is a packet with a SYN cookie that has
+        // waited only for the cookie's claim or for the backend's answer.
         ctx.waited.is_none_or(|waited| ctx.claim.is_some() && waited.wait_for == WaitFor::Answer)
             && self.room.may_hold(&key.src)
             && self.enter(ctx, frame.packet(), &flow).is_ok()
@@ -68,7 +69,8 @@ impl Core {
         counted: Counted,
     ) -> bool {
         let (tables, load) = (ctx.tables, self.table.load());
-        // A backend's limit does not apply to the clients that are bound to it.
+        // Full backends do not block a client with a persistence binding, because a backend's limit does not apply to
+        // the clients that are bound to it.
         let is_bound = || {
             let client = listener.affinity?.key(&key.src);
             let binding = tables.bindings()?.try_get(&client, ctx.now_ms).ok()??;
@@ -94,7 +96,8 @@ impl Core {
             || backend.is_none() && flow.claim.is_none() && flow.packets > 1;
         let is_full = |listener| match backend {
             Some(backend) => self.handshake_limit(ctx, listener, &key.src, backend).is_some(),
-            // Handshakes in progress count here, so that one closed connection releases only one SYN.
+            // Count incomplete handshakes too. A released SYN then takes up the free capacity at once, so one closed
+            // connection releases only one SYN.
             None => {
                 self.is_full(ctx, listener, key, Counted::Open)
                     || flow.claim.is_some()

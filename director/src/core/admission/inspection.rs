@@ -77,7 +77,8 @@ impl Core {
         filter.is_some_and(|filter| filter.matches_session(ctx.tables, session))
     }
 
-    /// Records why a client is reset. The worker records only dropped packets.
+    /// Records why a client is reset. This needs an explicit call, because the worker records a reason only for dropped
+    /// packets.
     pub(super) fn record_refusal(&self, ctx: &BatchContext<'_>, key: &FlowKey, reason: DropReason) {
         if let Some(journal) = &self.inspection.journal {
             journal.record_drop(key, reason, false, ctx.now_ns);

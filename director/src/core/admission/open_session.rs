@@ -154,7 +154,7 @@ impl Core {
         self.open(ctx, frame, key, meta, &Segment::default(), listener, None)
     }
 
-    /// Returns the verdict for a packet that is unfit to open a session.
+    /// Checks that a packet may open a session. Returns `None` if it may, and otherwise the packet's verdict.
     pub(in crate::core) fn check_first_packet(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -330,8 +330,9 @@ impl Core {
         }
         let rejects =
             reason == DropReason::NoBackend && listener.options.no_backend == NoBackend::Reject;
-        // A client that has acknowledged a cookie does not retransmit its SYN. Its segment may be dropped only while
-        // the cookie is in `pending`, whose probes make the client try again. Otherwise the client is reset.
+        // A client that has acknowledged a cookie considers itself connected, and does not retransmit its SYN. Drop its
+        // segment only while the cookie is in `pending`, because probes then make the client try again. Otherwise reset
+        // the client.
         if let Some(CookieOutcome::Granted(cookie)) = ctx.claim {
             let id = (*key, cookie.delta);
             if !rejects && self.pending.granted(&id).is_some() {

@@ -34,8 +34,9 @@ use crate::wire::tcp_fields::{MAX_OPTIONS, SEQUENCE, WINDOW, overwrite};
 /// The shortest and the longest interval between two SYNs. In between, the interval equals the time waited so far.
 const SYN_INTERVAL_NS: (u64, u64) = (250_000_000, 2_000_000_000);
 
-/// The session's age after which no SYN is sent to the backend. A director may have completed the handshake and then
-/// failed. A SYN after the end of that connection would open a second one, and deliver the client's request again.
+/// The session's age after which no more SYNs are sent to the backend. Another director may have completed the
+/// handshake and then failed. A SYN sent after that connection has ended would open a second connection, and deliver
+/// the client's request again.
 const SYN_TIMEOUT_MS: u64 = 15_000;
 
 /// The time for which a director other than the session's creator waits for a record with the backend's answer, before
@@ -45,10 +46,11 @@ const TAKEOVER_TIMEOUT_MS: u64 = 40_000;
 /// While the waiting room is half full, segments wait only this long, so that a silent backend cannot block others.
 const CROWDED_WAIT_NS: u64 = 100_000_000;
 
-/// The window of the SYN. The client's first segment replaces it.
+/// The window that the SYN to the backend advertises. The backend learns the real window from the client's first
+/// segment.
 const SYN_WINDOW: u16 = 64_240;
 
-/// Replaces a frame by the SYN that a session's client has sent, as far as the cookie has preserved it.
+/// Overwrites a frame with the client's SYN, reconstructed from the session and the options in its cookie.
 pub(in crate::core) fn write_syn(frame: &mut Frame<'_>, session: &Session<'_>) -> Option<()> {
     let key = session.key();
     let syn = BareSegment {
@@ -87,9 +89,11 @@ impl Core {
             && segment.ack == isn.wrapping_add(1);
         if segment.flags.has(TcpFlags::SYN) {
             return match side {
-                // A late copy of the SYN would offer options that the cookie's SYN-ACK has declined.
+                // Drop a late copy of the client's SYN, because it would offer the backend options that the cookie's
+                // SYN-ACK has declined.
                 Side::Client if segment.seq == isn => Break(self.drop(DropReason::CookieHandshake)),
-                // The SYN of an earlier connection could reach the backend first, and would replace the session.
+                // Drop any other SYN until the backend has answered. A delayed SYN of an earlier connection could
+                // otherwise reach the backend first, and replace this session.
                 Side::Client if flags.awaits_backend() && !flags.closing() => {
                     Break(self.drop(DropReason::CookieHandshake))
                 }
@@ -133,9 +137,9 @@ impl Core {
         if completes && let Some(verdict) = self.await_commit(ctx, frame, slot, segment.ack) {
             return Break(verdict);
         }
-        // Give an empty ACK the client's first sequence number. If the ACK replies to a probe, its sequence number
-        // follows data that may have been lost. A backend that uses SYN cookies itself would answer that number with a
-        // reset.
+        // Rewrite an empty ACK to carry the client's first sequence number. An ACK that replies to a probe has a higher
+        // number if the client has already sent data, which may have been lost. A backend that uses SYN cookies itself
+        // would answer that higher number with a reset.
         if completes && is_exact && !is_lost && segment.len == 0 {
             seq = isn.wrapping_add(1);
             let bytes = segment_of(frame, meta);
@@ -146,7 +150,8 @@ impl Core {
         Continue(Meta { content: Content::Transport(Segment { seq, ..*segment }), ..*meta })
     }
 
-    /// Notes the MSS and the window of a backend's SYN-ACK. A cookie must announce both before the backend is chosen.
+    /// Learns the MSS and the window from a backend's SYN-ACK for use with later cookies. A cookie's SYN-ACK must
+    /// announce both values before a backend has been chosen.
     #[inline(never)]
     pub(in crate::core) fn learn_offer(
         &self,
@@ -166,8 +171,8 @@ impl Core {
         }
     }
 
-    /// Records a backend's SYN-ACK, and replaces it by a segment for the client. That is a window update if the client's
-    /// ACK is waiting here, and otherwise a probe, which makes the client repeat its ACK.
+    /// Records a backend's SYN-ACK, and replaces it by a segment for the client. The segment is a window update if the
+    /// client's ACK is waiting on this director. Otherwise it is a probe, which makes the client repeat its ACK.
     fn accept_syn_ack(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -199,7 +204,8 @@ impl Core {
             ack: segment.ack,
             flags: TcpFlags::ACK,
         };
-        // The window of a SYN-ACK is never scaled.
+        // Scale the backend's window down. It comes from a SYN-ACK, whose window is never scaled, but the client will
+        // apply the window scale to this ACK.
         let scale = cookie.client_options(!key.src.is_v4()).scale.map_or(0, |_| WINDOW_SCALE);
         let hop = self.hops.get(ctx, &key)?;
         write_segment(frame, [hop.dst_mac, hop.src_mac], &reply, window.div_ceil(1 << scale), &[])?;
@@ -207,7 +213,8 @@ impl Core {
         Some(())
     }
 
-    /// Handles a segment that needs the backend's initial sequence number, which only another director may know.
+    /// Handles a segment that cannot be translated, because this director lacks the backend's initial sequence number.
+    /// Another director may know that number.
     fn handle_untranslatable(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -217,8 +224,9 @@ impl Core {
     ) -> Verdict {
         let session = self.table.session(slot);
         let (flags, incarnation) = (session.flags(), session.incarnation());
-        // A backend that still has an earlier connection on this port answers the SYN with that connection's numbers. A
-        // reset ends that connection (RFC 9293 section 3.5.1), and the next SYN succeeds.
+        // An empty ACK from the backend may be a challenge ACK: a backend that still has an earlier connection on this
+        // port answers the SYN with that connection's sequence numbers. A reset ends the earlier connection (RFC 9293
+        // section 3.5.1), so that the next SYN succeeds.
         let may_challenge = side == Side::Backend
             && meta.is_midstream()
             && segment.len == 0
@@ -274,7 +282,7 @@ impl Core {
         Verdict::Parked
     }
 
-    /// Schedules the next query of a flow that waits for its backend, and lets its SYN leave.
+    /// Schedules the next query and the next SYN of a flow that waits for its backend.
     pub(in crate::core) fn continue_connecting(&mut self, ctx: &BatchContext<'_>, flow: &Flow) {
         let pause_ns = MARGIN_NS.max(ctx.now_ns.saturating_sub(flow.since_ns) / 2);
         self.room.queries.set(flow.query.id, ctx.now_ns + pause_ns);
@@ -339,7 +347,8 @@ impl Core {
         let due_ns = flow.next_syn_ns.unwrap_or(flow.since_ns + HOLD_NS);
         let is_due = ctx.now_ns >= due_ns;
         if is_due && self.end_if_overdue(ctx, session.slot()) {
-            // The next check releases the segments, which are answered with resets.
+            // The session has just been ended. Wake the flow, so that the next check releases its segments, which are
+            // then answered with resets.
             return self.room.wake(key);
         }
         let has_timed_out = is_due && session.age_ms(ctx.now_ms) >= SYN_TIMEOUT_MS;

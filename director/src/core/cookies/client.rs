@@ -82,7 +82,8 @@ impl Core {
             let id = (*key, reply.seq.wrapping_add(1));
             self.remember_cookie(ctx.now_ms, frame, (id, reply.ack), stage);
         }
-        // The reply returns to the sending MAC address, so that forged sources start no neighbour resolution.
+        // Send the reply to the MAC address from which the SYN came, so that forged source addresses trigger no
+        // neighbour resolution.
         let [own, sender] = *frame.packet().as_chunks().0.first_chunk()?;
         let options = options.reply(ctx.tables.cookie_mss(listener)).bytes();
         if write_segment(frame, [sender, own], &reply, listener.flood.offer.window(), &options)
@@ -159,9 +160,9 @@ impl Core {
                 // failed, and the client may have reused its port for a later connection.
                 _ if is_reserved && !is_free => return None,
                 None if is_undecided || is_reserved => MissKind::Reset,
-                // After an undecided claim the client is reset, because opening a session could run its request twice.
-                // But if a director has not answered the lookup, it may have the connection, so the segment is only
-                // dropped.
+                // An undecided claim normally resets the client, because opening a session could run its request twice.
+                // If a director has not answered the lookup, only drop the segment, because that director may have the
+                // session.
                 Some(Outcome::Unanswered) if is_undecided => {
                     return Some(self.drop(DropReason::MissTimeout));
                 }
@@ -228,7 +229,8 @@ impl Core {
         if listener.mode != ForwardingMode::FullNat {
             return None;
         }
-        // A guessed cookie would end an open connection, so the number of attempts is limited.
+        // Rate-limit the attempts against an open connection, because an attacker who guessed a valid cookie would end
+        // that connection.
         let is_limited = is_open && ctx.claim.is_none();
         if is_limited && self.guess_budget.take(Some(&key.src), ctx.now_ns).is_err() {
             return None;
@@ -266,9 +268,9 @@ impl Core {
             }
             ClaimResult::Undecided => {
                 self.counters.add(Count::CookiesUndecided, 1);
-                // `Undecided` leads to a reset, which needs answers from all directors. If the claim has timed out,
-                // some directors are silent, so these segments treat the cookie as spent instead. Once those directors
-                // answer, a later segment's claim can succeed.
+                // If the claim has timed out, treat the cookie as spent for these segments only. `Undecided` would lead
+                // to a reset, which needs answers from all directors, and the timeout shows that some are silent. Once
+                // they answer again, a later segment's claim can succeed.
                 let was_unanswered = ctx.now_ns >= flow.queried_ns + CLAIM_NS;
                 if was_unanswered { CookieOutcome::Spent } else { CookieOutcome::Undecided }
             }
@@ -277,8 +279,8 @@ impl Core {
         self.release_afresh(ctx, flow, release);
     }
 
-    /// The cookie of the session that a packet is about to open: the cookie that the packet acknowledges, or that of the
-    /// session whose SYN is sent to another backend.
+    /// The cookie for the session that a packet is about to open. This is normally the cookie that the packet
+    /// acknowledges. If a SYN is being retried with another backend, it is the cookie of the replaced session.
     pub(in crate::core) fn cookie_to_open(
         &self,
         ctx: &BatchContext<'_>,
