@@ -1,5 +1,6 @@
-//! Measures the pauses of this machine: periods in which a processor does not even run a real-time thread, usually
-//! because the host of a virtual machine has taken it away. For a lab, a pause is a failure that no test has injected.
+//! Measures the pauses of this machine. A pause is a period in which a processor runs nothing, not even a real-time
+//! thread, usually because a hypervisor has descheduled the processor. A pause affects a lab like a failure that no
+//! test has injected.
 
 use std::ops::Range;
 use std::process::Command;
@@ -59,7 +60,7 @@ impl Pauses {
         self.0.iter().map(|pause| pause.end.min(end).saturating_sub(pause.start.max(start))).sum()
     }
 
-    /// Whether a pause that can explain a failure, or its aftermath, overlaps a period.
+    /// Whether `period` overlaps a pause of at least `DISRUPTIVE_MS`, or the `AFTERMATH_MS` that follow such a pause.
     pub fn disrupt(&self, period: Range<u64>) -> bool {
         let mut long = self.0.iter().filter(|pause| pause.end - pause.start >= DISRUPTIVE_MS);
         long.any(|pause| pause.start < period.end && period.start < pause.end + AFTERMATH_MS)

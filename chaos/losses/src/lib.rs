@@ -41,13 +41,14 @@ pub struct Row {
     pub reason: &'static str,
     /// A step in the lab may lose one in this many of the connections at risk.
     pub one_in: u64,
-    /// The simulation's measured rates: the losses in 10,000 seeds, and the most in one seed.
+    /// The rates measured in the simulation. Each entry holds the kind of loss, the number of losses per 10,000 seeds,
+    /// and the highest number in a single seed.
     pub rates: &'static [(Loss, u64, u64)],
 }
 
 impl Cause {
-    /// Returns `condition` unchanged. An exemption whose losses are not counted calls this, so that it still names its
-    /// row of the table.
+    /// Returns `condition` unchanged. Exemptions that do not count their losses wrap their condition in this call, so
+    /// that every exemption refers to a row of the table.
     pub const fn applies_if(self, condition: bool) -> bool {
         condition
     }

@@ -36,6 +36,6 @@ pub mod scale;
 pub mod soak;
 pub mod world;
 
-/// A run spends an eighth of its time in glibc's allocator.
+/// Replaces glibc's allocator, in which a run would spend an eighth of its time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

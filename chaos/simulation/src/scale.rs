@@ -9,7 +9,8 @@ use crate::plan::Plan;
 use crate::world::World;
 use crate::world::workload::Workload;
 
-/// The numbers of connections. The larger one nearly fills a simulated table that has every session.
+/// The number of connections in each of the two runs. The larger number nearly fills the session table of a simulated
+/// director that stores every session.
 const CONNECTIONS: [u32; 2] = [450, 900];
 
 /// The work of the average director in a cluster with 64 shards.
@@ -45,7 +46,7 @@ impl Cost {
 
     fn between(few: &Workload, many: &Workload) -> Cost {
         let (directors, sessions) = (many.shares.len() as f64, many.sessions as f64);
-        // Each byte is handled by its sender and by its recipient.
+        // Count each byte twice, because both its sender and its recipient handle it.
         let handled = |run: &Workload| 2.0 * run.bytes as f64 / directors;
         let bytes = (handled(many) - handled(few)) / (sessions - few.sessions as f64);
         let records = many.records.iter().map(|records| *records as f64 / sessions);

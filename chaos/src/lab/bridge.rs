@@ -24,7 +24,8 @@ pub async fn create_switch(plan: &Plan) -> Result<()> {
     run(&["ip", "netns", "add", &switch]).await?;
     // Disable IPv6, so that the bridge's namespace sends no packets of its own.
     run_in(&switch, &["sysctl", "-qw", "net.ipv6.conf.default.disable_ipv6=1"]).await?;
-    // The bridge stands for a switch, so it does not pass its frames through the IP stack if the host has `br_netfilter`.
+    // Keep bridged frames out of the IP stack even if the host has loaded `br_netfilter`, because the bridge simulates
+    // a plain switch.
     let [v4, v6] = ["ip", "ip6"].map(|name| format!("net.bridge.bridge-nf-call-{name}tables=0"));
     run_in(&switch, &["sysctl", "-qwe", &v4, &v6]).await?;
     let create =

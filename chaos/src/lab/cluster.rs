@@ -169,7 +169,8 @@ pub async fn wait_until(plan: &Plan, readiness: Readiness, deadline: Duration) -
 /// The progress of a cluster after a director has started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Readiness {
-    /// Only the end of planned changes is outstanding. Until then, every session is replicated at once.
+    /// The cluster serves traffic, but its planned changes have not ended yet. Until they end, every session is
+    /// replicated at once.
     Serving,
     /// No change is in progress.
     Settled,
@@ -240,7 +241,7 @@ pub fn last_lines(log: &std::path::Path, count: usize) -> String {
 fn node_file(plan: &Plan, machine: Machine) -> String {
     let (name, addr) = (machine.name(), machine.addr());
     let path = |file: &str| plan.file(&name, file).display().to_string();
-    // Early releases do not support these keys.
+    // Collect the keys that early releases do not support, and write each key only if the lab needs it.
     let (mut newer_keys, peers) = fabric::node_keys(plan.topology, machine);
     if plan.hooks.is_native(machine) {
         newer_keys += "xdp-mode = \"native\"\n";
@@ -258,7 +259,7 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
     if plan.older_bin_dir.is_none() {
         newer_keys += &format!("admin-address = \"{addr}:{}\"\n", super::plan::ADMIN_PORT);
     }
-    // Older releases have a default that is too short for a busy machine.
+    // Always set `guard-timeout` for older releases, because their default is too short for a busy machine.
     let guard_timeout = match plan.guard_timeout_ms.is_some() || plan.older_bin_dir.is_some() {
         true => format!("guard-timeout = \"{}ms\"\n", plan.guard_timeout_ms()),
         false => String::new(),

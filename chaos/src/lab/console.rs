@@ -1,5 +1,5 @@
-//! Runs the web console and some traffic for a lab. The console runs in the router's namespace with a token, so that it
-//! outlives any director, and a port of the host is forwarded to it.
+//! Runs the web console and some traffic for a lab. The console runs in the router's namespace and authenticates with a
+//! token, so it keeps working when any director fails. A port of the host is forwarded to the console.
 
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -31,7 +31,8 @@ pub async fn start(plan: &Plan) -> Result<()> {
             .await?;
     let added: Value = serde_json::from_str(&added)?;
     let token = added["token"].as_str().context("`holdfast token add` gave no token")?;
-    // The console uses the same port inside, so that its links are valid on the host.
+    // Give the console the same port in the router's namespace as on the host, so that the links it prints work on the
+    // host.
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?.to_string();
     let holdfast = plan.binary("holdfast").display().to_string();
@@ -44,7 +45,8 @@ pub async fn start(plan: &Plan) -> Result<()> {
         .with_context(|| cluster::last_lines(&log(plan), 5))
 }
 
-/// The link that has not been used yet. The console prints a new link after each login.
+/// Returns the console's latest login link. That link is still unused, because the console prints a new link after each
+/// login.
 pub fn link(plan: &Plan) -> Result<String> {
     let text = std::fs::read_to_string(log(plan)).unwrap_or_default();
     let link = text.lines().rfind(|line| line.starts_with("http://"));

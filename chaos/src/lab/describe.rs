@@ -98,7 +98,7 @@ pub struct DirectorDescription {
     pub pids: Pids,
 }
 
-/// The IPv6 address of a machine in a description from before labs had IPv6.
+/// The default for a machine's IPv6 address, which the descriptions of older labs lack.
 fn no_address() -> IpAddr {
     std::net::Ipv6Addr::UNSPECIFIED.into()
 }

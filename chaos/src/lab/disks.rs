@@ -51,7 +51,8 @@ pub async fn abort(plan: &Plan, machine: Machine) -> Result<()> {
 pub async fn mount_again(plan: &Plan, machine: Machine) -> Result<()> {
     let dir = data_dir(plan, machine);
     run(&["umount", &dir.display().to_string()]).await?;
-    // The other machines' mount namespaces may keep the aborted file system, so a copy of its image is mounted.
+    // Mount a copy of the image, because the aborted file system may still be mounted in the other machines' mount
+    // namespaces.
     let [image, copy] =
         ["disk.img", "copy.img"].map(|f| plan.file(&machine.name(), f).display().to_string());
     run(&["cp", "--sparse=always", &image, &copy]).await?;

@@ -145,7 +145,8 @@ pub async fn cut(plan: &Plan, machine: Machine) -> Result<()> {
     Ok(())
 }
 
-/// Drops the frames that pass these netfilter hooks of a link's far end. `ingress` sees the machine's own frames.
+/// Drops all frames at the given netfilter hooks of `port`, the far end of a machine's link. The hook `ingress` drops
+/// the frames that the machine sends.
 pub async fn cut_port(netns: &str, port: &str, hooks: &[&str]) -> Result<()> {
     let chain = |hook: &&str| {
         format!(
@@ -172,7 +173,8 @@ pub async fn restore_port(netns: &str, port: &str) -> Result<()> {
     run_in(netns, &["nft", "delete", "table", "netdev", &table]).await.map(|_| ())
 }
 
-/// Makes a router drop all IP packets, or ends that. Its links stay up, and it still answers ARP.
+/// Makes a router drop all IP packets, or stop dropping them if `is_silent` is false. The router's links stay up, and
+/// it still answers ARP.
 pub async fn silence(plan: &Plan, router: Machine, is_silent: bool) -> Result<()> {
     let chain =
         |hook| format!("chain {hook}s {{ type filter hook {hook} priority 0; policy drop; }};");
@@ -196,7 +198,7 @@ pub fn ensure_peers_routed(plan: &Plan) -> Result<()> {
 /// The table that [`block`] makes in the router, or in the bridge's namespace of a LAN.
 const BLOCK_TABLE: &str = "blocked";
 
-/// The table's family, and the namespaces that the traffic between directors passes.
+/// Where to block the traffic between directors: the nftables family, and the namespaces that this traffic crosses.
 fn block_places(plan: &Plan) -> (&'static str, Vec<String>) {
     match plan.topology {
         Topology::Lan | Topology::TwoRouters => ("netdev", vec![plan.switch()]),

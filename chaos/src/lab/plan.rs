@@ -94,7 +94,7 @@ pub fn backend(number: u8) -> Machine {
     Machine { kind: MachineKind::Backend, number }
 }
 
-/// A router. The clients are behind the first.
+/// The router with this number. The clients are behind router 1.
 pub fn router(number: u8) -> Machine {
     Machine { kind: MachineKind::Router, number }
 }
@@ -275,7 +275,8 @@ impl Plan {
         self.netns(router(1))
     }
 
-    /// The namespace of the bridge, or of the link between two sites. Without either, it is the first router's.
+    /// The namespace that holds the bridge or the link between two sites. If the lab has neither, returns the first
+    /// router's namespace.
     pub fn switch(&self) -> String {
         match self.topology {
             Topology::Bridge | Topology::Lan | Topology::TwoRouters | Topology::TwoSites => {

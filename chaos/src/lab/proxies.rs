@@ -132,7 +132,7 @@ pub async fn start(plan: &Plan, machine: Machine) -> Result<()> {
     let drain_timeout = format!("{DRAIN_TIMEOUT_MS}ms");
     let files = plan.dir().display().to_string();
     let mut argv = vec![program.as_str(), "run", "--state-dir", &state, "--user", USER];
-    // The older release of an upgrade test lacks this option.
+    // Pass `--files-dir` only if the proxy supports it, because an upgrade test starts with an older release.
     let help = tokio::process::Command::new(&program).args(["run", "--help"]).output().await?;
     if String::from_utf8_lossy(&help.stdout).contains("--files-dir") {
         argv.extend(["--files-dir", &files]);

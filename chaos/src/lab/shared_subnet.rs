@@ -44,8 +44,8 @@ pub async fn create(plan: &Plan) -> Result<()> {
 
 /// Connects a director to the subnet. Call this before starting its daemon, which reads its subnets at startup.
 pub async fn join(plan: &Plan, director: Machine) -> Result<()> {
-    // On a LAN, the machines' own subnet already contains the backends' additional addresses. A topology with several
-    // routers has no shared subnet.
+    // These topologies need no setup. On a LAN, the machines' own subnet already contains the backends' additional
+    // addresses, and a topology with several routers has no shared subnet.
     if plan.topology.is_lan() || plan.topology.is_fabric() {
         return Ok(());
     }

@@ -17,8 +17,8 @@ pub enum Sysctls {
 }
 
 impl Sysctls {
-    /// The arguments of `sysctl -w` for a namespace without links. They include the kernel's own defaults, because a
-    /// new namespace inherits these settings from the host.
+    /// The arguments of `sysctl -w` for a namespace that has no links yet. Even values that equal the kernel's defaults
+    /// are set, because a new namespace would otherwise inherit the host's values.
     pub fn settings(self) -> Vec<String> {
         let (filter, promote) = match self {
             Sysctls::Debian => (0, 0),

@@ -126,7 +126,7 @@ impl History {
                 (had != change.devices.contains(device)).then_some(change.at_ms)
             });
         let first = times.next()?;
-        // The changes of different routers are not ordered.
+        // Take the minimum and the maximum, because changes from different routers are not recorded in time order.
         Some(times.fold((first, first), |(first, last), at| (first.min(at), last.max(at))))
     }
 }

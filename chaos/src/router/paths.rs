@@ -22,7 +22,7 @@ pub type Paths = BTreeMap<u64, String>;
 pub struct Router {
     /// The prefix of the lab's namespaces.
     prefix: String,
-    /// Its own name, followed by the names of its leaves.
+    /// This router's name, followed by the names of its leaves.
     pub names: Vec<String>,
     /// Whether it finds directors by ARP and neighbour discovery instead of by routes.
     pub is_gateway: bool,
@@ -56,7 +56,8 @@ pub async fn query(router: &Router, interface: &str, flows: &[Flow]) -> Result<P
         paths.extend(query_kernel(&router.netns(leaf), DATA_INTERFACE, &through).await?);
     }
     paths.extend(probes::query(router, interface, &v6).await?);
-    // A leaf without a route to a director drops the packet, or returns it to the spine.
+    // Discard the paths that do not end at a director. A leaf without a route to a director drops the packet or returns
+    // it to the spine.
     paths.retain(|_, hop| hop != DATA_INTERFACE && !router.names.contains(hop));
     Ok(paths)
 }

@@ -35,7 +35,8 @@ pub const RULES: &str = "add table ip6 probes\n\
 /// Serializes queries, because the router records all probes in one set.
 static QUERY_LOCK: Mutex<()> = Mutex::const_new(());
 
-/// Identifies a probe by protocol and ports. A query has only one client.
+/// Identifies a probe by protocol and ports. The address is omitted, because all probes of a query come from one
+/// client.
 type Key = (String, u16, u16);
 
 /// Makes the client behind `interface` send a probe for each of its `flows`, and returns the director that the router
@@ -82,7 +83,8 @@ pub async fn query(router: &Router, interface: &str, flows: &[Flow]) -> Result<P
     })
     .await?;
     for leaf in router.names.iter().skip(1) {
-        // A distant leaf records its probes later, and a dead leaf never does.
+        // Poll, because probes take time to reach a distant leaf. Stop at a deadline, because a dead leaf never records
+        // them.
         let deadline = Instant::now() + 2 * ROUND_TRIP;
         let mut is_overdue = false;
         while !is_overdue && seen.values().any(|hop| hop == leaf) {

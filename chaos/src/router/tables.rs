@@ -14,8 +14,8 @@ impl Tables {
     pub fn set(&mut self, router: &str, destination: &str, mut hops: Interfaces) -> Interfaces {
         let routes = self.0.entry(destination.to_owned()).or_default();
         hops.retain(|hop| hop != crate::DATA_INTERFACE);
-        // If a leaf loses its last next hop, keep its previous hops. Their traffic still goes to that leaf until the
-        // spine stops using it.
+        // If a leaf loses its last next hop, keep its previous hops, because the traffic for those directors has not
+        // moved until the spine stops using the leaf.
         if router == "r1" || !hops.is_empty() {
             routes.insert(router.to_owned(), hops);
         }

@@ -64,7 +64,8 @@ impl Timers {
     pub fn stall_bound(self, step: StepName) -> Option<u64> {
         let has_no_outage = step.is_planned() || step == StepName::Reshuffle;
         let outage = if has_no_outage { 0 } else { self.routes_bound(step)? };
-        // A flooded director samples unknown packets, and so may drop the first packet of a connection that has moved.
+        // Allow one more retransmission during a flood. A flooded director queries its peers for only a sample of
+        // unknown packets, so it may drop the first packet of a connection that has moved.
         Some(stall_after(outage) + if step.floods().is_empty() { 0 } else { RETRY_MS })
     }
 }
@@ -89,7 +90,7 @@ pub fn net_stall(record: &Record, period: Range<u64>, now_ms: u64, pauses: &Paus
     net.max().unwrap_or(0)
 }
 
-/// A measurement with its bound. It is displayed as the bound, followed by `!` if that is exceeded.
+/// A measurement with its bound. It is displayed as the bound, followed by `!` if the measurement exceeds the bound.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Bounded {
     /// The measured time, after subtracting the machine's pauses.

@@ -267,7 +267,8 @@ impl LossRule {
 }
 
 impl PermittedLoss {
-    /// The loss in a row of the table, on the affected directors and without resets.
+    /// The permitted loss that the table of losses defines for `cause`. It applies only to the affected directors, and
+    /// permits no resets.
     fn of(cause: Cause) -> PermittedLoss {
         let row = cause.row();
         PermittedLoss { reason: row.reason, all: false, reset: false, one_in: row.one_in }

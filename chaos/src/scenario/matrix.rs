@@ -30,7 +30,7 @@ use crate::interrupt::{Outcome, run_interruptible};
 use crate::lab::{LabSpec, Plan, cluster, down};
 use crate::{doctor, files, html};
 
-/// The number of lost connections that are explained in the logs of a lab, and the time limit for each.
+/// The maximum number of lost connections per lab for which `holdfast explain` is run, and the timeout of each call.
 const EXPLAINED_LOSSES: usize = 5;
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -168,7 +168,7 @@ async fn explain_losses(plan: &Plan, report: &Report) {
         let args = ["explain", &client.to_string(), &vip.to_string()];
         let output = cluster::holdfast_within(plan, director, &args, EXPLAIN_TIMEOUT).await;
         let file = plan.dir().join(director.name()).join(format!("lost-{}.json", client.port()));
-        // The report is complete without these files.
+        // Ignore write errors, because the report is complete without these files.
         let _ = std::fs::write(file, output.unwrap_or_else(|error| format!("{error:#}\n")));
     }
 }

@@ -76,7 +76,8 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
         young: YoungLoad::for_demo(demo.young),
     };
     options.hooks.get_or_insert(crate::lab::Hooks::Mixed);
-    // Older releases and two of the modes need the topology with one router.
+    // The default demo uses two routers, unless it includes an older release or all forwarding modes. Older releases
+    // and two of the modes work only with one router.
     let is_default = demo.steps.is_empty() && !options.modes && options.older_bin_dir.is_none();
     if is_default || demo.steps.iter().any(|step| step.breaks_path()) {
         options.topology.get_or_insert(lab::Topology::TwoRouters);

@@ -8,14 +8,15 @@ use crate::workload::record::Record;
 /// The number of consecutive seconds for which a status may contradict the clients.
 const TOLERATED_S: usize = 5;
 
-/// A connection that takes longer to open has lost two SYNs, and counts as failed.
+/// A connection that takes longer than this to open has lost two SYNs, and counts as failed.
 const CONNECT_MS: u64 = 2_000;
 
 /// The kinds of outage that mean that clients' traffic fails. Other kinds name a failed part, such as a BGP session.
 const OF_CLIENTS: [&str; 4] =
     ["vip_undelivered", "lip_undelivered", "listener_unanswered", "drops"];
 
-/// Describes the first lasting contradiction in a period. The histories count from `began_ms`.
+/// Describes the first case in `period` in which a director's status contradicts the clients' experience for too long.
+/// The times in `histories` are relative to `began_ms`.
 pub fn contradiction(
     records: &[Record],
     histories: &[DirectorHistory],
@@ -34,7 +35,8 @@ pub fn contradiction(
         .any(|ms| (at_ms..at_ms + 1_000).contains(ms))
     {
         true => (!status.has_problem).then(|| "no problem while new connections failed".to_owned()),
-        // An outage is reported over a window, so it outlasts the failures.
+        // Accept a reported outage if connections failed at any time in the period. Directors detect outages over a
+        // time window, so they still report an outage after the failures have ended.
         false if failed.iter().any(|ms| period.contains(ms)) => None,
         false => status
             .outages

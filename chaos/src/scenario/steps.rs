@@ -202,7 +202,7 @@ impl StepName {
             StepName::KillInFragmentFlood => &[Fragment],
             StepName::KillInSynFlood => &[Syn],
             StepName::KillInUdpFlood => &[Udp],
-            // A smaller share of SYNs would not start the defence of every listener.
+            // Half of the packets are SYNs, because fewer would not trigger the flood defence of every listener.
             StepName::DrainInFloods => &[Syn, Ack, Syn, Reset, Syn, Fragment, Syn, Udp],
             _ => &[],
         }
@@ -268,7 +268,7 @@ impl StepName {
         ) || self.is_kill_daemon()
     }
 
-    /// Whether a redundant router or link fails, and no director.
+    /// Whether the step fails a redundant router or link while all directors keep running.
     pub fn breaks_path(self) -> bool {
         matches!(self, StepName::LoseRouter | StepName::LoseUplink | StepName::SilenceUplink)
     }

@@ -29,7 +29,7 @@ use crate::command::ip_batch;
 use crate::lab::families::SPARE_VIPS6;
 use crate::lab::plan::{Plan, SPARE_VIPS, client};
 
-/// The highest rate, in packets per second. One sender does not reach it.
+/// The highest permitted rate, in packets per second. It is more than one sender can achieve.
 const MAX_RATE: u32 = 2_000_000;
 /// The longest duration.
 pub const MAX_SECONDS: u32 = 120;
@@ -43,7 +43,7 @@ const SYN_OPTIONS: [u8; 12] = [2, 4, 0x05, 0xa0, 1, 1, 4, 2, 1, 3, 3, 7];
 
 /// The number of packets between two pauses.
 const BATCH_PACKETS: u32 = 16;
-/// A sender that was delayed makes up for at most this time, so that it sends no large burst.
+/// A sender that has fallen behind catches up by at most this much time, so that it sends no large burst.
 const MAX_BACKLOG: Duration = Duration::from_millis(50);
 
 /// The packets of a flood. Each has a random source address and port.
@@ -94,7 +94,7 @@ impl Flood {
         for ip in targets.iter().map(|(_, to)| to.ip()) {
             ensure!(vips.contains(&ip), "{ip} is not a VIP of this lab; its VIPs are {vips:?}");
         }
-        // Without these routes, the router would answer the replies with ICMP errors.
+        // Blackhole the replies to the forged sources, because the router would otherwise answer them with ICMP errors.
         let (v4, v6) = SOURCES;
         let routes = format!("route replace blackhole {v4}/15\nroute replace blackhole {v6}/48\n");
         ip_batch(Some(&plan.router()), &routes).await?;
@@ -182,7 +182,7 @@ fn write_packet(packet: &mut Vec<u8>, (kind, to): Target, random: &mut SmallRng)
                 ..Ipv4Header::new(len, 64, protocol, from.to_be_bytes(), to.octets())?
             };
             transport.update_checksum_ipv4(&ip, data)?;
-            // The kernel computes this header's checksum.
+            // Write the IPv4 header without computing its checksum, because the kernel fills that in.
             ip.write_raw(packet)?;
         }
         IpAddr::V6(to) => {

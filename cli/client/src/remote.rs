@@ -25,7 +25,8 @@ const STAGGER: Duration = Duration::from_millis(250);
 /// The time limit for a connection and its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A director whose machine dies during a request is given up after three unanswered probes at this interval.
+/// The interval of TCP keepalive probes. If a director's machine dies during a request, the connection fails after
+/// three unanswered probes.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 
 /// The directors of one cluster.
@@ -106,7 +107,8 @@ impl Directors {
             SockRef::from(&stream).set_tcp_keepalive(&probes.with_retries(3))?;
             let name = ServerName::from(stream.peer_addr()?.ip());
             let stream = connector.connect(name, stream).await?;
-            // A director's endpoint for proxies has a valid certificate too, but negotiates no ALPN protocol.
+            // Require an ALPN protocol, to detect a connection to the wrong port. A director's endpoint for proxies
+            // also has a valid certificate, but negotiates no ALPN protocol.
             match stream.get_ref().1.alpn_protocol() {
                 Some(_) => Ok(stream),
                 None => Err(io::Error::other(
@@ -122,8 +124,8 @@ impl Directors {
         }
     }
 
-    /// Connects to the first director that completes a handshake, and returns its index. A daemon that hangs completes
-    /// none. The directors in `except` are not tried.
+    /// Connects to the first director that completes a TLS handshake, and returns its index. Waiting for the handshake
+    /// skips daemons that hang. The directors in `except` are not tried.
     pub async fn connect(
         &self,
         except: &[usize],

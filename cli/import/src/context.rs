@@ -22,7 +22,8 @@ const MAX_WORDS: usize = 1_000;
 const MAX_STATEMENT_BYTES: usize = 64 << 10;
 /// The budget: the maximum number of words, plus the items to which references and ranges expand.
 const MAX_ITEMS: usize = 2_000_000;
-/// The cost of a statement in addition to its words, because it may cause a note.
+/// The budget cost of a statement, on top of the cost of its words. It accounts for the note that the statement may
+/// cause.
 const STATEMENT_ITEMS: usize = 4;
 /// Spelling suggestions stop after this many notes, because each suggestion compares many words.
 const MAX_SUGGESTIONS: usize = 500;
@@ -184,7 +185,8 @@ impl<'a> Context<'a> {
         let mut sources = Vec::new();
         let found = self.files.find(statement.take(index), &self.names[beside]);
         for name in found.unwrap_or_else(|mut reason| {
-            // The source program supports more wildcards, so it may find files with such a pattern.
+            // Treat a pattern with unsupported wildcards as unreadable instead of empty, because the source program may
+            // find files that match it.
             if reason == NO_MATCH && statement.word(index).contains(['?', '[', '{', '\\']) {
                 reason = "the only supported wildcard is `*`".to_owned();
             }

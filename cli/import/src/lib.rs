@@ -149,7 +149,8 @@ pub struct Imported {
     pub text: String,
 }
 
-/// Translates the file `name` with contents `bytes`. The notes are returned even with an error, which they may explain.
+/// Translates the file `name` with contents `bytes`. The notes are returned even if the import fails, because they may
+/// explain the error.
 pub fn import(
     name: &str,
     bytes: &[u8],

@@ -162,8 +162,8 @@ impl Service {
     /// uses the header's last address even if that is a trusted proxy. Returns false if a listener cannot do the same.
     pub fn trust(&mut self, mut proxies: Vec<Prefix>, header: &str, takes_last: bool) -> bool {
         let is_list = header.eq_ignore_ascii_case("x-forwarded-for");
-        // Holdfast's proxies read the list backwards and skip trusted addresses. If every address is trusted, they
-        // would reach the items that the client has written.
+        // Holdfast's proxies read `X-Forwarded-For` from the end and skip trusted addresses. If all addresses are
+        // trusted, they would use an entry that the client wrote, so the client could forge its address.
         let is_forgeable = is_list && takes_last && proxies.iter().any(|p| p.length() == 0);
         proxies.sort_unstable();
         proxies.dedup();
@@ -336,7 +336,7 @@ pub fn check_count(count: u32) -> u8 {
     u8::try_from(count).unwrap_or(u8::MAX)
 }
 
-// The reasons in the notes that several readers write.
+// Texts that several readers use as the reason in their notes.
 pub const IDLE_REASON: &str = "became `idle-timeout`, after which an idle TCP connection is probed, \
     and is kept if both ends respond";
 pub const CONNECT_REASON: &str =
@@ -369,9 +369,9 @@ pub const KEEP_ALIVE_REASON: &str =
     "proxies keep connections open for `idle-timeout`, and reuse those to servers";
 pub const DENIED_REASON: &str = "a listener tests only the client's address, so it denies every client that this \
     may refuse; correct `allow` and `deny`";
-/// The cause of a closure for a setting that is neither translated nor known to be harmless.
+/// The reason given for closing listeners or rules when a setting is neither translated nor known to be harmless.
 pub const UNKNOWN_CAUSE: &str = "may decide which clients reach which servers";
-/// The cause of a closure for a part of a health check.
+/// The reason given for closing listeners or rules when a part of a health check is not translated.
 pub const CHECK_CAUSE: &str =
     "the imported check lacks this, and might pass on servers that the original excludes";
 pub const TLS_REASON: &str =

@@ -60,7 +60,7 @@ pub enum Message {
     Scheduling(SchedulingMessage),
     /// The ID of a claim, its cookie's fingerprint, and the vote.
     Vote(u64, u64, Vote),
-    /// Asks for the recipient's claims of cookies.
+    /// Requests a copy of the recipient's ledger of claimed SYN cookies.
     GetLedger,
     /// The reply to `GetLedger`.
     Ledger(LedgerCopy),
@@ -122,7 +122,7 @@ impl Message {
         }
     }
 
-    /// The encoded size of a message of the store, a registration or a query. Other messages count as 0.
+    /// The encoded size of this message if it belongs to the store, to a registration or to a query. Otherwise 0.
     pub fn session_bytes(&self) -> usize {
         match self {
             Message::Store(StoreMessage::Message(_, bytes)) => bytes.len(),

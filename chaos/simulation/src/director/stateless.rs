@@ -19,7 +19,8 @@ pub struct StatelessSyns {
 }
 
 impl StatelessSyns {
-    /// With `assumes_heavy_flood`, the program issues all cookies. Simulating such a flood would take too long.
+    /// If `assumes_heavy_flood` is set, the XDP program issues all cookies, as it would in a heavy flood. Simulating
+    /// the packets of a heavy flood would take too long.
     pub fn new(assumes_heavy_flood: bool) -> StatelessSyns {
         StatelessSyns { core: None, assumes_heavy_flood }
     }

@@ -20,7 +20,8 @@ impl Plan {
         };
         self.replays = rng.chance(2, 3);
         if self.syn_cookies == SynCookies::Auto && self.format >= Format::NINTH {
-            // Few seeds have a listener that can forward SYNs by a hash alone, so those seeds get additional floods.
+            // Add extra floods if the listener can forward SYNs by a hash alone, because few seeds have such a
+            // listener.
             if self.forwarding.mode != ForwardingMode::FullNat
                 && self.scheduling == Scheduling::default()
                 && self.lan.is_none()
@@ -33,8 +34,8 @@ impl Plan {
                     fault: Fault::Flood(0),
                 });
             }
-            // Each director's SYN rate is only slightly above the threshold of its flood defence, so the directors
-            // start their defences at different times.
+            // Keep each director's SYN rate only slightly above the threshold of its flood defence, so that the
+            // directors start defending at different times.
             for planned in &mut self.faults {
                 if let Fault::Flood(interval_us) = &mut planned.fault {
                     *interval_us = S / (rng.between(550, 900) * u64::from(self.directors));

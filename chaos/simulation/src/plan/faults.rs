@@ -14,7 +14,7 @@ pub enum Fault {
     Kill(u32),
     /// The machine dies without warning, and unsynced writes are lost.
     Crash(u32),
-    /// A snapshot of the disk is taken. When the fault ends, the disk returns to it if the machine is off.
+    /// Takes a snapshot of the disk. If the machine is off when the fault ends, the disk is reverted to the snapshot.
     Revert(u32),
     /// The daemon is paused until the fault ends.
     Freeze(u32),
@@ -96,9 +96,9 @@ pub enum Fault {
 /// The packets of a [`Fault::StrayFlood`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stray {
-    /// ACKs with random numbers.
+    /// ACKs with random sequence numbers.
     Acks,
-    /// Resets with random numbers.
+    /// Resets with random sequence numbers.
     Resets,
     /// UDP datagrams that no backend answers.
     Datagrams,

@@ -1,4 +1,4 @@
-//! Draws runs in LAN mode. Their faults follow one another, so each is a single failure.
+//! Draws runs in LAN mode. The faults of these runs do not overlap, so there is only one failure at a time.
 
 use super::{Fault, MS, Plan, PlannedFault, S, forwarding};
 use crate::rng::Rng;
@@ -84,7 +84,8 @@ impl Plan {
         };
         self.faults.push(PlannedFault { at_us, until_us: at_us + duration_us, fault });
         if self.directors == 2 && duration_us > 4 * S {
-            // The operators change the configuration before and after the take-overs, on either side.
+            // Interleave configuration changes with the take-overs, so that either director may accept a change before
+            // or after a take-over.
             for step in 0..5 {
                 let at_us = at_us + 2 * S + step * (duration_us - 2 * S) / 5;
                 let fault = match step {

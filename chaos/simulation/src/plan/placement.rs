@@ -48,7 +48,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// The faults with which these directors fail together.
+    /// Returns the faults that make all of `directors` fail together in this way.
     pub fn of(self, directors: Vec<u32>) -> Vec<Fault> {
         match self {
             Failure::Kill => directors.into_iter().map(Fault::Kill).collect(),
@@ -89,7 +89,8 @@ impl Plan {
         };
         plan = plan.with_mild_faults().with_harsh_faults();
         if is_upgraded {
-            // The upgrade ends early, so that the shards are placed while clients are active.
+            // Finish the rolling upgrade early, so that clients are still active when the upgraded cluster places its
+            // shards.
             plan.format = Format::EIGHTH;
             plan.faults.extend(upgrade::rolling(&Plan { heal_us: 30 * S, ..plan.clone() }, rng));
         }
@@ -106,7 +107,7 @@ impl Plan {
         plan.with_drawn_traffic()
     }
 
-    /// Places this many shards. `domains` has the failure domains of the first directors.
+    /// Enables placement, with `shards` shards. `domains` lists the failure domains of directors 1, 2 and so on.
     #[must_use]
     pub fn placing(self, shards: u16, copies: SessionCopies, domains: &[u32]) -> Plan {
         Plan { shards, placement: Some(Placement { copies, domains: domains.to_vec() }), ..self }

@@ -90,7 +90,7 @@ impl World {
         self.queue.after(interval_us, Event::Attack(n));
     }
 
-    /// A stray packet, or else a SYN, from a random address.
+    /// Builds a flood packet from a random address. The packet is of the kind `stray`, or a SYN if `stray` is `None`.
     fn flood(&mut self, stray: Option<Stray>) -> Vec<u8> {
         let rng = &mut self.attackers.rng;
         let canonical_address = Ipv4Addr::from_bits(100 << 24 | rng.below(1 << 24) as u32);

@@ -51,7 +51,8 @@ impl Calm {
                 | Fault::FailInMove(Failure::Partition)
                 | Fault::FailReplicas(_, Failure::Partition)
                 | Fault::StallStream(..) => network.push(whole),
-                // The victims are selected during the run, so each counts as a separate director with a made-up ID.
+                // The failing directors are not known until the run selects them, so give each outage a distinct dummy
+                // director ID.
                 Fault::FailInMove(_) | Fault::FailReplicas(..) => {
                     let count =
                         if let Fault::FailReplicas(count, _) = planned.fault { count } else { 1 };
@@ -60,7 +61,7 @@ impl Calm {
                     }
                     unsettled.push(whole);
                 }
-                // The other director restarts when it learns of the take-over.
+                // Count a take-over as an outage of the other director, which restarts when it learns of the take-over.
                 Fault::TakeOver(id) => {
                     let whole = planned.at_us..planned.at_us + 4 * SETTLE_US;
                     unsettled.push(whole.clone());

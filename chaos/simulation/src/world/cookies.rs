@@ -31,7 +31,7 @@ const RECOVERY_US: u64 = 5_000_000;
 pub(super) struct Cookies {
     /// The cookie for each client socket and initial sequence number.
     accepted: BTreeMap<(FlowId, u32), u32>,
-    /// For each client socket and cookie, the time in microseconds and the issuer.
+    /// For each client socket and cookie, the time of issue in microseconds and the issuing director.
     issued: BTreeMap<(FlowId, u32), (u64, u32)>,
     /// The directors that have claimed the cookie of each socket's latest connection, and were not refused.
     claimants: BTreeSet<(FlowId, u32)>,
@@ -86,7 +86,8 @@ impl World {
         }
     }
 
-    /// Whether a client waits for a greeting with an unclaimed cookie, whose issuer died before its last probe.
+    /// Whether a client waits for a greeting in vain: no director has claimed its cookie, and the cookie's issuer died
+    /// before it had finished probing the client.
     pub(super) fn is_cookie_lost(&self, flow: FlowId) -> bool {
         let cookie = self.oracle.latest(flow).and_then(|isn| self.cookies.of(flow, isn));
         let issued = cookie.and_then(|cookie| self.cookies.issued.get(&(flow, cookie)));
@@ -97,7 +98,8 @@ impl World {
             && self.cookies.claimants.iter().all(|(other, _)| *other != flow)
     }
 
-    /// If a director has generated `packet` as the SYN of a client that has accepted a cookie, returns the client's SYN.
+    /// Reconstructs the client's original SYN, if `packet` is the SYN that a director generated for the backend after
+    /// the client had accepted a cookie.
     pub(super) fn syn_of_cookie(&self, packet: &[u8], client: Option<FlowId>) -> Option<Vec<u8>> {
         let Fingerprint::Segment(seq, ..) = fingerprint(packet) else { return None };
         let flow = client.filter(|_| frame::is_syn(packet))?;
@@ -117,7 +119,8 @@ impl World {
                 self.cookies.undecided.insert((cookie, id));
             }
             ClaimStep::Refused => {
-                // A director's own ledger refuses a replay without sending a claim.
+                // Ignore the refusal unless a claim was sent. A director's own ledger can refuse a replayed cookie
+                // without sending a claim.
                 let was_sent = self.cookies.undecided.remove(&(cookie, id));
                 if was_sent {
                     self.cookies.claimants.remove(&(flow, id));

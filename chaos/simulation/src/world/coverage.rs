@@ -166,7 +166,7 @@ pub enum CoveragePoint {
     PairTakeOver,
     /// The revisions that a take-over had superseded were added to the history.
     RevisionSuperseded,
-    /// A flood switched SYN cookies on, and a client accepted one.
+    /// A flood switched SYN cookies on, and a client accepted a cookie.
     CookieInFlood,
     /// The arbiters refused the claim of a SYN cookie that another director had claimed.
     CookieRefused,
@@ -190,7 +190,7 @@ pub enum CoveragePoint {
     CopiesLowered,
     /// A shard was placed on more directors.
     CopiesRaised,
-    /// A director failed less than a second after a move had begun in which it took part.
+    /// A director that took part in a replica's move failed within a second of the start of the move.
     FailureInMove,
     /// Most of a placed shard's voters were dead.
     ShardWithoutMajority,
@@ -338,7 +338,8 @@ impl CoveragePoint {
 /// With at least this many seeds, the rare coverage points are required too.
 const RARE_SEEDS: u64 = 10_000;
 
-/// Fewer seeds than this miss some required points by chance, and may miss a tenth of them.
+/// The number of seeds that must together reach every required coverage point. Fewer seeds miss some points by chance,
+/// so they are allowed to miss a tenth of the points.
 const COMPLETE_SEEDS: u64 = 300;
 
 /// How often each coverage point was reached.

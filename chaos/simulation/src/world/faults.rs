@@ -313,8 +313,8 @@ impl World {
         self.thaw(id);
     }
 
-    /// Submits an operator's command through any serving director. On a LAN, it goes to every leader instead, so that
-    /// both sides of a split pair are changed.
+    /// Submits an operator's command through any serving director. In LAN mode, submits it to every leader of the
+    /// control group instead, so that both directors of a partitioned pair apply it.
     fn submit_command(&mut self, command: impl Fn(u64) -> ControlCommand) {
         let now_us = self.queue.now_us();
         let is_lan = self.plan.lan.is_some();
@@ -358,7 +358,7 @@ impl World {
         if self.plan.format < Format::SEVENTH {
             return self.configure();
         }
-        // The command repeats the earlier drains, because their commands may have been lost.
+        // Include all backends that were drained earlier, because the commands for those drains may have been lost.
         let drain = BackendAdjustment { draining: Some(true), ..Default::default() };
         let GroupSpec { name: group, backends, .. } =
             cluster::spec(&self.plan, &self.draining).groups.remove(0);

@@ -1,4 +1,5 @@
-//! Checks the promises of LAN mode: short gaps, and one holder for each address and one configuration after healing.
+//! Checks the guarantees of LAN mode. An address may be unreachable only briefly. After the faults have healed, each
+//! address must have one holder, and all directors must have the same configuration.
 
 use std::net::IpAddr;
 
@@ -19,7 +20,8 @@ impl World {
         self.directors[id as usize - 1].is_running() && self.lan.is_intact(id)
     }
 
-    /// Checks that each address soon reaches a working director, if such a director offers to hold it.
+    /// Checks that the traffic for each address reaches a working director within `MAX_GAP_US`, provided that a working
+    /// director offers to hold the address.
     pub(super) fn check_gaps(&mut self) {
         let now_us = self.queue.now_us();
         for address in self.lan_addresses().collect::<Vec<_>>() {

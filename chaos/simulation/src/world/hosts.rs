@@ -272,7 +272,8 @@ impl World {
         if !matches!(event.kind, EventKind::Delivered { .. }) {
             self.record_event(flow, TraceEvent::Endpoint(location, format!("{:?}", event.kind)));
         }
-        // During a SYN flood, modes other than full NAT forward a flood's ACKs by the hash.
+        // Ignore an attacker's packets that reach a backend. During a SYN flood, all modes except full NAT forward ACKs
+        // by hash, including the attacker's ACKs.
         let is_stray = matches!(event.kind, EventKind::Misrouted(_))
             && cluster::is_attacker(forwarding::canonical_ip(event.remote.ip()));
         if is_stray || self.attackers.caused(&event.kind) {
@@ -321,7 +322,8 @@ impl World {
             return;
         }
         if !event.kind.is_fault() {
-            // A client with the whole response loses nothing by a reset, but its backend may still await an ACK.
+            // A reset does not harm a client that has the whole response. Record it anyway, because the backend may
+            // still await an ACK and report a loss later.
             if let (Location::Client(_), EventKind::Reset { .. }, Some(flow)) =
                 (location, &event.kind, flow)
             {

@@ -1,5 +1,6 @@
-//! Simulates the LAN of a cluster in LAN mode: its links, the hosts' neighbour caches, and each director's LAN thread
-//! around the product's own state machine. [`super::router`] only stores the directors' offers in this mode.
+//! Simulates the LAN of a cluster in LAN mode: its links, the hosts' neighbour caches, and each director's LAN thread,
+//! which runs the product's own state machine. In this mode, [`super::router`] only records which addresses each
+//! director offers to hold.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -111,7 +112,7 @@ impl World {
         }
     }
 
-    /// Schedules a step of a LAN thread, in place of the step that is scheduled.
+    /// Schedules the next step of a LAN thread, replacing any step that is already scheduled.
     pub(super) fn wake_lan_thread(&mut self, id: u32, after_us: u64) {
         if let Some(thread) = self.lan.threads.get_mut(&id) {
             thread.step_us = self.queue.now_us() + after_us;

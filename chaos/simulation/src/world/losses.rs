@@ -204,8 +204,8 @@ impl LossTracker {
         // connection continues.
         let min_us = if loss == Loss::Reset { idle_us } else { 0 };
         let unserved = since_us.filter(|since| *since < min_us + 2 * RETRY_US);
-        // A reset is wrong only if a backend has completed the handshake. Otherwise the half-open session may have been
-        // evicted, and witnesses that have recovered are right to deny it.
+        // Dropped packets cannot justify a reset once a backend has completed the handshake. Before then, the half-open
+        // session may have been evicted, so the witnesses may rightly report that it does not exist.
         let is_wrong_reset = loss == Loss::Reset && self.accepted.contains(&flow);
         let recent = |(at, _): &&(u64, Cause)| now_us - at < 2 * RETRY_US && !is_wrong_reset;
         let unanswered = self.unanswered.get(&flow).filter(recent);
@@ -213,7 +213,8 @@ impl LossTracker {
         let cause = cause.or(unserved.map(|_| Cause::Unserved));
         let cause = cause.or(unanswered.map(|(_, cause)| *cause));
         let cause = cause.filter(|_| loss != Loss::Reset || !known);
-        // An evicted session stays lost if its backend was reset before it received the client's ACK.
+        // Permit the loss of an evicted session whose backend never completed the handshake. If the backend was reset
+        // before the client's ACK arrived, the connection cannot recover.
         let is_evicted = self.evicted.contains(&flow) && !self.accepted.contains(&flow);
         let Some(cause) = cause.or(is_evicted.then_some(Cause::Flooded)) else {
             return false;

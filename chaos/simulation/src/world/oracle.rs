@@ -158,8 +158,8 @@ impl Oracle {
         !from.is_empty()
     }
 
-    /// Records that the segment `seq` has completed a backend's handshake, and returns the number of such handshakes of
-    /// its opening. With a SYN cookie, the first one determines the opening's backend.
+    /// Records that the segment `seq` has completed a backend's handshake, and returns how many backend handshakes the
+    /// segment's opening has completed. If the opening used a SYN cookie, the first handshake determines its backend.
     pub(super) fn connected(&mut self, flow: FlowId, seq: u32, (backend, side): (u32, u64)) -> u32 {
         let Some((at, _)) = self.opening(flow, seq) else { return 0 };
         let opening = &mut self.openings.entry(flow).or_default()[at];
@@ -383,7 +383,8 @@ impl World {
         let Some(before) = before else {
             // A packet that a director generates itself, such as a reset, carries no data and has neither SYN nor FIN.
             let needs_original = match fingerprint(packet) {
-                // The exception is the repeated SYN that probes the backend of an evicted session.
+                // As an exception, a director may repeat a SYN that was forwarded earlier, to probe the backend of an
+                // evicted session.
                 Fingerprint::Segment(seq, _, _, [])
                     if frame::is_syn(packet) && !sent.was_parked =>
                 {

@@ -58,7 +58,7 @@ impl World {
         compare(&a.3, &b.3) == Continuity::Intact
     }
 
-    /// Makes a director discard its control log if a majority has another history.
+    /// Makes a director discard its control log if that log has diverged from the logs of a majority.
     pub(super) fn audit_log(&mut self, id: u32) {
         let (now_us, members) = (self.queue.now_us(), self.plan.directors);
         let mut read = |other| {
@@ -80,7 +80,7 @@ impl World {
         }
     }
 
-    /// Lets the other director archive the superseded revisions of this one.
+    /// Makes the other director of the pair archive the superseded revisions of director `id`.
     pub(super) fn archive_superseded(&mut self, id: u32) {
         let lost = self.director(id).process.as_ref().map(|p| p.store.superseded.clone());
         let Some(lost) = lost.filter(|lost| !lost.is_empty()) else { return };

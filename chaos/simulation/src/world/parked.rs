@@ -45,7 +45,8 @@ fn is_rewrite_of(
     };
     let (added, subtracted) = (new_seq.wrapping_sub(*seq), ack.wrapping_sub(*new_ack));
     if Flags(*flags).has(Flags::SYN) {
-        // With a cookie, a SYN becomes a SYN-ACK, and the backend's SYN-ACK becomes a probe or a window update.
+        // With SYN cookies, the outgoing packet can be of a different kind. A director answers the client's SYN with a
+        // SYN-ACK, and turns the backend's SYN-ACK into a probe or a window update.
         let is_cookie = match Flags(*flags).has(Flags::ACK) {
             false => {
                 returns
@@ -94,7 +95,7 @@ impl ParkedPackets {
         ParkedPackets { header, ..ParkedPackets::default() }
     }
 
-    /// Records a number that directors may add to a backend's sequence numbers.
+    /// Records an offset that directors may add to a backend's sequence numbers.
     pub(super) fn add_splice(&mut self, difference: u32) {
         self.splices.insert(difference);
     }

@@ -232,7 +232,8 @@ impl Peers {
     /// Sends a message. Returns the message with its arrival time, or `None` if the message is queued or lost.
     pub fn send(&mut self, now_us: u64, from: u32, to: u32, message: Message) -> Option<InFlight> {
         let mut delay = self.rng.between(self.delay_us.0, self.delay_us.1);
-        // QUIC retransmits a lost packet after a round trip and the delay of an acknowledgement.
+        // Model each packet loss as a delay, because QUIC retransmits the packet after one round trip plus the ACK
+        // delay.
         while self.lost > 0 && self.rng.chance(self.lost.into(), MILLION) {
             delay += 2 * self.delay_us.1 + 25_000;
         }

@@ -14,10 +14,10 @@ use crate::endpoint::dialogue::Head;
 /// The first bytes of a payload.
 type Sample = u128;
 
-/// The clients for which backends have sent their data.
+/// Tracks the client for which each backend payload is intended.
 #[derive(Default)]
 pub(super) struct Privacy {
-    /// The client of each TCP connection, by its backend and its remote socket there.
+    /// The client of each TCP connection, keyed by the backend and the remote socket that the backend sees.
     accepted: BTreeMap<(u32, SocketAddr), FlowId>,
     sent: BTreeSet<(Sample, FlowId)>,
 }

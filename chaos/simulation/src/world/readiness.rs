@@ -56,7 +56,8 @@ impl World {
         }
     }
 
-    /// With direct server return, a UDP flow stays half-open until its second datagram, although its client has a reply.
+    /// Treats the half-open UDP flows of flooded directors as if they had only just connected. With direct server
+    /// return, a UDP flow stays half-open until its second datagram, even if its client already has a reply.
     fn note_unconfirmed_flows(&mut self) {
         let now_us = self.queue.now_us();
         for director in &self.directors {
@@ -112,8 +113,9 @@ impl World {
                 let is_fresh = record.idle_ms() < record.idle_limit_ms() / 2;
                 let client = record.key.source();
                 let flow = forwarding::encode_socket(client);
-                // A director outside the shard fetches the session, so two replicas must have it. Fewer may be running,
-                // because replicas can die after the flush.
+                // A joining director that is outside the shard fetches the session on demand, so it is enough that two
+                // replicas have it. Accept one replica if no other is running, because replicas can die after the
+                // flush.
                 let has =
                     |p: &Process| !matches!(p.table.find(&record.key), SessionLookup::NotFound);
                 let replicas =
@@ -124,7 +126,8 @@ impl World {
                             && replicas().filter(|(_, p)| has(p)).count()
                                 >= replicas().count().clamp(1, 2)
                 };
-                // A flooded director does not flush half-open sessions.
+                // Exempt a flooded director's sessions that connected only recently. They may have been half-open
+                // during the flush, and a flooded director does not flush half-open sessions.
                 let connected_late = |at_us: &u64| now_us - at_us < older_ms * 1_000;
                 let was_exempt = Cause::Unflushed.applies_if(process.table.is_flooded())
                     && self.losses.connected_us.get(&flow).is_some_and(connected_late);

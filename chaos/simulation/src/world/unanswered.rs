@@ -15,7 +15,8 @@ impl World {
     pub(super) fn note_unknown(&mut self, flow: FlowId, packet: &[u8]) {
         if self.may_be_evicted(flow, packet) && self.witnesses_are_flooded() {
             self.losses.flooded(flow, self.queue.now_us());
-            // With direct server return, no packet of the backend reveals the eviction.
+            // With direct server return, record the eviction here, because the backend's packets bypass the directors
+            // and cannot reveal it.
             if self.plan.forwarding.mode.is_direct() && !self.is_known(flow) {
                 self.losses.evicted.insert(flow);
             }

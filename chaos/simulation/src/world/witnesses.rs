@@ -47,7 +47,8 @@ impl World {
                 continue;
             };
             let flow = forwarding::encode_socket(record.key.source());
-            // The owner may have died before it registered the SYN-ACK that its client has received.
+            // Also consult the client's own state, because the owner may have forwarded the SYN-ACK and died before it
+            // updated the witness's record.
             let connected = may_be_connected(&record)
                 || established.iter().any(|(_, socket)| *socket == record.key.source());
             let open =

@@ -1,4 +1,4 @@
-//! Measures how many sessions each director keeps, and how much it receives about them.
+//! Measures how many sessions each director keeps, and how many records and bytes it receives for them.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

@@ -136,8 +136,8 @@ fn connections_survive_long_disk_stall() {
     assert_no_loss(12 * S, None, |plan| (1..=plan.directors).map(Fault::StallDisk).collect());
 }
 
-/// The faults begin in an idle cluster, after its start and the spreading of its leaders have ended. The first clients
-/// arrive during the faults.
+/// The faults begin when the cluster is idle: it has started, and has spread its Raft leaders over the directors. The
+/// first clients arrive during the faults.
 #[test]
 fn quiescent_cluster_survives_faults() {
     use Fault::{Crash, CutLink, Freeze, Kill, OneWay, Partition, StallDisk, StallStream};

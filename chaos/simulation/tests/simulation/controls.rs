@@ -227,11 +227,12 @@ fn without_failure_domains_a_rack_takes_a_whole_shard_with_it() {
     });
 }
 
-/// Director 1 loses power twice while the other directors cannot elect a leader. It then opens sessions without knowing
-/// those that the others still forward from its LIP.
+/// Director 1 loses power twice while the other directors cannot elect a leader. It then opens new sessions on its LIP,
+/// unaware of the older sessions on that LIP that the other directors still forward.
 #[test]
 fn without_port_ledger_clients_receive_foreign_data() {
-    // Without the ledger, a run can also end earlier, with the reset of an older connection.
+    // Only one of the runs without the ledger has to break `OwnData`, because a run can fail earlier, when an older
+    // connection is reset.
     let plan = |seed| {
         let plan = Plan::scheduled(seed, 3, 900, 6_000..28_000)
             .during(12_000..28_000, Fault::CutLink(2, 3))

@@ -6,7 +6,7 @@ use holdfast_simulation::plan::{Fault, Plan};
 use holdfast_simulation::rng::Rng;
 use holdfast_simulation::run;
 
-/// Cuts the links that the bits of each graph select, with BGP and on a LAN.
+/// Runs each graph with BGP and in LAN mode. A graph is a bit mask of the links to cut.
 fn check(directors: u32, graphs: impl Iterator<Item = u64>) {
     for graph in graphs {
         let links = (1..=directors)

@@ -87,8 +87,8 @@ fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
 #[test]
 fn handshakes_survive_the_switch_to_cookies() {
     schedule_seeds(9, |seed| {
-        // With three directors, each is an arbiter of every cookie, so its own ledger refuses most duplicate claims
-        // before they are sent. Peers refuse only simultaneous claims. The last seed therefore uses five directors.
+        // The last seed uses five directors in order to reach `CookieRefused`. With three, every director is an arbiter
+        // of every cookie, so its own ledger refuses most duplicate claims before any peer sees them.
         let (directors, interval_us) = if seed <= 8 { (3, 500) } else { (5, 250) };
         Plan::scheduled(seed, directors, 150, 13_000..17_000)
             .during(13_000..16_000, Fault::Flood(interval_us))
@@ -98,7 +98,8 @@ fn handshakes_survive_the_switch_to_cookies() {
     .reach(&[CoveragePoint::CookieInFlood, CoveragePoint::CookieRefused]);
 }
 
-/// Clients waited for ever after a lost ACK, and after a crowded waiting room had dropped their ACK.
+/// A client waited for the server's greeting for ever if its ACK was lost, or was dropped because too many packets were
+/// parked.
 #[test]
 fn servers_that_speak_first_reach_clients_with_cookies() {
     schedule_seeds(8, |seed| {
@@ -203,7 +204,7 @@ fn stale_record_does_not_capture_new_connection_on_same_port() {
 /// failure, the ACK was always dropped, because it acknowledged more data than the half-open record had seen.
 #[test]
 fn ack_reaches_only_the_backend_that_the_client_chose() {
-    // Only a few runs reach `HalfOpenRecordBehind`.
+    // Use many seeds, because only a few runs reach `HalfOpenRecordBehind`.
     schedule_seeds(24, Plan::split_syns)
         .reach(&[CoveragePoint::WrongDuplicate, CoveragePoint::HalfOpenRecordBehind]);
 }
@@ -443,7 +444,8 @@ fn take_over_supersedes_the_revision_of_the_isolated_voter() {
     schedule(|seed| {
         let lan = Some(Wiring { two_interfaces: false, shared_peer_link: true });
         let mut plan = Plan { lan, ..Plan::scheduled(seed, 2, 30, 5_000..30_000) };
-        // Either director may be the voter at first, so the first take-over decides that.
+        // Take over twice, because either director may be the voter at first. The first take-over makes director 1 the
+        // voter, so the second is certain to supersede an isolated voter.
         for (isolated, ms) in [(2, 8_000), (1, 19_000)] {
             plan = plan
                 .during(ms..ms + 6_000, Fault::Link(isolated, Interface::First, LinkFailure::Down))

@@ -74,7 +74,8 @@ fn cookie_sessions_carry_more_than_4_gib() {
     for (client_address, families) in
         [(ClientAddress::None, (V4, V4)), (ClientAddress::ProxyV2, (V6, V4))]
     {
-        // The transfers wrap within seconds, so the endpoints would accept a replay as new data.
+        // Disable replays, because the sequence numbers wrap within seconds, and the endpoints would then accept a
+        // replayed segment as new data.
         let adjust = |plan: Plan| Plan { replays: false, ..plan.with_cookies() };
         transfers_complete_with(ForwardingMode::FullNat, client_address, &[families], adjust);
     }

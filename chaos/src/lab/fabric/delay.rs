@@ -1,4 +1,5 @@
-//! Delays the frames of the link between two sites. A process copies them, because many kernels lack netem.
+//! Delays the frames on the link between two sites. A user-space process holds and forwards the frames, because many
+//! kernels lack netem.
 
 use std::collections::VecDeque;
 use std::os::fd::AsRawFd;
@@ -17,16 +18,17 @@ use crate::lab::spawn::{Priority, spawn};
 /// The round trip between the sites.
 pub const ROUND_TRIP: Duration = Duration::from_millis(30);
 
-/// The interfaces between which the process copies.
+/// The two interfaces between which the delaying process copies frames.
 const PORTS: [&str; 2] = ["east", "west"];
 
-/// The interval between batches. Waking for each frame would take the processors from the directors.
+/// The interval at which frames are copied in batches. Waking for each frame would take too much CPU time from the
+/// directors.
 const TICK: Duration = Duration::from_millis(1);
 
 /// The most frames in flight.
 const CAPACITY: usize = 16_384;
 
-/// Connects two interfaces through the process.
+/// Connects two interfaces through the delaying process, and starts that process.
 pub(super) async fn connect(plan: &Plan, ends: [End<'_>; 2]) -> Result<()> {
     let (switch, program) = (plan.switch(), std::env::current_exe()?.display().to_string());
     for (end, port) in ends.into_iter().zip(PORTS) {
@@ -57,7 +59,7 @@ pub fn main() -> Result<()> {
                 }
             }
         }
-        // A frame waits for half a tick at each end.
+        // Send frames one tick early, because batching adds half a tick on average both to receiving and to sending.
         let due = frames.partition_point(|(received, ..)| *received + ROUND_TRIP / 2 <= now + TICK);
         for (_, to, frame) in frames.drain(..due) {
             if let Err(error) = send(to, &frame, MsgFlags::empty()) {

@@ -28,7 +28,7 @@ pub struct Uplink {
 }
 
 impl Uplink {
-    /// The director's declaration of the leaf.
+    /// The entry that declares the leaf as a BGP peer of the director.
     fn peer(&self) -> PeerSpec {
         PeerSpec {
             name: Some(self.leaf.name()),

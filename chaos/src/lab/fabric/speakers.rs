@@ -1,5 +1,5 @@
-//! Runs BGP between several routers. The directors use the output of `holdfast setup`, and the leaves that of
-//! `holdfast router-config`. The lab adds only log files and the sessions between the spine and the leaves.
+//! Runs BGP between several routers. The directors are configured by `holdfast setup`, and the leaves by `holdfast
+//! router-config`. The lab adds only log files and the BGP sessions between the spine and the leaves.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -21,7 +21,7 @@ use crate::scenario::wait::until;
 /// The folder of FRR's daemons.
 const FRR: &str = "/usr/lib/frr";
 
-/// BIRD's end of a session between the spine and a leaf.
+/// BIRD's configuration for one end of a BGP session between the spine and a leaf.
 fn session(local_as: u32, neighbour: Ipv4Addr, remote_as: u32) -> String {
     let channel = "{ import all; export where source != RTS_STATIC || net.len = 0; };";
     format!(
@@ -129,7 +129,8 @@ async fn start_frr(plan: &Plan, leaf: Machine, generated: &Path) -> Result<()> {
     let file = |name: &str| plan.file(&leaf.name(), name);
     let state = file("run").display().to_string();
     run(&["install", "-d", "-o", "frr", "-g", "frr", &state, &format!("{state}/frr")]).await?;
-    // The mounts are private to the process, and keep FRR's files in the lab's folder.
+    // Bind-mount the lab's folder over the system directories, so that FRR keeps its files there. Only the FRR process
+    // sees these mounts.
     let script = "for to in /run /var/tmp /var/lib; do mount -n --bind \"$0\" $to || exit; done; \
                   exec \"$1\" -P 0 -f /dev/null --log stdout";
     for daemon in ["zebra", "bfdd", "bgpd"] {

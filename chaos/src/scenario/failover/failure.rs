@@ -74,7 +74,7 @@ impl Failure {
     pub(super) fn targets(self, site: &Site) -> &'static [bool] {
         match self {
             _ if self.is_on_second_link() && !site.plan.second_interface => &[],
-            // keepalived stores nothing.
+            // Skip the disk failures for keepalived, because it stores nothing on disk.
             DiskFull | DiskFullAtStart | DiskReadOnly | DiskReadOnlyAtStart
                 if !site.is_holdfast =>
             {
@@ -90,7 +90,8 @@ impl Failure {
         if matches!(self, Pause | PauseAll) { PAUSE_MS } else { 0 }
     }
 
-    /// The texts that name the cause in the status of the target and of the other director. `|` separates alternatives.
+    /// The texts by which the status must name the cause of this failure: first on the target, then on the other
+    /// director. `|` separates alternatives.
     pub(super) fn causes(self) -> [&'static str; 2] {
         match self {
             LinkDown => ["interface data0 has no carrier", "is down"],
@@ -100,7 +101,7 @@ impl Failure {
             Gateway => ["the gateway 10.64.0.1 does not answer"; 2],
             NewAddress => ["no longer has its `peer-address`", "is running on the LAN"],
             NewAddresses => ["no longer has its `peer-address`"; 2],
-            // The daemon may restart, and then serves without its store.
+            // Accept alternative texts, because the daemon may restart and then serve without its store.
             DiskFull => ["the disk is full", "No space left on device|is running on the LAN"],
             DiskReadOnly => [
                 "Read-only file system|the disk is read-only",
@@ -229,7 +230,8 @@ async fn swap_addresses(plan: &Plan, machines: &[Machine]) -> Result<()> {
     for &machine in machines {
         let (netns, [old, new], length) =
             (plan.netns(machine), addresses(plan, machine).await?, PREFIX_LENGTHS.0);
-        // Otherwise the kernel deletes all addresses of the subnet together with the first.
+        // Enable `promote_secondaries`, because the kernel would otherwise delete the new address together with the
+        // old, primary address.
         run_in(&netns, &["sysctl", "-qw", "net.ipv4.conf.all.promote_secondaries=1"]).await?;
         let commands = format!(
             "addr add {new}/{length} dev {DATA_INTERFACE}\naddr delete {old}/{length} dev {DATA_INTERFACE}\n"
@@ -247,7 +249,8 @@ async fn change_subnet(plan: &Plan, verb: &str) -> Result<()> {
     Ok(())
 }
 
-/// Applies the lab's cluster file with additional text. The directors need a moment to report a new subnet.
+/// Applies the lab's cluster file with `addition` appended. Retries on failure, because the directors need a moment to
+/// report a new subnet.
 async fn apply(plan: &Plan, at: Machine, addition: &str) -> Result<()> {
     let file = plan.dir().join("cluster.toml").display().to_string();
     std::fs::write(&file, backends::cluster_file(plan) + addition)?;

@@ -35,7 +35,7 @@ pub use failure::Failure;
 use site::{Site, sole_holder};
 use traffic::{Results, SPREAD_MS, exchange, open_traffic};
 
-/// The line that follows a failing verdict which the machine's pauses may explain.
+/// The line that is printed after a failing verdict if the machine's pauses may explain the failure.
 pub const FAILED_IN_PAUSES: &str = "The machine paused during every failed measurement.";
 
 const TIMERS: Timers = Timers { is_lan: true, ..Timers::DEFAULT };
@@ -92,7 +92,8 @@ impl Fault {
         })
     }
 
-    /// The bound on the 99th percentile of Holdfast's stalls. While the machine runs, its fast lane prevents an outage.
+    /// The bound on the 99th percentile of Holdfast's stalls. Only the loss of a machine counts as an outage, because
+    /// the fast lane keeps forwarding as long as the machine runs.
     fn stall_bound_ms(self) -> u64 {
         stall_after(self.move_bound_ms().filter(|_| self == Fault::LoseMachine).unwrap_or(0))
     }
@@ -105,7 +106,7 @@ fn name(value: impl ValueEnum) -> String {
 /// The state of a series of measurements.
 #[derive(Default)]
 struct Runner {
-    /// The lab that exists.
+    /// The current lab, if any.
     lab: RefCell<Option<Plan>>,
     /// For each failed measurement, whether the machine paused during it.
     failures: RefCell<Vec<bool>>,
@@ -215,7 +216,7 @@ async fn measure_all(args: &Failover, runner: &Runner) -> Result<()> {
     Ok(())
 }
 
-/// Measures one fault. Returns the time until the gateway used the other machine, without pauses.
+/// Measures one fault. Returns the time until the gateway switched to the other machine, excluding the host's pauses.
 async fn measure(site: &Site, fault: Fault, results: &mut Results) -> Result<u64> {
     let (plan, vip) = (&site.plan, site.vip);
     neighbours::track(&plan.router(), &[vip]).await?;

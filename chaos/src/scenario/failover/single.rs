@@ -1,5 +1,5 @@
-//! Measures the table of single failures of a pair on a LAN, for Holdfast and for keepalived. One lab and its
-//! connections go through all failures, each of which is repaired before the next. A loss starts a new lab.
+//! Measures the table of single failures of a pair on a LAN, for Holdfast and for keepalived. All failures use the same
+//! lab and connections, and each failure is repaired before the next. The lab is re-created if a connection is lost.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -64,7 +64,8 @@ async fn measure_all(args: &SingleFailures, runner: &Runner) -> Result<()> {
                         cell + runner.check(balancer, &measured, measured.net_stalls().max > limit),
                     );
                     let (taken_ms, records) = clients.records().await?;
-                    // keepalived's conntrackd may not recover from a change of addresses.
+                    // Re-create keepalived's lab after a change of addresses, because conntrackd may not recover from
+                    // the change.
                     let is_spent = !site.is_holdfast
                         && matches!(failure, Failure::NewAddress | Failure::NewAddresses);
                     if is_spent || records.iter().any(|record| is_lost(record, taken_ms)) {
@@ -92,7 +93,8 @@ async fn measure(
 ) -> Result<Results> {
     let holder = site.wait_until_steady().await?;
     let target = if on_holder { holder } else { plan::director(3 - holder.number) };
-    // No balancer can serve the client behind a failed gateway.
+    // If the gateway fails, count only the client on the LAN, because no balancer can serve the client behind the
+    // gateway.
     let on_link = Some(plan::client(1).addr().into());
     let counts =
         |record: &Record| failure != Failure::Gateway || record.local.map(|a| a.ip()) == on_link;

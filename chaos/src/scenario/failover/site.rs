@@ -30,8 +30,8 @@ pub struct Site {
 }
 
 impl Site {
-    /// Replaces the runner's lab and starts the balancer. With a number of `interfaces`, the machines have hardware that
-    /// can fail: those data interfaces, and disks of their own.
+    /// Replaces the runner's lab and starts the balancer. If `interfaces` is set, each machine gets that many data
+    /// interfaces and its own disk, so that their failures can be injected.
     pub(super) async fn create(
         runner: &Runner,
         bin_dir: Option<PathBuf>,
@@ -130,7 +130,8 @@ impl Site {
             }
             for machine in self.plan.directors().filter(|_| self.is_holdfast) {
                 if cluster::daemon_pid(&self.plan, machine).await.is_err() {
-                    // A daemon that finds that its disk has lost writes exits once more.
+                    // Ignore a failed start, because the next iteration retries it. A daemon exits again if it finds
+                    // that its disk has lost writes.
                     cluster::launch(&self.plan, machine, None).await.ok();
                 }
             }

@@ -99,7 +99,8 @@ pub(super) async fn exchange(
     clients.wake_idle(since_ms, spread_ms).await?;
     until("every connection has exchanged data or is lost", DEFAULT_TIMEOUT, async || {
         let (taken_ms, records) = clients.records().await?;
-        // A connection on which only the server sends may be silent for two seconds.
+        // Wait only for connections whose data is due soon, because a connection on which only the server sends may be
+        // silent for two seconds.
         let is_due =
             |r: &Record| r.cohort == Cohort::Idle || r.due_ms <= since_ms + spread_ms + 100;
         let is_pending = |r: &&Record| r.last_ms < Some(since_ms) && is_due(r);

@@ -105,7 +105,8 @@ pub async fn verify_log_recovery(run: &Run, target: Machine, effect: &mut Effect
     }
     let cluster = status.cluster.context("the director is not in a cluster")?;
     let control = cluster.groups.first().context("there is no control group")?;
-    // In a cluster with more directors than voters, another director may have the vote.
+    // The target may remain a learner if the control group already has all its voters, which is possible when there are
+    // more directors than voters.
     let is_spare = control.learners.contains(&target.name())
         && control.voters.len() == if cluster.nodes.len() < 5 { 3 } else { 5 };
     if !control.voters.contains(&target.name()) && !is_spare {

@@ -142,7 +142,8 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Machine>> {
     };
     ensure!(serving.len() >= count, "{} directors serve, {count} are needed", serving.len());
     let mut chosen = match step.floods() {
-        // These crashes hit the directors in turn, because repeated crashes of one daemon must be a minute apart.
+        // Kill a different director for each kind of flood, in rotation, because crashes of the same daemon must be a
+        // minute apart.
         &[kind] => {
             let turn = kind as usize % serving.len();
             let mut order = run.draw(StepName::KillDaemon, serving);

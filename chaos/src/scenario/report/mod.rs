@@ -102,7 +102,8 @@ impl Report {
         if self.reason.contains("before the first step") {
             parts.push(self.timeline.from_ms..begin(0));
         }
-        // An aborted step is not on the timeline.
+        // If `reason` names no step on the timeline, check the time after the last step, because an aborted step is not
+        // recorded there.
         if parts.is_empty() {
             parts.push(faults.last().map_or(0, |last| last.end_ms)..u64::MAX);
         }

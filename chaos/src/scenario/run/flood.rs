@@ -23,7 +23,8 @@ const RATE: u32 = 20_000;
 /// The time by which a flood precedes the burst of young connections, in milliseconds.
 const LEAD_MS: u64 = 1_500;
 
-/// The flooded modes besides full NAT. With all modes, each listener's share would be too small to start its defence.
+/// The forwarding modes that are flooded in addition to full NAT. If all modes were flooded, each listener would
+/// receive too few packets to start its flood defence.
 const MODES: [&str; 3] = ["dnat", "dsr-l2", "dsr-ipip"];
 
 /// The echo listeners for one kind of packet.

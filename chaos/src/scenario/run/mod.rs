@@ -284,7 +284,8 @@ impl Run {
 
         let young = self.settings.young;
         let size = if step.is_crash() { young.burst } else { young.planned };
-        // A flood can leave this process too little CPU time for thousands of path queries, so they come first.
+        // Prepare the burst before starting the flood, because the flood can leave this process too little CPU time for
+        // the burst's thousands of path queries.
         let burst = self.prepare_burst(size, &targets).await?;
         let flood = self.start_flood(step)?;
         let cpu_share = if flood.is_some() { self.lead_with_flood().await? } else { None };

@@ -88,8 +88,9 @@ pub fn eligible(
     }
 }
 
-/// Whether a replicated session counts as young, because it may move to a director that can reach none of its copies. Such
-/// a director cannot distinguish a UDP flow from a new one. A TCP client retransmits instead.
+/// Whether to treat a replicated session like a young one, because its traffic may move to a director that can reach no
+/// copy of it. This affects only UDP, where that director cannot tell an existing flow from a new flow. A TCP client
+/// just retransmits.
 pub fn may_lack_copy(record: &Record, facts: &StepFacts, params: &RunParams) -> bool {
     let is_cut_off = params.is_placed && facts.name == StepName::BlockedLinks;
     Cause::UdpWithoutCopy.applies_if(is_cut_off && record.transport == Transport::Udp)
@@ -259,7 +260,7 @@ pub fn evaluate_step(
         format!("{kind} {local} > {vip}: not opened: {error}, {} ms after the step began", l.at_ms)
     }));
     let all = tallies.values().flat_map(|t| t.stalls.iter().copied()).collect();
-    // Without a survivor, the outage lasts until the lab restarts a daemon.
+    // Apply no time bounds if no director survives, because the outage then lasts until the lab restarts a daemon.
     let is_timed = facts.problems.is_empty() && !facts.no_survivor;
     let bounded = |net_ms, bound: Option<u64>| {
         bound.filter(|_| is_timed).map(|bound_ms| Bounded { net_ms, bound_ms })

@@ -78,7 +78,8 @@ pub fn lists(rules: &[Rule], vip: IpAddr) -> (Vec<Prefix>, Vec<Prefix>) {
 pub fn dual_lists(rules: &[Rule]) -> (Vec<Prefix>, Vec<Prefix>) {
     let mut families = everybody().map(|all| (all, lists(rules, all.address())));
     if families.iter().any(|(_, (allow, _))| !allow.is_empty()) {
-        // An allow list denies the unlisted clients of the other family too.
+        // An allow list for one address family would also deny all unlisted clients of the other family. Give that
+        // family an explicit allow-all entry, unless it denies all clients anyway.
         for (all, (allow, deny)) in families.iter_mut().filter(|(_, (allow, _))| allow.is_empty()) {
             if *deny == [*all] { deny.clear() } else { allow.push(*all) }
         }

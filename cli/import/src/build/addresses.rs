@@ -167,8 +167,8 @@ impl Addresses {
         self.placeholder(context, &server.origin, (Role::Backend, server.host.clone()), instruction)
     }
 
-    /// Returns the LIP pool from the options, with a placeholder for each other address family that needs LIPs. The
-    /// servers' gateways come first, because the first director receives the first addresses.
+    /// Returns the LIP pool from the options, and adds a placeholder for each address family that needs LIPs but has
+    /// none. The servers' gateway addresses come first, because the first director receives the first addresses.
     pub fn lip_pool(
         &mut self,
         context: &mut Context<'_>,

@@ -121,8 +121,8 @@ pub(super) fn of_pool(
     Ok((group, is_closed))
 }
 
-/// A server with a host name cannot override the group's check, so this writes a note if their checks differ. Returns
-/// whether the group's check may pass where the server's own check fails.
+/// Writes a note if a server with a host name has a different check than its group, because such a server cannot
+/// override the group's check. Returns whether the group's check may pass where the server's own check fails.
 fn loses_check(context: &mut Context<'_>, server: &Server, shared: &HealthSpec) -> bool {
     if server.tracks.is_some() {
         context
@@ -174,7 +174,8 @@ fn fit_ports(context: &mut Context<'_>, server: &mut Server, listeners: &[&Liste
             return false;
         }
     }
-    // For a TCP check of a UDP service, the cluster file must state the port explicitly.
+    // Omit the check's port if it equals the server's port, except for a TCP check of a UDP service, for which the
+    // cluster file must state the port.
     let is_udp = listeners.iter().all(|listener| listener.transport() == Protocol::Udp);
     let is_explicit = is_udp && !matches!(check.kind, CheckType::Udp | CheckType::Program);
     check.port = checked_port.filter(|port| *port != server.port || is_explicit);

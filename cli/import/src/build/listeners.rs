@@ -159,7 +159,8 @@ fn apply_settings(
         let reason = "has no connection limits for each client, because directors count a trusted proxy as one client";
         context.note(origin, Class::LeftOut, reason);
     }
-    // The source programs count each IPv6 address as a separate client.
+    // Apply per-client limits to /128 prefixes, because the source programs count each IPv6 address as a separate
+    // client.
     let per_client = options.max_connections_per_client.or(options.max_new_connections_per_client);
     options.client_prefix6 = (listener.vip.is_ipv6() && per_client.is_some()).then_some(128);
     options.retries =
@@ -174,8 +175,9 @@ fn apply_settings(
         false => access::lists(&service.rules, listener.vip),
     };
     (options.allow, options.deny) = (allow.into(), deny.into());
-    // Reset the keys that have no effect, except those of key level 5 (HTTP listeners) or later. Resetting them could
-    // admit more clients, so they stay and make validation remove the listener.
+    // Reset the keys that have no effect on this listener. Keep the keys of key level 5 (HTTP listeners) and later,
+    // because resetting them could admit more clients. If such a key has no effect, validation removes the listener
+    // instead.
     listener.reset_ineffective(&|key| key.name == "port" || key.since >= 5);
 
     let requirement = match service.mode {

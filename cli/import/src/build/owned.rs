@@ -51,8 +51,8 @@ pub(super) fn check(context: &mut Context<'_>, origin: &Origin, listener: &mut L
             !is_removed(&name)
         });
         if closure.headers != rule.headers {
-            // Only review rules have names. Drop this review rule: the rule that it closes has the same conditions, and
-            // gets a wider review rule in the next iteration.
+            // A rule with a name is a review rule. Drop it, because the next rule, which it closes, has the same
+            // conditions and therefore gets a wider review rule in the next iteration.
             if rule.name.is_some() {
                 continue;
             }
@@ -64,7 +64,8 @@ pub(super) fn check(context: &mut Context<'_>, origin: &Origin, listener: &mut L
     http.rules = rules;
 }
 
-/// Finds an owned header whose value from the client reaches some servers in the original.
+/// Finds a header in `owned` that the source program passes from the client to some servers. Holdfast's proxies remove
+/// these headers from a client's request.
 fn passed_on<'o>(
     http: &HttpOptions,
     has_group: bool,

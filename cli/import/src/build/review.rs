@@ -1,4 +1,5 @@
-//! Closes the listeners and rules that have lost a setting which is not harmless.
+//! Closes the listeners and rules that depend on an untranslated setting, unless the setting is harmless. A closed item
+//! receives no clients until the operator has reviewed it.
 
 use std::collections::{HashMap, HashSet};
 use std::mem::{replace, take};
@@ -25,7 +26,8 @@ pub(super) fn close(listeners: &mut [ListenerSpec], closed: &Closed) -> OpenList
         if closed.listeners.contains(&listener.name)
             || uses_closed && !add_review_rules(listener, &closed.groups)
         {
-            // A trusted proxy may name a client of the other address family.
+            // With trusted proxies, deny both address families, because a proxy may report a client whose family
+            // differs from the VIP's.
             let everybody = match listener.options.http.trusted_proxies.is_empty() {
                 true => vec![Prefix::containing(listener.vip, 0)],
                 false => super::access::everybody().to_vec(),

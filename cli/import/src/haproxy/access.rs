@@ -97,7 +97,8 @@ pub fn read(
             true => add_addresses(context, rule, condition, facts, number, allow, service)?,
             false => {
                 let general = acls.condition(context, rule)?;
-                // A host test is unknown here, because the default cell covers only server names that no rule mentions.
+                // Treat a condition that tests the host as unknown. Evaluating it at the default cell would give the
+                // result only for server names that no rule mentions.
                 let truth = if general.test.has_host() {
                     Truth::Unknown
                 } else {
@@ -169,7 +170,8 @@ fn add_addresses(
     let Some(Sources { prefixes, is_complete }) = sources(context, &tests, facts)? else {
         return Ok(false);
     };
-    // An incomplete list is safe if it lists the admitted clients, because it then admits fewer of them.
+    // Use an incomplete address list only if it names the clients to admit, because the missing entries can then only
+    // cause more clients to be denied.
     if is_complete || allow != negated {
         service.rules.push(Rule { phase, allow, negated, prefixes });
     } else if !allow {
@@ -288,7 +290,8 @@ fn sources(
     Ok(Some(Sources { prefixes, is_complete }))
 }
 
-/// Adds all IPv4 clients if a prefix contains their mapped addresses, which haproxy compares with IPv6 prefixes.
+/// Adds `0.0.0.0/0` if a prefix contains the IPv4-mapped addresses, because haproxy matches IPv4 clients against IPv6
+/// prefixes in that form.
 pub fn with_mapped(mut prefixes: Vec<Prefix>) -> Vec<Prefix> {
     let mapped = Ipv4Addr::UNSPECIFIED.to_ipv6_mapped().into();
     if prefixes.iter().any(|prefix| prefix.contains(mapped)) {
@@ -359,7 +362,8 @@ fn limit(
     if !is_per_client || test.end != test.start + 3 {
         return None;
     }
-    // A tracked counter already includes the new connection, whereas a `src_` counter is read before tracking.
+    // Subtract 1 for a tracked (`sc`) counter, because it already includes the new connection. A `src_` counter is read
+    // before the connection is counted.
     let first_refused =
         number(word(2))?.checked_add(["ge", "gt"].iter().position(|op| *op == word(1))? as u32)?;
     let allowed =

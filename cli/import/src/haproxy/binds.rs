@@ -25,7 +25,7 @@ const TLS_FLAGS: &str = "no-sslv3 no-tls* force-tls* force-sslv3 tls-tickets no-
 pub struct Bind<'s> {
     pub statement: &'s Statement,
     pub fronts: Vec<Front>,
-    /// Whether an option was lost that may refuse clients.
+    /// Whether an untranslated option of this bind may refuse clients.
     pub is_closed: bool,
     pub has_proxy_header: bool,
 }
@@ -50,7 +50,7 @@ fn addresses<'s>(
                 protocol: Protocol::Tcp,
                 tls: has("ssl"),
             };
-            // An IPv6 wildcard socket is dual-stack by default on Linux.
+            // Add an IPv4 front too, because an IPv6 wildcard socket is dual-stack by default on Linux.
             if front.host == Host::parse("::") && !has("v6only") {
                 fronts.push(Front { host: Host::Ipv4OfDualStack, ..front.clone() });
             }

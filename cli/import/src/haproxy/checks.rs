@@ -42,18 +42,19 @@ pub fn read(context: &mut Context<'_>, proxy: &Proxy<'_>, pool: &mut Pool) -> Te
             http_steps(context, &steps, check);
         }
         "tcp-check" => dialogue::read(&steps, check),
-        // Use raw exchanges: unlike haproxy's, Holdfast's Redis and PostgreSQL checks pass on a refused login.
+        // Translate the Redis and PostgreSQL checks to raw send/expect checks. Holdfast's built-in checks pass if the
+        // server refuses the login, whereas haproxy's fail.
         "redis-check" => (check.send, check.expect) = (owned("PING\r\nQUIT\r\n"), owned("+PONG")),
         "pgsql-check" => {
             let user = (option.word(2) == "user").then(|| option.option(2, Some)).flatten();
             let parameters = format!("user\0{}\0\0", user.unwrap_or("postgres"));
-            // A startup message of protocol 3.0, and the beginning of a request for authentication.
+            // Send a startup message of protocol 3.0, and expect the first bytes of an authentication request.
             check.send_hex =
                 Some(format!("{:08x}00030000{}", 8 + parameters.len(), hex(&parameters)));
             check.expect_hex = Some(hex("R\0\0\0"));
         }
         "ldap-check" => {
-            // An anonymous bind request, and the result code of success (RFC 4511, section 4.2).
+            // Send an anonymous bind request, and expect the result code for success (RFC 4511, section 4.2).
             (check.send_hex, check.expect_hex) =
                 (owned("300c020101600702010304008000"), owned("0a0100"));
         }

@@ -55,7 +55,7 @@ pub fn start(rule: &Statement) -> usize {
     rule.words_from(0).position(|word| matches!(word, "if" | "unless")).unwrap_or(rule.len())
 }
 
-/// A fixed value for the test that begins at a word of a statement.
+/// An assumed result for one test of a condition. The test is identified by its statement and its first word.
 #[derive(Clone, Copy)]
 pub struct Assumed<'s> {
     pub statement: &'s Statement,
@@ -126,7 +126,8 @@ impl<'s> Acls<'s> {
             return Some(backend) == self.default_backend
                 && matches!((operator, limit), ("eq" | "le", 0) | ("lt", 1));
         }
-        // Most counters are normally 1, because they may already include the client's first connection or request.
+        // The test indicates overload only if it is false at the counter's normal value. That value is 1 for most
+        // counters, because they may already include the client's first connection or request.
         let normal = u32::from(
             !["gpc", "gpt", "err", "fail", "queue"].iter().any(|part| sample.contains(part)),
         );
@@ -156,7 +157,8 @@ impl<'s> Acls<'s> {
         let is_early = rule.keyword() == "tcp-request" && rule.word(1) != "content";
         let sees_content = !is_early && !self.facts.lacks_content;
         let facts = Facts { protocol: self.facts.protocol.filter(|_| sees_content), ..self.facts };
-        // Rules on connections see the sender of a PROXY header, and rules on responses see the response's headers.
+        // Some rules cannot test the client or its request. With a PROXY header, `tcp-request connection` rules see the
+        // address of the header's sender, and response rules see the headers of the response.
         let sees_peer = facts.has_proxy_header && rule.word(1) == "connection";
         let sees_client = self.facts.protocol.is_some() && !sees_peer;
         let sees_fields = facts.is_http() && !is_one_of(rule.keyword(), RESPONSE_SET);
@@ -280,7 +282,7 @@ fn sample(
         ("url_beg", ..) if facts.is_http() => (true, "_beg"),
         _ => return Ok(Test::UNKNOWN),
     };
-    // Any other suffix denotes a different sample or a converter.
+    // Give up on any other suffix, because it denotes a different sample or a converter.
     if !matches!(method, "" | "_beg" | "_end" | "_dom" | "_reg" | "_sub") {
         return Ok(Test::UNKNOWN);
     }
@@ -292,7 +294,8 @@ fn sample(
     if is_path && (found.any_case || matches!(found.method, "end" | "sub")) {
         let is_unusable =
             |text: &String| text.contains('%') || is_lowered && text.contains(char::is_uppercase);
-        // `url_beg` also sees the query, whereas `path-regex` sees only the path.
+        // Do not translate a `url_beg` test that may depend on more than the path. `url_beg` also sees the query,
+        // whereas `path-regex` does not.
         let reads_query = sample == "url_beg"
             && (found.method != "beg" || found.texts.iter().any(|text| text.contains(['?', ':'])));
         let regex =
@@ -329,7 +332,8 @@ fn patterns<'p>(
     let (mut any_case, mut patterns, mut index) = (false, Vec::new(), start + 1);
     while index < end {
         match statement.word(index) {
-            // The flag does not apply to the patterns before it.
+            // Give up if `-i` follows a pattern. The flag applies only to later patterns, but `Patterns` has one flag
+            // for all of them.
             "-i" if !any_case && !patterns.is_empty() => return Ok(None),
             "-i" => any_case = true,
             "-n" | "--" => {}

@@ -29,13 +29,14 @@ fn expectation(statement: &Statement) -> Option<CheckStep> {
     Some(step)
 }
 
-/// Adds the steps to a check. Those without a translation remain unused.
+/// Adds the steps to a check. A step that has no translation is not marked as used.
 pub fn read(statements: &[&Statement], check: &mut HealthCheck) {
     let (mut steps, mut has_sent) = (Vec::<CheckStep>::new(), false);
     for statement in statements {
         let data = || statement.option(1, owned);
         let step = match statement.word(1) {
-            // Omit a password, because every user who may read the configuration would see it.
+            // Do not translate a `send` that contains a password, because every user who may read the configuration
+            // would see the password.
             "send" if !statement.has_secret() => CheckStep { send: data(), ..Default::default() },
             "send-binary" => CheckStep { send_hex: data(), ..Default::default() },
             "expect" => {

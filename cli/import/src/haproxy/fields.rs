@@ -54,15 +54,17 @@ pub fn test(fetch: &str, name: &str, patterns: &Patterns<'_>) -> Option<Test> {
         "method" if matches!(patterns.method, "" | "str") && !patterns.any_case => {
             Some(Field::Methods(patterns.texts.clone()).test())
         }
-        // The test may depend on an earlier rule that sets this header. That rule is not translated, because proxies
-        // set the `X-Forwarded-*` headers themselves.
+        // Do not translate tests of `X-Forwarded-*` headers. An earlier haproxy rule may set the header, and such rules
+        // are not translated, because Holdfast's proxies set these headers themselves.
         _ if name.to_ascii_lowercase().starts_with("x-forwarded-") => None,
         "fhdr" => named(Field::Header, "^", "$"),
-        // `hdr` compares each item of a list that is separated by commas.
+        // `hdr` tests each item of a comma-separated list, whereas the translation tests the whole header. Give up if a
+        // pattern could match across a comma.
         "hdr" if patterns.method == "reg" && patterns.texts.iter().any(can_match_comma) => None,
         "hdr" if !has(&[',', '^', '$']) => named(Field::Header, r"(^|,)\s*", r"\s*(,|$)"),
         "cook" => named(Field::Cookie, "^", "$"),
-        // haproxy does not decode a query, and also splits it at semicolons.
+        // The translation is only approximate, because haproxy, unlike Holdfast, does not decode the query and also
+        // splits it at semicolons.
         "urlp" | "url_param" if !has(&['%', '+']) => {
             named(Field::Query, "^", "$").map(Test::or_similar)
         }

@@ -16,7 +16,7 @@ use crate::values::number;
 /// A test of a password, a body size or a request rate in a haproxy condition. In Holdfast, it becomes keys of a rule
 /// instead of a condition.
 pub struct Guard<'s> {
-    /// The test, and its result for the requests that those keys admit.
+    /// The haproxy test, with the result that it has for a request that passes the guard.
     pub passing: Assumed<'s>,
     pub options: RequestOptions,
     /// The table that counts the requests for a rate.

@@ -170,7 +170,7 @@ pub fn explanation(statement: &Statement, is_http: bool) -> Option<(Class, &'sta
         || timeout(HTTP_TIMEOUTS);
     Some(match keyword {
         _ if is_http && keeps_alive => (Class::Approximated, KEEP_ALIVE_REASON),
-        // These are the distribution's default error pages, which only repeat the status.
+        // The distribution's default error pages need no translation, because they only repeat the status.
         "errorfile"
             if is_http && statement.word(2) == format!("/etc/haproxy/errors/{argument}.http") =>
         {
@@ -202,7 +202,8 @@ pub fn explanation(statement: &Statement, is_http: bool) -> Option<(Class, &'sta
         "filter" if is_one_of(argument, "compression comp-* cache trace bwlim-*") => {
             (Class::LeftOut, "Holdfast has no filters")
         }
-        // With `usesrc`, the servers see the client's address and may restrict access by it.
+        // `source` is harmless only without `usesrc`. With `usesrc`, the servers see the client's address and may use
+        // it to restrict access.
         "source" if !statement.words_from(2).any(|word| word == "usesrc") => {
             (Class::Network, "connections to backends come from `lip-pool`")
         }

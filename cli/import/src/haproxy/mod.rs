@@ -153,7 +153,8 @@ fn frontend<'s>(
         let is_https = first.tls && kind == Some(ListenerProtocol::Http);
         let facts = Facts {
             protocol: if is_https { Some(ListenerProtocol::Https) } else { kind },
-            // A PROXY header replaces the destination port.
+            // Treat the destination port as unknown if the bind accepts a PROXY header, because the header replaces
+            // that port.
             port: first.ports.only().filter(|_| {
                 !bind.has_proxy_header && fronts.iter().all(|f| f.ports == first.ports)
             }),

@@ -77,8 +77,8 @@ pub fn translate<'s>(
     for (back, _) in &used {
         context.spend(front.section.place, back.proxy.words())?;
         let sections = if std::ptr::eq(*back, front) { &[][..] } else { &back.proxy.sections };
-        // The listener's lists apply to all clients, so use them only for a sole backend or for a `tls` listener, which
-        // has no other way to refuse a client.
+        // The listener's allow and deny lists affect the clients of all backends. Put a backend's access rules there
+        // only if it is the sole backend, or if this is a `tls` listener, which has no other way to refuse a client.
         if used.len() == 1 || !facts.is_http() {
             let before = service.rules.len();
             in_lists.extend(access::read(
@@ -227,8 +227,8 @@ fn shared_settings(
     };
     let schedulers: Vec<Scheduler> = used.iter().map(|(entry, _)| scheduler(entry)).collect();
     let Some((first, main)) = used.first() else { return };
-    // A listener has one scheduler. Choose `first` only if all backends use it, because any other backend would then
-    // send all its traffic to one server.
+    // All backends must share the listener's scheduler. Choose `first` only if they all use it, because `first` would
+    // send all traffic of a load-balanced backend to one server.
     service.options.scheduler =
         schedulers.iter().copied().find(|s| *s != Scheduler::First).unwrap_or(Scheduler::First);
     for ((entry, backend), scheduler) in used.iter().zip(schedulers) {

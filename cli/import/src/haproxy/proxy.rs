@@ -24,7 +24,7 @@ pub struct Proxy<'s> {
     pub sections: Vec<&'s Statement>,
     pub http: bool,
     pub is_disabled: bool,
-    /// Whether the proxy has lost a setting that is not harmless.
+    /// Whether the proxy has an untranslated setting that is not harmless.
     pub is_closed: bool,
     /// Whether a condition tests the port to which the client has connected.
     pub tests_port: bool,
@@ -74,7 +74,8 @@ impl<'s> Proxy<'s> {
             has_sample(rule)
                 || rule.words_from(3).any(|word| names.contains(word.trim_start_matches('!')))
         };
-        // An earlier `accept` ends the inspection before haproxy has waited.
+        // A rule that waits for content counts only if no `accept` rule precedes it, because that `accept` could end
+        // the inspection first.
         let first = rules()
             .find(|rule| rule.word(1) == "content" && (waits(rule) || rule.word(2) == "accept"));
         rules().any(|rule| rule.word(1) == "inspect-delay") && first.is_some_and(waits)
@@ -89,7 +90,7 @@ impl<'s> Proxy<'s> {
     pub fn read(&mut self, context: &mut Context<'_>, section: &'s Statement) {
         self.sections.push(section);
         let steps: Vec<_> = section.all("tcp-check http-check external-check").collect();
-        // A section that selects its own kind of check inherits no steps.
+        // Discard the inherited check steps if the section has its own steps or selects its own kind of check.
         if !steps.is_empty()
             || section.all("option").any(|option| is_one_of(option.word(1), "httpchk tcp-check"))
         {
@@ -138,7 +139,7 @@ impl<'s> Proxy<'s> {
                     enabled && statement.value(2, |n| n.parse::<i32>().ok()) != Some(0)
             }
             "allbackups" => self.all_backups = enabled,
-            // Leave the statement unused until a server turns out to be checked.
+            // Do not mark the statement as used yet. `checks::read` does that if a server has the `check` option.
             name if is_one_of(name, CHECK_OPTIONS) && enabled => {
                 self.check = Some(statement);
                 return;
@@ -182,7 +183,8 @@ impl<'s> Proxy<'s> {
     }
 }
 
-/// Returns the time after which haproxy closes an idle connection. Only a proxied listener does the same.
+/// Returns the time after which haproxy closes an idle connection. In Holdfast, only proxied listeners close idle
+/// connections, so the value is an approximation for other listeners.
 pub fn idle_timeout(
     context: &mut Context<'_>,
     front: &Proxy<'_>,

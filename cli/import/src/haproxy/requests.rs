@@ -31,7 +31,7 @@ const REQUEST_SETS: [(&str, &str); 9] = [
 ];
 pub const RESPONSE_SET: &str = "http-response http-after-response rsp*";
 
-/// The URI of the statistics page, which every `stats` statement enables, in a section without `stats uri`.
+/// The default URI of the statistics page. Any `stats` statement enables the page, even without `stats uri`.
 const STATS_URI: &str = "/haproxy?stats";
 
 enum Action<'s> {
@@ -196,7 +196,8 @@ fn uri_test(statement: &Statement) -> Option<Test> {
     })
 }
 
-/// Whether a text has a variable whose value an earlier rule has changed. Variables describe the client's request.
+/// Whether a text uses `{host}` or `{path}` after an earlier rule has changed that value. Holdfast's variables always
+/// hold the values of the client's original request.
 fn is_outdated(text: &Option<String>, outcome: &Outcome<'_>) -> bool {
     let has = |variable| text.as_ref().is_some_and(|text| text.contains(variable));
     has("{host}") && outcome.edits("host") || has("{path}") && outcome.rewrite.is_some()
@@ -214,7 +215,8 @@ fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bo
                 }
                 return false;
             }
-            // This `allow` may match some of the cell's requests, which would then skip the later rewrite.
+            // Close the cell, because this `allow` may match only some of its requests, and those requests would have
+            // to skip the later rewrite.
             Action::Allow
                 if steps[index..].iter().any(|s| matches!(s.action, Action::Rewrite(..))) =>
             {
@@ -243,7 +245,8 @@ fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bo
                 outcome.closed_by.push(step.statement)
             }
             Action::Edit(edit) if truth.holds() => outcome.edit(edit),
-            // Remove the header, because servers may trust it and clients could otherwise forge it.
+            // It is unknown whether this edit applies, so remove the header instead. Servers may trust the header, and
+            // clients could otherwise forge it.
             Action::Edit(edit) if truth == Truth::Unknown && !edit.in_response => {
                 match Edit::new(false, &edit.name, None)
                     .filter(|_| !edit.name.eq_ignore_ascii_case("host"))
@@ -397,7 +400,8 @@ fn redirect(
 ) -> Option<RuleSpec> {
     let at = (at..rule.len()).find(|at| is_one_of(rule.word(*at), "location prefix scheme"))?;
     let text = rule.option(at, Some).filter(|text| !text.contains(['{', '}']))?;
-    // A target without variables may have percent-encoded characters.
+    // If the target is not a valid template, use it literally, because a `%` may begin a percent-encoded character
+    // instead of a variable.
     let text = template(text, facts).unwrap_or_else(|| text.to_owned());
     let query = drop_query.map_or("{query}", |at| &rule.take(at)[..0]);
     let target = match (rule.word(at), text.as_str()) {
@@ -437,7 +441,8 @@ fn edit(
         Some(None) => None,
         value => Edit::new(in_response, name, value.flatten().as_deref()),
     };
-    // Close the rule, because `Host` selects the virtual host on the server, and later rules may test it.
+    // Close the rule if its change of `Host` has no exact translation, because `Host` selects the server's virtual host
+    // and later rules may test it.
     if exact.is_none() && !in_response && name.eq_ignore_ascii_case("host") {
         context.explain(rule, Class::LeftOut, HEADER_REASON);
         return Some(Action::Close);

@@ -79,7 +79,7 @@ pub struct ServerOptions {
     proxy: Option<ClientAddress>,
     resets_dead: bool,
     resets_backups: bool,
-    /// Whether an option was lost that may keep clients from a server.
+    /// Whether an untranslated option may keep clients away from the server.
     is_closed: bool,
 }
 

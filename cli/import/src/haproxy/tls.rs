@@ -189,7 +189,7 @@ pub fn originate(
         value("ca-file").filter(|_| text("verify") != Some("none")).map(|(statement, file)| {
             context.authority(&statement.origin(), &in_folder(global(sections), "ca-base", file))
         });
-    // Without `ca-file`, newer releases verify against the system's CAs.
+    // Use the system's CAs for `verify required` without `ca-file`, as newer haproxy releases do.
     let system = value("verify").filter(|(_, mode)| *mode == "required");
     let ca = ca.or_else(|| Some(context.authority(&system?.0.origin(), SYSTEM_CA)));
     if name.is_none() && text("sni").is_some_and(is_request_host) {

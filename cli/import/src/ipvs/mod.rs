@@ -123,7 +123,8 @@ pub fn read(context: &mut Context<'_>, commands: &[Statement]) -> Result<Model, 
                 let result = key.clone().map(|key| change(context, &mut table, command, key));
                 let entry =
                     key.and_then(|key| table.services[*table.positions.get(&key)?].as_mut());
-                // An undefined variable may refer to any service or server.
+                // A failed command cannot simply be left out if it contains an undefined variable, because the variable
+                // may name any service or server.
                 let has_variable = command.words_from(0).any(|word| word.contains(['$', '`']));
                 match (result, entry) {
                     (Some(Ok(())), None) => {}
@@ -252,7 +253,7 @@ fn virtual_service(
         let reason = "persistence always goes by the client's address";
         context.explain_words(command, index..=index + 1, Class::LeftOut, reason);
     }
-    // The netmask has no effect without persistence.
+    // Mark the netmask as used in any case, because it has no effect without persistence.
     option(command, "-M --netmask", prefix_length);
     if let Some(index) = find(command, "-o --ops") {
         context.explain_words(command, index..=index, Class::LeftOut, ONE_PACKET_REASON);

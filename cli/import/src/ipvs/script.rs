@@ -32,7 +32,8 @@ const FIREWALL_WORDS: &str = "-t -A -I -D -F -X -Z -L -n -v -w -P -p -d -m -j -o
 
 /// Writes the notes for the harmless commands. Any other command that no reader uses may restrict the services.
 pub fn explain_harmless(context: &mut Context<'_>, commands: &[Statement]) {
-    // The body of a function is read like all other commands.
+    // Calls of the script's own functions are harmless, because the commands in their bodies are examined like all
+    // other commands.
     let functions: HashSet<&str> = commands
         .iter()
         .filter_map(|head| match head.keyword() {
@@ -41,7 +42,7 @@ pub fn explain_harmless(context: &mut Context<'_>, commands: &[Statement]) {
         })
         .collect();
     for command in commands.iter().filter(|command| !command.is_handled()) {
-        // A `case` label or a function header may precede a command on the same line.
+        // Skip any `case` label, function header or shell keyword that precedes the command on the same line.
         let is_prefix =
             |word: &&str| word.ends_with(')') || is_one_of(word, "then else do { function");
         let mut words = command.words_from(0).skip_while(is_prefix);
@@ -55,7 +56,7 @@ pub fn explain_harmless(context: &mut Context<'_>, commands: &[Statement]) {
         let is_library = is_one_of(program, ". source") && command.word(1).ends_with("/functions");
         if let Some((_, class, reason)) = HARMLESS.iter().find(|entry| is_one_of(program, entry.0))
         {
-            // A pipeline may end in any command, such as `ipvsadm -R`.
+            // A command with a pipe does not count as harmless, because it could feed a command such as `ipvsadm -R`.
             if !command.words_from(0).any(|word| word.starts_with('|')) {
                 context.explain(command, *class, reason);
             }
@@ -79,7 +80,7 @@ struct Block {
     head: usize,
     /// Whether the current branch adds or edits a service or a server.
     adds: bool,
-    /// The number of earlier branches of a `case` that do so.
+    /// The number of earlier branches of a `case` that add or edit a service or a server.
     adding_branches: usize,
 }
 
@@ -127,7 +128,8 @@ pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement
                 "fi" | "done" | "esac" => {
                     if let Some(Block { head, adds, adding_branches }) = blocks.pop() {
                         let branches = adding_branches + usize::from(adds);
-                        // A `case` may have one adding branch, which is the `start` branch of an init script.
+                        // A block is harmless if no branch adds services or servers. A `case` may have one branch that
+                        // does, which is taken to be the `start` branch of an init script.
                         if branches <= usize::from(statement.keyword() == "esac") {
                             context.explain(&statements[head], Class::NotNeeded, NO_EFFECT);
                         }

@@ -1,4 +1,5 @@
-//! Translates the address lists of DPVS, and closes the virtual servers that lose a setting that is not harmless.
+//! Translates the address lists of DPVS. Also closes each virtual server that has an untranslated setting, unless the
+//! setting is harmless.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -45,7 +46,8 @@ impl<'s> Lists<'s> {
                 context.spend(entry.place, added.as_ref().map_or(0, Vec::len))?;
                 prefixes.extend(added.into_iter().flatten());
             }
-            // A name that is defined twice has no known meaning.
+            // Treat a list as untranslatable if its name is defined twice, because it is unknown which definition
+            // applies.
             let key = (block.keyword(), block.word(1));
             let is_known = is_complete && !lists.contains_key(&key);
             lists.insert(key, (block, is_known.then(|| prefixes.into())));

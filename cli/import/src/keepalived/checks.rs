@@ -169,7 +169,8 @@ fn dns(context: &mut Context<'_>, block: &Statement) -> HealthCheck {
     let bytes = labels.flat_map(|label| [label.len() as u8].into_iter().chain(label.bytes()));
     let name: String = bytes.map(|byte| format!("{byte:02x}")).collect();
     let kind = format!("{:04x}0001", code.map_or(6, |(_, code)| *code));
-    // The answer follows the question, and its name is the root or a pointer to the question's name.
+    // Expect the end of the question, followed by the start of an answer record. That record's name is the root (`00`)
+    // or a compression pointer to the question's name (`c00c`).
     let owner = if name.is_empty() { "00" } else { "c00c" };
     let reason = "became a UDP check with this query, which fails unless the reply begins with a record of this \
                   name and type; an alias does not count";

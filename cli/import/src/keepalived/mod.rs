@@ -268,7 +268,8 @@ fn virtual_server(
         result.scheduler = (statement.take(1).to_owned(), statement.origin());
     }
     for flag in block.all("sh-port mh-port flag-2 sh-fallback mh-fallback flag-1 alpha") {
-        // The other flags need no translation: Holdfast always skips unavailable backends and checks before use.
+        // Only the flags that hash the port need a translation. Holdfast always skips unavailable backends, as the
+        // fallback flags request, and checks a backend before using it, as `alpha` requests.
         result.hashes_port |= matches!(flag.take(0), "sh-port" | "mh-port" | "flag-2");
     }
     for statement in block.all("ops") {

@@ -70,7 +70,7 @@ fn is_plain_name(name: &str) -> bool {
 /// Reads the instances, and sets [`Model::lan`] if they have addresses. Call this after the virtual servers were read.
 pub fn read(context: &mut Context<'_>, statements: &[Statement], model: &mut Model) {
     let (mut all, mut first_instance) = (Vec::new(), None);
-    // The addresses of each instance, or of its sync group.
+    // The addresses that move together, keyed by their sync group, or by their instance if it is in no sync group.
     let mut together: BTreeMap<(&str, &str), Vec<IpAddr>> = BTreeMap::new();
     let mut sync_groups = BTreeMap::new();
     for sync_group in statements.iter().filter(|s| s.keyword() == "vrrp_sync_group") {

@@ -19,7 +19,8 @@ pub fn rules(context: &mut Context<'_>, statements: &[Statement]) -> Vec<Rule> {
         match (statement.word(1), values::prefix(statement.word(1))) {
             ("all", _) => rules.push(rule(true, &[])),
             ("unix:", _) => rules.push(rule(false, &[])),
-            // nginx compares an IPv4 client only with rules in IPv4 notation.
+            // An `allow` with an IPv4-mapped IPv6 prefix admits no client, because nginx compares IPv4 clients only
+            // with rules in IPv4 notation.
             (text, Some(prefix)) if text.contains(':') && prefix.address().is_ipv4() && allow => {
                 rules.push(rule(false, &[]))
             }

@@ -14,7 +14,8 @@ pub fn read(levels: &Levels<'_>, statement: &Statement) -> Test {
     let inner = text.strip_prefix('(').and_then(|text| text.strip_suffix(')')).unwrap_or_default();
     let inner = inner.strip_suffix('\0').unwrap_or(inner).trim_start_matches('\0');
     let (variable, operator, value) = match Vec::from_iter(inner.split('\0'))[..] {
-        // A variable is false if it is empty or `0`.
+        // Translate a bare variable to a pattern that matches every true value. In nginx, only the empty string and `0`
+        // are false.
         [variable] => (variable, "~", r"[^0]|00"),
         [variable, operator, value] => (variable, operator, value),
         _ => return Test::UNKNOWN,
@@ -28,7 +29,8 @@ fn comparison(levels: &Levels<'_>, variable: &str, operator: &str, value: &str) 
     let is_name = !value.contains(|c: char| c == '*' || c.is_ascii_uppercase());
     Some(match (variable, operator) {
         ("$host", "=") if is_name => Test::host(value),
-        // Unlike `$host`, the header may have a port or capital letters.
+        // The host test is only approximate here, because `$http_host`, unlike `$host`, may contain a port or capital
+        // letters.
         ("$http_host", "=") if is_name => {
             Test::All(vec![Test::host(value), Test::Constant(Truth::MostlyYes)])
         }
@@ -62,11 +64,13 @@ fn field(levels: &Levels<'_>, variable: &str, operator: &str, value: &str) -> Op
     let matches = |pattern: &str| match kind {
         "$http" if keeps_underscores && name.contains('_') => {
             let named = |name: &str| Field::named(Field::Header, name, Some(pattern));
-            // nginx also accepts names that mix both characters.
+            // Test the name with hyphens and with underscores. This is approximate, because nginx also accepts names
+            // that mix the two.
             Test::Any(vec![named(&name.replace('_', "-")), named(name)]).or_similar()
         }
         "$http" => Field::named(Field::Header, &name.replace('_', "-"), Some(pattern)),
-        // nginx ignores the case of these names, and does not decode a query.
+        // These tests are approximate, because nginx ignores case in the names of cookies and parameters, and does not
+        // decode the query.
         "$cookie" => Field::named(Field::Cookie, name, Some(pattern)).or_similar(),
         "$arg" if !value.contains(['%', '+']) => {
             Field::named(Field::Query, name, Some(pattern)).or_similar()
@@ -81,7 +85,8 @@ fn field(levels: &Levels<'_>, variable: &str, operator: &str, value: &str) -> Op
         "~*" => format!("(?i){}", portable(value, "$")?),
         _ => return None,
     };
-    // The variable of a missing field is empty.
+    // If the pattern matches the empty string, also match requests that lack the field, because nginx then treats the
+    // variable as empty.
     let if_missing = compile(&pattern).ok()?.is_match(b"").then(is_empty);
     Some(Test::Any(if_missing.into_iter().chain([matches(&pattern)]).collect()))
 }

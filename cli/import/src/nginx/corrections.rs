@@ -8,7 +8,8 @@ use crate::statement::Statement;
 
 const OTHER_REASON: &str = "proxies only change a rewritten prefix back";
 
-/// Gives a location's rewrites the corrections that nginx makes. `site` is the scheme and the authority in `pass`.
+/// Adds to a location's rewrites the corrections that nginx applies to redirects and cookie paths in responses. `site`
+/// is the scheme and authority of the URL in `pass`.
 pub fn read(
     context: &mut Context<'_>,
     levels: &Levels<'_>,
@@ -18,7 +19,8 @@ pub fn read(
 ) {
     let redirects = levels.all("proxy_redirect");
     let has_default = redirects.is_empty() || redirects.iter().any(|s| s.word(1) == "default");
-    // The default reverses only a fixed path in `proxy_pass`.
+    // `proxy_redirect default` undoes only the path change that `proxy_pass` itself makes, and only if `proxy_pass` has
+    // no variables.
     for rewrite in rewrites.iter_mut().filter(|rewrite| std::ptr::eq(rewrite.statement, pass)) {
         rewrite
             .corrects

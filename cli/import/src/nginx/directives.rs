@@ -85,7 +85,8 @@ impl<'s> Levels<'s> {
                 .filter(|s| s.is_handled() && s.word(1) == "proxy_protocol");
             known.extend(header.map(|_| ("proxy_protocol_addr", "{client}")));
         }
-        // Clients omit the port from `Host` only if it is the default.
+        // `$http_host` equals `{host}` only on the scheme's default port, because clients include any other port in
+        // `Host`.
         if self.port == Some(if self.tls { 443 } else { 80 }) {
             known.push(("http_host", "{host}"));
         }
@@ -98,7 +99,8 @@ impl<'s> Levels<'s> {
         routing::redirect(code, &target, self.tls)
     }
 
-    /// The server's location of exactly this path, with its settings, unless a regular expression may take precedence.
+    /// Returns the server's location whose path is exactly `path`, with its settings. Returns `None` if there is no
+    /// such location, or if a location with a regular expression may take precedence.
     pub fn location(&self, path: &str) -> Option<(&'s Statement, Levels<'s>)> {
         let all = || self.blocks[1].iter().filter(|s| s.keyword() == "location");
         let find = |modifier| all().find(|block| arguments(block) == (modifier, path));
@@ -113,7 +115,8 @@ impl<'s> Levels<'s> {
 pub struct Script<'s> {
     statement: &'s Statement,
     test: Test,
-    /// The statement has no equivalent if it has neither an answer nor a rewrite.
+    /// The response that the statement sends. If both `answer` and `rewrite` are `None`, the statement has no
+    /// translation.
     answer: Option<RuleSpec>,
     pub rewrite: Option<Rewrite<'s>>,
 }

@@ -144,14 +144,14 @@ const HTTP: &[Explanation] = &[
         ERROR_PAGE_REASON,
     ),
     (TLS, Class::LeftOut, HTTP_REASON),
-    // These serve files, or use protocols other than HTTP with servers.
+    // Directives that serve files, or that reach servers by protocols other than HTTP.
     (
         "root alias index try_files autoindex* etag if_modified_since max_ranges disable_symlinks fastcgi_* uwsgi_* scgi_* \
          memcached_* http3* quic_* dav_* create_full_put_path min_delete_depth mp4_* fancyindex*",
         Class::LeftOut,
         HTTP_REASON,
     ),
-    // These change or store responses.
+    // Directives that change or store responses.
     (
         "expires charset* source_charset override_charset add_trailer more_set_headers more_clear_headers sub_filter* \
          brotli* zstd* gunzip* chunked_transfer_encoding msie_* absolute_redirect port_in_redirect \
@@ -161,14 +161,14 @@ const HTTP: &[Explanation] = &[
         Class::LeftOut,
         HTTP_REASON,
     ),
-    // These limit the size or the rate of requests, whichever client sends them.
+    // Directives that limit the size or the rate of requests equally for all clients.
     (
         "client_* large_client_header_buffers limit_req* limit_rate* proxy_limit_rate underscores_in_headers \
          ignore_invalid_headers merge_slashes grpc_ssl_*",
         Class::LeftOut,
         HTTP_REASON,
     ),
-    // These restrict nothing unless another directive uses them.
+    // Directives that restrict nothing unless another directive uses them.
     (
         "satisfy break auth_basic_user_file auth_request_set auth_delay auth_pam_* auth_ldap_* ldap_server auth_jwt_key_* \
          auth_digest_* modsecurity_rules* valid_referers referer_hash_* secure_link secure_link_md5",
@@ -189,7 +189,8 @@ const UPSTREAM: &[Explanation] = &[
     ),
 ];
 
-/// The restrictions that a harmless pattern would wrongly match. They pass requests elsewhere or reject some servers.
+/// Directives that match a wildcard in the harmless lists but are restrictions, because they pass requests elsewhere or
+/// reject some servers.
 const EXCEPTIONS: &str =
     "fastcgi_pass uwsgi_pass scgi_pass memcached_pass proxy_ssl_crl grpc_ssl_crl";
 
@@ -220,7 +221,8 @@ impl Module {
         }
     }
 
-    /// Whether a keyword is translated or in a table. This is indexed, because it runs for each directive and address.
+    /// Whether a keyword is translated or is listed in one of the module's tables. The lookup uses an index, because it
+    /// runs for every directive and address.
     fn lists(self, keyword: &str) -> bool {
         /// The exact keywords of a module, and its prefix patterns.
         type Index = (HashSet<&'static str>, HashSet<&'static str>);

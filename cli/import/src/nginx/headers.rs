@@ -43,8 +43,8 @@ pub fn added_headers(context: &mut Context<'_>, levels: &Levels<'_>, forwards: b
     edits
 }
 
-/// Returns the header edits for requests that `module` (`proxy` or `grpc`) passes to `authority`. If a listener cannot
-/// set the `Host`, its statement is added to `closed_by`, because clients could otherwise choose the virtual host.
+/// Returns the header edits for requests that `module` (`proxy` or `grpc`) passes to `authority`. A statement that sets
+/// `Host` and has no translation is added to `closed_by`, because clients could otherwise choose the virtual host.
 pub fn proxy_headers<'s>(
     context: &mut Context<'_>,
     levels: &Levels<'s>,
@@ -121,7 +121,8 @@ pub fn proxy_headers<'s>(
     edits
 }
 
-/// Removes the request headers that would hold the subject of a client's certificate, for a listener that has none.
+/// Removes the request headers that would hold the subject of a client's certificate. Use this for a listener that
+/// receives no client certificates.
 pub fn remove_subjects(outcome: &mut Outcome<'_>) {
     let removal = |line: &String| {
         let (name, value) = split_header(line)?;
@@ -140,11 +141,13 @@ fn repeats_client(name: &str, value: &str) -> bool {
             || (name, value) == ("content-type", "$content_type"))
 }
 
-/// Decides whether the requests for a server's own names keep their `Host`, although nginx replaces it.
+/// Decides whether requests for the names in `server_name` keep the client's `Host`, although nginx replaces it with
+/// the upstream's name.
 ///
-/// A server builds its redirects from the `Host` that it receives. nginx rewrites them by default, whereas rules without
-/// `rewrite` do not, so clients would be redirected to the upstream's name. All other requests get nginx's `Host`, so that clients
-/// cannot choose a virtual host that the file does not name.
+/// A backend builds its redirects from the `Host` that it receives. nginx corrects these redirects by default, but a
+/// Holdfast rule without `rewrite` does not, so replacing `Host` would redirect clients to the upstream's name.
+/// Requests for other names still get the replaced `Host`, so that clients cannot choose a virtual host that the file
+/// does not name.
 pub fn keeps_named_hosts(
     context: &mut Context<'_>,
     levels: &Levels<'_>,
@@ -161,7 +164,8 @@ pub fn keeps_named_hosts(
     {
         return false;
     }
-    // A server with a fully qualified name may belong to another site, which needs that name as its `Host`.
+    // Always replace `Host` if the upstream has a fully qualified name, because the upstream may be another site that
+    // expects its own name.
     let is_foreign =
         matches!(Host::parse(split_port(authority).0), Host::Name(name) if name.contains('.'));
     let keeps = levels.has_exact_name && !is_foreign;

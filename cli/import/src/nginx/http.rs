@@ -188,7 +188,8 @@ fn terminate_tls(
     service: &mut Service,
 ) {
     let http = &mut service.options.http;
-    // Clients without a known server name get the first certificate.
+    // List the default server's certificates first, because a listener presents its first certificate to clients that
+    // send no known server name.
     for Server { levels, .. } in [&servers[default]].into_iter().chain(servers.iter()) {
         for (chain, key) in
             levels.all("ssl_certificate").into_iter().zip(levels.all("ssl_certificate_key"))

@@ -32,11 +32,12 @@ pub fn max_body<'s>(levels: &Levels<'s>) -> &'s str {
 /// A `limit_req_zone`.
 pub struct Zone {
     pub counter: Counter,
-    /// The requests whose key is not empty. nginx does not limit the others.
+    /// Matches the requests that count against the rate. nginx counts only requests whose zone key is not empty.
     pub counts: Test,
 }
 
-/// Returns the keys for the requests that `module` (`proxy` or `grpc`) forwards, and the zone of their rate.
+/// Returns the rule settings for the requests that `module` (`proxy` or `grpc`) forwards, and the zone that limits
+/// their rate.
 pub fn read(
     context: &mut Context<'_>,
     levels: &Levels<'_>,
@@ -90,15 +91,16 @@ fn rate(
         (count, "s") => request.requests_per_second = Some(number(count)?),
         (count, _) => request.requests_per_minute = Some(number(count)?),
     }
-    // nginx's burst does not include the first request.
+    // Add 1, because nginx's `burst` excludes the first request, whereas `request-burst` includes it.
     request.request_burst = parameter(limit, "burst=").map_or(Some(0), number)?.checked_add(1);
     is_valid(&rule).then(|| {
         zone.take_all();
         for statement in levels.last("limit_req_status").into_iter().chain([limit]) {
             context.explain(statement, Class::Approximated, RATE_REASON);
         }
-        // A rule's condition cannot test a forwarding header, which proxies remove. With `underscores_in_headers`, a
-        // condition would also miss some spellings of any header's name.
+        // nginx does not limit requests that lack the key's header, but a rule cannot always test for that header.
+        // Proxies remove forwarding headers, and with `underscores_in_headers` a condition would miss some spellings of
+        // the name.
         let is_hidden = |name: &str| {
             HttpOptions::is_forwarding_header(&header_name(name))
                 || levels.last("underscores_in_headers").is_some_and(|s| s.word(1) == "on")

@@ -187,7 +187,8 @@ impl<'s> Reader<'_, 's> {
                           requests for existing files";
             context.explain(try_files, Class::LeftOut, reason);
             named.take_all();
-            // A named location inherits from its server, and has its own access rules and restrictions.
+            // Switch to the named location's settings. It inherits from the server, not from this location, and has its
+            // own access rules and restrictions.
             levels.blocks.truncate(2);
             levels = levels.inside(named);
             location.closed_by.push(try_files);
@@ -226,7 +227,8 @@ impl<'s> Reader<'_, 's> {
         if let Some(statement) = satisfy.filter(|_| *settings != anonymous) {
             let has_both =
                 settings.request.basic_auth.is_some() && settings.request.forward_auth.is_some();
-            // Only an explicit `allow` replaces the authentication.
+            // With `satisfy any`, a client skips authentication only if an `allow` rule admits it, so append `deny
+            // all`.
             let allowed = admitted(&[&rules[..], &[Rule::deny_all(0)]].concat());
             let names_user = levels
                 .all(&format!("{module}_set_header"))
@@ -286,7 +288,7 @@ impl<'s> Reader<'_, 's> {
             return Ok(());
         };
         let module = pass.keyword().trim_end_matches("_pass");
-        // The variables of a named location may have been set in another location.
+        // Do not resolve variables in a named location, because another location may have set them.
         let resolved = std::ptr::eq(block, location.statement)
             .then(|| variables::resolve(levels, pass.word(1)))
             .flatten();
@@ -311,7 +313,8 @@ impl<'s> Reader<'_, 's> {
             return Ok(());
         };
         location.closed_by.extend(block.last("try_files"));
-        // If `proxy_pass` has a variable, its path replaces the whole request path, not only the location's prefix.
+        // Decide whether `proxy_pass` leaves the request path unchanged. If its URL has a variable, the URL's path
+        // replaces the whole request path, so it is not enough that it equals the location's prefix.
         let is_same = match keeps_target {
             true => path == "/",
             false => resolved.is_none() && path == location.path,
@@ -386,7 +389,8 @@ impl<'s> Reader<'_, 's> {
             &location.settings.request,
             &mut location.closed_by,
         );
-        // nginx does not rewrite redirects by default if `proxy_pass` has variables.
+        // Keeping the client's `Host` stands in for nginx's default correction of redirects. Do not keep it if
+        // `proxy_pass` has variables, because nginx then makes no such correction.
         let mut rewrites = location.scripts.iter().flat_map(|script| &script.rewrite);
         location.keeps_named_hosts = resolved.is_none()
             && (location.rewrite.is_none() || rewrites.next().is_some())
@@ -422,7 +426,8 @@ pub fn arguments(statement: &Statement) -> (&str, &str) {
 /// Builds the test for a location whose path is literal text.
 fn literal(path: &str, test: fn(&str) -> Test) -> Test {
     match path {
-        // nginx compares the decoded path with the undecoded location, whereas rules decode both.
+        // A path with `%` has no translation. nginx decodes only the request's path, whereas Holdfast also decodes the
+        // path in a rule.
         _ if path.contains('%') => Test::UNKNOWN,
         _ if path.is_empty() || path.starts_with('/') => test(path).exactly(),
         _ => false.into(),
@@ -469,11 +474,12 @@ impl<'s> Location<'s> {
                         Some(zone) => outcome.counter = Some(zone.counter),
                         None => outcome.remove_rate(),
                     }
-                    // The rules admit all clients, or have become the listener's lists.
+                    // The rule needs no address lists, because the location's access rules either admit all clients or
+                    // have been moved to the listener.
                     if verdict.is_some() {
                         (outcome.rule.allow, outcome.rule.deny) = Default::default();
                     }
-                    // nginx ignores the path in `proxy_pass` after a `rewrite`.
+                    // Prefer the result of a `rewrite` directive, because nginx then ignores the path in `proxy_pass`.
                     outcome.rewrite = outcome.rewrite.take().or_else(|| self.rewrite.clone());
                     outcome.forward(pool);
                     outcome.closed_by.extend(self.closed_by.iter().take(MAX_CLOSERS));

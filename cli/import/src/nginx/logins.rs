@@ -115,10 +115,11 @@ fn subrequest<'s>(levels: &Levels<'s>, uri: &str) -> Option<(&'s Statement, Stri
         let name = header.word(1).to_ascii_lowercase();
         SENT.iter().any(|sent| is_one_of(&name, sent.0) && is_one_of(header.word(2), sent.1))
     };
-    // nginx does not authenticate subrequests.
+    // `auth_*` directives are harmless in this location, because nginx does not authenticate subrequests.
     let is_harmless =
         |s: &&Statement| is_one_of(s.keyword(), "internal proxy_pass_request_body auth_*");
-    // With another Host than nginx sends, a client could choose a virtual host that approves every request.
+    // Require that nginx passes on the client's `Host`, as Holdfast's proxies do. Otherwise the translation would let a
+    // client choose a virtual host on the authentication server that approves every request.
     let passes_host = headers.iter().any(|header| header.word(1).eq_ignore_ascii_case("host"));
     (passes_host
         && inner.lost_real_ip.is_none()

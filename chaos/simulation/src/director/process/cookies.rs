@@ -72,7 +72,7 @@ fn recent(
 }
 
 impl Process {
-    /// The clock for this director's summary. Older releases have none.
+    /// The cookie clock to send in this director's summary. `None` if the director runs an older release.
     pub fn cookie_clock(&self, now_ms: u64) -> Option<CookieClock> {
         (self.max_format >= Format::NINTH).then(|| self.cookies.rotation.clock(now_ms))
     }
@@ -114,7 +114,7 @@ impl Process {
     pub(super) fn review_cookies(&mut self, now_ms: u64, out: &mut Effects) {
         let defending = self.tables.defending_listeners();
         if defending != self.cookies.defending {
-            // The start of a flood wakes the daemon's tasks, which send a summary at once.
+            // Make a review and a summary due now, because the daemon also sends a summary as soon as a flood starts.
             (self.cookies.defending, self.cookies.review_due_ms, self.due.summary_us) =
                 (defending, 0, 0);
         }
@@ -123,8 +123,8 @@ impl Process {
             self.review_ledger(now_ms, out);
         }
         let secret = || Some(self.cluster.bucket_key.0.to_vec());
-        // The daemon's resolver reports a lack of arbiters at once, so this check also runs between reviews while any
-        // query is unresolved.
+        // While a query is unresolved, also check for missing arbiters between reviews. This matches the daemon, whose
+        // resolver reports missing arbiters immediately.
         if (is_due || self.resolver.unresolved() > 0) && self.cluster.format >= Format::NINTH {
             let has_all_claims = |id| match id == self.me {
                 true => !self.cookies.ledger.lacks_claims(),

@@ -44,7 +44,7 @@ impl Process {
         if now_us >= self.due.heartbeat_us && self.store.is_start_recorded() {
             self.due.heartbeat_us = now_us + HEARTBEAT_INTERVAL_US;
             self.liveness.advance(now_ms);
-            // Older releases have no quiescence.
+            // An older release never reports the cluster as steady, because its Raft groups cannot become quiescent.
             let steady = self.max_format >= Format::NINTH && self.liveness.is_steady(now_ms);
             self.store.set_steady(now_us, steady);
             self.sequence += 1;
@@ -198,7 +198,7 @@ impl Process {
         })
     }
 
-    /// Handles a new view of the LAN thread.
+    /// Handles a change in the `View` that the LAN thread publishes.
     pub fn observe_lan(&mut self, now_ms: u64, old: &View, new: &View) {
         self.is_detached = new.is_detached();
         if new.moves_sessions_since(old) {

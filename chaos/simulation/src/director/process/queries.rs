@@ -115,7 +115,8 @@ impl Process {
         self.take_opened(now_us);
     }
 
-    /// Records a result for the checks, and replaces it if its mechanism is disabled.
+    /// Records a query's result for the simulation's checks. Returns a substitute result if this run disables the
+    /// mechanism that the query belongs to.
     fn note_result(
         &mut self,
         now_us: u64,
@@ -187,7 +188,7 @@ impl Process {
                 self.store.is_shard_caught_up(shard)
                     && !(state.is_subscriber() && self.cluster.is_placed_on(shard, self.me))
             });
-        // An older release does not support `AckTag`, and reads the tag as the number of a shard that it lacks.
+        // Simulate an older release, which does not know `AckTag` and takes the tag for the number of an unknown shard.
         if has_tag && self.is_older_release() {
             lookup.shard = 0;
         }

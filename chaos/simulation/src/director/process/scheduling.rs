@@ -43,7 +43,7 @@ pub struct Exchanges {
     load: LoadExchange,
     shares: ShareExchange,
     bindings: Exchange,
-    /// The requests for pages, each with its deadline in microseconds and its recipient.
+    /// The pending `GetPage` requests, each with its deadline in microseconds and its recipient.
     requests: BTreeMap<u64, (u64, DirectorId)>,
     last_request: u64,
     report_due_us: u64,

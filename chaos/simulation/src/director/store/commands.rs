@@ -32,7 +32,7 @@ pub(super) struct Commands {
     tries: usize,
     /// The leader that a follower has named, and the time of that reply.
     pub(super) hint: Option<(DirectorId, u64)>,
-    /// The starts of other directors that this leader has proposed.
+    /// The `Started` commands that this leader has proposed for other directors, and whose outcomes it awaits.
     watched: BTreeMap<DirectorId, (RequestId, oneshot::Receiver<ControlOutcome>)>,
 }
 

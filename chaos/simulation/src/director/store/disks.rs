@@ -32,7 +32,7 @@ pub struct Identity {
     pub lost_data: bool,
     /// The blocks of local ports that may be in use.
     pub ports: Blocks,
-    /// Whether the disk has ever returned to a snapshot.
+    /// Whether the disk has ever been reverted to a snapshot.
     pub was_reverted: bool,
     /// Whether the next start must discard the control log.
     pub lost_log: bool,
@@ -105,7 +105,7 @@ impl Disks {
         self.snapshot.1.copy_from(&self.control);
     }
 
-    /// Returns to the snapshot.
+    /// Reverts the disk to the snapshot.
     pub fn revert(&self) {
         self.identity.replace(self.snapshot.0.clone());
         self.control.copy_from(&self.snapshot.1);

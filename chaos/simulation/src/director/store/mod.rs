@@ -92,7 +92,8 @@ pub struct SimStore {
     pub quiescent_wakes: u64,
     /// Number of heartbeats that were sent while the session groups were quiescent.
     pub quiescent_sessions: u64,
-    /// This director's revisions that a take-over has superseded, until the leader has archived them.
+    /// The configuration revisions of this director that a take-over has superseded. They are kept here until the
+    /// leader has archived them.
     pub superseded: Vec<Superseded>,
     /// Whether a pair has compared its control logs since this start.
     pub is_verified: bool,
@@ -105,7 +106,7 @@ pub struct SimStore {
 }
 
 fn limits() -> Limits {
-    // Threads would make a run irreproducible.
+    // Handle snapshots of any size inline, because a background thread would make the run irreproducible.
     Limits { log_bytes: MAX_LOG_BYTES, inline_snapshot_records: u64::MAX, ..Limits::default() }
 }
 

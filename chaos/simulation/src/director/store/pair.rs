@@ -1,4 +1,4 @@
-//! Carries out take-overs in a pair, and follows those of the other director.
+//! Performs this director's take-overs in a pair, and reacts when the other director takes over.
 
 use holdfast_state_store::codec::wire::Address;
 use holdfast_state_store::history::superseded::{self, Superseded};
@@ -26,7 +26,7 @@ impl SimStore {
         answer.try_recv() == Ok(Ok(()))
     }
 
-    /// Handles the first state of a later generation.
+    /// Handles the first cluster state that arrives from a newer generation of the control group.
     pub(super) fn follow_take_over(&mut self, old: &View, new: &View) {
         self.superseded.extend(superseded::superseded(&old.history, &new.history));
         let (identity, known) = (self.disks.identity.borrow(), &new.cluster.members[&self.me]);

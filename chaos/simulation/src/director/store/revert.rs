@@ -1,4 +1,4 @@
-//! Repairs a director whose disk has returned to a snapshot.
+//! Repairs a director whose disk was reverted to a snapshot.
 
 use holdfast_schema::cluster::{ControlCommand, ControlFormation, DirectorId};
 use holdfast_state_store::codec::wire::{Address, LogState};
@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use super::{DriverKind, SimStore};
 
 impl SimStore {
-    /// A leader whose join this director has missed.
+    /// The leader that a follower has named, if that leader joined too recently to be in this director's cluster state.
     pub fn newcomer(&self) -> Option<DirectorId> {
         self.commands.hint.map(|(id, _)| id).filter(|id| id.0 >= self.cluster.next.director)
     }

@@ -20,7 +20,7 @@ pub enum StoreMessage {
     Command(Box<Proposal>),
     /// A follower's reply to a starting director. It names the leader.
     NotLeader(DirectorId),
-    /// The outcome of a start, with the boot count that the cluster has recorded for the sender.
+    /// The outcome of a `Started` command, with the boot count that the cluster has recorded for the starting director.
     Outcome(RequestId, Box<ControlOutcome>, u64),
     /// Asks the recipient to commit a no-op entry in each of these shards. The first field is the round, a number that
     /// identifies the request.

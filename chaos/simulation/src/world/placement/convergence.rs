@@ -91,7 +91,8 @@ impl World {
         if placed.iter().any(|ids| domains(ids) < domains(&all).min(self.copies())) {
             return Some(format!("a shard could span more failure domains: {placed:?}"));
         }
-        // Domains of different sizes force different loads, so only interchangeable directors are compared.
+        // Compare the loads of directors only within a failure domain, because domains of different sizes make unequal
+        // loads unavoidable.
         let load = |id: u32| placed.iter().filter(|ids| ids.contains(&id)).count();
         let named = |id: u32| placement.domains.get(id as usize - 1);
         let is_overloaded =

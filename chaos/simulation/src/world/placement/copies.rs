@@ -13,7 +13,8 @@ use crate::world::rules::Rule;
 /// The time for which a copy may be wrong while no replica moves, in microseconds.
 const GRACE_US: u64 = 3_000_000;
 
-/// A director, its session, and the defect.
+/// A copy of a session that breaks the rule: the director, the session's key and incarnation, and a description of the
+/// defect.
 pub(super) type WrongCopy = (u32, FlowKey, Incarnation, &'static str);
 
 impl World {
@@ -37,13 +38,15 @@ impl World {
         for (id, process) in self.processes() {
             let local_ms = self.directors[id as usize - 1].clock.local_us(now_us) / 1_000;
             process.table.for_each(local_ms, |record, acknowledged| {
-                // A former replica keeps closed and expiring sessions until their local timers end.
+                // Skip unacknowledged sessions that are closed or expiring, because a former replica keeps them until
+                // its own timers expire.
                 if !acknowledged && !is_open(record) {
                     return;
                 }
                 let mut until_us = now_us + GRACE_US;
                 let defect = if self.is_outside(process, &record.key) && !self.needs(id, record) {
-                    // The sweep releases an unused copy at the first refresh after its idle timeout.
+                    // Allow more time to a witness that proposed the session as an orphan. The sweep releases the
+                    // unused copy only at the first refresh after the session's idle timeout.
                     if self.shards.proposers.contains(&(record.incarnation, id)) {
                         until_us += u64::from(record.idle_timeout_ms) * 1_000 * 5 / 4;
                     }
@@ -77,10 +80,12 @@ impl World {
 
     fn is_open_on_replicas(&self, record: &SessionRecord) -> bool {
         let mut replicas = self.processes().filter(|(_, p)| !self.is_outside(p, &record.key));
-        // A replica that has forwarded a later connection from the same port has replaced the session in its table.
+        // Accept a different incarnation, because a replica replaces the session when it forwards a later connection
+        // from the same port.
         let agrees =
             |copy: SessionRecord| copy.incarnation != record.incarnation || !copy.flags.closing();
-        // A replica may evict or refuse a half-open session. The store delivers it again when it becomes established.
+        // Accept a missing half-open session, because a replica may evict or refuse it. The store delivers the session
+        // again once it is established.
         let may_lack = !record.flags.is_verified();
         replicas.all(|(_, p)| p.table.find(&record.key).session().map_or(may_lack, agrees))
     }

@@ -31,11 +31,11 @@ pub(super) struct Shards {
     rng: Rng,
     /// The cluster state with the latest membership epoch that any director has applied.
     cluster: Arc<ClusterState>,
-    /// The failures that wait for the next move, each with its end.
+    /// The failures to inject during the next move of a replica, each with the time at which it ends.
     pub(super) pending_failures: Vec<(Failure, u64)>,
     /// The time since which no replica has had to move.
     at_rest_since_us: Option<u64>,
-    /// The last time at which a death left each shard without a majority.
+    /// For each shard, the last time at which the death of a process left it without a majority.
     majority_lost_us: BTreeMap<ShardId, u64>,
     /// The directors that have received a packet of each client socket.
     receivers: BTreeSet<(FlowId, u32)>,
@@ -124,8 +124,8 @@ impl World {
         }
     }
 
-    /// Lets a pending failure hit a director that takes part in a move. The shard's leader and the directors that gain
-    /// or lose the shard are the most likely victims.
+    /// Injects a pending failure into a director that takes part in a move. The shard's leader and the directors that
+    /// gain or lose the shard are the most likely victims.
     fn fail_in_move(
         &mut self,
         observer: u32,
