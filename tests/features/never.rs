@@ -1,3 +1,3 @@
-//! Cargo requires a target.
+//! This file exists only because Cargo requires every package to have a target.
 
 fn main() {}

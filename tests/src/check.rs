@@ -20,7 +20,7 @@ pub fn eventually<T>(
                 crate::pauses::failed();
                 return Err(error.context(format!("{description}: not within {deadline:?}")));
             }
-            // Many conditions start a program, so the pause grows with the wait.
+            // Poll less often as the wait gets longer, because many conditions start a program for each check.
             Err(_) => std::thread::sleep(
                 (started.elapsed() / 10)
                     .clamp(Duration::from_millis(20), Duration::from_millis(250)),
@@ -29,7 +29,7 @@ pub fn eventually<T>(
     }
 }
 
-/// Like [`eventually`], for a condition that its description explains fully.
+/// Like [`eventually`], but for a boolean condition, which adds no details to the error.
 pub fn until(what: &str, limit: Duration, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
     eventually(what, limit, || holds()?.then_some(()).context("the condition does not hold"))
 }

@@ -68,7 +68,7 @@ impl Console {
     /// Follows the link to a path, and waits for the page's heading.
     pub fn follow(&mut self, path: &str, heading: &str) -> Result<()> {
         self.click(&format!("a[href='{path}']"))?;
-        // The previous page may have the same heading.
+        // Wait for the path first, because the previous page may have the same heading.
         let arrived = format!("location.pathname == '{path}' && document.body.ariaBusy != 'true'");
         until(&format!("{path} is shown"), TIMEOUT, || {
             Ok(self.browser.evaluate(&arrived)? == true)
@@ -76,7 +76,7 @@ impl Console {
         self.wait_for("h1", heading)
     }
 
-    /// Replaces the text of a field, which keeps the focus.
+    /// Replaces the text of a field, and leaves the focus in that field.
     pub fn fill(&mut self, name: &str, text: &str) -> Result<()> {
         self.with(&format!("[name='{name}']"), "element.focus(), element.select()")?;
         self.browser.call("Input.insertText", json!({ "text": text })).map(drop)
@@ -100,7 +100,7 @@ impl Console {
         Ok(())
     }
 
-    /// Waits for a review that contains these texts, and applies it.
+    /// Waits until the dialog that reviews a change contains these texts, and then applies the change.
     pub fn apply(&mut self, texts: &[&str]) -> Result<()> {
         texts.iter().try_for_each(|text| self.wait_for("dialog[open]", text))?;
         self.click("dialog[open] button.primary")?;

@@ -47,14 +47,14 @@ impl Director {
         Ok(std::fs::read_to_string(self.file("holdfastd.log"))?)
     }
 
-    /// Builds a command that runs `holdfast` with the [`words`] of a line, and with output for people.
+    /// Builds a command that runs `holdfast` with the [`words`] of a line, and with human-readable output.
     pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new(binary("holdfast"));
         command.args(["--socket", &self.admin_socket]).args(words(line));
         command
     }
 
-    /// Runs `holdfast`, which must succeed, and returns its output for people.
+    /// Runs `holdfast`, which must succeed, and returns its human-readable output.
     pub fn text(&self, line: &str) -> Result<String> {
         stdout_of(&mut self.command(line))
     }

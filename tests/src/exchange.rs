@@ -156,7 +156,7 @@ impl Drop for Exchange {
 
 /// Waits until each exchange has completed `count` more rounds.
 pub fn wait_for_rounds<'e>(all: impl IntoIterator<Item = &'e Exchange>, count: u64) -> Result<()> {
-    // The round in progress may already have received its echo, so it does not count.
+    // Wait for one extra round, because the round in progress may have received its echo before this call.
     let targets = Vec::from_iter(all.into_iter().map(|each| (each, each.rounds() + count)));
     targets.into_iter().try_for_each(|(each, target)| {
         until(&format!("{} continues", each.client), TIMEOUT, || Ok(each.rounds() > target))

@@ -23,7 +23,7 @@ pub fn temp_dir() -> Result<TempDir> {
     Ok(tempfile::Builder::new().prefix(&prefix).tempdir_in("/tmp")?)
 }
 
-/// A lab that is removed when this value is dropped. It dereferences to its description.
+/// A lab that is removed when this value is dropped. It dereferences to the description that `lab up` has written.
 pub struct Lab {
     /// The directors, with the daemons that the lab has started.
     pub directors: Vec<Director>,
@@ -54,8 +54,8 @@ impl Lab {
         Lab::up_with_guard(directors, backends, clients, options, &binary("holdfast-guard"))
     }
 
-    /// Like [`Lab::up_with`], but returns ten seconds earlier. Until [`Lab::settle`], directors may replicate every
-    /// session at once, and query each other about new flows.
+    /// Like [`Lab::up_with`], but does not wait for the cluster to settle, which saves ten seconds. Until
+    /// [`Lab::settle`] returns, directors may replicate every session at once, and query each other about new flows.
     pub fn serving(directors: u32, backends: u32, clients: u32, options: &[&str]) -> Result<Lab> {
         Lab::up_with(directors, backends, clients, &[options, &["--no-settle"]].concat())
     }
@@ -151,8 +151,8 @@ impl Lab {
         Ok(net::udp(&self.clients[index].netns, self.front(9), TIMEOUT)?.local_addr()?.ip())
     }
 
-    /// A name, a spare VIP and an address of the first backend for each combination of address families. The first two
-    /// entries use one family each.
+    /// A name, a spare VIP and an address of the first backend for each combination of address families. In the first
+    /// two entries, the VIP and the backend have the same family.
     pub fn families(&self, port: u16) -> [(&'static str, SocketAddr, SocketAddr); 4] {
         let (four, six) = (self.backends[0].addr, self.backends[0].addr6);
         let all = [

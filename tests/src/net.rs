@@ -1,6 +1,7 @@
 //! Opens sockets and filters packets on the machines of a lab.
 //!
-//! The exit of any test's child process can interrupt a call on a socket with a timeout. Such a call must be repeated.
+//! A call on a socket with a timeout can fail with `EINTR` when any test's child process exits, and must then be
+//! repeated.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -47,7 +48,7 @@ pub fn udp(netns: &str, to: SocketAddr, timeout: Duration) -> Result<UdpSocket> 
     Ok(socket)
 }
 
-/// Receives a datagram, in spite of interruptions.
+/// Receives a datagram, and retries if a signal interrupts the call.
 pub fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<usize> {
     loop {
         match socket.recv(buffer) {

@@ -223,7 +223,8 @@ impl Connection {
                 stream.read_exact(&mut answer)?;
             }
             Connection::Udp(socket) => {
-                // A datagram that was sent twice may have left a second answer.
+                // Discard pending answers first, because an earlier datagram that was sent twice may have been answered
+                // twice.
                 while rustix::net::recv(socket, &mut answer, RecvFlags::DONTWAIT).is_ok() {}
                 let until = Instant::now() + timeout;
                 socket.set_read_timeout(Some(timeout.min(RETRY_INTERVAL)))?;

@@ -1,8 +1,8 @@
-//! Decides whether a pause of the machine overlapped a test's failure. If so, the test's name is appended to the file in
-//! `HOLDFAST_PAUSED`, and `run.sh` repeats the test.
+//! Decides whether a pause of the machine overlapped a test's failure. If so, the test's name is appended to the file
+//! in `HOLDFAST_PAUSED`, and `run.sh` repeats the test. The file can also name tests that have passed.
 //!
-//! A *step* begins with a command or a wait, and includes the exchanges and assertions before the next one. A test fails
-//! in its last step. The file can also name tests that have passed.
+//! A *step* lasts from the start of a command or wait until the start of the next command or wait. Only a pause during
+//! a test's last step counts, because that is the step in which the test failed.
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -78,7 +78,7 @@ pub(crate) fn failed() {
     });
 }
 
-/// Classifies the test's failure by the report of a command that has steps of its own.
+/// Records whether a pause overlapped the test's failure, as reported by a command that tracks pauses itself.
 pub fn classify(was_paused: bool) {
     TEST.with_borrow_mut(|test| test.classify(was_paused));
 }

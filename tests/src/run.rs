@@ -78,7 +78,7 @@ impl CommandOutput {
         Ok(self.stdout)
     }
 
-    /// Both outputs.
+    /// The standard output, followed by the standard error.
     pub fn text(&self) -> String {
         format!("{}{}", self.stdout, self.stderr)
     }

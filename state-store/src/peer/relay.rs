@@ -20,14 +20,15 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use super::metrics::{NetMetrics, add};
 use crate::liveness::links::{Broken, Links};
 
-/// The start of a QUIC long header with a version that QUIC does not use. A probe continues with one byte. A relayed
-/// datagram continues with its sender, its recipient, the number of remaining hops and the content.
+/// The prefix of probes and relayed datagrams. It looks like a QUIC long header with a version that QUIC does not use.
+/// In a probe, one byte follows it. In a relayed datagram, the sender, the recipient, the number of remaining hops and
+/// the content follow it.
 const MAGIC: &[u8] = b"\xc0HFr1";
 
 /// The number of bytes by which a relayed datagram grows.
 pub(super) const OVERHEAD: u16 = MAGIC.len() as u16 + 9;
 
-/// The hop limit, which ends the loops that form while the members' reports differ.
+/// The hop limit. Routing loops can form while the members disagree about which links are broken.
 const MAX_RELAYS: u8 = 8;
 
 #[derive(Debug, Default)]
@@ -36,7 +37,7 @@ struct State {
     addresses: BTreeMap<DirectorId, SocketAddr>,
     /// Whether all members support relays.
     is_enabled: bool,
-    /// The recipient and the first relay, by the recipient's address.
+    /// Maps the address of each peer that is reached through relays to the peer's ID and the first relay's address.
     detours: BTreeMap<SocketAddr, (DirectorId, SocketAddr)>,
     /// The unwrapped datagrams of the last batch.
     unread: VecDeque<(RecvMeta, Vec<u8>)>,
@@ -68,7 +69,8 @@ impl Relay {
         self.state.lock().is_enabled = true;
     }
 
-    /// Updates the detours and probes the broken links, which it returns. Call this for each heartbeat.
+    /// Updates the routes through relays, and probes the broken links. Returns those links. Call this for each
+    /// heartbeat.
     pub(super) fn step(&self, addresses: BTreeMap<DirectorId, SocketAddr>) -> Broken {
         let (state, now_ms) = (&mut *self.state.lock(), self.now_ms());
         if state.addresses != addresses {

@@ -21,7 +21,7 @@ const CONNECT_GRACE: Duration = Duration::from_millis(250);
 /// Maximum time for handling one request, regardless of the requester's deadline.
 const MAX_DEADLINE: Duration = Duration::from_secs(120);
 
-/// The size of the largest request that `hf-peers` may decode itself.
+/// The size of the largest request that may be decoded directly on the `hf-peers` thread.
 const MAX_DIRECT_BYTES: usize = 16 << 10;
 
 pub(super) async fn send(
@@ -74,7 +74,7 @@ pub(super) async fn send(
     }
 }
 
-/// Answers a request at once if the handler can, and otherwise in a task that ends with this future.
+/// Answers a request at once if the handler can. Otherwise spawns a task, which is aborted if this future is dropped.
 async fn handle(shared: &Shared, from: DirectorId, body: Bytes) -> Option<Bytes> {
     if body.len() <= MAX_DIRECT_BYTES
         && let Some(answer) = shared.handler.try_request(from, &body)

@@ -201,7 +201,7 @@ impl Heartbeat {
         while bytes.try_get_u8() == Ok(BROKEN_LINK) {
             broken.insert(DirectorId(bytes.try_get_u32()?), bytes.try_get_u8()? != 0);
         }
-        // Other tags are reserved for later releases.
+        // Ignore any remaining bytes, because other tags are reserved for later releases.
         Ok(Heartbeat { incarnation, sequence, views, broken })
     }
 }

@@ -15,7 +15,7 @@ fn der(pem: &str) -> Result<CertificateDer<'static>, PkiError> {
     CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|e| parse_error("certificate", e))
 }
 
-/// The fingerprint by which a token identifies the CA with this certificate.
+/// The fingerprint of a CA's certificate. Tokens use it to identify the CA.
 pub fn authority_fingerprint(certificate_pem: &str) -> Result<[u8; 32], PkiError> {
     Ok(fingerprint(&der(certificate_pem)?))
 }

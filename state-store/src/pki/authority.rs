@@ -179,7 +179,8 @@ impl Authority {
 }
 
 impl Authority {
-    /// Generates a key and a certificate for a backend, or for an endpoint of a director. `address` is a further name.
+    /// Generates a key and a certificate for a backend, or for an endpoint of a director. The certificate is also valid
+    /// for `address`, if one is given.
     pub(super) fn issue(
         &self,
         name: &str,

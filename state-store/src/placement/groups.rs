@@ -7,10 +7,10 @@ use holdfast_schema::cluster::ClusterState;
 
 use crate::raft::GroupState;
 
-/// How far a shard's group has followed its placement.
+/// The progress of a shard's Raft group towards its assigned placement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ShardProgress {
-    /// No live director waits for its replica.
+    /// Every live director on which the shard is placed has its replica.
     Settled,
     /// A replica is being copied.
     Moving,
@@ -24,7 +24,8 @@ pub fn progress(cluster: &ClusterState, states: &[Arc<GroupState>]) -> Vec<Shard
         let conf = state.conf();
         let placed =
             || cluster.members.values().filter(|m| cluster.is_placed_on(ShardId(shard), m.id));
-        // The leader removes an old replica only after the new one has caught up.
+        // A learner counts as done once no old replica remains, because the leader removes an old replica only after
+        // the new replica has caught up.
         let mut replicas = conf.voters.iter().chain(&conf.voters_outgoing).chain(&conf.learners);
         let has_old = replicas.any(|replica| placed().all(|m| m.replica.0 != *replica));
         let is_done = |r: &u64| conf.voters.contains(r) || conf.learners.contains(r) && !has_old;
@@ -38,8 +39,8 @@ pub fn progress(cluster: &ClusterState, states: &[Arc<GroupState>]) -> Vec<Shard
 }
 
 /// Whether this director is in contact with the larger part of the cluster. The control group and all shards must have
-/// a leader. If the shards are placed, more than half of them suffice, because a partition can leave a shard's majority
-/// on either side.
+/// a leader. If each shard is placed on only some directors, it suffices that more than half of the shards have a
+/// leader, because a partition can leave a shard's majority on either side.
 pub fn has_majority(
     cluster: &ClusterState,
     control: &GroupState,

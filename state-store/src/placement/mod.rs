@@ -1,7 +1,7 @@
 //! Chooses the directors that store each shard. The control leader calls [`Planner::step`] and commits the result, and
 //! each shard's leader then changes its group ([`crate::membership`]).
 //!
-//! A replica moves only to a director that suits the shard strictly better, so the moves end.
+//! A replica moves only to a director that suits the shard strictly better, so the placement converges.
 
 mod groups;
 #[cfg(test)]
@@ -18,13 +18,14 @@ use holdfast_schema::format::Format;
 /// The interval between two steps.
 pub const STEP_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The replicas of a director move once it has been down for this long. A restart takes less time.
+/// A director that has been down for this long counts as *lost*, and its replicas move. A restart takes less time, and
+/// therefore moves no replicas.
 pub const REPLACE_AFTER: Duration = Duration::from_secs(30);
 
 /// The maximum number of shards that copy a replica at the same time.
 const MAX_MOVES: usize = 8;
 
-/// Whether a director should keep replicas, best first.
+/// How suitable a director is for storing replicas, from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Fitness {
     Serving,
@@ -32,8 +33,8 @@ enum Fitness {
     Lost,
 }
 
-/// How badly a director suits a shard: its fitness, the shard's other replicas in its failure domain, and its replicas
-/// of other shards.
+/// The cost of placing a shard's replica on a director. Its parts are compared in order: the director's fitness, the
+/// number of the shard's other replicas in the same failure domain, and the director's number of other replicas.
 type Cost = (Fitness, usize, usize);
 
 fn is_serving(member: &Member) -> bool {
@@ -47,7 +48,8 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Whether a later step may find work although nothing changes.
+    /// Whether a director is down but not yet lost. A later step may then move replicas even if the cluster's state
+    /// stays the same.
     pub fn is_waiting(&self, now: Duration) -> bool {
         self.down_since.values().any(|since| now < *since + REPLACE_AFTER)
     }
@@ -69,7 +71,7 @@ impl Planner {
     }
 }
 
-/// The placement while one step changes it.
+/// A working copy of the placement, which one step modifies.
 struct Draft<'c> {
     cluster: &'c ClusterState,
     copies: usize,
@@ -79,7 +81,7 @@ struct Draft<'c> {
     load: BTreeMap<DirectorId, usize>,
 }
 
-/// One new replica, which replaces the one on `from` unless the shard has too few.
+/// Adds a replica on `to`, and removes the replica on `from`. `from` is `None` if the shard has too few replicas.
 struct Move {
     shard: usize,
     from: Option<DirectorId>,
@@ -102,8 +104,9 @@ impl<'c> Draft<'c> {
 
     fn plan(mut self, progress: &[ShardProgress]) -> Vec<Vec<DirectorId>> {
         let shards = 0..self.replicas.len();
-        // Keep the lists of directors until the last replica has been copied. Only while the lists exist does a query
-        // wait for a replica that already has the shard.
+        // An empty placement means that every director stores every shard. Return it only after the last replica has
+        // been copied, because queries wait for a replica that already has the shard only while the placement is
+        // explicit.
         let is_copying = self.cluster.is_placed() && progress.contains(&ShardProgress::Moving);
         if self.cluster.members.len() <= self.copies
             && !is_copying
@@ -213,7 +216,7 @@ impl<'c> Draft<'c> {
     }
 }
 
-/// The number of shards that are still placed on a drained director, although a serving director could take them.
+/// The number of shards that are still placed on the drained `director`, although a serving director could take them.
 pub fn must_move(cluster: &ClusterState, director: DirectorId) -> usize {
     let has_successor = |replicas: &[DirectorId]| {
         cluster.members.values().any(|m| !m.down && is_serving(m) && !replicas.contains(&m.id))
@@ -222,7 +225,8 @@ pub fn must_move(cluster: &ClusterState, director: DirectorId) -> usize {
     lists.filter(|replicas| replicas.contains(&director) && has_successor(replicas)).count()
 }
 
-/// The director that should lead a placed shard: of its serving replicas, the one that leads the fewest earlier shards.
+/// The director that should lead a placed shard. Among the serving directors that store the shard, this is the director
+/// that is chosen for the fewest lower-numbered shards.
 pub fn preferred_leader(cluster: &ClusterState, shard: ShardId) -> Option<&Member> {
     let (mut led, mut leader) = (BTreeMap::<DirectorId, usize>::new(), None);
     for earlier in 0..=shard.0 {

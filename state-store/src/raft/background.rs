@@ -53,7 +53,7 @@ impl<T> Drop for Task<T> {
 pub(super) type Loaded<M> = Result<(Switch<M>, Batch), String>;
 
 impl<M: Machine> Group<M> {
-    /// Whether a large snapshot is being loaded, or waits for that.
+    /// Whether a large snapshot is being loaded or is waiting to be loaded.
     pub(super) fn has_large_snapshot(&self) -> bool {
         self.raw.snap().is_some_and(|snapshot| {
             image::count(&snapshot.data) > self.inline_records && self.machine.loader().is_some()
@@ -116,7 +116,7 @@ fn replace_records(
     for (key, value) in records {
         batch.put(storage::key(group, Tag::Record, key), *value);
         if is_new && batch.bytes() >= WRITE_BYTES {
-            // Without a sync here, the driver's next sync would have to wait for all records.
+            // Sync each batch. Otherwise the driver's next sync would have to wait until all these records are on disk.
             db.write(&std::mem::take(&mut batch), true).map_err(|e| e.to_string())?;
         }
     }

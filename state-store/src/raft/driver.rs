@@ -385,8 +385,9 @@ impl<M: Machine> Driver<M> {
 
     fn tick(&mut self, now: Duration) -> Result<(), String> {
         self.ticks += 1;
-        // Changes stay in the feed while the driver is busy, their group has no leader, or the connection to the leader
-        // is congested. They must precede a transfer of leadership, during which raft-rs refuses proposals.
+        // Send the changes that stayed in the feed because the driver was busy, their group had no leader, or the
+        // connection to the leader was congested. Do this before the tick can start a transfer of leadership, because
+        // raft-rs refuses proposals during a transfer.
         self.send_changes(now);
         self.pacing.tick();
         (self.retired, self.listed) = (0, 0);

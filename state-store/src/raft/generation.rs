@@ -14,7 +14,8 @@ impl<M: Machine> Driver<M> {
             let Some((generation, first)) = self.groups[at].machine.target_generation() else {
                 continue;
             };
-            // The sink already has sessions of a snapshot that is being loaded, so they must be carried over too.
+            // Postpone the switch while a snapshot is being loaded. The sink already has some of the snapshot's
+            // sessions, so they must be carried over to the new generation too.
             let group = &self.groups[at];
             if generation <= group.replica_key.generation || group.loading.is_some() {
                 continue;
@@ -47,7 +48,8 @@ pub(super) fn recreate<M: Machine>(
         if machine.sessions() == 0
             && let Some(sink) = machine.sink()
         {
-            // The group starts empty, so the sink of a former subscriber has to propose its sessions again.
+            // The new generation starts empty, but the sink still has sessions if this director was a subscriber.
+            // Report the empty state, so that the sink proposes those sessions again.
             sink.installed(ShardId(replica_key.group), &[]);
         }
     } else {

@@ -106,7 +106,7 @@ pub fn create_empty(db: &Database, replica_key: ReplicaKey) -> Result<(), StoreE
     write_start(db, replica_key, (0, 0, 0), &ConfState::default(), &Vec::new())
 }
 
-/// Empties a replica, except for a term and its vote.
+/// Erases a replica's log and state, and stores only the given term and vote.
 pub(super) fn discard_log(
     db: &Database,
     replica_key: ReplicaKey,
@@ -170,7 +170,7 @@ pub struct Group<M> {
     pub(super) building: Option<(u64, Task<PreparedSnapshot>)>,
     /// The task that loads the pending snapshot.
     pub(super) loading: Option<Task<Loaded<M>>>,
-    /// A snapshot with more records is large.
+    /// A snapshot with more records than this counts as large, and is built and loaded on another thread.
     pub(super) inline_records: u64,
     /// The size of the checkpoint that is being written, if there is one.
     pub(super) checkpoint_bytes: Option<usize>,
@@ -202,7 +202,8 @@ impl<M: Machine> Group<M> {
         load: impl FnOnce(Records) -> Result<M, String>,
     ) -> Result<Group<M>, StoreError> {
         let prefix = storage::key(replica_key.group, Tag::Record, &[]);
-        // A replica without a checkpoint may have some records of a snapshot that it had begun to store.
+        // Ignore the records of a replica that has no checkpoint, because they may be part of an incompletely stored
+        // snapshot.
         let is_new = read_meta(db, replica_key.group)?.is_some_and(|meta| meta.applied == 0);
         let records: Records = db
             .range(&prefix, &storage::end(replica_key.group, Tag::Record))
@@ -331,7 +332,8 @@ impl<M: Machine> Group<M> {
 
     /// Advances the replica's clock by one tick.
     pub(super) fn tick(&mut self) {
-        // The replica cannot store a vote before the snapshot, so it must not start an election.
+        // Skip the tick while a large snapshot is pending. A tick could start an election, and the replica cannot store
+        // its vote until the snapshot is stored.
         if self.has_large_snapshot() {
             return;
         }
@@ -383,7 +385,8 @@ impl<M: Machine> Group<M> {
             MsgAppend, MsgRequestPreVoteResponse, MsgRequestVoteResponse, MsgTimeoutNow,
         };
         match message.get_msg_type() {
-            // The pending snapshot must not change. Heartbeat responses make the leader keep the entries after it.
+            // Drop the messages that could change the pending snapshot. Still answer heartbeats, so that the leader
+            // keeps the log entries that follow the snapshot.
             kind if self.has_large_snapshot() => {
                 matches!(kind, MessageType::MsgHeartbeat | MessageType::MsgReadIndexResp)
             }

@@ -1,7 +1,7 @@
 //! Writes and reads a snapshot's image record by record.
 //!
-//! The bytes are those of a [`MachineImage`] frame, so all releases exchange snapshots. Unlike the codec, this module
-//! makes no copy of all records, and reads frames above [`codec::MAX_BODY_BYTES`].
+//! An image is encoded exactly like a [`MachineImage`] frame, so all releases can exchange snapshots. Unlike the codec,
+//! this module avoids copying the whole set of records, and can read frames larger than [`codec::MAX_BODY_BYTES`].
 
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ use crate::codec::disk::MachineImage;
 /// The size of the largest image. A full shard needs less.
 pub const MAX_IMAGE_BYTES: usize = u32::MAX as usize;
 
-/// The offsets of the body's length, of the body, which begins with the number of records, and of the first record.
+/// The offsets of the length field, the body and the first record. The body begins with the number of records.
 const LENGTH_AT: usize = 4;
 const BODY_AT: usize = 8;
 const RECORDS_AT: usize = 16;
@@ -31,7 +31,7 @@ pub(super) fn encode(records: impl Iterator<Item = (Vec<u8>, Vec<u8>)>) -> Bytes
     image.into()
 }
 
-/// The number of records that an image announces, or 0 if it is too short for that.
+/// The number of records according to an image's header, or 0 if the header is truncated.
 pub(super) fn count(image: &[u8]) -> u64 {
     image.get(BODY_AT..).and_then(<[u8]>::first_chunk).map_or(0, |n| u64::from_le_bytes(*n))
 }

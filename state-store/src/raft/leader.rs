@@ -349,7 +349,8 @@ impl<M: Machine> Driver<M> {
         self.process_ready(now)?;
         let mut batch = Batch::default();
         for group in self.groups.iter_mut().filter(|g| !g.is_halted()) {
-            // An unfinished snapshot has not been acknowledged, so the leader sends it again.
+            // Discard any snapshot that is being loaded. It has not been acknowledged, so the leader will send it
+            // again.
             group.loading = None;
             group.put_checkpoint(&mut batch)?;
             group.reads.fail_all();

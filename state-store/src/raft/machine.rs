@@ -40,12 +40,13 @@ pub trait Machine: Send + 'static {
     /// Replaces the whole state with a snapshot's records.
     fn install(&mut self, records: Records) -> Result<(), String>;
 
-    /// Like [`Machine::image`], but leaves as much work as possible to the reader.
+    /// Like [`Machine::image`], but defers as much work as possible to the thread that consumes the iterator.
     fn freeze(&self) -> Frozen {
         Box::new(self.image().into_iter())
     }
 
-    /// Returns a replacement for [`Machine::install`], if the state can be large.
+    /// Returns a function that does the work of [`Machine::install`] on another thread, or `None` if the state is
+    /// always small.
     fn loader(&self) -> Option<Loader<Self>> {
         None
     }
@@ -110,7 +111,7 @@ pub trait Machine: Send + 'static {
     /// group. `subscriber` is the proposing director, if it has no replica.
     fn add_holds(&self, _changes: &mut Vec<SessionChange>, _subscriber: Option<DirectorId>) {}
 
-    /// Returns what a subscriber lacks. Called only on the leader.
+    /// Returns the changes or the page of sessions that a subscriber needs next. Called only on the leader.
     fn content_for(&mut self, _to: DirectorId, _from: Position, _applied: u64) -> Option<Content> {
         None
     }

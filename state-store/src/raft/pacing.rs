@@ -1,7 +1,7 @@
-//! Decides when a driver collects session changes until its next tick.
+//! Decides when a driver holds session changes back until its next tick, to batch them.
 //!
-//! An entry costs several messages and a write on each replica, whatever its size. With many shards, each entry would
-//! hold only one or two changes even at thousands of changes a second.
+//! A log entry costs several messages and a write on each replica, whatever its size. Without this batching, and with
+//! many shards, each entry would hold only one or two changes even at thousands of changes a second.
 
 /// With this many batches of changes between two ticks, the driver is busy.
 const BUSY_BATCHES: usize = 8;

@@ -49,7 +49,8 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Wakes all groups. Work in one group may block the driver of another group's leader, which only ticks can detect.
+    /// Wakes all groups, even those without work. Work in one group may block a driver that leads another group, and
+    /// that group's followers detect the blocked leader only if they tick.
     pub(super) fn wake(&mut self) {
         if std::mem::take(&mut self.idle_ticks) >= IDLE_TICKS {
             self.groups.iter_mut().for_each(Group::wake);
@@ -94,7 +95,8 @@ impl<M: Machine> Group<M> {
         if self.is_quiescent() {
             let raft = &mut self.raw.raft;
             if raft.state == StateRole::Leader {
-                // Only new responses count in the next check of the quorum.
+                // Clear the followers' activity flags, which is a side effect of `quorum_recently_active`, so that the
+                // next quorum check counts only new responses.
                 let me = raft.id;
                 raft.mut_prs().quorum_recently_active(me);
                 raft.election_elapsed = 0;
@@ -105,7 +107,7 @@ impl<M: Machine> Group<M> {
         self.quiescent_with.clear();
     }
 
-    /// Adds the offer to an idle driver's outgoing heartbeat, or the acceptance to its response.
+    /// Marks an idle driver's outgoing message: a heartbeat offers quiescence, and a heartbeat response accepts it.
     pub(super) fn mark_idle(&self, message: &mut Message) {
         let kind = message.get_msg_type();
         if kind == MessageType::MsgHeartbeat

@@ -44,7 +44,7 @@ impl Reads {
         !self.waiting.is_empty()
     }
 
-    /// Whether there is neither a request nor a round.
+    /// Whether no read is waiting or in progress.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.rounds.is_empty()
     }

@@ -69,7 +69,8 @@ impl<M: Machine> Driver<M> {
         let group = self.groups.remove(at);
         let replica_key = ReplicaKey { generation, ..group.replica_key };
         let (db, state) = (group.db.clone(), group.state.clone());
-        // Versions of backend health are ordered by term, so the term must also exceed those of a rival generation.
+        // Use at least the generation number as the term. Versions of backend health are ordered by term, so the new
+        // term must also exceed the terms of a rival generation.
         let term = (group.raw.raft.term + 1).max(generation.into());
         let mut machine = group.into_machine();
         tracing::warn!(

@@ -1,8 +1,8 @@
-//! Lets a director follow a shard of which it has no replica. Such a *subscriber* polls the leader for the changes of
-//! the sessions that it holds, so the leader keeps no state for it, and a lost message needs no repair.
+//! Lets a director follow a shard of which it has no replica. Such a *subscriber* polls the leader for changes to the
+//! subscriber's sessions. The leader therefore keeps no state for subscribers, and a lost message needs no repair.
 //!
-//! A replica that is no longer placed on its director polls too. A reply proves that the group has removed it, and it
-//! then discards its log.
+//! A replica that is no longer placed on its director polls too. The leader replies only after it has removed that
+//! replica from the group, so the replica discards its log when a reply arrives.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +26,8 @@ use crate::peer::TrafficClass;
 /// The number of ticks without a reply after which all directors are polled, because another one may lead by now.
 const SEARCH_TICKS: usize = 6;
 
-/// The number of replicas that are discarded between two ticks. Each waits for the disk, and so delays heartbeats.
+/// The maximum number of replicas to discard between two ticks. Discarding a replica waits for the disk, which delays
+/// heartbeats.
 const RETIRED_PER_TICK: usize = 4;
 
 /// Limits the listings that are installed between two ticks, by the total number of sessions in their shards. A
@@ -40,7 +41,7 @@ pub(super) struct Subscription {
     progress: Progress,
     pub(super) silent_ticks: usize,
     position: Position,
-    /// The pages that have arrived, and the leader's applied index at the first one.
+    /// The sessions from the listing's pages so far, and the leader's applied index when it sent the first page.
     listing: (Vec<SessionRecord>, u64),
     /// The latest log index at which this director was known to be outside the group. A snapshot up to this index is a
     /// delayed message for the discarded replica.
@@ -74,7 +75,8 @@ impl<M: Machine> Group<M> {
             return false;
         }
         match message.get_msg_type() {
-            // Without its log, this replica would elect a former voter that has missed its own removal.
+            // Ignore vote requests. An empty log makes every candidate look up to date, so this replica could elect a
+            // former voter that has missed its own removal.
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => self.raw.raft.term > 0,
             MessageType::MsgHeartbeat => message.commit > 0 && self.subscribes(),
             MessageType::MsgSnapshot => {
@@ -85,7 +87,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Sends the group's sessions to a new sink. A subscriber has to list them again.
+    /// Sends the group's sessions to a new sink. A subscriber has no replica, so it requests a new listing from the
+    /// leader.
     pub(super) fn sync_sink(&mut self) {
         let synced = match &mut self.subscription {
             None => self.machine.sync_sink(),
@@ -123,7 +126,8 @@ impl<M: Machine> Group<M> {
             return None;
         }
         let log = self.raw.store();
-        // A new leader may not have applied all that its predecessor has reported.
+        // Reply only after applying an entry of the current term. Until then, a new leader may lack changes that its
+        // predecessor has already sent to subscribers.
         if !self.raw.raft.apply_to_current_term()
             || poll.replica.is_some_and(|replica| contains(log.conf(), replica))
         {
@@ -190,7 +194,8 @@ impl<M: Machine> Group<M> {
                 if next > 0 {
                     Position::Slot(next)
                 } else {
-                    // The changes since the first page follow, and correct the pages that were sent before them.
+                    // Sessions may have changed while the pages were being sent. Continue from the log index of the
+                    // first page, so that the next poll fetches those changes.
                     let (records, index) = std::mem::take(&mut own.listing);
                     if let Some(sink) = sink {
                         sink.installed(ShardId(reply.shard), &records);
@@ -282,7 +287,8 @@ impl<M: Machine> Driver<M> {
             return Ok(false);
         }
         self.retired += 1;
-        // The reports of the old log's writes must not reach the new log. Handling them can cause another write.
+        // Finish the old log's writes, so that their reports cannot reach the new log. Wait twice, because handling a
+        // report can start another write.
         self.disk.wait_idle()?;
         self.handle_reports(now)?;
         self.disk.wait_idle()?;
@@ -293,7 +299,7 @@ impl<M: Machine> Driver<M> {
         let (key, db, state, nonce) =
             (old.replica_key, old.db.clone(), old.state.clone(), old.nonce);
         tracing::info!(group = key.name(), "discarding the replica, which has moved");
-        // Counting the term's vote as given to its leader rules out a second vote in that term.
+        // Store a vote for the current leader, so that this replica cannot vote a second time in this term.
         discard_log(&db, key, reply.term, reply.leader).map_err(|e| e.to_string())?;
         let mut machine = old.into_machine();
         machine.clear();
@@ -308,7 +314,8 @@ impl<M: Machine> Driver<M> {
 }
 
 impl Subscriptions {
-    /// Whether the batch has only the polls of a subscriber that has its listing, and replies without changes.
+    /// Whether the batch carries no work: all polls come from subscribers with a complete listing, and all replies are
+    /// empty.
     fn is_idle(&self) -> bool {
         let follows =
             |poll: &Poll| poll.replica.is_none() && matches!(poll.position, Position::After(_));

@@ -34,8 +34,8 @@ pub const MAX_CLOCK_STEP_MS: u32 = 2_000;
 /// If a shard with sessions has had no log entry for this long, the leader proposes an entry to advance the clock.
 const CLOCK_PERIOD_MS: u64 = 1_000;
 
-/// A step of the walk ends when it has found this many idle sessions, which limits the size of its log entry. This is
-/// also the minimum of a step's budget of sessions to read.
+/// A step of the walk ends when it has found this many idle sessions, which limits the size of its log entry. A step
+/// may also always read at least this many sessions.
 const STEP_SESSIONS: usize = 4_096;
 
 /// The number of steps in which all sessions of a large shard can be read. A leader takes ten steps a second.
@@ -118,8 +118,9 @@ impl Expiry {
         }
     }
 
-    /// Restarts the idle time of all connections if every serving director is down. Such a director may only be cut off.
-    /// It then receives all packets, including the replies to probes, so their absence proves nothing.
+    /// Restarts the idle time of all connections if every serving director is down. Such a director may be cut off only
+    /// from its peers, and still receive all traffic. The other directors would then see no packets even for a live
+    /// connection.
     pub fn observe_service(&mut self, shard: &Shard, cluster: &ClusterState) {
         let members = || cluster.members.values();
         if members().any(|m| m.down && matches!(m.state, Active | Draining))
@@ -201,7 +202,7 @@ impl Expiry {
             idle_since = idle_since.max(changed_ms);
         }
         // Allow time for a pending refresh, from the owner or from a director that took the session over. A half-open
-        // session that becomes established is reported at once.
+        // session needs no further allowance, because the completion of its handshake is reported at once.
         idle_since + limit + limit / 4 + DETECTION_MS
     }
 }

@@ -2,7 +2,8 @@
 //! leader continues where the old one stopped.
 //!
 //! A subscriber receives a session's changes while it is in the session's *audience*: the creator, the owner and the
-//! directors that have proposed to hold it. It receives the whole session when it enters, and a release when it leaves.
+//! directors that have proposed a `Hold` for the session. A subscriber receives the whole session when it joins the
+//! audience, and a `Released` event when it leaves.
 
 use std::collections::VecDeque;
 
@@ -29,7 +30,7 @@ struct Item {
     event: Event,
 }
 
-/// The events of the entries after `floor`.
+/// The events that the log entries after the index `floor` have caused.
 pub(super) struct Journal {
     items: VecDeque<Item>,
     floor: u64,
@@ -59,7 +60,8 @@ impl Journal {
         }
     }
 
-    /// Records the effect of a change, given the session with its key before and after it.
+    /// Records the events that a change causes. `before` and `after` are the session stored under the change's key
+    /// before and after the change was applied.
     pub(super) fn record(
         &mut self,
         clock_ms: u64,
@@ -86,7 +88,8 @@ impl Journal {
             }
             SessionChange::Update(update) if update.incarnation == record.incarnation => {
                 push(old, Event::Updated(update));
-                // A director may have freed a half-open session (see `Shard::update`).
+                // If the session was half-open, send the whole record to its entire audience, because a director may
+                // have freed its copy (see `Shard::update`).
                 let was_established = before.is_some_and(|s| s.record.flags.established());
                 if was_established { new & !old } else { new }
             }
@@ -143,7 +146,8 @@ impl Shard {
         let (mut records, mut holds) = (Vec::new(), Vec::new());
         for session in sessions {
             let record = &session.record;
-            // Being the session's owner does not suffice, because another director may adopt the session.
+            // A subscriber that only owns the session still needs a `Hold`, because it would leave the audience if
+            // another director adopted the session.
             let lasting = session.watchers.0 | Watchers::bit(record.incarnation.creator);
             if lasting & bit == 0 && is_on_own_lip(record) {
                 let key = record.key;

@@ -1,4 +1,4 @@
-//! Stores a replicated session compactly. This size determines much of a daemon's memory.
+//! Stores a replicated session compactly, because these records account for much of a daemon's memory.
 
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};

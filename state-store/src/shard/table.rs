@@ -17,7 +17,7 @@ const CHUNK_SLOTS: usize = u128::BITS as usize;
 
 #[derive(Default)]
 struct Chunk {
-    /// The slots are copied before a change while [`Table::freeze`] shares them.
+    /// The slots are copy-on-write, so that [`Table::freeze`] can share them.
     slots: Arc<[Option<Packed>]>,
     /// One bit for each slot whose session has changed since the last call to [`Table::take_changed`].
     changed: u128,
@@ -160,8 +160,8 @@ impl Table {
         self.chunks.len()
     }
 
-    /// Visits a chunk's changed sessions, or all of them if a deadline may be before `clock_ms`. `visit` returns the
-    /// session's deadline.
+    /// Visits a chunk's changed sessions. If any deadline in the chunk may be before `clock_ms`, visits all its
+    /// sessions. `visit` returns the session's deadline.
     pub fn review(&self, chunk: usize, clock_ms: u64, mut visit: impl FnMut(StoredSession) -> u64) {
         let Chunk { slots, unreviewed, deadline_ms, .. } = &self.chunks[chunk];
         let mut selected = unreviewed.take();

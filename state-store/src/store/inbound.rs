@@ -53,7 +53,8 @@ impl Receiver for Inbox {
             let member = self.store().and_then(|store| store.shared.member());
             member.is_some_and(|member| !member.young.witness_store().is_locked())
         };
-        // Raft messages and replies are only put into a queue, which never blocks.
+        // Raft messages and replies can be handled on this thread, because they are only put into a queue, which never
+        // blocks.
         let is_quick = codec::is::<RaftBatch>(message)
             || codec::is::<Forward>(message)
             || codec::is::<Subscriptions>(message)

@@ -30,8 +30,8 @@ use crate::witness::WitnessStore;
 /// Key of the control group's main record. Its other records hold the configuration's history.
 const CONTROL_KEY: &[u8] = b"cluster";
 
-/// The number of revisions after which a checkpoint is written. An edit's entry is small, but a restart that replays it
-/// copies the whole state.
+/// The number of revisions after which a checkpoint is written. An edit's log entry is small, but replaying it after a
+/// restart is slow, because each edit copies the whole state.
 const CHECKPOINT_REVISIONS: u64 = 100;
 
 /// Between two checkpoints, a shard may write `MIN_LOG_BYTES` of log, plus `LOG_BYTES_PER_SESSION` for each session.
@@ -45,8 +45,8 @@ const MAX_LEADER_BATCH: usize = 512;
 /// low because the leader has room for only a few batches from each replica.
 const CARRIED_BATCHES_PER_TICK: usize = 8;
 
-/// A leader keeps its journal for this many ticks after a poll, even if the shard belongs on every director. The last
-/// subscribers need it until their snapshots arrive.
+/// A leader keeps its journal for this many ticks after a poll, even if the shard is now placed on every director.
+/// Subscribers that are becoming replicas need the journal until their snapshots arrive.
 const JOURNAL_TICKS: u32 = 100;
 
 /// The control group's state machine. It has no record until the leader's snapshot arrives.
@@ -160,7 +160,7 @@ impl Machine for ControlMachine {
         Ok(())
     }
 
-    /// Revisions are slow to replay, however few bytes they have.
+    /// Counts revisions instead of bytes, because even a small revision is slow to replay.
     fn needs_checkpoint(&self, _log_bytes: u64) -> bool {
         self.new_revisions >= CHECKPOINT_REVISIONS
     }
@@ -306,7 +306,8 @@ impl Machine for ShardMachine {
         Ok(())
     }
 
-    /// A log that is much larger than the shard is useless, because a snapshot brings a follower up to date sooner.
+    /// Keeps the log proportional to the shard's size. A much larger log is useless, because a snapshot would bring a
+    /// follower up to date sooner.
     fn needs_checkpoint(&self, log_bytes: u64) -> bool {
         log_bytes > MIN_LOG_BYTES + self.sessions() * LOG_BYTES_PER_SESSION
     }
@@ -351,8 +352,8 @@ impl Machine for ShardMachine {
 
     fn sync_sink(&mut self) -> bool {
         self.sink();
-        // A director that has not received a placed shard must not report it as empty. The sink would free the sessions
-        // that it has restored from the previous process. A listing or a snapshot follows.
+        // Do not report a placed shard as empty before its content has arrived, because the sink would free the
+        // sessions that it has restored from the previous process. A listing or a snapshot syncs the sink later.
         let is_blank = self.shard.is_empty() && self.shard.clock_ms() == 0;
         if !is_blank || !self.context.published.view().is_some_and(|v| v.cluster.is_placed()) {
             self.load_sink();
@@ -433,7 +434,8 @@ impl Machine for ShardMachine {
     }
 
     fn is_idle(&self) -> bool {
-        // The leader of a shard with sessions advances the shard's clock and looks for expired sessions.
+        // A shard with sessions is never idle, because its leader must advance the shard's clock and look for expired
+        // sessions.
         self.shard.is_empty() && self.carried.is_empty()
     }
 
@@ -481,7 +483,8 @@ impl Machine for ShardMachine {
         match self.shard.content_for(to, from, applied, is_on_own_lip) {
             Ok(content) => Some(content),
             Err(holds) => {
-                // The subscriber polls for this page again, which repeats any holds that are lost or find no room.
+                // A full feed or a lost `Hold` is harmless. The subscriber polls for this page again, and the missing
+                // holds are then proposed again.
                 let _ = self.context.feed.push(self.id.0, holds);
                 None
             }
@@ -553,7 +556,7 @@ mod tests {
     fn unreceived_shard_is_not_reported_as_empty() {
         let mut machine = placed_machine();
         let (sink, loaded) = null_sink();
-        // The counter ends when the machine drops the sink.
+        // The counting thread ends when the machine drops the sink.
         let counter = std::thread::spawn(move || loaded.iter().count());
         *machine.context.sink.write() = Some(sink as Arc<dyn SessionSink>);
         assert!(machine.sync_sink());

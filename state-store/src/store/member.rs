@@ -85,8 +85,8 @@ pub struct Member {
     pub tasks: Mutex<Vec<JoinHandle<()>>>,
     /// This director's revisions that a take-over has superseded, until the leader has archived them.
     pub superseded: Mutex<Vec<Superseded>>,
-    /// The number of connections that the other director of a pair has opened since its log was last compared. Its Raft
-    /// messages are dropped meanwhile.
+    /// The number of connections that the other director of a pair has opened since the two control logs were last
+    /// compared. While this is above 0, that director's Raft messages are dropped.
     pub unverified: tokio::sync::watch::Sender<u64>,
     /// A peer's member list, if it was newer than the local one.
     pub reported_members: tokio::sync::watch::Sender<Vec<PeerInfo>>,
@@ -474,7 +474,8 @@ impl Member {
                 tracing::error!(%error, "cannot record the boot count");
             }
         }
-        // Only the voter of a pair keeps its log, which may contain changes that must be merged.
+        // Discard the control log too, unless this director is the voter of a pair. That voter's log may contain
+        // changes that must be merged.
         let control = &self.control.states[0];
         let votes =
             control.replica_config().voter_sets().flatten().any(|id| *id == control.replica());

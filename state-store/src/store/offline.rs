@@ -63,8 +63,9 @@ impl Backend for Offline {
 }
 
 impl Store {
-    /// Reads the last committed state of a store that is not running. A copy in another file can be older, because the
-    /// database reserves space for its log, and so still commits changes on a full disk.
+    /// Reads the last committed state from the database of a store that is not running. The database can be newer than
+    /// a copy of the state in another file, because it reserves space for its log and so still commits changes on a
+    /// full disk.
     pub fn offline_cluster(&self) -> Result<Option<Arc<ClusterState>>, StoreError> {
         let Some(offline) = &self.shared.offline else { return Ok(None) };
         let db = Database::open_read_only(&self.shared.config.data_dir.join(damage::CONTROL))?;

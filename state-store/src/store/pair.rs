@@ -1,4 +1,4 @@
-//! Makes the two directors of a pair equals, although only one of them votes: see [`crate::control::take_over`].
+//! Lets either director of a pair continue alone, although only one of them votes: see [`crate::control::take_over`].
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,10 +20,10 @@ use crate::error::StoreError;
 use crate::history::superseded::{self, Superseded};
 use crate::raft::{Input, Rebuild};
 
-/// The time for which a starting director, or one that is to take over, tries to reach the other director.
+/// How long a director tries to reach the other director at its start or before a take-over.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The time within which a leader's heartbeat follows the first contact.
+/// How long to wait for the leader's heartbeat after the first contact with the other director.
 const HEARTBEAT_DELAY: Duration = Duration::from_millis(300);
 
 /// The time limit for moving the votes at a shutdown.
@@ -32,7 +32,8 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time limit for recording this director's start after its take-over.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The file that keeps superseded revisions until they are archived. A take-over can itself force a restart.
+/// The file that keeps superseded revisions until they are archived. They must be on disk, because the other director's
+/// take-over can force this director to restart.
 const SUPERSEDED_FILE: &str = "superseded.json";
 
 pub(super) fn read_superseded(data_dir: &Path) -> Vec<Superseded> {
@@ -55,11 +56,12 @@ pub fn taking_over(me: DirectorId) -> Rebuild {
     rebuild(move |record, _| Ok(vec![take_over::take_over(record, me).map_err(|r| r.message)?]))
 }
 
-/// Computes the generation that has the superseded changes.
+/// Computes a new generation whose history includes the superseded revisions in `lost`.
 pub fn archiving(me: DirectorId, lost: Vec<Superseded>) -> Rebuild {
     rebuild(move |record, history| {
         let other = take_over::check(&record.cluster, me).map_err(|r| r.message)?.id;
-        // The automatic rollback restores the directly preceding revision.
+        // Add no revisions while a change awaits confirmation, because its automatic rollback restores the revision
+        // that directly precedes the current revision.
         if record.cluster.pending.is_some() {
             return Err("a change awaits confirmation".to_owned());
         }
@@ -114,7 +116,8 @@ impl Store {
         self.recreate_control_group(&member, archiving(member.me, lost)).await
     }
 
-    /// Lets the other director of a pair change active backends alone, once this director is down.
+    /// Records that this director is stopping. Once it is down, the other director of the pair may then change active
+    /// backends alone.
     pub(super) async fn record_stop(&self, member: &Member, view: &View) {
         let other = super::stale::compared_partner(&view.cluster, member.me);
         if other.is_some_and(|other| is_running(member, other, None)) && member.failure().is_none()
@@ -145,7 +148,8 @@ impl Store {
         };
         if self.responds(member, other).await {
             let mut unverified = member.unverified.subscribe();
-            // The other director takes over from a reverted voter once its leader has timed out.
+            // Wait until the control logs have been compared. If this director is the voter and its disk has reverted,
+            // the other director must take over first, which it does only after its leader has timed out.
             let _ =
                 tokio::time::timeout(HAND_OVER_TIMEOUT, unverified.wait_for(|count| *count == 0))
                     .await

@@ -107,7 +107,8 @@ impl Published {
         let cluster = view.cluster.clone();
         let older = |current_view: &Arc<View>| {
             let current_cluster = &current_view.cluster;
-            // The versions of a generation that lost against a take-over may be higher than those of the winner.
+            // Compare the generations first, because a generation that a take-over has ended may have higher versions
+            // than its successor.
             if cluster.control.generation != current_cluster.control.generation {
                 return cluster.control.generation < current_cluster.control.generation;
             }
@@ -126,7 +127,8 @@ impl Published {
         self.cluster.send_replace(Some(cluster));
     }
 
-    /// Replaces the cluster state `base` for the subscribers, but not in the view. `None` restores the view's state.
+    /// Publishes `state` to the subscribers if their current state is `base`. The view is not changed. If `state` is
+    /// `None`, publishes the view's state again.
     pub fn overlay(&self, base: &Arc<ClusterState>, state: Option<Arc<ClusterState>>) {
         let state = state.or_else(|| Some(self.view()?.cluster.clone()));
         self.cluster.send_if_modified(|current| {

@@ -79,7 +79,7 @@ impl Store {
         *self.shared.answers.write() = Some(receive);
     }
 
-    /// Sends lookups in one message. Unless the recipient is this director, that needs format 9.
+    /// Sends lookups in one message. Sending them to another director requires format 9.
     pub fn send_lookups(&self, to: DirectorId, lookups: Vec<Lookup>) {
         match self.shared.member() {
             Some(member) if to == member.me => {
@@ -125,7 +125,8 @@ impl Store {
         response_from_answer(self.compute_answer(member, &lookup).await)
     }
 
-    /// Replies to a batch of queries. A leader's denials follow separately, after one confirmation for each shard.
+    /// Replies to a batch of queries. Denials that require confirmed leadership are sent later, after one confirmation
+    /// for each shard.
     pub(super) fn answer_lookups(&self, member: &Arc<Member>, from: DirectorId, batch: Lookups) {
         let mut replies = Vec::with_capacity(batch.lookups.len());
         let mut unconfirmed: BTreeMap<u16, Vec<Lookup>> = BTreeMap::new();

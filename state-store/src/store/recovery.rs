@@ -37,7 +37,7 @@ pub(super) fn rebuild(
     Box::new(move |records, entries| {
         let (mut record, mut history) =
             (control_record(&records)?, History::from_records(&records)?);
-        // A majority may have committed these entries.
+        // Apply even the entries that are not known to be committed, because a majority may have committed them.
         for entry in &entries {
             history.apply(&mut record, &codec::decode(entry).map_err(|e| e.to_string())?);
         }

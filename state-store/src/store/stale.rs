@@ -1,7 +1,7 @@
 //! Handles data directories that are out of date, reverted to a snapshot or copied to another machine.
 //!
-//! A reverted director is repaired from its peers. Of two machines with one identity, the one that the peers are
-//! connected to stays, and the other never starts again.
+//! A reverted director is repaired from its peers. If two machines have the same identity, the machine to which the
+//! peers are connected keeps running, and the other machine refuses to start from then on.
 
 use std::path::Path;
 use std::sync::Weak;
@@ -24,7 +24,7 @@ use crate::error::StoreError;
 use crate::peer::PeerInfo;
 use crate::raft::Rebuild;
 
-/// The file that marks a data directory as a copy. It contains the evidence.
+/// The file that marks a data directory as a copy. It describes how the copy was detected.
 const COPY_MARKER: &str = "COPY";
 
 /// The time limit for a peer's response.
@@ -40,11 +40,13 @@ pub(super) fn compared_partner(cluster: &ClusterState, me: DirectorId) -> Option
         .map(|other| other.id)
 }
 
-/// Computes the generation in which `me` has taken over from a reverted director, which runs with this boot count.
+/// Computes the generation in which `me` has taken over from a reverted director. `incarnation` is the reverted
+/// director's current boot count.
 pub fn replacing_reverted(me: DirectorId, incarnation: u64) -> Rebuild {
     rebuild(move |record, _| {
         let other = take_over(record, me).map_err(|refusal| refusal.message)?;
-        // The director must restart if an earlier run has used its boot count.
+        // If an earlier run has already used this boot count, record a higher count. That makes the reverted director
+        // restart with an unused count.
         record
             .cluster
             .members
@@ -78,8 +80,8 @@ pub(super) async fn verify(
     }
 }
 
-/// Periodically compares this director's control log with the leader's, or with each peer's in turn if no peer that is
-/// up leads. The comparisons pause while the cluster is steady and its leader is unchanged.
+/// Periodically compares this director's control log with the leader's. If no live peer is the leader, compares it with
+/// each peer's log in turn. The comparisons pause while the cluster is steady and its leader is unchanged.
 pub(super) async fn audit(
     shared: Weak<Shared>,
     member: Weak<Member>,
@@ -101,8 +103,8 @@ pub(super) async fn audit(
 }
 
 impl Store {
-    /// Connects to members whose join this director has missed, because one of them may be the control leader. Prepares a
-    /// restart if a majority has another history. Returns whether this peer has another history.
+    /// Returns whether a peer's control log diverges from the local log, and requests a restart if a majority's logs
+    /// do. Also connects to members whose join this director has missed, because they may include the control leader.
     async fn audit_with(&self, member: &Member, peer: DirectorId) -> Option<bool> {
         let fetch = async |peer| match self.request(member, peer, &Request::Log, TIMEOUT).await {
             Ok(Response::Log { log, members, .. }) => Some((log, members)),
@@ -149,7 +151,8 @@ impl Store {
         Some(verdict)
     }
 
-    /// Whether a machine with this member's key responds at the member's address, which is not this machine's.
+    /// Whether the member's recorded address belongs to another machine, and that machine responds with the member's
+    /// key.
     async fn runs_elsewhere(&self, known: PeerInfo) -> bool {
         known.address != self.shared.config.listen
             && tokio::time::timeout(TIMEOUT, self.shared.connector.is_alive(known)).await
@@ -181,7 +184,8 @@ impl Store {
         })
     }
 
-    /// Prepares a restart if a peer has recorded as many starts as this disk, or more. Returns whether that is the case.
+    /// Requests a restart if the disk has reverted, and returns whether it has. The disk has reverted if a peer has
+    /// already recorded this run's boot count or a higher count.
     pub(super) async fn repair_if_reverted(&self, member: &Member) -> bool {
         for peer in member.transport.liveness() {
             if let Ok(Response::Log { members, .. }) =

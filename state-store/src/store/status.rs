@@ -69,7 +69,7 @@ impl Store {
         }
     }
 
-    /// The senders and receivers between which packets are lost, so that other members relay them.
+    /// The broken links as pairs of sender and receiver. Other members relay the packets of these links.
     pub fn failing_links(&self) -> Vec<(DirectorId, DirectorId)> {
         self.shared.member().map(|member| member.transport.failing_links()).unwrap_or_default()
     }

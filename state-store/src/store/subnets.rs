@@ -1,5 +1,5 @@
-//! Tracks the directors' current subnets. The member list has only those of each director's start, but a configuration
-//! is validated against the current ones.
+//! Tracks the directors' current subnets, against which a configuration is validated. The member list has only the
+//! subnets that each director had when it started.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ use holdfast_schema::prefix::Prefix;
 use super::Store;
 
 impl Store {
-    /// Records the subnets that a director has reported in this incarnation. An empty list is no report.
+    /// Records the subnets that a director has reported in this incarnation. An empty list is ignored.
     pub fn report_connected(&self, director: DirectorId, incarnation: u64, connected: &[Prefix]) {
         if !connected.is_empty() {
             self.shared.connected.lock().insert(director, (incarnation, connected.to_vec()));

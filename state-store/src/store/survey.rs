@@ -117,7 +117,8 @@ fn first_voter<'a>(
     match best {
         Some(&(director, form)) => {
             observation.voters_unknown_since = None;
-            // A subscriber knows the voters too, but has no copy of the shard.
+            // Prefer a surviving voter as the new first voter. The most recent report may come from a subscriber, which
+            // knows the voters but has no copy of the shard.
             let voted = |(director, own): &&(DirectorId, &ReplicaConfig)| {
                 let replica = cluster.members.get(director).map_or(0, |m| m.replica.0);
                 own.generation == old_generation
@@ -134,7 +135,7 @@ fn first_voter<'a>(
                 .then(|| cluster.members.keys().next().copied())
                 .flatten()
         }
-        // The other director of a pair proposes its sessions again when it returns.
+        // In a pair, do not wait for the director that is down. It proposes its sessions again when it returns.
         None if answered == 1
             && cluster.members.len() == 2
             && cluster.members.values().any(|m| m.down) =>

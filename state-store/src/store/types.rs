@@ -34,13 +34,13 @@ pub struct StoreConfig {
     /// Called at the start of the threads that carry heartbeats, queries and young sessions. The callback can set the
     /// thread's priority.
     pub on_peer_thread: fn(),
-    /// Likewise for the threads of the Raft drivers.
+    /// Called at the start of each Raft driver's thread. The callback can set the thread's priority.
     pub on_driver_thread: fn(),
     /// The reason why the data directory cannot be written. A member's store then only reports its identity.
     pub unwritable: Option<String>,
-    /// A file outside the data directory that lasts until the machine restarts. It records a failed write if the data
-    /// disk cannot. The next start then discards the sessions, because a file system that is mounted again has lost its
-    /// unsynced writes.
+    /// A file outside the data directory that lasts until the machine restarts. It records a write failure if the data
+    /// disk cannot record that failure. The next start then discards the sessions, because a remounted file system has
+    /// lost its unsynced writes.
     pub failure_marker: Option<PathBuf>,
 }
 
@@ -125,7 +125,7 @@ pub struct PeerStatus {
     pub up: bool,
     /// Milliseconds since the peer's last heartbeat; `None` if no heartbeat has arrived.
     pub heartbeat_age_ms: Option<u64>,
-    /// Whether the peer's heartbeat is overdue, although this director has been running.
+    /// Whether the peer's heartbeat is overdue, and the delay is not due to a pause of this director.
     pub is_silent: bool,
     /// The round-trip time of the control connection, in microseconds. `None` until it has been measured.
     pub rtt_us: Option<u64>,

@@ -106,7 +106,8 @@ fn check_own_record(me: &Member, cluster: &ClusterState) {
         None if me.control.states[0].caught_up() => {
             me.evict("this director was removed from the cluster".to_owned());
         }
-        // A start that is not recorded yet will be refused.
+        // Act only if this run's start is already recorded. Otherwise the conflict is handled when the control group
+        // refuses to record the start.
         Some(known) if known.incarnation > me.incarnation && me.is_announced() => {
             match known.address == me.deps.config.listen {
                 true => me.restart_after_revert(known.incarnation),

@@ -85,7 +85,7 @@ impl RegistrarHandle {
         roles.registrar().lock().on_sessions_dropped(now_ms);
     }
 
-    /// Sets whether many of this director's new sessions are probably forged, so that their batches may leave later.
+    /// Sets whether many of this director's new sessions are probably forged. If so, their registration may be delayed.
     pub fn set_flooded(&self, is_flooded: bool) {
         self.roles_and_time().0.registrar().lock().set_flooded(is_flooded);
     }

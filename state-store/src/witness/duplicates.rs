@@ -3,9 +3,10 @@
 //! A witness keeps one session per key. While neither duplicate is established, the older duplicate wins. The client,
 //! however, completes its handshake with the backend whose SYN-ACK it received first, and that may be the loser's
 //! backend. If the client's ACK reaches a director that has neither session, that director needs the session whose
-//! backend sent the acknowledged sequence number. Witnesses therefore also keep the losing duplicates whose backends
-//! have sent a SYN-ACK. A director that queries a witness can select such a duplicate by its acknowledgement number
-//! ([`AckTag`]).
+//! backend sent the acknowledged sequence number.
+//!
+//! Witnesses therefore also keep the losing duplicates whose backends have sent a SYN-ACK. A director that queries a
+//! witness can select a losing duplicate by its acknowledgement number ([`AckTag`]).
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -98,7 +98,8 @@ fn forwarders(cluster: &ClusterState, record: &SessionRecord) -> Vec<DirectorId>
 }
 
 impl Recipients {
-    /// Adds the voters that the placement no longer lists, because their successors may not have the shard yet.
+    /// Adds the voters that the placement no longer lists, because the directors that replace them may not have
+    /// received the shard yet.
     #[must_use]
     pub fn with_voters(
         mut self,

@@ -105,8 +105,8 @@ impl Roles {
         }
     }
 
-    /// Answers a lookup from the witness store and the session table. `is_complete` states whether the table has all
-    /// sessions that the requester expects this director to have of the shard.
+    /// Answers a lookup from the witness store and the session table. `is_complete` states whether the table has all of
+    /// the shard's sessions that the requester expects to find on this director.
     pub fn answer(
         &self,
         now_ms: u64,

@@ -289,8 +289,8 @@ impl WitnessStore {
     }
 }
 
-/// Whether the session table answers queries for as long as a witness's copy would. An open session in that table is
-/// either replicated or will be proposed by this director.
+/// Whether the witness can do without `record`, because `local_session` in the session table will answer queries for at
+/// least as long. An open session in that table is either replicated or will be proposed by this director.
 fn makes_redundant(local_session: &SessionRecord, record: &SessionRecord) -> bool {
     let (flags, idle_ms) = (local_session.flags, local_session.idle_ms());
     local_session.incarnation == record.incarnation

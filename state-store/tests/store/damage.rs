@@ -232,7 +232,8 @@ async fn first_damaged_database_is_kept_after_second_corruption() {
 async fn unwritable_store_has_the_last_committed_state() {
     let lab = Lab::new(1).await;
     acknowledge_changes(&lab, 1).await;
-    // The first store keeps running, so the files are as after a crash: the changes are only in the log.
+    // Leave the first store running, so that its files look as they would after a crash: the changes are only in the
+    // log.
     let Node { store, config, dir, echo, .. } = &lab.nodes[0];
     let config = StoreConfig { unwritable: Some("the disk is full".into()), ..config.clone() };
     let offline = lab.start(dir.clone(), config, echo.clone()).await.unwrap().store;

@@ -116,7 +116,7 @@ async fn history_keeps_superseded_revisions_and_both_sides_keep_their_sessions()
     lab.nodes.insert(0, node);
     lab.settled().await;
     let lost = lab.nodes[0].store.superseded();
-    // The response to a request can be lost, so a repeated request must add nothing.
+    // Archive twice, as a director does if the first response is lost. The second request must add nothing.
     for _ in 0..2 {
         lab.until("a leader", || lab.nodes[1].leads_control()).await;
         lab.nodes[1].store.archive(lost.clone()).await.unwrap();

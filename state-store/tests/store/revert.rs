@@ -1,4 +1,4 @@
-//! Returns a director's data directory to an earlier state.
+//! Tests the recovery of a director whose data directory has reverted to an earlier state.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -8,8 +8,8 @@ use holdfast_state_store::history::superseded::last_archived;
 use crate::lab::{Lab, Node};
 use crate::pair::{change, has_mark, restart};
 
-/// Stops the control leader, and copies its data directory. With `keeps_vote`, it cannot hand its votes over. Returns
-/// the copy, and the index of the restarted director.
+/// Stops the control leader, copies its data directory and restarts it. With `keeps_vote`, the leader is isolated
+/// first, so that it cannot hand its votes over. Returns the copy, and the index of the restarted director.
 async fn snapshot(lab: &mut Lab, keeps_vote: bool) -> (tempfile::TempDir, usize) {
     let (node, copy) = (lab.nodes.remove(lab.leader()), tempfile::tempdir().unwrap());
     if keeps_vote {
@@ -65,7 +65,8 @@ async fn revert_to(mut lab: Lab, copy: tempfile::TempDir, at: usize, apart: u8) 
     }
     lab.network.heal();
     lab.until("a restart is required", || node.store.failure().is_some()).await;
-    // The session logs, the control log and the boot count can each reveal the revert in a separate run.
+    // Allow three restarts, because the session logs, the control log and the boot count can each reveal the revert in
+    // a separate run.
     for _ in 0..3 {
         node = restart(&lab, node).await;
         lab.until("the start", || {

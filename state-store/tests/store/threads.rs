@@ -83,7 +83,7 @@ async fn stored_sessions(lab: &mut Lab) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn loading_a_large_snapshot_does_not_delay_other_shards() {
     let mut lab = Lab::new(1).await;
-    // Each shard needs several writes.
+    // Create so many sessions that storing each shard's snapshot takes several writes.
     lab.create_all(0, 20_000..40_000, 20_000).await;
     let node = lab.fresh(2, |config| config.session_drivers = 1).await;
     let (slow, gate) = SlowTable::attach(&node);
@@ -91,7 +91,8 @@ async fn loading_a_large_snapshot_does_not_delay_other_shards() {
     node.store.join(&token).await.unwrap();
     lab.nodes.push(node);
     lab.until("blocked", || slow.has_blocked.load(Ordering::Relaxed)).await;
-    // The resync must not replace the snapshot's sessions with the old state.
+    // Attach the sink again while the snapshot is being loaded. The resulting resync must not replace the snapshot's
+    // sessions with the old state.
     lab.nodes[1].store.attach_sink(slow);
     create_in(&lab, 0, 0).await;
     create_in(&lab, 1, 1).await;
@@ -115,7 +116,8 @@ async fn large_snapshot_replaces_the_records_of_a_lagging_replica() {
     closed.flags = closed.flags.with(SessionFlags::RESET);
     let shard = cluster.shards.shard(closed.bucket(&cluster.bucket_key));
     store.propose(shard, vec![SessionChange::Create(closed)]).unwrap();
-    // The entries that advance the clock cause checkpoints meanwhile, so the log is truncated.
+    // While the session expires, the entries that advance the shard's clock cause checkpoints. These truncate the log,
+    // so the stopped director will need a snapshot.
     lab.until("expired", || lab.nodes[0].sessions() == 199).await;
     lab.create_all(0, 200..300, 299).await;
     lab.nodes.push(lab.start(old.dir, old.config, old.echo).await.unwrap());

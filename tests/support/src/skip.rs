@@ -5,7 +5,7 @@
 use std::env;
 use std::io::Write;
 
-/// Names a skipped check on the terminal, and in the list with which `make test` ends.
+/// Reports a skipped check on the terminal, and adds it to the list that `make test` prints at the end.
 pub fn skipped(check: &str) {
     // A single write keeps the lines of concurrent tests apart. Unlike `eprint!`, it bypasses libtest's output capture.
     let line = format!("skipped: {check}\n");

@@ -45,7 +45,8 @@ fn listener(vip: IpAddr, extra: &str) -> String {
 #[test]
 fn bad_input_changes_nothing() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &[])?;
-    // The token expires during the first checks. The cluster counts its lifetime in whole seconds.
+    // Create the token first, so that it expires during the other checks. Wait over 2 s, because the cluster counts the
+    // token's lifetime in whole seconds.
     let token = lab.directors[0].token("node add d9 --expires 1s")?;
     let expiry = Instant::now() + Duration::from_millis(2_100);
     invalid_configurations_are_refused(&lab)?;
@@ -100,7 +101,8 @@ fn invalid_configurations_are_refused(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Builds the command of a second daemon, `d9`, in the namespace of `d2`. `key` is the name of the key `interface`.
+/// Builds the command of a second daemon, `d9`, in the namespace of `d2`. The node file has `key` in place of the key
+/// name `interface`, so that a test can misspell it.
 fn daemon(lab: &Lab, key: &str, options: &str) -> Result<Command> {
     let (host, dir) = (&lab.directors[1], lab.dir().display());
     let text = format!(

@@ -39,7 +39,7 @@ fn serve_during(lab: &Lab, disturb: impl FnOnce(&Cluster) -> Result<()>) -> Resu
 #[test]
 fn pauses_never_leave_the_router_without_a_route() -> Result<()> {
     let lab = Lab::serving(2, 2, 1, &["--guard-timeout", "700"])?;
-    // Real-time priority keeps the pauses at their lengths.
+    // Run the script with real-time priority, so that a busy machine does not prolong the pauses.
     let pause = |script: String| run_in(lab.client(), &format!("chrt -f 1 sh -ec '{script}'"));
     let daemon = lab.directors[0].daemon;
     let machine = |d: &Director| d.pids.guard.map(|guard| format!("{} {guard}", d.daemon));
@@ -73,7 +73,8 @@ fn busy_machine_serves_through_configuration_changes() -> Result<()> {
     const CHANGES: u32 = 200;
     const DURATION: Duration = Duration::from_secs(600);
     let lab = Lab::serving(3, 2, 1, &[])?;
-    // Each busy process gets the same share of the processors as a whole daemon.
+    // Reset the daemons' autogroup nice value to 0, so that each busy process gets the same share of the processors as
+    // a whole daemon.
     for director in &lab.directors {
         run_in(
             lab.client(),

@@ -56,7 +56,8 @@ impl ClockLab {
                 let own = cluster.certificates.iter().find(|c| c.director.as_deref() == Some(name));
                 let left = own.context("no expiry is reported")?.ends_in_s;
                 ensure!(left > 59 * SECONDS_PER_DAY, "{name} has {left} s left");
-                // The first director may still report on the previous daemon.
+                // Also ask the director itself, because the first director's report may still describe the daemon that
+                // ran before the restart.
                 ensure!(
                     self.lab.director(name)?.cluster()?.leader.is_some(),
                     "{name} has no leader"

@@ -37,7 +37,7 @@ struct Flows<'a> {
 
 impl<'a> Flows<'a> {
     fn new(lab: &'a Lab) -> Result<Flows<'a>> {
-        // A veth device never verifies an unfinished checksum.
+        // Turn off checksum offload, because the receiver on a veth device never verifies an offloaded checksum.
         run_in(lab.router(), "ethtool -K c1 tx off && ethtool -K b1 tx off")?;
         let lose = "meta l4proto { tcp, udp } numgen inc mod 100 == 99 drop";
         net::filter(lab.router(), "prerouting", &format!("iifname c1 {lose}"))?;
@@ -88,7 +88,8 @@ impl<'a> Flows<'a> {
     /// Kills the director. Checks that all connections survive, and that nginx logs the downloading clients.
     fn survive(mut self) -> Result<()> {
         self.open()?;
-        // Without a backend for new sessions, a UDP flow can continue only if its session survives.
+        // Drain the backends, so that no new session can be opened. A UDP flow then continues only if its session
+        // survives.
         for (group, _) in &self.exchanges {
             self.lab.holdfast(&format!("backend drain {group} b1"))?;
         }
@@ -231,7 +232,7 @@ fn start_echo(agent: &Agent) -> Result<Background> {
 fn direct_return_survives_failover_with_and_without_tunnels() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &LAB_OPTIONS)?;
     let (four, six, b1) = (&lab.spare_vips, &lab.spare_vips6, &lab.backends[0]);
-    // The first four cases also have a download. The last two have a backend of the other family.
+    // The first four cases also have a download. In the last two, the VIP and the backend differ in address family.
     let cases = [
         ("203.0.113.104".parse()?, b1.lan[0], "dsr-l2", ""),
         ("2001:db8:1::104".parse()?, b1.lan[1], "dsr-l2", ""),
@@ -250,7 +251,7 @@ fn direct_return_survives_failover_with_and_without_tunnels() -> Result<()> {
     });
     let (agent, mut flows) = (Agent::start(&lab, &services.concat())?, Flows::new(&lab)?);
     let servers = [start_echo(&agent)?, nginx(&lab, &agent, 80, false)?];
-    // The downloads begin last, so that they are still in progress at the failover.
+    // Iterate in reverse, so that the downloads begin last and are still in progress at the failover.
     for (index, (vip, to, mode, tunnel)) in cases.into_iter().enumerate().rev() {
         let (name, mode) = (format!("case{index}"), format!("{mode} {tunnel}"));
         flows.exchange(&name, (vip, PORT).into(), (to, PORT).into(), &mode)?;

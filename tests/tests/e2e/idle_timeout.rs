@@ -40,14 +40,14 @@ fn abandon<'l>(lab: &'l Lab, listener: &TcpListener) -> Result<(Vec<Abandoned>, 
             from.write_all(b"?")?;
             to.read_exact(&mut [0])?;
         }
-        // This sends any delayed ACK, so that no data is in flight.
+        // `TCP_QUICKACK` sends any delayed ACK, so that no data remains unacknowledged.
         SockRef::from(&client).set_tcp_quickack(true)?;
         pairs.push((client, server, since));
     }
     for (index, (client, server, since)) in pairs.into_iter().enumerate() {
         owners.push(lab.replicated_owner(client.local_addr()?)?.id.as_str());
         let (leaving, staying) = if index % 2 == 0 { (client, server) } else { (server, client) };
-        // In this mode, closing the socket sends nothing, as in a power failure.
+        // In TCP repair mode, closing the socket sends nothing, which imitates a power failure.
         setsockopt(&leaving, sockopt::TcpRepair, &1)?;
         remaining.push((staying, since));
     }

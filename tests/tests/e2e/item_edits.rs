@@ -38,7 +38,7 @@ fn items_change_concurrently_through_all_directors() -> Result<()> {
     lab.down()
 }
 
-/// Only `b0` has sessions.
+/// Tests the removal of backends. Expects that only `b0` has sessions.
 fn check_removals(directors: &[Director]) -> Result<()> {
     let remove =
         |name, body| request(&directors[2], &format!("DELETE /v1/groups/g/backends/{name}"), body);

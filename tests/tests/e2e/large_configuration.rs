@@ -17,7 +17,7 @@ const DEADLINE: Duration = Duration::from_secs(120);
 /// The time over which processor use is measured.
 const SAMPLE: Duration = Duration::from_secs(5);
 
-/// The largest permitted share of the time that release 0.3.0 needs for one changed weight.
+/// The maximum time for changing one weight, as a fraction of the time that release 0.3.0 needs.
 const TARGET_RATIO: f64 = 0.3;
 
 /// Applies a configuration in which the backends are divided among `groups` groups, each with its own listener.
@@ -69,7 +69,8 @@ fn idle_percent(directors: &[Director]) -> Result<f64> {
 /// Runs a command that changes the configuration, and returns the milliseconds until all directors forward with it.
 fn timed_change(cli: &Path, directors: &[Director], args: &[&str]) -> Result<f64> {
     let start = Instant::now();
-    // `run` polls too slowly for this measurement, and the command has a time limit of its own.
+    // Avoid `run`, because it polls too slowly for this measurement. Its deadline is not needed, because the command
+    // has its own time limit.
     let socket = ["--socket", &directors[0].admin_socket, "--output", "json"];
     let output = Command::new(cli).args(socket).args(args).output()?;
     ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));

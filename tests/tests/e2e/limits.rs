@@ -126,7 +126,7 @@ fn limits_hold_across_directors_and_spare_failovers() -> Result<()> {
     }
     cluster.wait_until_served()?;
 
-    // The limits must also count sessions that are not replicated yet.
+    // Wait until new sessions are no longer replicated at once, to test that the limits also count young sessions.
     lab.settle()?;
     // The connections are opened more slowly than the directors exchange their counts.
     let mut held: [Held; 3] = Default::default();
@@ -143,7 +143,8 @@ fn limits_hold_across_directors_and_spare_failovers() -> Result<()> {
 
     check_rate(&cluster, &clients, 83, "rate_limit")?;
     check_rate(&cluster, &clients, 84, "client_rate_limit")?;
-    // Workers handle packets in order, so the last refused SYNs have been counted when these connections complete.
+    // Open other connections before reading the drop counter. Workers handle packets in order, so the last refused SYNs
+    // have been counted once these connections complete.
     clients.sample(tcp(86), 30)?;
     let before = cluster.drops("client_rate_limit")?;
     clients.sample(tcp(84), 3 * RATE as usize)?;

@@ -1,5 +1,5 @@
-//! Tests the fault matrix (`holdfast-chaos chaos`). One lab goes through the most important faults, with every forwarding
-//! mode, both address families and proxies. Its times have bounds, so no other lab may run.
+//! Tests the fault matrix (`holdfast-chaos chaos`). One lab goes through the most important faults, with every
+//! forwarding mode, both address families and proxies. The tests check time limits, so no other lab may run meanwhile.
 
 use std::process::Command;
 use std::time::Duration;
@@ -58,7 +58,7 @@ fn connections_survive_the_loss_of_a_router_and_of_a_rack() -> Result<()> {
         Ok(())
     };
     std::thread::scope(|scope| {
-        // The thread's name identifies the test if the machine pauses.
+        // Give the thread the test's name, because a pause of the machine is attributed to a test by its thread's name.
         let name = std::thread::current().name().unwrap_or_default().to_owned();
         let router = std::thread::Builder::new()
             .name(name)

@@ -74,7 +74,7 @@ fn responses_conform_to_openapi_description() -> Result<()> {
 
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("openapi");
     let mut check = command_in(client, tools.join("bin/python"));
-    // The environment may name an HTTP proxy.
+    // Clear the environment, because it may configure an HTTP proxy.
     check.env_clear().env("PATH", std::env::var("PATH")?).env("PYTHONDONTWRITEBYTECODE", "1");
     check.env("HOLDFAST_TOKEN", token).env("REQUESTS_CA_BUNDLE", &ca).current_dir(lab.dir());
     check.arg(sources.join("check.py")).arg(format!("https://{address}")).arg(lab.file());

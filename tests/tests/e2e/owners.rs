@@ -56,7 +56,7 @@ fn service_outlives_configuration_changes_and_drains() -> Result<()> {
     console.wait_for("main", "owner shop")?;
     drop(console);
 
-    // Clients of earlier releases do not send the grants back.
+    // Imitate clients of earlier releases, which omit `owners` when they send the configuration back.
     for (expected, key_level) in [(revision, None), (revision + 1, Some(5))] {
         let mut spec = d1.request("GET /v1/config", None, Value::Null)?["spec"].take();
         ensure!(spec.as_object_mut().and_then(|spec| spec.remove("owners")).is_some());

@@ -51,7 +51,8 @@ impl Site {
         (0..CONNECTIONS).map(open).collect()
     }
 
-    /// Also waits for the report that these connections have closed, so that it is not mistaken for a later report.
+    /// Waits until the site responds, and then until the proxies report no connections. Otherwise a later check could
+    /// count the connections that this function has opened.
     fn wait_until_served(&self, cluster: &Cluster) -> Result<()> {
         eventually("the site is served", TIMEOUT, || self.open(GET, 200).map(drop))?;
         connections(cluster, 0).map(drop)
@@ -86,13 +87,13 @@ fn wait_for_states(cluster: &Cluster<'_>, expected: &[&str]) -> Result<()> {
     })
 }
 
-/// Waits until the proxies report `total` connections, and returns the number of each proxy.
+/// Waits until the proxies report `total` connections, and returns each proxy's count.
 fn connections(cluster: &Cluster<'_>, total: usize) -> Result<Vec<u64>> {
     eventually("the proxies report the connections", TIMEOUT, || {
         let proxies = listed(&cluster.live()[0])?;
         let counts: Vec<u64> = proxies.iter().filter_map(|p| p["connections"].as_u64()).collect();
         ensure!(counts.iter().sum::<u64>() == total as u64, "{counts:?}");
-        // Reports of earlier connections can have the same sum.
+        // Compare the counts with the open sockets, because outdated reports can have the same sum.
         for (director, count) in cluster.live().iter().zip(&counts) {
             let open = run_in(&director.netns, "ss -Htn state established sport = :7080")?;
             ensure!(open.lines().count() as u64 == *count, "{counts:?}, but open are: {open}");

@@ -13,7 +13,7 @@ fn sshd(lab: &Lab) -> Result<Background> {
     for key in ["host", "user"] {
         run_in(lab.backend(), &format!("ssh-keygen -q -t ed25519 -N '' -f {dir}/{key}"))?;
     }
-    // HOME keeps the shell from running the startup files of root, which can be slow.
+    // Override `HOME`, so that the shell skips root's startup files, which can be slow.
     let config = format!(
         "Port 2222\nHostKey {dir}/host\nAuthorizedKeysFile {dir}/user.pub\nPidFile none\n\
          UsePAM no\nStrictModes no\nPermitRootLogin yes\nPasswordAuthentication no\nSetEnv HOME={dir}\n"
@@ -63,7 +63,7 @@ fn ssh_curl_and_iperf3_survive_director_crash() -> Result<()> {
         start_in(client, &format!("iperf3 -c {vip} -t 14 -b 20M --bidir --forceflush"))?;
 
     let connections = |port| net::connections(client, lab.front(port));
-    // iperf3 has a control connection, and one for each direction.
+    // iperf3 opens three connections: a control connection, and a data connection for each direction.
     for (name, port, count) in [("files", 8081, 1), ("iperf", 5201, 3)] {
         until("the client connects", TIMEOUT, || Ok(connections(port)?.len() == count))?;
         cluster.wait_until_replicated(name)?;

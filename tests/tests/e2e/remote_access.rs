@@ -12,7 +12,8 @@ use holdfast_tests::prelude::*;
 
 const SECRET: &str = "hunter2";
 
-/// The routes below the role `admin`. The list repeats the product's table, so that lowering a role needs two edits.
+/// The routes that roles below `admin` may use. This deliberately duplicates the product's table, so that the test
+/// fails if a route's required role is lowered by accident.
 const ROUTES: [(Role, &str); 3] = [
     (
         Role::Viewer,
@@ -63,7 +64,7 @@ impl Laptop<'_> {
         curl.args(["-sS", "--cacert", "ca.pem", "-w", "%{http_code}", "-X", method]);
         curl.args(token.map(|token| format!("-HAuthorization: Bearer {token}")));
         if method != "GET" {
-            // A permitted request fails on this body, so it changes nothing.
+            // Send invalid JSON, so that even a permitted request fails and changes nothing.
             curl.args(["-HContent-Type: application/json", "-d["]);
         }
         let mut body = stdout_of(curl.arg(format!("https://{}{path}", self.address)))?;
@@ -103,7 +104,8 @@ fn roles_limit_remote_clients_and_contexts_survive_directors() -> Result<()> {
 
 /// Starts a web server on each backend, and adds the listener `site`.
 fn serve_site(lab: &Lab, cluster: &Cluster) -> Result<Vec<Background>> {
-    // With the default timing, a server counts as healthy for seconds after it has stopped.
+    // Keep the default check timing, with which a server counts as healthy for seconds after it has stopped. The
+    // deployment must cope with that delay.
     cluster.holdfast(&format!("group add site --health http --path /?key={SECRET}"))?;
     let mut servers = Vec::new();
     for machine in &lab.backends {
@@ -111,7 +113,7 @@ fn serve_site(lab: &Lab, cluster: &Cluster) -> Result<Vec<Background>> {
         let www = lab.dir().join(format!("www-{name}"));
         std::fs::create_dir_all(&www)?;
         std::fs::write(www.join("version"), "old")?;
-        // While a release is installed, its server fails all requests.
+        // While a release is being installed, the file `version` is missing and the server answers 503.
         let directives = "if (!-f $document_root/version) { return 503; } index version;";
         servers.push(web::nginx(lab, &machine.netns, &www, "8090", directives)?);
         cluster.holdfast(&format!("backend add site {name} {address}:8090"))?;
@@ -126,7 +128,7 @@ fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) 
     let block = page.blocks.iter().find(|block| block.text.starts_with("#!/bin/sh"));
     let folder = laptop.lab.dir();
     script(&folder.join("deploy"), &block.context("the manual has no script")?.text)?;
-    // The installation returns at once. A good release then takes 3 s to start.
+    // This stand-in for `ssh` returns at once. The release then starts after 3 s, unless it is named `broken`.
     let install = "#!/bin/sh\nrm www-$1/version\n\
                    (sleep 3; [ $RELEASE = broken ] || printf $RELEASE >www-$1/version) >/dev/null 2>&1 &\n";
     script(&folder.join("ssh"), install)?;
@@ -170,7 +172,7 @@ fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) 
     Ok(())
 }
 
-/// The deployment has left the backend `b1` broken and drained.
+/// Expects that the preceding deployment has left the backend `b1` broken and drained.
 fn changes_predict_their_effect(laptop: &Laptop, tokens: &[String; 4]) -> Result<()> {
     let [viewer, deployer, editor, _] = tokens;
     laptop.shell(editor, "holdfast config show | grep -v '^revision\\|^drain' >git.toml")?.ok()?;
@@ -211,7 +213,7 @@ fn changes_predict_their_effect(laptop: &Laptop, tokens: &[String; 4]) -> Result
 
 fn secrets_stay_hidden(laptop: &Laptop, cluster: &Cluster, tokens: &[String; 4]) -> Result<()> {
     let [viewer, deployer, editor, admin] = tokens;
-    // The failure of this check quotes its settings.
+    // Add a health check that fails, because its error message quotes the secret in `--expect`.
     let backend = laptop.lab.backends[0].addr;
     cluster.holdfast(&format!("group add quoted --health http --expect {SECRET} {FAST_CHECKS}"))?;
     cluster.holdfast(&format!("backend add quoted b1 {backend}:8090"))?;
@@ -269,7 +271,8 @@ fn every_route_has_its_role(
             ensure!(status(invalid)? == 401, "{route:?} accepts an invalid token");
         }
         for (role, token) in Role::ALL.into_iter().zip([&owner].into_iter().chain(tokens)) {
-            // This route needs no body and removes all tokens, so the last step of the test uses it.
+            // Skip `RotateCa` for admins. It needs no body, so it would succeed and remove all tokens. The test's last
+            // step covers it.
             if (route, role) != (Route::RotateCa, Role::Admin) {
                 let status = status(Some(token))?;
                 let is_own = role == Role::Owner
@@ -285,7 +288,7 @@ fn every_route_has_its_role(
     }
     ensure!(cluster.total("holdfast_admin_refused_total", &["unauthenticated"])? > 150.0);
 
-    // The refusal arrives although the announced body never does.
+    // The director must refuse an unauthenticated request without waiting for its body, which is never sent in full.
     let unsent = format!(
         "curl -sS --cacert ca.pem -m 30 -X PUT -H 'Content-Length: 1000000' -d x https://{}/v1/config",
         laptop.address
@@ -313,7 +316,7 @@ fn contexts_skip_failed_directors(
     laptop.expect("", &format!("stat -c %a {}", file.display()), 0, "600")?;
     laptop.expect("", &holdfast("doctor || true"), 0, "context prod is remote")?;
 
-    // The token's first director is the one that issued it.
+    // Isolate the director that issued the token, because the token lists that director first.
     let first = cluster.live()[0].clone();
     net::filter(&first.netns, "input", "udp dport 7400 drop")?;
     net::filter(&first.netns, "output", "udp sport 7400 drop")?;

@@ -1,4 +1,5 @@
-//! Runs the controls of the demo scenario (`holdfast-chaos demo`), which injects faults into a lab under real traffic.
+//! Runs the negative controls of the demo scenario (`holdfast-chaos demo`), which injects faults into a lab under real
+//! traffic.
 //!
 //! A *pass* is meaningful only if the scenario can also report the other two verdicts. A run without replication must
 //! therefore fail, and a run without a fault must end as *unknown*.

@@ -16,8 +16,8 @@ const MODES: [(&str, &str, u16); 3] = [
 /// Each director rotates by itself, so each can be one connection away from a backend's exact share.
 const ROTATION_ERROR: usize = 3;
 
-/// The minimum number of connections in a sample for each connection that fell back to a hash. A sample with more
-/// fallbacks could hide an even split, and is repeated.
+/// At most one in this many connections of a sample may be placed by the fallback hash. A sample with more fallbacks is
+/// repeated, because it could pass even if the scheduler split the connections evenly.
 const CONNECTIONS_PER_FALLBACK: usize = 10;
 
 /// A listener and its group, which has the same name.
@@ -58,7 +58,8 @@ fn add_services(lab: &Lab, cluster: &Cluster) -> Result<(Vec<Service>, Vec<Serve
     }
     cluster.wait_until_applied(&[])?;
     MODES.iter().try_for_each(|(_, vip, _)| cluster.wait_until_routed(vip.parse::<IpAddr>()?))?;
-    // During a planned change, some modes place connections by a hash.
+    // Wait until planned changes have ended. During them, some modes place connections by a hash instead of the
+    // scheduler.
     lab.settle()?;
     Ok((services, servers))
 }
@@ -232,7 +233,7 @@ fn least_connections_counts_whole_cluster_across_director_crash() -> Result<()> 
     let mut held = clients.hold(target, 300)?;
     cluster.holdfast(&add(4))?;
     cluster.wait_until_applied(&[])?;
-    // The scheduler must also count sessions that are not replicated yet.
+    // Wait until new sessions are no longer replicated at once, to test that the scheduler also counts young sessions.
     lab.settle()?;
     let next = open_paced(100)?;
     ensure!(next.on(4) >= 90, "{:?}", next.counts());

@@ -35,7 +35,8 @@ fn resources(director: &Director) -> Result<[u64; 4]> {
     ])
 }
 
-/// Opens ten connections a second, and keeps each until it is replicated. Returns the numbers of all and of failed ones.
+/// Opens ten connections a second, and keeps each until it is replicated. Returns the total number of connections and
+/// the number that failed.
 fn run_client(front: std::net::SocketAddr, has_ended: &AtomicBool) -> [u64; 2] {
     let (mut open, mut counts) = (std::collections::VecDeque::new(), [0; 2]);
     for _ in paced(u32::MAX, 10).take_while(|_| !has_ended.load(Relaxed)) {
@@ -112,7 +113,7 @@ fn resources_level_off() -> Result<()> {
             [early, late].map(|half| half.iter().map(|sample| sample[index]).max().unwrap_or(0));
         ensure!(late <= early + early / 5, "the peak has grown from {early} to {late} {name}");
     }
-    // A crash may lose the session that is being registered.
+    // Permit a few failures, because a crash may lose a session that has not reached a witness yet.
     ensure!(failed <= u64::from(minutes) / 4, "{failed} of {all} connections failed");
     lab.down()
 }

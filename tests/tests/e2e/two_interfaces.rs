@@ -31,7 +31,8 @@ fn director_forwards_between_two_interfaces() -> Result<()> {
     let sent = run_in(backend, "cat /sys/class/net/inside/statistics/tx_packets")?;
     ensure!(sent.trim().parse::<u64>()? > 100, "only {sent} replies used the second interface");
 
-    // The director serves without an extra interface, but at a lower preference.
+    // While the configured interface `late` is missing, the director serves, but announces its routes at a lower
+    // preference.
     let route = || run_in(&director.netns, &format!("ip route show table 4242 {}", to.ip()));
     ensure_contains(route()?, &["metric 300"])?;
     run_in(&director.netns, "ip link add late up link inside type macvlan")?;

@@ -81,7 +81,8 @@ impl World {
         });
     }
 
-    /// Asserts that the replicas converge and apply a new entry. A transfer of leadership may drop a proposal.
+    /// Asserts that the replicas converge and apply a new entry. Retries, because a transfer of leadership may drop a
+    /// proposal.
     fn assert_progresses(&mut self) {
         let before = self.proposed;
         let has_progressed = (0..60).any(|_| {
@@ -137,7 +138,7 @@ fn crash_loses_no_acknowledged_entry_or_vote() {
         let mut roles = world.roles();
         world.propose(50);
         world.until_applied(&roles[..1]);
-        // The victims are the leader, a follower, or all replicas.
+        // The rounds take turns in crashing the leader, a follower, and all replicas.
         roles.rotate_left(round % 3);
         let (victims, others) = roles.split_at(if round % 3 == 2 { 3 } else { 1 });
         victims.iter().for_each(|at| world.stall(*at, true));

@@ -77,7 +77,7 @@ async fn driver_works_despite_full_queue_and_stalled_disk() {
     until(TIMEOUT, "the sink is attached", || attached.load(Ordering::Relaxed));
     assert!(metrics.synced_writes.load(Ordering::Relaxed) > 0, "the vote must be synced");
 
-    // A failing test must not wait for the stalled thread.
+    // Do not drop the driver if an assertion fails, because the drop would wait for the stalled thread.
     let driver = std::mem::ManuallyDrop::new(driver);
     db.gate.set(Gate::Stalled);
     let (reply, accepted) = tokio::sync::oneshot::channel();

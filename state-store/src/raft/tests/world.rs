@@ -28,7 +28,7 @@ use crate::simulation::{SimulatedDisk, message, snapshot};
 /// The group that receives the proposals.
 pub const GROUP: u16 = 3;
 
-/// The end of a stall that lasts until the test ends it.
+/// The value of `stalled_until` for a disk that stays stalled until the test releases it.
 const INDEFINITELY: Duration = Duration::from_secs(3_600);
 
 /// A scheduled event for a director. The event is dropped if the director crashes first.
@@ -243,7 +243,7 @@ impl World {
         let end = self.now + time;
         while self.step(end) {}
         self.now = self.now.max(end);
-        // A snapshot may have replaced entries that were compared already.
+        // Compare all entries again, because a snapshot may have replaced entries that were compared earlier.
         (0..self.directors.len()).for_each(|at| self.record_applied(at, 0));
     }
 
@@ -256,7 +256,7 @@ impl World {
         }
     }
 
-    /// Handles the next event or deadline. Returns false if there is none until `end`.
+    /// Handles the next event or deadline. Returns false if nothing is due by `end`.
     fn step(&mut self, end: Duration) -> bool {
         let deadline = |d: &Director| {
             Some(d.driver.as_ref().filter(|_| d.backlog.is_none())?.next_deadline().max(self.now))

@@ -51,7 +51,7 @@ proptest! {
             shard.apply(&entry(elapsed, change.into_iter().collect()), None).unwrap();
             down[toggled as usize] ^= true;
             let status = |d: DirectorId| OwnerStatus { down: down[d.0 as usize], ..ALIVE };
-            // A loaded shard has no deadlines yet.
+            // A freshly loaded copy has no cached deadlines, so the reference walk reads all its sessions.
             let copy = Shard::load(shard.image()).unwrap();
             let expected = reference.step(&copy, second * 1_000, &status);
             prop_assert_eq!(expiry.step(&shard, second * 1_000, &status), expected);

@@ -15,7 +15,7 @@ impl World {
     #[track_caller]
     fn assert_quiesces(&mut self) {
         self.set_steady(true);
-        // A leader stays awake for the ten seconds for which it keeps a prepared snapshot.
+        // Wait more than ten seconds, because a leader keeps a prepared snapshot that long and stays awake meanwhile.
         self.run_ms(15_000);
         let messages = self.messages;
         self.run_ms(60_000);

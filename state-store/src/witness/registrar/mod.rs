@@ -125,7 +125,8 @@ struct Queue {
     /// The time at which the leaky bucket that limits deferrable batches is empty. Each batch adds
     /// `DEFERRED_INTERVAL_MS`.
     spent_until_ms: u64,
-    /// Whether a queued session is about to commit its SYN cookie. The record must leave first.
+    /// Whether a queued session is about to commit its SYN cookie. Its record must be sent before the commit, so the
+    /// batch does not wait for the usual interval.
     is_urgent: bool,
 }
 
@@ -154,7 +155,7 @@ impl Queue {
         }
     }
 
-    /// Whether the queued records wait for further ones.
+    /// Whether to hold the queued records back, so that more records can join their batch.
     fn defers(&self, now_ms: u64, is_flooded: bool) -> bool {
         self.spent_until_ms > now_ms + DEFERRED_BURST * DEFERRED_INTERVAL_MS
             && (1..MAX_BATCH / 2).contains(&self.records.len())
@@ -172,7 +173,8 @@ impl Queue {
     }
 }
 
-/// Keeps only the last record of each session, unless an earlier record has flags that the last one lacks.
+/// Drops each record that a later record of the same session replaces. A record is kept if it has flags that the later
+/// record lacks.
 fn merged(
     records: impl DoubleEndedIterator<Item = SessionRecord> + ExactSizeIterator,
 ) -> Vec<SessionRecord> {
@@ -416,7 +418,7 @@ impl Registrar {
     pub fn tick(&mut self, now_ms: u64) -> Vec<(DirectorId, Register)> {
         let mut out = Vec::new();
         let silent_ms = |q: &Queue| q.last_sent_ms.map_or(u64::MAX, |at| now_ms.saturating_sub(at));
-        // All witnesses get their heartbeats together, which wakes the transport only once.
+        // If any witness is due a heartbeat, send heartbeats to all witnesses, so that the transport wakes only once.
         let mut idle = self.queues.values().filter(|q| !q.paused && q.records.is_empty());
         let is_due = idle.any(|q| silent_ms(q) >= HEARTBEAT_MS);
         for (witness, queue) in &mut self.queues {
@@ -450,8 +452,8 @@ impl Registrar {
         out
     }
 
-    /// The time until heartbeats should be sent. A heartbeat may wait half an interval for those to other witnesses, so
-    /// that all of them soon share one wake-up.
+    /// The time until heartbeats should be sent. A witness's heartbeat may be delayed by up to half an interval to
+    /// align it with the other witnesses' heartbeats, so that they all share one wake-up.
     pub fn heartbeats_in_ms(&self, now_ms: u64) -> u64 {
         let queues = self.queues.values().filter(|queue| !queue.paused);
         let sent = queues.map(|queue| queue.last_sent_ms.unwrap_or(0));

@@ -138,9 +138,9 @@ pub struct Lab {
 pub fn config(dir: &tempfile::TempDir, number: u16, echo: &Arc<Echo>) -> StoreConfig {
     let listen: SocketAddr = ([127, 0, 0, 1], 20_000 + number).into();
     StoreConfig {
-        // The directors of a cluster may have different numbers of cores.
+        // Vary the number of drivers, as in a cluster whose directors have different numbers of cores.
         session_drivers: 1 + usize::from(number) % 3,
-        // Most snapshots with sessions count as large, because the simulation covers only small ones.
+        // Use a low threshold, so that these tests cover large snapshots. The simulation covers only small snapshots.
         limits: Limits { inline_snapshot_records: 8, ..Limits::default() },
         ..StoreConfig::new(dir.path().join("data"), format!("d{number}"), listen, echo.clone())
     }

@@ -17,7 +17,7 @@ fn front(port: u16) -> SocketAddr {
     (VIP, port).into()
 }
 
-/// A listener and its group, each with further keys.
+/// The TOML for a listener and its group. `listener` and `group` hold their additional keys.
 fn service(name: &str, port: u16, listener: &str, group: &str) -> String {
     let vip = front(port).ip();
     format!(
@@ -25,7 +25,7 @@ fn service(name: &str, port: u16, listener: &str, group: &str) -> String {
     )
 }
 
-/// The backends `b1` to `b3`. Their number replaces `#` in `keys`.
+/// The TOML for the backends `b1` to `b3`. Each backend's number replaces `#` in `keys`.
 fn backends(lab: &Lab, port: u16, keys: &str) -> String {
     let table = |number: usize| {
         let (address, keys) =

@@ -53,7 +53,8 @@ pub fn check_migration(lab: &Lab, cluster: &mut Cluster, clients: &Clients) -> R
         let from = clients.new_address();
         connections.push((port, from, QuicClient::start(netns, from, front(port), &trusted)?));
     }
-    // Persistence covers a new port, and server IDs also cover a new address.
+    // Every client moves to a new port. Only the clients of the listener with server IDs also move to a new address,
+    // because the other listener relies on persistence by client address.
     let migrate = || {
         for (port, from, client) in &connections {
             let from = if *port == WITH_IDS { clients.new_address() } else { *from };

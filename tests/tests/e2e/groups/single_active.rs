@@ -59,8 +59,8 @@ fn write(mut stream: &TcpStream) -> Result<u8> {
     reply.trim_matches([':', '\r', '\n']).parse().context(reply)
 }
 
-/// Starts a client that writes, and reconnects after errors, until the result is dropped. The result holds the server
-/// of its last write.
+/// Starts a client that keeps writing, and reconnects after errors, until the returned value is dropped. That value
+/// holds the number of the server that executed the last write.
 fn keep_writing(netns: String) -> Arc<AtomicU8> {
     let last = Arc::new(AtomicU8::new(0));
     let (shared, limit) = (Arc::downgrade(&last), Duration::from_millis(500));
@@ -100,7 +100,8 @@ fn wait_until_blocked(lab: &Lab, clients: u32) -> Result<()> {
     })
 }
 
-/// Cuts the leader off from the other directors. Static copies of the router's routes keep its traffic on it.
+/// Cuts the leader off from the other directors. The router gets static copies of its routes, so that it keeps sending
+/// traffic to the leader.
 fn isolate_leader(lab: &Lab, cluster: &Cluster) -> Result<Director> {
     lab.settle()?;
     let ip = |command: &str| run_in(lab.router(), &format!("ip {command}"));
@@ -180,7 +181,7 @@ fn pair_keeps_its_writer_without_a_leader() -> Result<()> {
     cluster.wait_until_replicated("db")?;
 
     let leader = cluster.kill(&cluster.leader()?)?;
-    // The writes last longer than a lease of a larger cluster.
+    // Keep writing for longer than a lease would last in a larger cluster.
     for _ in paced(40, 10) {
         ensure!(write(&stream)? == 2);
     }

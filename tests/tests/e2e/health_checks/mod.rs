@@ -53,8 +53,8 @@ printf '%s, %s/%s:%s, %s, OOM %s\033[0m\nsecond line\n' "$1" "$HOLDFAST_GROUP" "
 exit 2
 "#;
 
-/// Replaces the director's daemon by one that has the restrictions of the systemd unit, and may run check programs.
-/// Its password files are in the folder `passwords` beside them.
+/// Restarts the director's daemon with the restrictions of the systemd unit, and lets it run the check programs in
+/// `programs`. The password files are in the sibling folder `passwords`.
 fn restart_as_in_unit(director: &Director, programs: &Path) -> Result<Background> {
     let unit = include_str!("../../../../deploy/systemd/holdfastd.service");
     let lines = unit.lines().filter_map(|line| line.strip_prefix("CapabilityBoundingSet="));

@@ -1,7 +1,7 @@
 //! Generates files that put several applications under one host, with rewrites, limits and changes of headers.
 //!
-//! A file limits either rates or bodies, because the programs apply the two in different orders. Rates are so low that
-//! no allowance recovers during a comparison.
+//! A file limits either request rates or body sizes, but never both, because the compared programs apply these limits
+//! in different orders. The rates are so low that no rate limit refills during a comparison.
 
 use super::dice::Dice;
 use super::site::Addresses;
@@ -53,7 +53,8 @@ pub fn nginx(dice: &mut Dice, addresses: &Addresses, name: &str) -> String {
             dice,
             &["proxy_set_header X-Tag $host$request_uri;", "proxy_set_header Cookie '';"],
         );
-        // Only one zone of a listener can span several rules.
+        // Use either the single shared zone or a zone for this prefix alone, because a listener supports only one zone
+        // that spans several rules.
         let zone = if dice.chance(60) { "shared" } else { &prefix[1..] };
         if zone == "shared" {
             server += &some(dice, &[&format!("location {prefix}/open/ {{ return 204; }}")]);

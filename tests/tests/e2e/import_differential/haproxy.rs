@@ -39,7 +39,7 @@ const HARMLESS: [&str; 6] = [
     "tcp-request connection reject if { fe_conn gt 150 }",
 ];
 
-/// The tests of a request that rules can reproduce only in some combinations, or not at all.
+/// The ACL conditions that Holdfast's rules can reproduce only in some combinations, or not at all.
 const HAZARDOUS_TESTS: [&str; 11] = [
     "hdr(x-role) -m str staff",
     "method POST",
@@ -70,7 +70,7 @@ const HAZARDOUS_ACTIONS: [&str; 10] = [
 #[derive(Clone, Copy, PartialEq)]
 enum Mode {
     Tcp,
-    /// TCP mode with a choice by the server name.
+    /// TCP mode, in which the TLS server name selects the backend.
     Tls,
     Http,
 }
@@ -78,7 +78,7 @@ enum Mode {
 struct Grammar<'g> {
     dice: &'g mut Dice,
     addresses: &'g Addresses,
-    /// The probability in percent that a choice is one that no listener can reproduce.
+    /// The probability, in percent, of choosing a construct that no Holdfast listener can reproduce.
     hazard: usize,
     /// The ACLs of the current section.
     acls: Vec<String>,
@@ -94,7 +94,7 @@ fn generate(dice: &mut Dice, addresses: &Addresses) -> Result<String> {
         let wildcard = grammar.dice.pick(&["", "*", "0.0.0.0", "::"]).to_owned();
         for host in [wildcard, addresses.vips[0].to_string(), addresses.vips[1].to_string()] {
             if fronts[0].is_empty() {
-                // haproxy refuses a file without any listener.
+                // Always bind the first address, because haproxy refuses a file without any listener.
                 fronts[0].push(format!("{host}:{port}"));
             } else if grammar.dice.chance(60) {
                 fronts[grammar.dice.below(4)].push(format!("{host}:{port}"));
@@ -168,7 +168,7 @@ impl Grammar<'_> {
         text
     }
 
-    /// Rules on connections, in the given sets.
+    /// Generates `tcp-request` rules for the given rule sets, such as `connection`.
     fn tcp_rules(&mut self, sets: &[&str]) -> Vec<String> {
         let mut rules = Vec::new();
         for set in sets {
@@ -269,7 +269,8 @@ impl Grammar<'_> {
             0 => {}
             1 => {
                 lines.extend(self.servers(mode).into_iter().chain(["disabled".to_owned()]));
-                // haproxy 2.6 crashes if such a rule matches in a disabled default backend.
+                // Remove the `use-server` rules, because haproxy 2.6 crashes if one matches in a disabled default
+                // backend.
                 lines.retain(|line| !line.starts_with("use-server"));
             }
             _ => lines.extend(self.servers(mode)),

@@ -1,7 +1,7 @@
 //! Compares statuses, rate limits, the headers at the backend, cookies and redirects.
 //!
-//! The files of [`super::gateways`] lose nothing in their import, so no note excuses a difference. Both sides receive
-//! the same requests in the same order, so their rate limits must refuse the same ones.
+//! The files of [`super::gateways`] are imported without loss, so no difference is permitted. The program and Holdfast
+//! receive the same requests in the same order, so their rate limits must refuse the same requests.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ const LINKS: [&str; 5] = [
     "http://a.test/inner/next",
     "http://b.test/inner/next",
 ];
-/// The beginnings of the headers that each program chooses by itself.
+/// The prefixes of the header lines that are not compared, because each program chooses their values itself.
 const IGNORED: [&str; 8] = [
     "date",
     "server",
@@ -38,7 +38,7 @@ pub fn compare(site: &Site, program: &Program) -> Result<()> {
     let (mut failed, mut seen) = (Vec::new(), BTreeSet::new());
     for seed in seeds(program)? {
         let mut dice = Dice::new(seed);
-        // A listener with a new name has new allowances.
+        // Name the listener after the seed, so that its rate limits do not count the previous seed's requests.
         let text = (program.gateway)(&mut dice, &site.addresses, &format!("seed{seed}"));
         let original = site.start(program, &text).with_context(|| text.clone())?;
         let imported = site.import(program).with_context(|| text.clone())?;
@@ -104,7 +104,8 @@ fn facts(response: &str) -> BTreeSet<String> {
         let name = name.to_ascii_lowercase();
         let value = match name.as_str() {
             "location" => value.strip_prefix("http://a.test").unwrap_or(value),
-            // A corrected cookie also covers the prefix without its final slash.
+            // Ignore a final slash. Holdfast omits it when it rewrites a cookie's path, so that the cookie also covers
+            // the bare prefix.
             "set-cookie" => value.trim_end_matches('/'),
             _ => value,
         };

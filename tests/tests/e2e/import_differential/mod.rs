@@ -28,7 +28,7 @@ use probes::{Endpoint, Probe, Reply};
 use servers::Arrival;
 use site::{Addresses, Imported, Site};
 
-/// The number of probes for each endpoint that Holdfast accepts connections on, and for each other endpoint.
+/// The numbers of probes per endpoint: first for endpoints on which Holdfast accepts connections, then for all others.
 const PROBES: usize = 32;
 const PROBES_IF_DROPPED: usize = 4;
 /// How often a probe is repeated to find all pools among which the program chooses.
@@ -52,8 +52,8 @@ struct Program {
     seeds: u64,
     /// Holdfast must admit at least this percentage of the probes that the program admits.
     min_percent_admitted: usize,
-    /// Whether the program's rules distinguish the spellings of a host or path. Holdfast must then treat each spelling as
-    /// the program treats the usual one.
+    /// Whether the program's rules distinguish different spellings of the same host or path. If so, Holdfast must treat
+    /// every spelling as the program treats the normalised spelling.
     distinguishes_spellings: bool,
 }
 
@@ -165,14 +165,16 @@ fn is_permitted(
 ) -> Result<bool> {
     match (&theirs.arrival, &ours.arrival) {
         (theirs, ours) if theirs == ours => Ok(true),
-        // Proxies refuse a path that servers may read in several ways, whatever the imported file was.
+        // Proxies always refuse a path that servers could interpret in several ways, so this refusal needs no note from
+        // the import.
         (_, None) if ours.status == Some(400) && probe.has_ambiguous_path() => Ok(true),
         (_, None) => Ok(imported.reports_loss()),
         (_, Some(arrival)) => {
             let replies = site.ask_original(&vec![probe.clone(); REPETITIONS])?;
             let possible: BTreeSet<Arrival> =
                 replies.into_iter().filter_map(|r| r.arrival).collect();
-            // The importer removes a header whose value it cannot reproduce.
+            // Permit a missing header if the import reported a loss, because the importer removes a header whose value
+            // it cannot reproduce.
             let lacks_header = |theirs: Arrival| Arrival { seen: None, ..theirs } == *arrival;
             Ok(possible.contains(arrival)
                 || imported.reports_loss() && possible.into_iter().any(lacks_header))

@@ -80,7 +80,7 @@ const PATTERNS: [&str; 9] = [
 struct Grammar<'g> {
     dice: &'g mut Dice,
     addresses: &'g Addresses,
-    /// The probability in percent that a choice is one that no listener can reproduce.
+    /// The probability, in percent, of choosing a construct that no Holdfast listener can reproduce.
     hazard: usize,
     /// The files to include.
     files: Vec<String>,
@@ -149,7 +149,7 @@ impl Grammar<'_> {
             return rules;
         }
         self.files.push(rules);
-        // The importer cannot expand `?`, so it does not find that file.
+        // nginx expands the wildcard `?` but the importer does not, so only nginx finds the included file.
         let letter = if self.is_hazard() { '?' } else { 'p' };
         format!("include {letter}art-{}.conf;", self.files.len() - 1)
     }

@@ -28,7 +28,7 @@ const ENDINGS: [&str; 10] = ["", "", "/", "/x", "/x", "x", ".php", "/x.php", "/.
 /// The header that some probes have.
 pub const HEADER: (&str, &str) = ("X-Role", "staff");
 
-/// A password file for `alice:secret`, and the credentials of some probes: that pair, and `alice:wrong`.
+/// A password file for `alice:secret`, and the credentials that probes send: `alice:secret` and `alice:wrong`.
 pub const USERS: &str = "alice:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\n";
 const CREDENTIALS: [&str; 2] = ["YWxpY2U6c2VjcmV0", "YWxpY2U6d3Jvbmc="];
 
@@ -80,7 +80,7 @@ impl Probe {
         let hosts = if dice.chance(25) { &UNUSUAL_HOSTS } else { &HOSTS };
         let host = dice.pick(hosts);
         let request = dice.chance(85).then(|| Request::random(dice));
-        // A server name has neither a port nor a final dot.
+        // For a TLS handshake, strip `:80` and the final dot, because a TLS server name has neither.
         let host =
             if request.is_some() { host } else { host.trim_end_matches([':', '8', '0', '.']) };
         Probe { endpoint, claimed, host, request }
@@ -152,7 +152,7 @@ impl Request {
             headers += &format!("Authorization: Basic {}\r\n", dice.pick(&CREDENTIALS));
         }
         let method = dice.pick(&["GET", "GET", "GET", "POST"]);
-        // The files limit bodies to ten bytes.
+        // The generated files limit bodies to ten bytes, so send either ten or eleven bytes.
         let body = if method == "POST" { dice.pick(&["0123456789", "0123456789a"]) } else { "" };
         Request { method, target, headers, body }
     }
@@ -173,7 +173,7 @@ impl fmt::Display for Probe {
     }
 }
 
-/// A TLS 1.2 ClientHello whose random bytes are the mark.
+/// A TLS 1.2 ClientHello that carries `mark` in its `random` field, so that a server can identify the probe.
 fn client_hello(host: &str, mark: &str) -> Vec<u8> {
     let sized =
         |head: &[u8], body: &[u8]| [head, &(body.len() as u16).to_be_bytes(), body].concat();

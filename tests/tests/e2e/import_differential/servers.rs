@@ -18,8 +18,8 @@ pub const MEMBERS: usize = 3;
 /// A probe contains this text, followed by its number in eight digits.
 pub const MARK: &str = "probe-number-";
 
-/// A request with this header is redirected to its value, in which `HOST` stands for the host that the server receives.
-/// The response also has cookies, and repeats each header of the request after `Got-`.
+/// A server redirects a request with this header to the header's value, in which `HOST` stands for the host that the
+/// server received. The response also sets cookies, and echoes each request header with the prefix `Got-`.
 pub const LINK: &str = "X-Link";
 
 /// The path at which a server acts as an authentication server. It approves the probes that have [`HEADER`].
@@ -69,7 +69,7 @@ impl Servers {
         Ok(Servers { arrivals, _runtime: runtime })
     }
 
-    /// Returns the arrival of a probe. A server records it before it responds.
+    /// Removes and returns the record of a probe's arrival. A server records the arrival before it responds.
     pub fn take(&self, number: u32) -> Option<Arrival> {
         self.arrivals.lock().unwrap().remove(&number)
     }

@@ -22,8 +22,8 @@ use super::Program;
 use super::probes::{self, CLIENTS, Endpoint, Probe, Reply};
 use super::servers::{self, Servers};
 
-/// The time after which the program's silence counts as a refusal. A wrong conclusion cannot hide an open listener,
-/// because Holdfast may admit only the probes that have demonstrably passed the program.
+/// The time after which the program's silence counts as a refusal. Mistaking a slow reply for a refusal cannot hide an
+/// import that is too open, because Holdfast may admit only the probes that the program was seen to admit.
 const ORIGINAL_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The addresses that a generated file may use.
@@ -57,7 +57,8 @@ impl Site {
             backend: lab.backends[0].addr,
             dir: lab.dir().to_owned(),
         };
-        // The lab's proxies read their files from the folder that holds the machines' folders.
+        // Write the password file twice: beside the generated file for the program, and in the parent of the machines'
+        // folders, where the lab's proxies look for it.
         for dir in [&addresses.dir, &lab.proxies[0].state_dir.join("../..")] {
             fs::write(dir.join("staff"), probes::USERS)?;
             fs::set_permissions(dir.join("staff"), PermissionsExt::from_mode(0o644))?;
@@ -264,10 +265,11 @@ impl Imported {
             (listener.vip, listener.transport()) == (front.ip(), Protocol::Tcp)
                 && listener.ports().contains(front.port())
         });
-        // A listener with a single port takes precedence.
+        // A listener with a single port takes precedence over a listener with a port range.
         candidates.max_by_key(|listener| listener.ports().only()).is_none_or(|listener| {
             let http = &listener.options.http;
-            // Proxies apply the lists of such a listener.
+            // With trusted proxies, `allow` and `deny` are applied by Holdfast's proxies instead of the director, so
+            // only `trusted_only` causes drops.
             if !http.trusted_proxies.is_empty() {
                 return http.trusted_only
                     && !http.trusted_proxies.iter().any(|p| p.contains((*client).into()));
@@ -282,7 +284,7 @@ impl Imported {
         })
     }
 
-    /// Whether a note reports that the cluster file lacks something.
+    /// Whether a note reports that a setting was left out or replaced by a placeholder.
     pub fn reports_loss(&self) -> bool {
         self.notes
             .iter()

@@ -14,7 +14,8 @@ const CLIENTS: usize = 2;
 const PAUSE: Duration = Duration::from_millis(20);
 
 pub fn rollout_fails_no_request(bed: &Testbed) -> Result<()> {
-    // The nodes' shares change, and the third node loses all its pods.
+    // The pods start on three nodes and are replaced on only two, so the nodes' shares change and the third node loses
+    // all its pods.
     let mut pods = bed.pods("rollout", (1..=3).cycle().take(20))?;
     let services = bed.services("rollout", json!({}))?;
     concurrently(&services, |service| service.wait_for_pods(&pods))?;

@@ -20,7 +20,8 @@ pub fn failed_health_check_excludes_node(bed: &Testbed) -> Result<()> {
     local.wait_for_pods(&pods)?;
     wait_for_nodes(bed, &cluster, 3)?;
 
-    // Only the checked ports fail, and Kubernetes still reports that the node and its pod are ready.
+    // Block only the health check ports. Kubernetes still reports the node and its pod as ready, so only the directors'
+    // checks can detect the failure.
     let filter = |rule: &str| net::filter(&bed.lab.backends[2].netns, "input", rule);
     let block = |ports: &str| filter(&format!("tcp dport {{ {ports} }} reject with tcp reset"));
     let port = local.object()?["spec"]["healthCheckNodePort"].to_string();
@@ -130,7 +131,8 @@ pub fn api_server_outage_changes_nothing(bed: &Testbed) -> Result<()> {
     };
 
     bed.plane.kill_api_server();
-    // This controller has never received a listing.
+    // Start a second controller during the outage. It cannot list the Services, and must not conclude that there are
+    // none.
     let newcomer = bed.spawn_controller(9611, "");
     let outage = throughout(2 * OBSERVATION, unchanged);
     bed.plane.start_api_server(&bed.lab)?;
@@ -147,7 +149,7 @@ pub fn api_server_outage_changes_nothing(bed: &Testbed) -> Result<()> {
 /// The director stays dead, so this must be a testbed's last case.
 pub fn connections_survive_holder_of_vip(bed: &Testbed) -> Result<()> {
     let _pods = bed.pods("holder", [1, 2])?;
-    // The Services share a VIP, so that one death affects all policies.
+    // The Services share a VIP, so that killing its holder tests all policies at once.
     let services = concurrently(Policy::ALL.into_iter().zip(80..), |(policy, port)| {
         let patch =
             merged(annotation("sharing-key", "holder"), json!({"spec": {"ports": ports(port)}}));

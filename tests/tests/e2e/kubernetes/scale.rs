@@ -30,7 +30,7 @@ pub fn new_service_is_served_promptly(bed: &Testbed) -> Result<()> {
 
 pub fn many_services_are_served(bed: &Testbed) -> Result<()> {
     let _pods = fill_cluster(bed)?;
-    // Both run even if the first fails, so that all figures are printed.
+    // Run the second case even if the first fails, so that all figures are printed.
     controller_restart_changes_nothing(bed).and(pod_change_reaches_all_directors_promptly(bed))
 }
 
@@ -96,7 +96,8 @@ fn controller_restart_changes_nothing(bed: &Testbed) -> Result<()> {
     let (services, objects) = (bed.owner()?.services, bed.api().list(SERVICES)?);
 
     bed.take_controller()?.stop()?;
-    // The warning shows that the new controller is at work, but does not involve the directors.
+    // Create a Service with an invalid scheduler. Its warning shows that the new controller is working, without causing
+    // any change on the directors.
     let marker =
         bed.service_with("the-marker", Policy::Cluster, annotation("scheduler", "fastest"))?;
     let started = Instant::now();
@@ -122,7 +123,8 @@ fn controller_restart_changes_nothing(bed: &Testbed) -> Result<()> {
 /// ten has the policy `Local`. Returns their pods.
 fn fill_cluster(bed: &Testbed) -> Result<Vec<Pod<'_>>> {
     let pods = bed.pods("many", [1, 2, 3])?;
-    // The further nodes are only API objects. The router refuses their checks.
+    // The additional nodes exist only as API objects. Make their addresses local to the router, which then refuses
+    // their health checks.
     ip(&bed.lab, bed.lab.router(), "route add local 10.99.0.0/22 dev lo")?;
     for n in bed.lab.backends.len() + 1..=NODE_COUNT {
         let address =

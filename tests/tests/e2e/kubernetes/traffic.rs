@@ -30,7 +30,7 @@ pub fn every_policy_serves_both_protocols_and_families(bed: &Testbed) -> Result<
 pub fn local_policy_weights_nodes_by_pods(bed: &Testbed) -> Result<()> {
     let pods = bed.pods("weights", [1, 1, 1, 1, 2])?;
     let service = bed.service("weights", Policy::Local)?;
-    // With equal weights, the last pod would get half of the connections.
+    // The last pod is alone on its node, so it would get half of the connections if the nodes had equal weights.
     for ready in [&pods[..], &pods[2..]] {
         pods[..pods.len() - ready.len()].iter().try_for_each(|pod| pod.set_ready(false))?;
         service.wait_for_pods(ready)?;
@@ -70,7 +70,7 @@ pub fn source_ranges_filter_clients_and_pods(bed: &Testbed) -> Result<()> {
         let set =
             |ranges: Value| service.patch(json!({"spec": {"loadBalancerSourceRanges": ranges}}));
         let to = service.wait_until_served()?;
-        // Kubernetes permits spaces around a range.
+        // The leading space is deliberate, because Kubernetes permits spaces around a range.
         set(json!([
             format!(" {}/32", allowed[0].address(to)?),
             format!("{}/32", allowed[1].address(to)?)
@@ -113,7 +113,8 @@ pub fn proxy_header_carries_clients_address(bed: &Testbed) -> Result<()> {
         json!({"spec": {"ports": [ports(80)[0]]}}),
     );
     for service in bed.services("header", patch)? {
-        // With the mode VIP, connections from pods would bypass the directors and lack the header.
+        // `ipMode` must be `Proxy`. With `VIP`, connections from pods would bypass the directors and lack the PROXY
+        // header.
         service.wait_for_ip_mode("Proxy")?;
         let to = service.address()?;
         for client in [&bed.client, &pod.client] {

@@ -41,7 +41,7 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// The time by which the client is behind its schedule. It then sends as fast as it can.
+    /// How far the client is behind its schedule. While it is behind, it sends as fast as it can.
     pub fn lag(&self) -> Duration {
         let sent = self.bursts.load(Relaxed) as f64 / BURSTS_PER_SECOND as f64;
         self.started.elapsed().saturating_sub(Duration::from_secs_f64(sent))
@@ -61,7 +61,8 @@ fn bind(netns: &str, address: SocketAddr) -> Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Sends from the flow's own address, one of those of [`Clients`], so that all flows can share a socket.
+/// Sends a datagram from the flow's own address, which [`Clients`] provides. The source is set for each datagram, so
+/// that all flows can share a socket.
 fn send(socket: &UdpSocket, flow: usize, index: usize) -> Result<()> {
     let source =
         in_addr { s_addr: u32::from_ne_bytes([10, 80, flow as u8, (flow >> 8) as u8 + 1]) };

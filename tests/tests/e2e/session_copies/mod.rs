@@ -34,7 +34,8 @@ fn set_copies(cluster: &Cluster, value: &str) -> Result<()> {
     })
 }
 
-/// Waits until every shard has `copies` replicas, and each director's table has a share of `sessions` within `percent`.
+/// Waits until every shard has `copies` replicas, and the percentage of the `sessions` in each director's table is in
+/// the range `percent`.
 fn wait_for_shares(
     cluster: &Cluster,
     copies: usize,

@@ -124,7 +124,8 @@ fn shared_sessions_survive_moves_drain_and_crash() -> Result<()> {
     let lab = Lab::serving(5, BACKENDS.into(), 1, &["--session-copies", "3"])?;
     let mut cluster = Cluster::of(&lab);
     let mut traffic = Traffic::open(&lab, &cluster)?;
-    // A director stores three fifths of the sessions, and forwards a fifth of the others: 68 %.
+    // Expect about 68 % on each director: it stores three fifths of the sessions, and forwards a fifth of the remaining
+    // sessions.
     let has_shares = |cluster: &mut Cluster| wait_for_shares(cluster, 3, SESSIONS, 50.0..=85.0);
     traffic.survives(&mut cluster, "3 copies", has_shares)?;
     lab.settle()?;

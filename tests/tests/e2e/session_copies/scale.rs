@@ -45,13 +45,14 @@ fn failover_of_many_flows_is_complete_and_quick() -> Result<()> {
     let (log, (crash, lag)) = flows::run(&lab, FLOWS, 90, |sender| {
         wait_for_shares(&cluster, 3, FLOWS, 50.0..=65.0)?;
         cluster.wait_until_replicated("copies-udp")?;
-        // Opening the flows can overload a small machine. Until the client has caught up, it sends more than it should.
+        // Wait until the client is on schedule. Opening the flows can overload a small machine, and the client exceeds
+        // its intended rate while it catches up.
         eventually("the client is on schedule", TIMEOUT, || {
             ensure!(sender.lag() < Duration::from_millis(10), "it lags by {:?}", sender.lag());
             Ok(())
         })?;
         let (crash, mut lag) = (SystemTime::now(), Duration::ZERO);
-        // The loss of the first next hop makes the router move half of all flows.
+        // Kill d1, because the router moves half of all flows when it loses its first next hop.
         cluster.kill("d1")?;
         while crash.elapsed()? < OBSERVED {
             std::thread::sleep(Duration::from_millis(50));

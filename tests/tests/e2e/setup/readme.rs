@@ -12,7 +12,7 @@ fn blocks(language: &str) -> Vec<Vec<&'static str>> {
     blocks.map(|block| block.lines().collect()).collect()
 }
 
-/// Runs the block's commands of Holdfast on a terminal, and types the answers that their comments name.
+/// Runs the block's `holdfast` commands on a terminal, and answers their prompts as each command's comment specifies.
 fn run_block(machine: &Machine, block: &[&str], token: &str) -> Result<String> {
     let mut output = String::new();
     for line in block.iter().filter(|line| line.starts_with("holdfast ")) {
@@ -55,7 +55,7 @@ fn readme_installs_two_equal_directors() -> Result<()> {
     let ([d1, d2, host], _server) = install(&site)?;
     assert_contains(&d2.expect(6, "holdfast cluster take-over")?, "d1 is running");
 
-    // A restart of d2 enables notifications, and leaves the vote with d1.
+    // Enable notifications on d2. This requires a restart of d2, after which d1 is the voter.
     d2.write("/run/keys", "check-programs = \"/run/checks\"\nnotify-program = \"log\"\n")?;
     d2.ok("mkdir /run/checks; install -m 666 /dev/null /run/events; \
            printf '#!/bin/sh\\necho \"$*\" >>/run/events\\n' >/run/checks/log; chmod 755 /run/checks/log; \
@@ -124,13 +124,13 @@ fn two_machines_run_a_site_without_a_gateway() -> Result<()> {
         }
     }
 
-    // The machine of a hung holder reaches the VIP at the next holder.
+    // While the holder's daemon hangs, a client on the same machine must reach the VIP through the next holder.
     d2.ok("kill -STOP $(cat /run/holdfastd.pid)")?;
     fetch(&d2, "192.0.2.100")?;
     d2.ok("kill -CONT $(cat /run/holdfastd.pid)")?;
     wait_until_settled(&d2)?;
 
-    // Only the survivor's own file lists a backend that works.
+    // Cut d1 off. d2 must then use its own discovery file, which is the only file that lists a working backend.
     d1.ok("ip link set eth1 down")?;
     fetch(&host, "203.0.113.9")?;
 

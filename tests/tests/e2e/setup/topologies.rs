@@ -19,7 +19,8 @@ enum Topology {
 }
 
 impl Topology {
-    /// The subnet between a router and a director, if they are connected. The router is host `r`, and the director `1d`.
+    /// The number of the subnet between router `r` and director `d`, if they are connected. In that subnet, the
+    /// router's host number is `r`, and the director's is `10 + d`.
     fn subnet(self, r: usize, d: usize) -> Option<usize> {
         match self {
             Topology::Lan => Some(100),
@@ -82,7 +83,7 @@ impl Fabric {
         Ok(fabric)
     }
 
-    /// `keys` follows each `--peer` option.
+    /// Creates and starts the fabric. `keys` is appended to each `--peer` option.
     fn start(topology: Topology, speakers: [&str; 2], keys: &str) -> Result<Fabric> {
         let mut fabric =
             Fabric::new(&format!("{topology:?}-{}", speakers[1]).to_lowercase(), topology)?;
@@ -289,7 +290,8 @@ fn dual_homed_directors_with_passwords_survive_a_silent_router() -> Result<()> {
 fn static_route_on_a_lan_leaves_a_silent_router() -> Result<()> {
     let fabric = Fabric::start(Topology::Lan, ["bird"; 2], "")?;
     for director in &fabric.directors {
-        // The router still answers ARP, so only its session shows the failure. The kernel keeps using such a router.
+        // Add a static route through both routers. The failed router still answers ARP, so the kernel keeps using it,
+        // and only its BGP session shows the failure.
         director.ok("ip route add 10.0.2.0/24 nexthop via 10.100.0.1 nexthop via 10.100.0.2")?;
     }
     fabric.lose_first_router()

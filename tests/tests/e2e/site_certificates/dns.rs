@@ -16,7 +16,8 @@ include "key";
 zone "site.test" { type primary; file "zone"; update-policy { grant acme zonesub ANY; }; };
 "#;
 
-/// No server listens at the address of `late`, so no record is confirmed while the zone names that server.
+/// The zone file. Nothing listens at the address of the name server `late`, so no challenge record can be confirmed
+/// while the zone lists that server.
 const ZONE: &str = "$TTL 60
 @ SOA ns root 1 3600 3600 86400 60
 @ NS ns
@@ -82,7 +83,7 @@ fn wildcard_is_issued_by_updates_across_a_change_of_leader() -> Result<()> {
     let failed = wait_for(&cluster, "site", "/state", "failing".into())?;
     ensure!(failed["problems"].to_string().contains("BADSIG"), "{failed}");
 
-    // Removing the certificate during its order also removes the records.
+    // Removing the certificate while its order is in progress must also remove the challenge records from DNS.
     cluster.holdfast(&order("replace", "key"))?;
     zone.wait_for_values("_acme-challenge", 2)?;
     cluster.holdfast("certificate remove site")?;

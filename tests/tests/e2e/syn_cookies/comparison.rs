@@ -1,4 +1,4 @@
-//! Tests that `auto` and `always` serve every real client that `never` serves.
+//! Tests that `syn-cookies = "auto"` and `"always"` serve every real client that `"never"` serves.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -88,7 +88,7 @@ async fn run(
     Ok(tasks.join_all().await.into_iter().filter_map(Result::err).collect())
 }
 
-/// Runs a row with all settings at once, each on a new listener. Returns the failures.
+/// Runs a row with all values of `syn-cookies` at once, each on a new listener. Returns the failures.
 fn compare(bed: &Testbed<'_>, row @ (name, keys, clients, _, fault): Row) -> Result<Vec<String>> {
     let add = |setting| bed.add(IPV4, &format!("syn-cookies = \"{setting}\"\n{keys}"));
     let services = SETTINGS.into_iter().map(add).collect::<Result<Vec<_>>>()?;
@@ -141,7 +141,8 @@ fn compare(bed: &Testbed<'_>, row @ (name, keys, clients, _, fault): Row) -> Res
 fn every_setting_serves_all_real_clients() -> Result<()> {
     let lab = Lab::up(1, 1, 1)?;
     let (bed, mut failures) = (Testbed::new(&lab), Vec::new());
-    // The storms need more sockets than the usual soft limit allows.
+    // Raise the limit of open files, because the rows with many clients need more sockets than the usual soft limit
+    // allows.
     let pid = std::process::id();
     run_in(bed.client, &format!("prlimit --pid {pid} --nofile=$(ulimit -Hn)"))?;
     for row in ROWS {

@@ -117,7 +117,8 @@ pub fn lost_segments_are_repeated(bed: &Testbed<'_>) -> Result<()> {
         ("the backend's SYN-ACK", bed.router, ("iif b1 tcp sport", syn), 1, ""),
         ("the ACK with the PROXY header", bed.backend, ("tcp dport", other), 1, ""),
         ("the window update", bed.client, ("tcp sport", other), 1, "abc"),
-        // A director that accepted the cookie in the second byte's segment would cut off the first byte.
+        // The segment with the second byte arrives first. The director must not accept the cookie from that segment, or
+        // the backend would never receive the first byte.
         ("the client's ACK and first byte", bed.router, ("iif c1 tcp dport", other), 2, "abc"),
     ] {
         let rule = format!("{end} {port} {flags} numgen inc mod 1000 lt {count} counter drop");
@@ -128,7 +129,7 @@ pub fn lost_segments_are_repeated(bed: &Testbed<'_>) -> Result<()> {
         expect(&server, &proxy_header("proxy-v2", &client)?).context(lost)?;
         expect(&server, request.as_bytes()).context(lost)?;
         converse(&server, &client).context(lost)?;
-        // This sends any delayed ACK.
+        // `TCP_QUICKACK` makes the server send any delayed ACK now.
         SockRef::from(&server).set_tcp_quickack(true)?;
         until(&format!("the filter drops {lost}"), TIMEOUT, || Ok(filter.packets()? == count))?;
         open.push((client, server));

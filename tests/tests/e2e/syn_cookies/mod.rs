@@ -31,7 +31,7 @@ fn cookie_sessions_serve_linux_clients_and_servers() -> Result<()> {
     lab.down()
 }
 
-/// The sequence numbers of both directions wrap around.
+/// Transfers so much data that the sequence numbers wrap around in both directions.
 #[test]
 #[ignore = "transfers 9 GiB, which takes minutes"]
 fn long_transfers_survive_loss_and_failover() -> Result<()> {

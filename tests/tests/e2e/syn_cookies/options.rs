@@ -8,7 +8,8 @@ use socket2::SockRef;
 use super::testbed::{ALWAYS, IPV4, Testbed, accept, converse};
 use super::transfer::exchange_blocks;
 
-/// Checks that a sender sees a window that matches the receiver's buffer. A wrong scale multiplies or divides it.
+/// Checks that a sender sees a window that matches the receiver's buffer. With a wrong window scale, the window would
+/// be off by a power of two.
 fn check_window(netns: &str, from: &TcpStream, to: &TcpStream) -> Result<()> {
     let (local, peer) = (from.local_addr()?.port(), from.peer_addr()?.port());
     let info = run_in(netns, &format!("ss -Htin sport = :{local} dport = :{peer}"))?;
@@ -25,7 +26,7 @@ pub fn windows_keep_their_size(bed: &Testbed<'_>) -> Result<()> {
         let listener = bed.listen(&service)?;
         buffer.map(|bytes| SockRef::from(&listener).set_recv_buffer_size(bytes)).transpose()?;
         let (client, server) = (bed.connect(&service)?, accept(&listener)?);
-        // A worker forwards the first messages, and the fast lane the later ones.
+        // Check twice, because a worker forwards the first messages and the fast lane forwards the later messages.
         for messages in [1, 20] {
             (0..messages).try_for_each(|_| converse(&client, &server))?;
             check_window(bed.client, &client, &server)?;
@@ -49,7 +50,7 @@ pub fn windows_keep_their_size(bed: &Testbed<'_>) -> Result<()> {
 }
 
 pub fn segments_fit_both_ends(bed: &Testbed<'_>) -> Result<()> {
-    // A cookie rounds the client's MSS down.
+    // A cookie stores the client's MSS rounded down, so the backend sees 1,200 for an MSS of 1,300.
     for (keys, client_mss, expected) in [
         ("", 1_460, [1_460, 1_460]),
         ("", 1_300, [1_300, 1_200]),
@@ -67,7 +68,8 @@ pub fn segments_fit_both_ends(bed: &Testbed<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A sender accepts an ICMP error only if it quotes that sender's own sequence numbers.
+/// Directors must translate the sequence number that an ICMP error quotes, because a sender ignores the error
+/// otherwise.
 pub fn senders_learn_the_path_mtu(bed: &Testbed<'_>) -> Result<()> {
     let service = bed.add(IPV4, ALWAYS)?;
     let listener = bed.listen(&service)?;
@@ -81,7 +83,7 @@ pub fn senders_learn_the_path_mtu(bed: &Testbed<'_>) -> Result<()> {
     exchange_blocks(&client, &server)?;
     let sizes = [SockRef::from(&client).tcp_mss()?, SockRef::from(&server).tcp_mss()?];
     ensure!(sizes == [1_260; 2], "the client and the server use {sizes:?}");
-    // Linux derives the MSS of later connections from the cached path MTU.
+    // Also flush the cached path MTU, because Linux would derive the MSS of later connections from it.
     for (address, link, netns) in ends {
         run_in(bed.router, &format!("ip route del {address} dev {link}"))?;
         run_in(netns, "ip route flush cache")?;

@@ -7,7 +7,8 @@ use holdfast_tests::prelude::*;
 use super::testbed::{IPV4, Testbed, accept, converse};
 use super::transfer::exchange_blocks;
 
-/// Each of two directors receives about four times the SYNs per second that start the defence.
+/// The flood's SYNs per second. Each of the two directors receives about four times the rate at which it starts to
+/// issue cookies.
 const RATE: u32 = 4_000;
 
 #[test]

@@ -57,7 +57,7 @@ impl<'a> Testbed<'a> {
     /// Opens the backend's socket for a service.
     pub fn listen(&self, service: &Service) -> Result<TcpListener> {
         let address = (Ipv6Addr::UNSPECIFIED, service.vip.port());
-        // A process that another test is starting may still hold a copy of the previous socket.
+        // Retry the bind, because a process that another test is starting may still hold a copy of the previous socket.
         let bind = || in_netns(self.backend, || Ok(TcpListener::bind(address)?));
         let listener = eventually("the port is free", TIMEOUT, bind)?;
         // Accepted sockets inherit these settings.

@@ -15,7 +15,8 @@ use super::testbed::{ALWAYS, IPV4, TIMEOUT, Testbed, accept, converse};
 const BLOCK_BYTES: usize = 64 << 10;
 const BLOCKS_PER_MIB: usize = (1 << 20) / BLOCK_BYTES;
 
-/// Each block is another window on the same random bytes. The period is a prime, so blocks that are 4 GiB apart differ.
+/// Returns a block's content, which is a slice of one random buffer at an offset that depends on `number`. The offsets
+/// repeat with a prime period, so blocks that are 4 GiB apart differ.
 fn block(number: usize) -> &'static [u8] {
     const PERIOD: usize = 100_003;
     static BYTES: LazyLock<Vec<u8>> =
@@ -114,7 +115,8 @@ pub fn survives_loss_and_failover(bed: &Testbed<'_>, mib: usize) -> Result<()> {
     Ok(())
 }
 
-/// The number of losses that the client and the backend have repaired with SACK. Linux ignores untranslated blocks.
+/// The number of losses that the client and the backend have repaired with SACK. Such repairs show that directors
+/// translate SACK blocks, because Linux would ignore untranslated blocks.
 fn sack_recoveries(bed: &Testbed<'_>) -> Result<[u64; 2]> {
     let count = |netns| net::kernel_counter(netns, "TcpExtTCPSackRecovery");
     Ok([count(bed.client)?, count(bed.backend)?])

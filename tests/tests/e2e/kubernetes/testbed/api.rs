@@ -74,7 +74,8 @@ impl Api {
 
     fn connection(&self) -> Result<Connection> {
         while let Some(connection) = self.idle.lock().unwrap().pop() {
-            // An idle connection is readable only if the server has closed it.
+            // Reuse the connection only if a read would block. An idle connection that is readable has been closed by
+            // the server.
             let flags = rustix::net::RecvFlags::DONTWAIT;
             if rustix::net::recv(&connection.sock, &mut [0], flags) == Err(rustix::io::Errno::AGAIN)
             {

@@ -107,7 +107,8 @@ impl ControlPlane {
         let forward = "-qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1";
         stdout_of(&mut command(lab, &netns, "sysctl", forward))?;
 
-        // The zeros keep kube-proxy from changing the connection tracking table, which all namespaces share.
+        // Set the `--conntrack-*` options to 0, so that kube-proxy does not change the connection tracking table, which
+        // all namespaces share.
         let arguments = format!(
             "--kubeconfig admin.conf --hostname-override n{number} --proxy-mode {proxy_mode} --oom-score-adj 0
             --cluster-cidr 10.244.0.0/16,fd00:244::/32 --conntrack-max-per-core 0
@@ -129,7 +130,8 @@ pub fn machine(lab: &Lab, node: u32) -> [String; 3] {
     [machine.netns.clone(), machine.addr.to_string(), machine.addr6.to_string()]
 }
 
-/// Adds the routes to a node's pods to the other nodes, and to the router, through which the directors reach them.
+/// Adds routes for a node's pod subnets on the other nodes and on the router. The directors reach the pods through the
+/// router.
 fn route_pods(lab: &Lab, node: u32, nodes: u32) -> Result<()> {
     let [netns, four, six] = machine(lab, node);
     let (pods, pods6) = (format!("10.244.{node}.0/24"), format!("fd00:244:{node}::/64"));

@@ -65,7 +65,7 @@ impl Testbed {
 
     /// Creates a pod's namespace, and returns its name and addresses.
     fn connect_pod(&self, node: u32, number: u32) -> Result<(String, [String; 2])> {
-        // The lab removes every namespace that is named like one of its machines.
+        // Name the namespace like a backend of the lab, so that it is removed with the lab.
         let netns = format!("hf-{}-b{}", self.lab.run, 1000 + number);
         holdfast_tests::netns::ip(&format!("netns add {netns}"));
         let (four, six) = (format!("10.244.{node}.{number}"), format!("fd00:244:{node}::{number}"));

@@ -11,10 +11,10 @@ use nix::unistd::Pid;
 
 /// Builds a command. `arguments` is split at white space.
 pub fn command(lab: &Lab, netns: &str, program: impl AsRef<OsStr>, arguments: &str) -> Command {
-    // A session of its own gives the program a fair share of the processors.
+    // Use `setsid`, because the kernel's autogroup scheduling gives each session a fair share of the processors.
     let mut command = command_in(netns, "setsid");
     command.arg(program).args(arguments.split_whitespace()).current_dir(lab.dir());
-    // The user's variables could select a proxy or another cluster.
+    // Clear the environment, because the user's variables could select an HTTP proxy or another Kubernetes cluster.
     command
         .env_clear()
         .env("PATH", std::env::var_os("PATH").unwrap_or_default())

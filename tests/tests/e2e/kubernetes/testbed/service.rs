@@ -162,7 +162,7 @@ impl Service<'_> {
     pub fn wait_until_served_to(&self, client: &Client) -> Result<SocketAddr> {
         self.wait(&format!("{} is served", client.netns), || {
             let addresses = self.addresses()?;
-            // Repeated requests pass through all nodes.
+            // Repeat the requests, so that they pass through all nodes.
             for to in addresses.repeat(15) {
                 self.probe(client, Protocol::Tcp, to)?;
                 self.probe(client, Protocol::Udp, to)?;
