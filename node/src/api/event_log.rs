@@ -13,7 +13,7 @@ const MAX_EVENTS: usize = 1_000;
 /// The minimum time between two writes of the file.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Directors that report the same text within this many seconds have observed one event.
+/// Events of different directors are merged if they have the same text and are at most this many seconds apart.
 const SAME_EVENT_S: u64 = 5;
 
 /// The events, newest first.

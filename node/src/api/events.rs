@@ -45,7 +45,8 @@ fn states(api: &Api) -> States {
             vips.map(|(vip, view)| ((Subject::Address, vip.to_string()), view.holder == Some(me))),
         );
     }
-    // A peer from which nothing has arrived since the start has no state yet, unless it is declared down.
+    // Skip a peer that has sent no heartbeat since this daemon started, because its state is unknown, unless the
+    // cluster has declared it down.
     let is_down = |id| cluster.members.get(&id).is_some_and(|member| member.down);
     let peers = api
         .node
@@ -123,7 +124,8 @@ fn reason(api: &Api, cluster: &ClusterState, event: &Event) -> Option<String> {
 }
 
 fn log(api: &Api, cluster: &ClusterState, mut events: Vec<Event>) {
-    // Releases are not logged, because a starting director reports one for every address that it does not hold.
+    // Do not log `released` events, because a starting director reports that event for every address that it does not
+    // hold.
     events.retain(|event| event.state != "released");
     events.sort_by_key(|event| event.state);
     let kinds = events.chunk_by(|a, b| a.state == b.state);
@@ -177,12 +179,13 @@ async fn observe(api: &Api) {
         if let Some(cluster) = api.node.cluster() {
             let (mut new, health) =
                 (update(&mut others, states(api)), api.health.view_for(!api.node.has_leader()));
-            // A health version can arrive before the configuration that has its backends.
+            // Also recompute the states while some backends of the health version are missing from `backends`, because
+            // a health version can arrive before the configuration that adds its backends.
             if !Arc::ptr_eq(&health, &last_health) || backends.len() < health.healthy.len() {
                 new.extend(update(&mut backends, backend_states(&cluster, &health)));
                 last_health = health;
             }
-            // Receivers expect only the documented subjects.
+            // Events of listeners and outages are only logged, because receivers expect only the documented subjects.
             new.iter()
                 .filter(|event| !matches!(event.subject, "listener" | "outage"))
                 .for_each(|event| receivers.send(api, event));

@@ -25,7 +25,7 @@ const QUEUE: usize = 256;
 /// The time limit for one delivery.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of requests for one event, and the longest pause between two of them.
+/// The maximum number of attempts to post one event, and the longest pause between two attempts.
 const MAX_ATTEMPTS: u32 = 8;
 const MAX_PAUSE_S: u64 = 300;
 
@@ -99,7 +99,8 @@ async fn execute_all(api: Api, program: String, mut queue: mpsc::Receiver<Event>
     }
 }
 
-/// Events are joined only for a receiver that limits its rate, because others may expect one event in each request.
+/// Posts the queued events to `url`. Several events share a request only after the receiver has answered 429, because
+/// other receivers may expect one event per request.
 async fn post_all(url: &str, mut queue: mpsc::Receiver<Event>, results: &[AtomicU64; 3]) {
     while let Some(event) = queue.recv().await {
         let (mut events, mut has_failed) = (vec![event], true);
@@ -119,7 +120,7 @@ async fn post_all(url: &str, mut queue: mpsc::Receiver<Event>, results: &[Atomic
             let demanded_s = response.and_then(|r| {
                 r.headers.get(http::header::RETRY_AFTER)?.to_str().ok()?.parse().ok()
             });
-            // The random part separates the directors, which have all posted at once.
+            // Add jitter to the pause, because all directors post at the same time and would otherwise retry together.
             let pause =
                 Duration::from_secs(demanded_s.unwrap_or(1 << (attempt - 1)).min(MAX_PAUSE_S));
             tokio::time::sleep(pause.mul_f64(1.0 + rand::random::<f64>())).await;

@@ -12,7 +12,8 @@ pub const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// The maximum number of concurrent requests with one token.
 pub const MAX_REQUESTS_OF_TOKEN: usize = 16;
 
-/// The number of log lines in one second about clients without a valid token, which could otherwise fill the disk.
+/// The maximum number of log lines per second about clients without a valid token. Without a limit, those clients could
+/// fill the disk.
 pub const ANONYMOUS_LINES_PER_SECOND: u32 = 10;
 
 /// The admin API's counters.
@@ -30,7 +31,7 @@ pub(crate) struct Requests {
     in_progress: Mutex<HashMap<Option<String>, usize>>,
 }
 
-/// Counts a request as in progress. A request is dropped when its client disconnects.
+/// Counts a request as in progress until the permit is dropped, which also happens when the client disconnects.
 pub(crate) struct Permit<'r> {
     requests: &'r Requests,
     token: Option<String>,

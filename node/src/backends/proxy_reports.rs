@@ -63,7 +63,7 @@ impl Registry {
         while report.unusable.len() > MAX_UNUSABLE_BACKENDS {
             report.unusable.pop_last();
         }
-        // The texts are shown on terminals, and a cause can quote a backend.
+        // Remove control characters, because these texts are shown on terminals and may quote a backend's reply.
         let texts = report.errors.iter_mut().chain(report.unusable.values_mut());
         for text in texts.chain([&mut report.version]) {
             *text = printable(text, MAX_TEXT_CHARS);

@@ -1,7 +1,7 @@
 //! Broadcasts summaries, health, load and bindings to the other directors. Broadcasts need no quorum.
 //!
-//! A message is sent when its content changes. Delivery is not guaranteed, so every topic also gets a turn once a second.
-//! The messages are JSON, because a new field must not break a director that runs an older release.
+//! A message is sent when its content changes. Delivery is not guaranteed, so every topic can also repeat its message
+//! once a second. The messages are JSON, because a new field must not break a director that runs an older release.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,11 +26,11 @@ fn encode(message: &impl Serialize) -> Vec<u8> {
         .unwrap_or_default()
 }
 
-/// Gives a topic a turn after every [change](Node::changes), and at least once a second.
+/// Calls `turn`, which broadcasts one topic, after every [change](Node::changes) and at least once a second.
 ///
-/// The argument of `turn` is true if unchanged content is due again, because a second has passed or a director has
-/// become reachable. Workers change some content without an event. While they may do so, `turn` returns the interval
-/// until its next turn.
+/// The argument of `turn` is true if the content must be sent even if unchanged, because a second has passed or a
+/// director has become reachable. Workers change some content without an event, so `turn` can poll it by returning the
+/// interval until its next call.
 pub async fn run(node: &Node, mut turn: impl FnMut(bool) -> Option<Duration>) {
     let (mut changes, mut second, mut reachable) = (node.changes(), 0, Vec::new());
     loop {
@@ -61,7 +61,7 @@ pub async fn publish<T: PartialEq, M: Serialize>(
     run(node, turn).await;
 }
 
-/// The value that was sent last, with its encoding, because a value may list thousands of backends.
+/// The value that was sent last. Its encoding is cached, because a value may list thousands of backends.
 struct Published<T> {
     last: Option<(Arc<T>, Vec<u8>)>,
     next_change_ms: u64,

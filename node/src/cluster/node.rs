@@ -15,7 +15,8 @@ use super::summary::Summaries;
 use crate::os::clock::mono_ms;
 use crate::os::netlink::network::Network;
 
-/// After a change of membership or announcements, a denial is not trusted for this many milliseconds.
+/// After a change of membership or announcements, a denial (a "no such session" answer) is not trusted for this many
+/// milliseconds.
 pub const NO_DENIAL_MS: u64 = 10_000;
 
 /// The steps of the daemon's shutdown, in order.
@@ -23,7 +24,7 @@ pub const NO_DENIAL_MS: u64 = 10_000;
 pub enum Shutdown {
     /// All sessions are replicated immediately.
     Leaving = 1,
-    /// The routes are a last resort, until the routers use those of other directors.
+    /// The routes are announced with the lowest preference, until the routers use the routes of other directors.
     HandingOver,
     /// The routes are withdrawn.
     Withdrawing,
@@ -102,9 +103,9 @@ impl Node {
         Node { spec, store, network, summaries, saved_cluster, notifications, changed_ms, shutdown }
     }
 
-    /// Subscribes to the changes of the cluster state, the Raft groups, the network, and of whatever calls
-    /// [`Node::notify`]. An idle cluster has no such changes, and neither has plain traffic, so tasks share this one
-    /// event and compare their inputs themselves. Subscribe before reading the inputs.
+    /// Subscribes to changes of the cluster state, the Raft groups and the network, and to calls of [`Node::notify`].
+    /// These changes are rare: none occur in an idle cluster, and ordinary traffic causes none. All tasks therefore
+    /// share this one event, and check whether their own inputs have changed. Subscribe before reading the inputs.
     pub fn changes(&self) -> Changes {
         Changes {
             cluster: self.store.cluster(),
@@ -159,8 +160,8 @@ impl Node {
         (control.leader.is_some() && control.leader == self.me()).then_some(control.term)
     }
 
-    /// Whether a leader updates the configuration and the backends' health. A placed shard can lose its majority without
-    /// affecting either.
+    /// Whether the control group has a leader, which updates the configuration and the backends' health. Placed shards
+    /// are ignored, because such a shard can lose its majority without affecting those updates.
     pub fn has_leader(&self) -> bool {
         self.store.has_quorum()
             || self.cluster().is_some_and(|cluster| cluster.is_placed())

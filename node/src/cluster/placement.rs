@@ -42,7 +42,8 @@ pub fn status(cluster: &ClusterState, groups: &[GroupStatus]) -> PlacementStatus
     for (shard, group) in shards(groups) {
         let Some(replicas) = cluster.replicas(shard) else { continue };
         moving += u32::from(holders(group) != replicas.iter().copied().collect());
-        // A new replica is a learner until it has the group's sessions.
+        // Count only voters as complete copies, because a new replica stays a learner until it has received the group's
+        // sessions.
         let complete = group.voters.iter().filter(is_up).count();
         lacking_copies += u32::from(complete < odd_voter_count(copies));
     }

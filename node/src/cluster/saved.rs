@@ -15,7 +15,7 @@ use crate::cluster::Node;
 /// compete with building the forwarding tables.
 const WRITE_DELAY: Duration = Duration::from_millis(300);
 
-/// The further delay for each backend. It keeps the writes of a large state to a small share of the processor.
+/// The additional delay before a write, per backend. It limits the CPU time that is spent on writing a large state.
 const DELAY_PER_BACKEND: Duration = Duration::from_micros(200);
 
 /// The delay before a failed write is repeated.
@@ -38,7 +38,8 @@ pub fn read(data_dir: &Path) -> Option<ClusterState> {
     }
 }
 
-/// The state to serve while the store publishes none. The copy is the last resort, because it can be out of date.
+/// The cluster state to serve until the store publishes one. The saved copy is used only as a last resort, because it
+/// can be out of date.
 pub fn at_start(store: &Store, data_dir: &Path) -> Option<Arc<ClusterState>> {
     let committed = store.offline_cluster().inspect_err(|error| {
         tracing::error!(%error, "cannot read the control database; the saved configuration may be out of date");

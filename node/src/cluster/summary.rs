@@ -74,7 +74,8 @@ pub struct Summary {
     /// Whether the director is in LAN mode.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lan: bool,
-    /// In LAN mode, the director's current subnets and addresses. The member list has those of its start.
+    /// In LAN mode, the director's current subnets and addresses. The member list has only those that the director had
+    /// when it started.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub connected: Vec<Prefix>,
     /// The length of a stall that the director has just recovered from, in milliseconds.
@@ -94,7 +95,7 @@ pub struct Summary {
 /// A clock that all directors share. It is not a secret.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CookieClock {
-    /// A number that distinguishes the clock from those before a restart of the whole cluster.
+    /// A number that distinguishes this clock from the clocks that were used before a restart of the whole cluster.
     pub origin: u64,
     /// The clock's age.
     pub elapsed_ms: u64,

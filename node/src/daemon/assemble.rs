@@ -45,7 +45,8 @@ pub struct Daemon {
 pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Daemon> {
     let (netlink, routing) = (Netlink::open()?, Arc::new(Notify::new()));
     if spec.is_lan() {
-        // A second daemon that is started by mistake must not remove the link of the running one.
+        // Check for a running daemon first, so that a second daemon that is started by mistake does not replace the
+        // first daemon's veth link.
         let is_running = std::os::unix::net::UnixStream::connect(&spec.admin_socket).is_ok();
         anyhow::ensure!(
             !is_running,
@@ -57,7 +58,7 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
             .await
             .context("LAN mode needs the kernel module veth")?;
     }
-    // A director with several uplinks has its address on the loopback interface.
+    // Assume several uplinks if the peer address is on the loopback interface, where a multihomed director keeps it.
     let is_multihomed =
         crate::api::admin::machines::addresses("lo").contains(&spec.peer_address.ip());
     let peers = spec.announce.as_ref().filter(|_| is_multihomed).map_or(0, |announce| {

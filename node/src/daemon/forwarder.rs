@@ -14,7 +14,8 @@ use crate::routing::tables;
 use crate::traffic::forward::{self, Forwarder};
 use crate::traffic::ports::{self, ledger::Ledger};
 
-/// How long forwarding waits for the stored sessions. A stalled disk must not prevent it.
+/// The longest wait for the stored sessions before forwarding starts. The limit keeps a stalled disk from blocking the
+/// start.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until this director is a cluster member, then starts the packet forwarder. Returns the ledger of its ports.
@@ -62,7 +63,8 @@ fn open(
     sessions.set_stored_shards(node.store.shards_stored());
     let previous = api.announcer.fd_store.hand_over_sessions(&sessions, incarnation > 1);
     node.store.attach_sink(sessions.clone());
-    // Packets can arrive before any announcement, and a datagram whose session is not loaded would open another one.
+    // Load the stored sessions before forwarding starts. Packets can arrive even before any route is announced, and a
+    // datagram whose session is not loaded yet would open a second session.
     let loaded = node.wait_until(LOAD_TIMEOUT, || !node.store.is_loading_sessions());
     tokio::runtime::Handle::current().block_on(loaded);
     let known = previous.map(|previous| sessions.inherited_ports(&previous)).unwrap_or_default();

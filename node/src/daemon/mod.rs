@@ -63,8 +63,8 @@ async fn run_tasks(
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
         Some(error) = failures.recv() => Err(error),
-        // A Raft replica or a worker cannot be restarted individually, and the other directors would wait for it as
-        // long as this daemon appears alive. A restart of the whole daemon is therefore better.
+        // Exit, so that the whole daemon is restarted. A failed Raft replica or worker cannot be restarted
+        // individually, and the other directors would wait for it as long as this daemon appears alive.
         cause = api.node.store.failed() => Err(anyhow::Error::msg(cause)),
         () = disk_recovered(&api.node) => Err(anyhow::anyhow!("the disk can be written again; restarting to rejoin the cluster")),
         Err(error) = tasks.serve(token, &mut running) => Err(error),
@@ -80,7 +80,7 @@ async fn disk_recovered(node: &Node) {
         cause,
         "the store cannot run; serving the saved configuration without the other directors"
     );
-    // File systems do not report changes of their free space.
+    // Poll, because file systems do not report changes of their free space.
     while !Disk::tested(&node.spec.data_dir).is_some_and(Disk::has_recovered) {
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
@@ -262,7 +262,8 @@ impl Tasks {
         let resolver = misses.clone().run(queue);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         self.essential("the resolver").spawn_thread("hf-queries", move || {
-            // Packets wait for this thread. The workers' priority is higher still, so that their rings do not overflow.
+            // Raise the priority, because held packets wait for this thread. It stays below the workers' priority, so
+            // that their rings do not overflow.
             forward::use_control_priority();
             runtime.block_on(resolver);
         })?;

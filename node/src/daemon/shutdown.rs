@@ -137,7 +137,7 @@ pub async fn stop(api: &Api, mut running: Running, clean: bool) {
     let (forwarder, is_alone) =
         (api.forwarder.clone(), guard.as_ref().is_some_and(|guard| guard.is_alone()));
     let stop = move || forwarder.get().map(|f| if is_alone { f.hand_over() } else { f.stop() });
-    // A hung worker must not prevent the exit.
+    // Limit the wait, so that a hung worker cannot prevent the exit.
     let _ = tokio::time::timeout(WITHDRAWAL_TIMEOUT, tokio::task::spawn_blocking(stop)).await;
     if running.admin {
         // Remove the socket file, because a stale file would mislead clients and operators.

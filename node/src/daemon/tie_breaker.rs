@@ -86,7 +86,8 @@ fn removed(cause: String) -> StoreError {
     StoreError::Lost { cause, remedy }
 }
 
-/// Replaces the process with a new one, which repairs the store. A tie-breaker may have no service manager.
+/// Re-executes the program, which repairs the store when it starts. Exiting is not enough, because a tie-breaker may
+/// have no service manager to restart it.
 fn restart() -> anyhow::Result<()> {
     let mut arguments = std::env::args_os();
     Err(Command::new(arguments.next().unwrap_or_default()).args(arguments).exec().into())
@@ -119,7 +120,8 @@ pub fn run(
         !address.ip().is_unspecified() && address.port() != 0,
         "the directors cannot reach {address}: give this machine's own address and a port"
     );
-    // The cluster records the address before the store listens on it.
+    // Test now that the address can be bound, because a join records the address in the cluster before the store
+    // listens on it.
     UdpSocket::bind(address).with_context(|| format!("cannot listen on {address}"))?;
     let inbox = Arc::new(Inbox::default());
     let mut config = StoreConfig::new(data_dir, name, address, inbox.clone());

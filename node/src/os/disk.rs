@@ -5,10 +5,10 @@ use std::path::Path;
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-/// With less free space, the store does not start, because it would fail at one of its first writes.
+/// The free space below which the store does not start, because one of its first writes would fail.
 const MIN_FREE_BYTES: u64 = 8 << 20;
 
-/// With less free space, `holdfast status` warns.
+/// The free space below which `holdfast status` warns.
 const LOW_FREE_BYTES: u64 = 512 << 20;
 
 /// The state of a file system.
@@ -24,15 +24,15 @@ impl Disk {
     /// Returns `None` if the path does not exist.
     pub fn of(path: &Path) -> Option<Disk> {
         let stat = statvfs(path).ok()?;
-        // Some file systems have no fixed number of inodes, and report 0.
+        // A total of 0 inodes means that the file system has no fixed limit.
         let has_inodes = stat.files() == 0 || stat.files_available() > 0;
         let free_bytes =
             stat.blocks_available().saturating_mul(stat.fragment_size()) * u64::from(has_inodes);
         Some(Disk { free_bytes, is_read_only: stat.flags().contains(FsFlags::ST_RDONLY) })
     }
 
-    /// Like [`Disk::of`], but also tries to create a file, which blocks on a stalled disk. After an error, ext4 refuses
-    /// writes although it still reports that it is writable.
+    /// Like [`Disk::of`], but also tries to create a file, because after an error ext4 refuses writes while still
+    /// reporting that it is writable. This call blocks on a stalled disk.
     pub fn tested(path: &Path) -> Option<Disk> {
         let created = std::fs::File::options().write(true).custom_flags(libc::O_TMPFILE).open(path);
         let refuses =
@@ -49,7 +49,8 @@ impl Disk {
         }
     }
 
-    /// Whether a store that could not run can start now. The margin prevents a series of restarts.
+    /// Whether a store that could not run can start now. This requires more than the minimum free space, to prevent a
+    /// series of restarts.
     pub fn has_recovered(self) -> bool {
         !self.is_read_only && self.free_bytes >= 4 * MIN_FREE_BYTES
     }

@@ -32,7 +32,8 @@ pub fn interval(guard_timeout_ms: u32) -> Duration {
     (Duration::from_millis(guard_timeout_ms.into()) / 4).min(MAX_INTERVAL)
 }
 
-/// The age of a heartbeat that proves a pause of more than `guard-timeout`. A pause can begin just before a heartbeat.
+/// The age of the last heartbeat at which the daemon has certainly been paused for longer than `guard-timeout`. It
+/// exceeds that timeout, because a pause can begin just before the next heartbeat is due.
 pub fn deadline_ms(guard_timeout_ms: u32) -> u64 {
     u64::from(guard_timeout_ms) + interval(guard_timeout_ms).as_micros().div_ceil(1_000) as u64
 }
@@ -75,7 +76,7 @@ fn start_attendant(
             if let Some(at_ns) = &runtime_heartbeat
                 && mono_ns() < at_ns.load(Ordering::Relaxed) + RUNTIME_HEARTBEAT_TIMEOUT_NS
             {
-                // The next notification replaces one that has failed.
+                // Ignore a failure, because the notification is repeated regularly.
                 let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
             }
         }
@@ -143,7 +144,8 @@ mod tests {
     #[test]
     fn heartbeat_runs_until_stopped_although_attendant_blocks() {
         let (page, _fd) = SharedPage::create().unwrap();
-        // The second call blocks until the test ends.
+        // The test receives only once from this unbuffered channel, so the second call of `attend` blocks until the
+        // test ends.
         let (sender, calls) = std::sync::mpsc::sync_channel(0);
         let heartbeat =
             start(Some(page), interval(50), |_, _| true, move || _ = sender.send(())).unwrap();

@@ -1,4 +1,4 @@
-//! Tests that a client's value of a header that the proxy owns has no effect.
+//! Tests that the proxy ignores a client's value for an *owned* header, that is, a header that the proxy controls.
 
 use std::sync::Arc;
 
@@ -35,7 +35,8 @@ async fn recorder(received: Received) -> ProxyBackend {
     spec
 }
 
-/// The ways to own a header: its name, the listener's keys, and the keys of one rule.
+/// The settings that make the proxy own a header. Each entry holds the header's name, the listener's keys, and the keys
+/// of one rule.
 const OWNERS: [(&str, &str, &str); 9] = [
     ("x-role", "", "forward-auth = 'other', forward-auth-headers = 'X-Role'"),
     ("x-tier", "set-request-headers = ['X-Tier: public']", ""),
@@ -81,7 +82,8 @@ fn generate(random: &mut SmallRng) -> (String, Vec<&'static str>) {
     (keys, owners.iter().map(|(name, ..)| *name).collect())
 }
 
-/// Sends a request with `fields`. HTTP/1.1 repeats them in its trailers, for which it announces `announced`.
+/// Sends a request with the headers `fields`. An HTTP/1.1 request also sends them as trailers, and has `announced` as
+/// its `Trailer` header.
 async fn send(
     proxy: &Proxy,
     path: &str,
@@ -106,7 +108,7 @@ async fn forged_values_change_no_response_and_reach_no_server() {
         let (keys, owned) = generate(random);
         let mut config = site([recorder(received.clone()).await], &keys);
         config.groups.insert("other".into(), group([recorder(received.clone()).await]));
-        // A new name gives the listener new allowances.
+        // Rename the listener for each seed, so that its rate limits start from zero.
         config.web().name = format!("web{seed}");
         proxies.iter_mut().for_each(|proxy| proxy.change(|old| *old = config.clone()));
         for number in 0..10 {

@@ -165,7 +165,8 @@ async fn refused_upgrade_opens_no_tunnel() {
     assert_eq!(client.get("/admin", &[]).await.status(), 403);
 }
 
-/// Sends a request with a body that offers these protocols. Returns the client, the server, and the forwarded offer.
+/// Sends a POST request with `protocols` in its `Upgrade` header. Returns the client's and the server's connections,
+/// and the `Upgrade` header that the server received.
 async fn offer(proxy: &Proxy, backend: &Scripted, protocols: &str) -> (Wire, Wire, Option<String>) {
     let mut client = proxy.connect().await;
     let fields = format!("Connection: Upgrade\r\nUpgrade: {protocols}\r\nContent-Length: 2");

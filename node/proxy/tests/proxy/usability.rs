@@ -71,7 +71,8 @@ async fn foreign_host_of_a_client_is_not_probed() {
     for _ in 0..5 {
         assert_eq!(proxy.get("/", &["Host: other.test"]).await.status(), 502);
     }
-    // Only a probe with the accepted host gets as far as a request.
+    // Wait for a probe's request. It reaches the backend only if the probe uses the host for which the TLS handshake
+    // succeeded.
     eventually(|| echo.requests() > 1).await;
     assert!(proxy.server.unusable_backends().is_empty());
 }

@@ -40,7 +40,8 @@ impl Record {
     pub fn new(api: &Api, route: Option<Route>, origin: &Origin, request: &Request) -> Record {
         let reported = request.headers().get(CLIENT_ADDRESS_HEADER);
         let path: String = request.uri().path().chars().take(MAX_PATH_CHARS).collect();
-        // A capture is logged when it starts, and not with each batch of its packets.
+        // `ReadCapture` does not count as a change, so that a capture is logged only when it starts, and not with each
+        // batch of packets.
         let is_change = |r: Route| r.dry_run() != DryRun::ReadOnly && r != Route::ReadCapture;
         Record {
             api: api.clone(),

@@ -85,7 +85,7 @@ impl Caller {
             let message = "`sudo_user` must be one short line without control characters";
             return Err(ApiError::new(ErrorCode::BadRequest, message, "nothing was changed"));
         }
-        // A token's holder must not be able to attribute a change to a user.
+        // Ignore `sudo_user` if the caller uses a token, so that a token's holder cannot attribute a change to a user.
         let sudo_user = sudo_user.filter(|_| self.identity.token.is_none());
         let (user, director) = (self.name().await, node.spec.id.clone());
         Ok(Author { user, sudo_user, director, time_s: unix_ms() / 1_000 })

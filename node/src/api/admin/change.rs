@@ -37,8 +37,9 @@ pub async fn make(
     if role < Role::Admin || caller.dry_run || caller.keep_serving {
         let new = predict(&api.node.store.with_current_subnets(cluster), command.clone())?;
         if role < Role::Admin {
-            // An automatic rollback restores the previous health checks without an admin, but keeps the services. A
-            // change of a service is therefore validated against those checks too.
+            // While a revision awaits confirmation, validate a change of a service against the previous health checks
+            // too. An automatic rollback would restore those checks without an admin's approval, and keep the changed
+            // service.
             let restorable = match (&cluster.pending, &command) {
                 (Some(pending), ControlCommand::Service(_)) => {
                     history::spec_of(api, pending.previous()).await?.groups
@@ -49,7 +50,7 @@ pub async fn make(
                 caller.require(Role::Admin, &change)?;
             }
         }
-        // A forecast runs the new checks, so it must follow the check of the caller's rights.
+        // Compute the forecast only after the caller's rights are verified, because it runs the new health checks.
         if caller.keep_serving || caller.dry_run && !matches!(command, ControlCommand::Service(_)) {
             forecast = Some(forecast::of(api, cluster, &new).await);
         }
@@ -99,7 +100,8 @@ async fn commit(api: &Api, caller: &Caller, command: ControlCommand) -> Result<u
             // Record the revision for the audit log now, because the client may disconnect during the wait below.
             caller.created_revision.set(revision).ok();
             let is_applied = || node.cluster().is_some_and(|cluster| cluster.revision >= revision);
-            // The change is committed, so it has succeeded even if this director stays behind.
+            // Ignore a timeout. The change is committed, so it has succeeded even if this director has not applied it
+            // yet.
             node.wait_until(COMMAND_TIMEOUT, is_applied).await;
             Ok(revision)
         }

@@ -63,7 +63,7 @@ pub fn summarise(old: &ClusterSpec, new: &ClusterSpec) -> String {
     }
 }
 
-/// Whether the items that both lists have are in another order.
+/// Whether the items that are in both lists are ordered differently in `old` and `new`.
 fn is_reordered<T>(old: &[T], new: &[T], name: fn(&T) -> &String) -> bool {
     let positions: BTreeMap<&String, usize> = old.iter().map(name).zip(0..).collect();
     !new.iter().filter_map(|item| positions.get(name(item))).is_sorted()

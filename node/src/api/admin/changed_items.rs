@@ -20,7 +20,7 @@ pub fn require_unredacted(old: &ClusterSpec, new: &ClusterSpec) -> Result<(), Ap
     Ok(())
 }
 
-/// The items of `new` that are not in `old`, each with the old item of the same name.
+/// The items of `new` that were added or changed, each with the old item of the same name, if there is one.
 pub fn changed<'s, T: PartialEq>(
     old: &'s [T],
     new: &'s [T],

@@ -57,7 +57,8 @@ pub async fn read(State(api): State<Api>) -> Result<Json<ConfigDocument>, ApiErr
     }))
 }
 
-/// `POST /v1/config/compare`. The response is a single bit, so that a viewer cannot test one secret at a time.
+/// `POST /v1/config/compare`. The response does not show which values differ, so that a viewer cannot guess the secrets
+/// one at a time.
 pub async fn compare(
     State(api): State<Api>,
     request: Result<Json<CompareRequest>, JsonRejection>,
@@ -81,7 +82,7 @@ pub async fn change(
     let submitted = SubmittedChange::read(request)?;
     let cluster = latest(&api).await?;
     let change = submitted.complete(&cluster)?;
-    // A change that expects another revision skips this check, so that it is reported as a conflict.
+    // Skip this check if the change expects another revision, so that `replace` reports the revision conflict instead.
     if change.expected_revision == cluster.revision {
         control::revisions::require_none_pending(&cluster)?;
     }

@@ -26,7 +26,7 @@ impl IntoResponse for ApiError {
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let challenge =
             (status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
-        // The audit log reads the extension.
+        // Attach the error as an extension too, so that the audit log can read it.
         (status, challenge, Extension(self.0.clone()), Json(self.0)).into_response()
     }
 }

@@ -106,7 +106,7 @@ fn find_listener<'a>(
             && vip.is_none_or(|vip| vip == listener.vip)
     };
     let mut found: Vec<_> = cluster.proxied_listeners().filter(fits).collect();
-    // A single port takes precedence over a range on the same VIP.
+    // Keep one listener per VIP. A listener with a single port takes precedence over a listener with a port range.
     found.sort_by_key(|listener| (listener.vip, listener.options.ports.is_some()));
     found.dedup_by_key(|listener| listener.vip);
     match found[..] {

@@ -64,7 +64,7 @@ fn file_key(check: &HealthCheck) -> Option<&'static str> {
     password.or(check.program.as_ref().map(|_| "program"))
 }
 
-/// A source without the settings that only affect scheduling.
+/// Returns a copy of a source in which the settings that only affect scheduling have their defaults.
 fn origin(source: &DiscoverySpec) -> DiscoverySpec {
     let DiscoverySpec {
         weight,
@@ -135,8 +135,8 @@ fn servers_of(source: &DiscoverySpec) -> impl Iterator<Item = IpAddr> {
 /// The addresses, ports and groups on which the checks that use the directors' files depend.
 #[derive(Default)]
 struct Recipients<'s> {
-    /// The servers that receive these checks or select their backends, each with the check's group. A listener could
-    /// take over such an address.
+    /// The addresses of the servers that receive these checks or select their backends, each with the check's group. A
+    /// listener with one of these addresses as its VIP could intercept the server's traffic.
     addresses: BTreeMap<IpAddr, &'s str>,
     /// The groups of the listeners that already have one of these addresses, each with the check's group.
     serving: HashMap<&'s str, &'s str>,

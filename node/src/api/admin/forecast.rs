@@ -63,7 +63,7 @@ async fn try_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Hea
             }
         }
     }
-    // The sample prefers healthy backends, and takes from each group in turn.
+    // Only `MAX_CHECKS` backends are checked. Sort so that healthy backends come first and the groups take turns.
     due.sort_by_key(|(rank, ..)| *rank);
     let checks: Vec<_> = due
         .iter()

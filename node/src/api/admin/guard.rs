@@ -36,7 +36,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a request body. A configuration with ten thousand backends fits easily.
 const MAX_BODY_BYTES: usize = 8 << 20;
 
-/// No `GET` request needs a body, but some clients send an empty object.
+/// The limit for the body of a `GET` request. No such request needs a body, but some clients send an empty object.
 const MAX_GET_BODY_BYTES: usize = 4 << 10;
 
 /// The middleware of one route. `route` is `None` for a request that matches no route.
@@ -59,7 +59,7 @@ pub async fn admit(
     };
     let mut response = response.await.into_response();
     if record.token.is_some() && !quorum::is_current(&api.node) {
-        // The header lets the client retry at another director, which is safe only if the request had no effect.
+        // `STALE_HEADER` lets the client retry at another director, so set it only if the request had no effect.
         let is_read = route.is_some_and(|route| route.method() == "GET");
         if is_read || response.extensions().get::<Executed>().is_none() {
             response.headers_mut().insert(STALE_HEADER, HeaderValue::from_static("true"));
@@ -115,7 +115,7 @@ fn verify(
     now_s: u64,
 ) -> Result<Identity, ApiError> {
     let name = &token.name;
-    // The comparison's duration reveals nothing useful, because it compares hashes.
+    // The comparison need not take constant time, because it compares hashes and not the secrets.
     match grants.get(name).filter(|grant| grant.secret_hash == token.secret_hash()) {
         None => Err(unauthenticated(format!("token {name} is unknown, or was removed"))),
         Some(grant) if grant.expires_at_s.is_some_and(|at_s| at_s <= now_s) => {
@@ -224,8 +224,8 @@ async fn run(
     .await
 }
 
-/// A director without contact to the cluster does not learn that a token was removed, so it grants every token only the
-/// rights of a viewer. Returns whether this limit applies.
+/// Limits a token to the rights of a viewer while this director has no contact with the cluster, because the director
+/// would not learn of the token's removal. Returns whether this limit applies.
 async fn limit_if_stale(
     api: &Api,
     route: Option<Route>,
@@ -269,7 +269,8 @@ async fn edit_json(
     edit: impl FnOnce(&str) -> serde_json::Result<String> + Send + 'static,
 ) -> Result<Response, ApiError> {
     let (mut parts, body) = response.into_parts();
-    // Only the metrics are not JSON. They contain just names and addresses, so they need no redaction.
+    // Leave a response unchanged if it is not JSON. This applies only to the metrics, which contain just names and
+    // addresses and so need no redaction.
     if parts.headers.get(CONTENT_TYPE).is_none_or(|kind| kind != "application/json") {
         return Ok(Response::from_parts(parts, body));
     }
@@ -305,7 +306,7 @@ mod tests {
         let refusal =
             |token: &AccessToken, now_s| verify(&grants, token, now_s).unwrap_err().0.message;
         assert_eq!(refusal(&token, 100), "token ci has expired");
-        // A token that was removed and added again has a new secret.
+        // A token that was removed and added again has a new secret, so its previous secret must be refused.
         let previous = AccessToken { secret: [2; 32], ..token };
         assert_eq!(refusal(&previous, 100), "token ci is unknown, or was removed");
     }

@@ -113,7 +113,8 @@ impl Completer {
     fn complete_backend(&mut self, backend: &mut BackendSpec, current: &BackendSpec, json: &Value) {
         let had_deadline = backend.drain_deadline_ms.is_some();
         self.complete(backend, current, &[json]);
-        // An older client undrains a backend without removing the deadline.
+        // Do not carry the current deadline over to an undrained backend. An older client does not know the key, and so
+        // cannot remove it.
         if !backend.draining && !had_deadline {
             backend.drain_deadline_ms = None;
         }

@@ -80,7 +80,8 @@ pub async fn read(
     State(api): State<Api>,
     Path(owner): Path<String>,
 ) -> Result<Json<OwnerDocument>, ApiError> {
-    // A controller must not act on the outdated list of a director that has no leader.
+    // Require a quorum, because a director without a leader could give the owner's controller an outdated list of
+    // services.
     quorum::require(&api.node).await?;
     let cluster = latest(&api).await?;
     if !cluster.owner_names().contains(owner.as_str()) {
@@ -139,7 +140,8 @@ pub async fn remove_service(
     let (name, bytes) = (ServiceName { owner, name }, read_bytes(request)?);
     let removal: ServiceRemoval =
         if bytes.is_empty() { Default::default() } else { body(Json::from_bytes(&bytes))? };
-    // A director without a leader could report a service as absent although the cluster has it.
+    // Require a quorum before the lookup, because a director without a leader could report an existing service as
+    // absent.
     quorum::require(&api.node).await?;
     let cluster = latest(&api).await?;
     cluster.services.get(&name).ok_or_else(|| services::unknown(&name))?;
@@ -152,7 +154,7 @@ pub async fn remove_service(
     Ok(Json(ChangeResponse { revision: made.revision, message }))
 }
 
-/// The first of some descriptions of services, with the number of the others.
+/// Returns the first description, followed by "(and N more)" if there are others.
 fn first_of(mut all: impl Iterator<Item = String>) -> Option<String> {
     all.next().map(|first| match all.count() {
         0 => first,

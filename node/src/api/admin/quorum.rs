@@ -20,7 +20,8 @@ pub async fn require(node: &Node) -> Result<(), ApiError> {
     check_majority(node).map_err(|reason| refusal(&reason, is_pair(node)))
 }
 
-/// Whether this director learns of the control group's changes: it has a leader that is up, and so is a majority.
+/// Whether this director learns of the control group's changes. That requires the group's leader and a majority of its
+/// voters to be up.
 pub fn is_current(node: &Node) -> bool {
     let (groups, peers) = (node.store.groups(), node.store.control_peers());
     let leader = groups.first().filter(|control| control.halted.is_none()).and_then(|c| c.leader);

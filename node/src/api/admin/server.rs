@@ -104,7 +104,7 @@ pub(super) fn router(api: Api) -> Router {
     let guard = |route| from_fn_with_state((api.clone(), route), guard::admit);
     let mut router = Router::new();
     for &route in Route::ALL {
-        // The guard limits the body.
+        // Disable axum's default limit, because `guard::admit` limits the size of the body.
         let handler: MethodRouter<Api> = handler(route).route_layer(DefaultBodyLimit::disable());
         router = router.route(route.path(), handler.route_layer(guard(Some(route))));
     }

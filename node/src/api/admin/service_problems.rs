@@ -51,7 +51,8 @@ fn effect(outage: &Outage, name: &ServiceName, service: &Service) -> Option<Serv
     let cause = match kind {
         OutageKind::AddressConflict if names_vip() => "another host answers for the address",
         OutageKind::Lan if names_vip() => "the directors cannot hold the address on their LAN",
-        // The word "more" marks a truncated list of addresses, which may omit the service's VIP.
+        // Also match a message with the word "more", because its list of addresses is truncated and may omit the
+        // service's VIP.
         OutageKind::VipUndelivered if names_vip() || outage.message.contains(" more") => {
             "the routers do not deliver some VIPs"
         }

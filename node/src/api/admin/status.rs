@@ -45,7 +45,7 @@ pub fn build_status(api: &Api) -> Status {
     warnings.extend(crate::os::disk::Disk::of(data_dir).and_then(|disk| disk.warning(data_dir)));
     warnings.extend(crate::cluster::take_over::warnings(&api.node));
     warnings.extend(failing_links(&api.node));
-    // A director without the LAN must not be advised to take over.
+    // Omit the pair's warning if this director is detached from the LAN, because the warning advises a take-over.
     if !api.lan.as_ref().is_some_and(|lan| lan.view().is_detached()) {
         warnings.extend(super::quorum::pair_warning(&api.node));
     }

@@ -32,13 +32,13 @@ pub const MAX_CONNECTIONS: usize = 256;
 /// The time limit for the handshake, and again for the request's head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time that a connection has in addition to the request's own limit.
+/// The time for which a connection may stay open beyond its request's time limit.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum size of a request's head.
 const MAX_HEAD_BYTES: usize = 64 << 10;
 
-/// The time and the number of bytes for which the body of a refused request is discarded.
+/// The limits, in time and in bytes, for reading and discarding the body of a refused request.
 const LINGER: (Duration, u64) = (Duration::from_secs(2), 16 << 20);
 
 struct Connection {
@@ -107,7 +107,8 @@ async fn serve(
         .serve_connection(TokioIo::new(&mut stream), TowerToHyperService::new(service))
         .await
         .map_err(io::Error::other)?;
-    // Closing a socket with unread data sends a reset, and a client that is still sending would miss the refusal.
+    // Discard the rest of the request before closing. Closing a socket with unread data sends a reset, and a client
+    // that is still sending would then miss the error response.
     let (mut socket, _) = stream.into_inner();
     socket.shutdown().await.ok();
     let (mut rest, mut sink) = (socket.take(LINGER.1), tokio::io::sink());

@@ -92,7 +92,7 @@ async fn submit(api: &Api, command: AccessCommand) -> Result<u64, ApiError> {
     };
     let cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
     let command = ControlCommand::Access(command);
-    // The leader may run a release that cannot decode the command.
+    // Validate the command on this director first, because the leader may run a release that cannot decode it.
     if let Some(refusal) = holdfast_state_store::control::objection(&cluster, &command) {
         return Err(refusal.into());
     }

@@ -6,7 +6,8 @@ use super::scrape::Scrape;
 use crate::traffic::forward::Forwarder;
 use crate::traffic::inspect::syns;
 
-/// Adds the metrics. Counters that are zero are included, so that the start of a flood has a rate.
+/// Adds the metrics. Counters that are zero are included, so that Prometheus can compute a rate from the start of a
+/// flood.
 pub fn collect(forwarder: &Forwarder, out: &mut Scrape) {
     for listener in forwarder.tables().listeners() {
         let Some(syns) = syns::status(forwarder, listener) else { continue };

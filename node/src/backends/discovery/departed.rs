@@ -21,10 +21,12 @@ pub async fn run(discovery: Arc<Discovery>) {
             changes.wait(None).await;
             continue;
         };
-        // The pause also lets all directors reach `version`, however often the services change.
+        // Sleep between reading `version` and scanning, so that all directors have time to reach that version even if
+        // the services keep changing.
         tokio::time::sleep(SCAN_INTERVAL).await;
         let idle = sessions::idle(&discovery, version, departed).await;
-        // A single scan could miss a session that was being opened or moved to another director.
+        // Remove a backend only if two successive scans found it idle, because a single scan could miss a session that
+        // was being opened or moved to another director.
         let twice = &idle & &idle_before;
         idle_before = &idle - &twice;
         if !twice.is_empty() {

@@ -1,8 +1,9 @@
-//! Completes a DNS answer with the addresses of recent answers, because an answer may list only a part of a name's
-//! addresses without any sign of that. This module does no I/O.
+//! Completes a DNS answer with the addresses of recent answers, because a server may silently return only some of a
+//! name's addresses. This module does no I/O.
 //!
-//! A source *samples* if it returns a random part of its addresses each time. It is recognised by several answers in a
-//! row in each of which one address returns while another one goes missing.
+//! A source *samples* if it returns a random subset of its addresses each time. An answer shows a *sign* of sampling if
+//! one address reappears in it while another address goes missing. A source counts as sampling after several such
+//! answers in a row.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -21,11 +22,11 @@ const MAX_MISSES: u32 = 100;
 /// value.
 const NEGLIGIBLE_CHANCE: f64 = 1e-6;
 
-/// The number of answers in a row that must show a sign of sampling. One sign is not enough, because a name that
-/// returns to an earlier address shows one too.
+/// The number of answers in a row that must show a sign of sampling. One sign is not enough, because it also appears
+/// when a name is changed back to an earlier address.
 const MIN_SIGNS: u32 = 3;
 
-/// The number of answers for which a source counts as sampling after the last sign of that.
+/// The number of answers for which a source still counts as sampling after its last sign of sampling.
 const SAMPLING_ANSWERS: u32 = 30;
 
 struct Known {
@@ -34,7 +35,8 @@ struct Known {
     misses: u32,
     /// The probability that random samples would have lacked the address that often.
     chance: f64,
-    /// Whether the address is added to answers that lack it. Only an answer that has the address sets this again.
+    /// Whether the address is added to answers that lack it. Once false, this stays false until an answer contains the
+    /// address.
     is_kept: bool,
 }
 
@@ -62,7 +64,7 @@ impl Recent {
     /// Adds the addresses that an answer may lack by chance. Returns whether the query should be repeated soon, to
     /// confirm that an address is gone.
     pub fn complete(&mut self, answer: &mut Answer) -> bool {
-        // An answer without entries changes no backend.
+        // Ignore an empty answer, because it does not change any backend.
         if answer.entries.is_empty() {
             return false;
         }
@@ -75,8 +77,8 @@ impl Recent {
             let lookup = (Family::of(address.ip()), address.port());
             !present.contains(address) && !answer.failed_lookups.contains(&lookup)
         };
-        // An answer with one address per family is complete, because a server that shortens an answer leaves more than
-        // one record in it.
+        // Treat an answer with one address per family as complete, and forget the missing addresses at once. A server
+        // that shortens an answer leaves more than one record in it.
         let families: HashSet<bool> = present.iter().map(SocketAddr::is_ipv4).collect();
         if families.len() == present.len() {
             self.known.retain(|address, _| !is_missing(address));

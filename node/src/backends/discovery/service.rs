@@ -96,7 +96,8 @@ impl Leader {
         let planned = self.planned.take().filter(|(planned, _)| Arc::ptr_eq(planned, &cluster));
         if planned.is_none() {
             self.pollers.configure(&cluster, &node.spec.discovery_dir);
-            // Only a leader removes backends, because that needs the sessions of all directors.
+            // Leave `vanished` empty if there is no leader. Only a leader removes backends, because a removal requires
+            // checking the sessions of all directors.
             self.vanished = self.term.map(|_| sessions::vanished(&cluster)).unwrap_or_default();
             self.idle_before.retain(|id| self.vanished.contains(id));
         }

@@ -127,7 +127,8 @@ pub(super) async fn idle(
     idle_everywhere(node.cluster().as_deref(), backends, responses).unwrap_or_default()
 }
 
-/// Intersects the responses. Returns `None` if a response is missing, or if no responding director stores some shard.
+/// Intersects the responses. Returns `None` if a response is missing, or if there is a shard that none of the
+/// responding directors stores.
 fn idle_everywhere(
     cluster: Option<&ClusterState>,
     mut backends: BTreeSet<BackendId>,

@@ -12,7 +12,7 @@ const MAX_QUOTED_BYTES: usize = 120;
 const LOCAL_ERRORS: [i32; 6] =
     [libc::EMFILE, libc::ENFILE, libc::ENOMEM, libc::ENOBUFS, libc::EADDRNOTAVAIL, libc::EAGAIN];
 
-/// The reason for a server that accepts no writes.
+/// The failure message for a server that accepts no writes.
 pub const READ_ONLY: &str = "the server is read-only";
 
 /// Whether a reason is [`READ_ONLY`], or quotes the equivalent reply of Redis.

@@ -17,7 +17,8 @@ const MAX_BYTES: u64 = 8 * 1024;
 #[derive(PartialEq, Eq)]
 pub struct Password {
     text: String,
-    /// A file that was saved again counts as another password, so that an operator can have a login repeated.
+    /// The file's modification time. A file that was saved again counts as a new password, so that an operator can end
+    /// the pause after a rejected login.
     modified: SystemTime,
 }
 
@@ -47,7 +48,8 @@ fn read_file(folder: &Path, path: &Path) -> io::Result<Password> {
     if !metadata.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    // Any user could otherwise add a link to a file that only the daemon can read.
+    // Refuse a world-writable file or folder. In such a folder, any user could add a link to a file that only the
+    // daemon can read.
     if (folder.metadata()?.permissions().mode() | metadata.permissions().mode()) & libc::S_IWOTH
         != 0
     {

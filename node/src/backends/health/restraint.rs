@@ -18,15 +18,17 @@ const MAX_PAUSE: Duration = Duration::from_secs(16 * 60);
 /// The number of failed TLS handshakes in a row after which logins pause.
 const MAX_FAILED_HANDSHAKES: u32 = 3;
 
-/// How long a login that the server has not finished keeps the next check from starting.
+/// The time for which an unfinished login keeps the next check from starting.
 ///
 /// A server that delays a login keeps the connection's slot even if the client disconnects, so abandoned checks would
-/// fill the server. The first unfinished check is not awaited, so that one stalled connection counts as one failure.
+/// use up its slots. The time is zero for the first unfinished check, so that a single stalled connection counts as
+/// only one failure.
 #[derive(Default)]
 pub struct Patience(Duration);
 
 impl Patience {
-    /// Whether an unfinished check of this age is abandoned. The next one is then awaited for longer.
+    /// Whether to abandon an unfinished check of this age. If so, the wait for the next unfinished check is made
+    /// longer.
     pub fn abandons(&mut self, age: Duration) -> bool {
         let abandons = age >= self.0;
         if abandons {

@@ -1,20 +1,21 @@
-//! Selects the active backend of each group with `single-active`. The leader stores the result in the control
-//! group. This module does no I/O, and the leases make any selection safe.
+//! Selects the active backend of each group with `single-active`. The leader stores the result in the control group.
+//! Any selection is safe, because leases keep two backends from being active at once. This module does no I/O.
 
 use std::collections::BTreeMap;
 
 use holdfast_schema::availability::Transitions;
 use holdfast_schema::cluster::{BackendId, Group};
 
-/// The backend that should follow `current`. A change ends all connections, so the current backend stays unless an
-/// available backend is in a better tier, or the current one is known to be unavailable.
+/// Selects the next active backend. A change ends all connections, so `current` stays active unless it is known to be
+/// unavailable or an available backend is in a better tier.
 pub fn select(
     group: &Group,
     current: Option<BackendId>,
     healthy: &BTreeMap<BackendId, bool>,
     transitions: &Transitions,
 ) -> Option<BackendId> {
-    // The first selection waits for the checks of better backends, instead of changing again a moment later.
+    // For the first selection, unchecked backends count as candidates. The selection then waits for the result of the
+    // best candidate, instead of changing again a moment later.
     let may_be_healthy = |id| healthy.get(&id).copied().unwrap_or(current.is_none_or(|c| c == id));
     let tier = group.serving_tier(&may_be_healthy, transitions);
     let mut candidates = group.in_order();

@@ -39,8 +39,8 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long health changes are collected before they are reported. A failing rack can cause thousands of changes.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
-/// The time after its start in which a leader learns the active backends from the other directors' claims, and makes no
-/// first selection. From format 10, the active backends are stored instead.
+/// For this time after the daemon starts, a leader selects no backend for a group without an active backend, so that it
+/// can first learn the active backends from the other directors' claims. From format 10 on, they are stored instead.
 const LEARN_ACTIVE_MS: u64 = 3_000;
 
 /// The key level from which directors apply the ranks of SRV targets.
@@ -146,7 +146,8 @@ impl Health {
         }
     }
 
-    /// Whether the cluster is a bare pair whose directors cannot reach each other, and may both be running.
+    /// Whether the cluster has two directors and no tie-breaker, and the directors cannot reach each other although
+    /// both may be running.
     pub(in crate::backends) fn is_split_pair(&self, state: &ClusterState) -> bool {
         state.is_bare_pair()
             && !state.members.values().any(|member| state.has_stopped(member))
@@ -195,7 +196,7 @@ impl Health {
         }
         let (cluster, report) = (self.node.cluster(), self.runner.report());
         let groups = cluster.iter().flat_map(|cluster| cluster.groups.values());
-        // A proxy may run on this machine.
+        // Ignore the proxies, because a proxy on this machine passes its check even without a network.
         let remote = groups
             .filter(|g| g.spec.health.check.kind != CheckType::None && g.spec.name != PROXY_GROUP);
         !remote.flat_map(|g| g.backends.values()).any(|b| report.healthy.get(&b.id) == Some(&true))
@@ -303,7 +304,7 @@ impl Health {
                     let is_busy = !stopping.is_empty()
                         | self.lead(term, (&state, is_new), &mut timers, stopping);
                     unstored = self.unstored_choices(term, &state);
-                    // An idle leader still has to notice that a report has expired.
+                    // Wake up periodically even when idle, because the leader must notice when a report expires.
                     pause = Some(until_next_tick(if is_busy { BUSY_INTERVAL } else { TICK }));
                 }
             }
@@ -318,7 +319,8 @@ impl Health {
         current: &HealthVersion,
     ) -> BTreeMap<BackendId, u16> {
         let (new, old) = (self.srv_ranks.lock(), &current.transitions.srv_ranks);
-        // A director that ignored the ranks would choose other backends than the rest.
+        // Publish no ranks while any director is too old to apply them, because that director would choose different
+        // backends from the others.
         let mut summaries = state.members.keys().filter_map(|id| self.node.summaries.get(*id));
         if new.is_empty() && old.is_empty()
             || summaries.any(|s| s.key_level < Some(SRV_RANKS_LEVEL))
@@ -344,7 +346,8 @@ impl Health {
             let active = stored.or(current.transitions.active.get(&group.id)).copied().or(claimed);
             let stays = match active {
                 Some(_) if transitions.resuming.contains(&group.id) => true,
-                // A director of a split pair can keep its lease, but cannot obtain a lease for another backend.
+                // Keep the active backend while a pair is split, because a director can then keep its lease but cannot
+                // obtain a lease for another backend.
                 Some(_) => self.is_split_pair(state),
                 None if state.format >= Format::TENTH => false,
                 None => state.members.len() > 1 && mono_ms() < self.started_ms + LEARN_ACTIVE_MS,
@@ -372,12 +375,14 @@ impl Health {
         if new_leader {
             *timers = Timers::default();
         }
-        // With thousands of backends, aggregation takes milliseconds, so skip it unless needed. A leader that has lost
-        // the LAN keeps the current version, which the other directors receive when the LAN returns.
+        // Aggregate only when needed, because it takes milliseconds with thousands of backends. A leader that has lost
+        // the LAN does not aggregate, because the other directors would receive the resulting version when the LAN
+        // returns.
         let detached = self.lan.as_ref().is_some_and(|lan| lan.was_detached());
         let aggregates = new_leader || (!detached && self.aggregator.lock().due(mono_ms()));
         let (before, srv_ranks) = (&current.transitions, self.next_srv_ranks(state, &current));
-        // A changed weight or drain needs no aggregation, but can start a slow start or a failback delay.
+        // Return if nothing can have changed. A new cluster state counts as a change even without an aggregation,
+        // because a changed weight or drain can start a slow start or a failback delay.
         if !aggregates
             && (!is_new_state || detached)
             && !timers.is_running()

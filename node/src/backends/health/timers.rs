@@ -18,7 +18,8 @@ pub struct Timers {
     recovered: BTreeMap<GroupId, (Tier, u64)>,
     /// For each backend in slow start, a time and the step that the backend had at that time.
     ramping: BTreeMap<BackendId, (u64, u8)>,
-    /// For each group that waits for its stored choice after a restart, the time since which it has an alternative.
+    /// For each group that waits for its previously chosen backends after a restart, the time since which another
+    /// backend could serve instead.
     resuming: BTreeMap<GroupId, u64>,
 }
 
@@ -132,7 +133,8 @@ impl Timers {
         let (serving, _) = sizes.serving(min_healthy, held)?;
         let (best, _) = sizes.serving(min_healthy, Tier::default())?;
         if serving == best {
-            // A backend that has not been added or checked yet has not failed, so no delay applies to it.
+            // Start to hold the serving tier only if a backend of a better tier has failed or was taken out of service.
+            // The failback delay must not apply to a backend that has merely not been added or checked yet.
             let lower = group.backends.values().filter(|b| b.tier(transitions) < serving);
             let is_withdrawn = lower.clone().any(|backend| !backend.is_available(&|_| true));
             let mut results = lower.map(|backend| healthy.get(&backend.id));

@@ -6,7 +6,8 @@ use holdfast_schema::cluster::{BackendId, DirectorId, GroupId};
 
 use super::{Claims, LEASE_MS, View};
 
-/// How long a grant binds its grantor. The margin covers clock drift and packets in transit.
+/// How long a grant keeps its grantor from granting another backend. The margin over `LEASE_MS` covers clock drift and
+/// packets in transit.
 const GRANT_MS: u64 = LEASE_MS + 500;
 
 /// The grants to one director.
@@ -36,7 +37,8 @@ impl Grantor {
         now_ms: u64,
     ) -> BTreeSet<GroupId> {
         for (director, grants) in &mut self.directors {
-            // Removing a director is the operator's assurance that it has stopped.
+            // Drop expired grants, and the unlimited grants of removed directors. By removing a director, the operator
+            // asserts that it has stopped forwarding.
             let is_member = view.members.contains(director);
             grants.groups.retain(|_, (_, until_ms)| {
                 now_ms < *until_ms && (is_member || *until_ms < u64::MAX)

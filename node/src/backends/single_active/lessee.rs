@@ -42,7 +42,7 @@ struct LeaseClaim {
 pub(super) struct Lessee {
     claims: BTreeMap<GroupId, LeaseClaim>,
     serial: (u64, u64),
-    /// The last request for limited grants.
+    /// The serial of the last request for grants with a time limit.
     last_limited: (u64, u64),
     /// Increases with each change of [`Lessee::leases`].
     pub version: u64,
@@ -53,7 +53,8 @@ pub(super) struct Lessee {
 impl Lessee {
     /// Advances the claims after any change, or after time has passed.
     pub fn step(&mut self, view: &View, now_ms: u64) {
-        // An unlimited lease becomes a limited one when a third director joins.
+        // Cap the end of all grants once a majority no longer needs every director, so that an unlimited lease gets a
+        // time limit when a third director joins.
         let latest_ms = if view.is_unanimous() { u64::MAX } else { now_ms + LEASE_MS };
         self.claims.retain(|group, claim| {
             claim.grants.retain(|director, _| view.members.contains(director));
@@ -113,7 +114,8 @@ impl Lessee {
         (request, sent_ms): (&Claims, u64),
         granted: &BTreeSet<GroupId>,
     ) {
-        // A later request may have replaced an unlimited grant with a limited one.
+        // Treat the grants as unlimited only if this request is newer than the last request for limited grants, because
+        // that request may have replaced an unlimited grant with a limited grant.
         let is_unlimited = request.serial > self.last_limited;
         let until_ms = if is_unlimited { u64::MAX } else { sent_ms + LEASE_MS };
         for (group, claim) in &mut self.claims {
@@ -132,7 +134,7 @@ impl Lessee {
         held.collect()
     }
 
-    /// The time from which the fast lane could have sessions that no grant covers.
+    /// The time at which the first lease expires that the fast lane may still be using.
     pub fn fast_lane_limit_ms(&self) -> u64 {
         let in_use = self
             .claims
@@ -150,7 +152,7 @@ impl Lessee {
         self.claims.values().all(|claim| matches!(claim.stage, Stage::Held(_)))
     }
 
-    /// Whether a director has granted the claim that waits to become a group's lease.
+    /// Whether `director` has granted this director's pending claim for a group.
     pub fn has_grant(&self, group: GroupId, director: DirectorId, now_ms: u64) -> bool {
         let waiting = self.claims.get(&group).filter(|claim| matches!(claim.stage, Stage::Waiting));
         waiting.and_then(|claim| claim.grants.get(&director)).is_some_and(|end| now_ms < *end)

@@ -25,7 +25,8 @@ pub use tie_breaker::TieBreakerGrants;
 /// The duration of a limited lease, in milliseconds.
 const LEASE_MS: u64 = 3_000;
 
-/// All claims of a director. The director has stopped forwarding to every other backend of such groups.
+/// All claims of a director. Sending them asserts that the director has stopped forwarding to every other backend of
+/// the `single-active` groups.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Claims {
     /// The sender's boot count and a counter, which order its requests.

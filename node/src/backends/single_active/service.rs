@@ -172,8 +172,9 @@ impl SingleActive {
         }
     }
 
-    /// A group keeps its selected backend while a new leader has selected none. From format 10, only a stored selection
-    /// counts. A restarted director first catches up, because its own disk may still name a former backend.
+    /// Builds the view from the cluster state. A group keeps its previous selection until a new leader has selected a
+    /// backend. From format 10 on, only a stored selection counts, and a restarted director must catch up first,
+    /// because its own disk may still name a former backend.
     fn next_view(&self, cluster: &ClusterState, is_current: bool, old: &View) -> View {
         let version = self.health.current();
         let active = match cluster.format >= Format::TENTH {
@@ -184,8 +185,8 @@ impl SingleActive {
         let groups = cluster.groups.values().filter(|group| group.spec.single_active);
         let selected =
             groups.filter_map(|g| Some((g.id, *active.get(&g.id).or(old.selected.get(&g.id))?)));
-        // The list of stopped directors may be stale until the cluster has recorded this director's start, which clears
-        // the list. Until then, `me` is `None` and no member is left out.
+        // Leave out stopped directors only after the cluster has recorded this director's start, which clears the list
+        // of stopped directors. Until then the list may be stale, and `me` is `None`.
         let me = self
             .node
             .me()

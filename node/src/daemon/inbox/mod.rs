@@ -29,8 +29,8 @@ pub(super) struct Receivers {
     pub discovery: Arc<Discovery>,
 }
 
-/// Receives from other directors. It is created empty, because the features need the store, and the store cannot be
-/// opened without an inbox.
+/// Receives messages and requests from other directors. It is created empty and filled later, because the features need
+/// the store, and the store cannot be opened without an inbox.
 #[derive(Default)]
 pub(super) struct Inbox(pub OnceLock<Arc<Receivers>>);
 
@@ -72,7 +72,8 @@ impl PeerCalls for Inbox {
         })
     }
 
-    /// A crash loses the connections whose cookies are being claimed, so votes must not wait for a busy runtime.
+    /// Answers claims of SYN cookies at once, without waiting for a busy runtime. The delay matters because a crash
+    /// loses the connections whose claims are still pending.
     fn try_call(&self, from: DirectorId, request: &[u8]) -> Option<Vec<u8>> {
         encode(self.0.get()?.api.syn_cookies.try_arbitrate(from, &from_slice(request).ok()?)?).ok()
     }

@@ -69,11 +69,12 @@ pub fn unsupported_key(spec: &ClusterSpec, level: u16) -> Option<UsedKey> {
     part.keys_above(level).into_iter().min_by_key(|key| std::cmp::Reverse(key.since))
 }
 
-/// Directors apply the access lists, which can be larger than the rest of the configuration. Proxies need them only
-/// for the clients of trusted proxies.
+/// Copies a listener without its access lists, which directors apply and which can be larger than the rest of the
+/// configuration. A listener with `trusted-proxies` keeps them, because only the proxy sees the clients behind those
+/// proxies.
 fn without_access_lists(listener: &ListenerSpec) -> ListenerSpec {
     let mut listener = listener.clone();
-    // A proxy of an older release would refuse this key, which only directors apply.
+    // Reset `syn_cookies`, because only directors apply this key and a proxy of an older release would refuse it.
     listener.options.syn_cookies = Default::default();
     if listener.options.http.trusted_proxies.is_empty() {
         (listener.options.allow, listener.options.deny) = Default::default();
@@ -91,7 +92,8 @@ pub fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup 
     let ramp = &health.transitions.ramp;
     let tier = group.serving_tier(&healthy, &health.transitions);
     let has_ramp = group.backends.values().any(|backend| ramp.contains_key(&backend.id));
-    // Retries try the later tiers first, and then those that `min-healthy` or `failback-delay` holds back.
+    // Order the other tiers for retries: first the tiers after the serving tier, then the better tiers that
+    // `min-healthy` or `failback-delay` keeps from serving.
     let place = |backend: &Backend| {
         let own = backend.tier(&health.transitions);
         (own != tier && backend.is_available(&healthy)).then_some((own < tier, own))

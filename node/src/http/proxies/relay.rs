@@ -1,4 +1,5 @@
-//! Passes messages to all connected proxies: the charges of rate limits, and requests for an explanation.
+//! Passes messages to all connected proxies: the usage that counts against rate limits, and requests for an
+//! explanation.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -32,7 +33,7 @@ impl Default for Relay {
 
 impl Relay {
     pub(super) fn send(&self, except: Option<u64>, message: &DirectorMessage) {
-        // Sending fails only if no proxy is connected.
+        // Ignore the result, because sending fails only if no proxy is connected.
         drop(line(message).map(|line| self.outgoing.send((except, line))));
     }
 

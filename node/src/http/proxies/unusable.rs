@@ -28,7 +28,7 @@ pub struct Shortfall {
     pub problem: Option<String>,
 }
 
-/// The groups with backends that receive requests, but are unusable, and the unusable password files.
+/// The unusable password files, and the groups in which a proxy cannot use a backend that should receive requests.
 #[derive(Default)]
 pub struct Shortfalls<'c> {
     groups: BTreeMap<&'c str, Shortfall>,
@@ -100,7 +100,8 @@ impl Unusable {
                 let usable = (backends.len() - 1 - failed.count()) as u32;
                 let extent = match usable {
                     0 => Some(format!("any backend of group {name}")),
-                    // The report is full, so the other backends may be unusable too.
+                    // A report at its size limit counts as a problem too, because it may omit further unusable
+                    // backends.
                     _ if all.len() >= MAX_UNUSABLE_BACKENDS => {
                         Some(format!("{MAX_UNUSABLE_BACKENDS} or more backends"))
                     }

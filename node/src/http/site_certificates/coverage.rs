@@ -54,7 +54,8 @@ pub fn losses(
     now_s: i64,
 ) -> Option<String> {
     let old = content(cluster, name)?;
-    // The control group refuses to change the kind of a certificate in use.
+    // Report nothing if a CA would replace a server certificate or vice versa, because the control group refuses that
+    // change for a certificate in use.
     let chain = old.chain().filter(|_| old.is_authority() == new.is_authority())?;
     let new_names = planned_names(new)?;
     if old.is_authority() {

@@ -132,7 +132,8 @@ pub async fn for_sealing(node: &Node) -> Result<StorageKey, StoreError> {
     let keyring = node.store.keyring();
     let used = cluster.certificates.storage_keys().into_iter().find_map(|id| keyring.get(id));
     let not_down = cluster.members.values().filter(|member| !member.down).count();
-    // A tie-breaker gets no storage keys.
+    // Ignore the number of voters if the cluster has a tie-breaker, because a tie-breaker votes but holds no storage
+    // keys.
     let control =
         node.store.groups().into_iter().next().filter(|_| cluster.extensions.tie_breaker.is_none());
     let voters = control.map_or(1, |control| control.voters.len());

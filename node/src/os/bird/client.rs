@@ -25,7 +25,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Polling interval while a change is expected.
 const FAST_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The interval at which the sessions alone are polled while another router could take over. BIRD has no notifications.
+/// The interval at which just the states of the BGP sessions are polled, while another router could take over. Polling
+/// is necessary because BIRD sends no notifications.
 const SESSION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reason why BIRD's state could not be read.
@@ -152,7 +153,8 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
             } else if is_range(&details)
                 && sessions.iter().any(|(other, _)| other.starts_with(&format!("{name}_")))
             {
-                // This protocol only starts sessions for a range of routers, and those sessions are counted instead.
+                // Do not count this protocol as a session. It only spawns sessions for a range of routers, and each of
+                // those is counted separately.
                 exported.sessions -= 1;
             } else {
                 exported.down.push(DownSession::from_reply(name, &details));

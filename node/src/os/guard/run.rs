@@ -203,7 +203,7 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
     page.state.store(GuardState::Released as u64, Ordering::Release);
     page.releases.fetch_add(1, Ordering::Release);
     if let Some(socket) = &socket {
-        // This machine's own programs must now send to the new holders.
+        // Take the local veth link down, so that this machine's own programs send to the addresses' new holders.
         sys::take_down(socket, holdfast_director::xdp::local_link::KERNEL_END);
     }
     match reason {
@@ -231,7 +231,8 @@ fn watch(
     timeout_ms: u64,
 ) -> (ReleaseReason, usize) {
     let mut watch = Watch::new(timeout_ms * 1_000_000, mono_ns());
-    // The daemon of release 0.3.0 does not signal its commands. It passes /dev/null, so the read returns end of file.
+    // Detect whether the daemon signals its commands on standard input. The daemon of release 0.3.0 does not: it passes
+    // /dev/null, so the read returns end of file.
     let signals = nix::unistd::read(stdin, &mut [0; 8]) != Ok(0);
     // The first check runs at once, because the read above may have consumed the signal for a command.
     let mut sleep_ns = 0;

@@ -6,8 +6,8 @@ use crate::os::shm::SLOTS;
 /// The interval between checks while a heartbeat is late.
 pub const POLL_NS: u64 = 5_000_000;
 
-/// A check that is this late shows a pause of the whole machine. The daemon had no chance to write heartbeats, so only
-/// this much of the time since the previous check counts towards the timeout.
+/// A check that is this late indicates that the whole machine was paused. The daemon could not write heartbeats during
+/// the pause, so only this much of the time since the previous check counts towards the timeout.
 const PAUSE_NS: u64 = 20_000_000;
 
 /// The longest sleep. The daemon kills a guard that has not run for two seconds.

@@ -1,5 +1,5 @@
-//! Receives the kernel's notifications. `rtnetlink`'s own connection would discard those about next-hop objects and
-//! sysctls, which it cannot parse, and would queue the others without a limit.
+//! Receives the kernel's netlink notifications. `rtnetlink`'s own connection is not used, because it discards the
+//! notifications about next-hop objects and sysctls, which it cannot parse, and queues the others without a limit.
 
 use std::io;
 

@@ -71,8 +71,8 @@ impl Fib {
         routes.sort_by_key(|route| (route.metric, -route.preference));
     }
 
-    /// Applies a notification. Returns false if the table must be read again, because notifications do not show how the
-    /// kernel orders, merges and divides routes with the same prefix and metric.
+    /// Applies a notification. Returns false if the table must be read again. That happens for routes with the same
+    /// prefix and metric, because notifications do not show how the kernel orders, merges and splits them.
     #[must_use]
     pub fn apply(&mut self, edit: Edit, prefix: Prefix, route: RouteEntry) -> bool {
         let all = self.routes.get(&prefix).map_or(&[][..], Vec::as_slice);
@@ -161,7 +161,7 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// The prefixes that contain a prefix, longest first, with their routes.
+    /// The prefixes that contain the given prefix, longest first, with their routes.
     pub(super) fn covering(
         &self,
         prefix: Prefix,

@@ -13,8 +13,9 @@ use rtnetlink::{LinkUnspec, RouteMessageBuilder};
 
 use super::{Netlink, NetlinkError, request_error};
 
-/// The address of the kernel's end. On an interface without an IPv4 address, Linux treats a loose reverse-path filter as a
-/// strict one. A loopback address conflicts with no network, and is never the source of a packet to another host.
+/// The address of the kernel's end of the link. That end needs an IPv4 address, because Linux otherwise treats a loose
+/// reverse-path filter as strict. A loopback address is used because it conflicts with no network, and is never the
+/// source of a packet to another host.
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 72, 70, 1);
 
 fn end(name: &str, mtu: u32) -> LinkMessage {
@@ -61,8 +62,8 @@ impl Netlink {
         Ok(link.index)
     }
 
-    /// Routes the addresses in `new` through the link, each with its source address, and removes the other routes of
-    /// `old`. The guard takes the link down when it releases, so this function brings it up again.
+    /// Routes the addresses in `new` through the link, each with its source address, and removes the routes that are
+    /// only in `old`. Also brings the link up, because the guard takes it down when it releases the addresses.
     pub async fn set_local_routes(
         &self,
         old: &BTreeMap<IpAddr, Option<IpAddr>>,

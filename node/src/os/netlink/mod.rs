@@ -85,7 +85,7 @@ pub struct Netlink {
 impl Netlink {
     /// Opens a connection. A task on the current tokio runtime handles its messages.
     pub fn open() -> Result<Netlink, NetlinkError> {
-        // Only with strict checks does the kernel limit a list of routes to one table.
+        // Enable strict checking, because the kernel otherwise ignores the table filter in a route dump.
         let (connection, handle, _) = rtnetlink::new_connection_with_strict_check()?;
         tokio::spawn(connection);
         Ok(Netlink { handle, dumping: Arc::default() })
@@ -137,12 +137,14 @@ impl Netlink {
             let mut dump = self.handle.route().get(query).execute();
             loop {
                 let message = match dump.try_next().await {
-                    // The kernel creates a table together with its first route.
+                    // Treat a missing table as empty, because the kernel creates a table only when its first route is
+                    // added.
                     Err(error) if errno(&error) == Some(libc::ENOENT) => None,
                     result => result.map_err(request_error("list routes"))?,
                 };
                 let Some(message) = message else { break };
-                // A kernel without IPv6 replies with the routes of all families.
+                // Filter by family, because a kernel without IPv6 answers an IPv6 query with the routes of all
+                // families.
                 if message.header.address_family == family {
                     KernelRoute::parse(message)
                         .into_iter()
@@ -159,8 +161,9 @@ impl Netlink {
         self.visit_routes(table, |route| routes.push(route)).await.map(|()| routes)
     }
 
-    /// Waits until the kernel has finished its current change. The kernel reports the loss of a link or an address
-    /// before it removes the routes, and lists routes without taking its lock. An empty change of `lo` takes that lock.
+    /// Waits until the kernel has finished its current network change, by sending an empty change of `lo`, which needs
+    /// the same kernel lock. A route dump does not take that lock, and could otherwise still list the routes of a link
+    /// or address whose loss the kernel has already reported.
     async fn settle(&self) {
         let _ = self.handle.link().set(LinkUnspec::new_with_index(1).build()).execute().await;
     }

@@ -49,8 +49,8 @@ impl Wake for RequestSignal {
     }
 }
 
-/// Starts the watcher. `routing` is notified after the kernel's routes or
-/// rules have changed. The first `uplinks` interfaces are known to be alternatives, even if one is down.
+/// Starts the watcher. `routing` is notified after the kernel's routes or rules have changed. The first `uplinks`
+/// interfaces are treated as uplinks that can replace each other, even if one of them is down at the start.
 pub async fn start(
     netlink: Netlink,
     (interfaces, uplinks): (Vec<String>, usize),
@@ -172,7 +172,8 @@ impl Watcher {
         let stale = &mut self.stale;
         match event {
             Event::Neighbour => stale.neighbours = true,
-            // The kernel removes and disables the routes of a failed link without notifications.
+            // Reread the table if any route uses this link, because the kernel removes or disables the routes of a
+            // failed link without sending notifications.
             Event::Link(index) => {
                 (stale.machine, stale.table) = (true, stale.table || self.fib.uses(index))
             }
@@ -193,7 +194,8 @@ impl Watcher {
             return Ok(());
         }
         if stale.table {
-            // Queued notifications are older than the table that is read below, and some may have been lost.
+            // Subscribe again to discard the queued notifications. They are older than the table that is read below,
+            // and may be incomplete.
             self.events = Events::subscribe()?;
             self.netlink.settle().await;
         }
@@ -283,7 +285,8 @@ impl Watcher {
                     own.chain(links.iter().take(self.uplinks)).map(|(name, _)| name.clone()),
                 );
             }
-            // Health checks follow the kernel, which avoids a silent gateway only once its entry is invalid.
+            // Remove a gateway's neighbour entry when its BGP session goes down. Health checks use the kernel's
+            // routing, and the kernel avoids a silent gateway only once that entry is invalid.
             let has_failed = gateway.condition == Condition::SessionDown
                 && previous
                     .gateways

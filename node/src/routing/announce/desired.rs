@@ -21,7 +21,8 @@ pub enum Level {
     Draining,
     /// The routes are announced, but routers use them only if no director announces a better route.
     Worse,
-    /// The path is one AS longer. Distant routers prefer other racks, and the first router still prefers this director.
+    /// The AS path is longer by one. Distant routers then prefer other racks, while the adjacent router still prefers
+    /// this director.
     Yielding,
     /// The routes are announced with normal preference.
     Normal,
@@ -96,9 +97,9 @@ pub fn demote_standby(routes: &mut DesiredRoutes) {
         .for_each(|metric| *metric = METRIC_DRAINING);
 }
 
-/// Lowers the preference of a director's routes for each data interface that it lacks, up to four. Each step is larger
-/// than the advantage of a LIP's owner, so a LIP moves to a director that lacks fewer interfaces. The metric never
-/// exceeds that of a draining director.
+/// Lowers the preference of a director's routes by one step for each unusable data interface, up to four steps. One
+/// step outweighs the preference for a LIP's owner, so a LIP's traffic moves to a director with fewer unusable
+/// interfaces. The metric never exceeds that of a draining director.
 pub fn demoted(mut routes: DesiredRoutes, lacking: usize) -> DesiredRoutes {
     let penalty = [0, 200, 310, 420, 530][lacking.min(4)];
     routes.values_mut().for_each(|metric| *metric = METRIC_DRAINING.min(*metric + penalty));

@@ -209,8 +209,8 @@ impl Shell {
         let out = self.machine.step(&inputs);
         self.may_stop = out.may_stop;
         if let Some(guard) = &self.shared.guard {
-            // While no other director serves, the guard ignores missing heartbeats. This exemption expires with the
-            // summaries, because a hung daemon would not notice that another director has begun to serve.
+            // Make the guard ignore missing heartbeats while no other director serves. The exemption lasts only as long
+            // as a summary is valid, because a hung daemon could not revoke it when another director begins to serve.
             guard.set_last_for(if inputs.others_serve.is_err() { SUMMARY_LIFETIME_MS } else { 0 });
         }
         // The state machine does not request a guard in two cases where a guard is still needed. The first is after a
@@ -253,7 +253,8 @@ impl Shell {
             self.probes = None;
             return Handover::Complete;
         }
-        // An earlier result may refer to a director that has left since.
+        // Discard the probes while the handover has to wait, because they may have reached a director that has since
+        // left service.
         if inputs.others_serve.is_err() || inputs.others_drain_first {
             self.probes = None;
             return Handover::Starting;
@@ -268,8 +269,8 @@ impl Shell {
             .forwarder
             .get()
             .map_or(0, |f| f.interface_faults(&network, self.shared.bird.is_some()).len());
-        // Release the guard if the interface was re-created, because the guard cannot send its farewell frame on the
-        // new interface.
+        // Make the guard release if the interface was re-created. In LAN mode, the guard announces a release by
+        // broadcasting a frame, which it cannot send on the new interface.
         if let (Some(_), Some(guard), Some((_, first))) =
             (&self.shared.lan, &self.shared.guard, network.links.first())
             && guard.is_holding()
@@ -324,7 +325,8 @@ impl Shell {
         let me = node.me().filter(is_current_member);
         let mut local_problems = self.readiness.local_problems();
         local_problems.extend(self.guard_error.clone());
-        // A policy may limit an address to a few BGP sessions. The other addresses must not wait for those sessions.
+        // Ignore an unexported address if a policy limits it to some of the BGP sessions, so that the other addresses
+        // do not have to wait for those sessions.
         let is_limited = |ip| node.spec.announce.as_ref().is_some_and(|a| a.excluded_peers(ip) > 0);
         let levels = match (&self.shared.bird, cluster, node.me()) {
             (Some(bird), Some(cluster), Some(me)) => match &*bird.latest() {
@@ -349,9 +351,10 @@ impl Shell {
             (Some(cluster), Some(me)) => others::all_except(node, cluster, me),
             _ => Vec::new(),
         };
-        // Placed shards move at their own pace, and the traffic does not wait for them.
+        // If the shards are placed, count only the vote in the control group, which is the first group. Placed shards
+        // move independently, and moving the traffic does not wait for them.
         let awaited = if cluster.is_some_and(|c| c.is_placed()) { 1 } else { usize::MAX };
-        // Beside a tie-breaker, both directors keep their votes in the control group.
+        // Skip the control group if there is a tie-breaker, because both directors then keep their votes in that group.
         let kept = cluster.is_some_and(|c| c.extensions.tie_breaker.is_some());
         let groups = node.store.groups().into_iter().take(awaited).skip(kept.into());
         let votes = groups.filter(|g| me.is_some_and(|me| g.voters.contains(&me))).count() as u32;

@@ -63,7 +63,7 @@ pub struct Announcer {
     pub route_changes: AtomicU64,
     /// The end and the length of the last stall.
     last_stall_ms: [AtomicU64; 2],
-    /// Whether the last stall has not been concluded, because the other directors may have stalled too.
+    /// Whether this director is still waiting to learn if the other directors stalled during its last stall.
     pub(super) awaits_peers: AtomicBool,
     status: ArcSwap<AnnouncerStatus>,
 }
@@ -74,7 +74,8 @@ impl Announcer {
     pub fn supervise(&self, now_ns: u64, stall_ms: Option<u64>) -> bool {
         let (guard, forwarder) = (self.guard.as_deref(), self.forwarder.get());
         if let Some(gap_ms) = stall_ms {
-            // Other directors may have taken over the connections of the queued packets.
+            // Discard the packets that were queued during the stall, because other directors may have taken over their
+            // connections.
             if let Some(forwarder) = forwarder.filter(|_| !guard.is_some_and(Guard::is_alone)) {
                 forwarder.discard_rings();
             }
@@ -176,7 +177,8 @@ impl Announcer {
         (gap_ms > 0 && mono_ms() < end_ms + 2 * PEERS_TIMEOUT_MS).then_some(gap_ms)
     }
 
-    /// Concludes a stall. Returns true if this director must rejoin, because others may have taken over.
+    /// Decides the outcome of a stall. Returns true if this director must rejoin, because other directors may have
+    /// taken over its traffic.
     pub(super) fn conclude_stall(&self, now_ms: u64) -> bool {
         if !self.awaits_peers.swap(false, Ordering::AcqRel) {
             return false;

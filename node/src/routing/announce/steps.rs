@@ -313,8 +313,8 @@ impl Drain {
     ) -> bool {
         let traffic_continues = inputs.quiet_clients_ms < QUIET_MS;
         let signal_timed_out = exported_for_ms.is_some_and(|ms| ms >= ROUTER_REACTION_TIMEOUT_MS);
-        // Keep the LIPs announced until probes for the VIPs reach other directors. The probes for the LIPs serve as
-        // controls: without their answers, a lost probe for a VIP proves nothing.
+        // Keep the LIPs announced until probes for the VIPs reach other directors. A lost probe for a VIP is meaningful
+        // only while the probes for the LIPs are answered, which shows that probing works.
         let is_unverified = self.convergence_ms > 0 && matches!(inputs.handover, Handover::Vips(_));
         if signal_timed_out && (traffic_continues || is_unverified) && replicated && !self.withdrawn
         {

@@ -22,7 +22,7 @@ impl Unserved {
             .collect()
     }
 
-    /// Whether the result of [`Unserved::observe`] will grow with time alone.
+    /// Whether [`Unserved::observe`] will return more VIPs later, even if its input stays the same.
     pub fn is_pending(&self, now_ms: u64) -> bool {
         self.0.values().any(|at_ms| now_ms < at_ms + UNSERVED_MS)
     }

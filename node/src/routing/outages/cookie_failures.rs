@@ -1,5 +1,5 @@
-//! Finds listeners whose connections fail after their SYN cookie was accepted. Such clients may be reset, and
-//! [`drops`](super::drops) then misses them. This module does no I/O.
+//! Finds listeners whose connections fail after their SYN cookie was accepted. [`drops`](super::drops) can miss these
+//! failures, because the clients may be reset. This module does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +19,7 @@ pub(super) struct Sample {
 
 impl Sample {
     pub(super) fn new(accepted: u64, totals: &Totals) -> Sample {
-        // Timeouts are ignored, because the sessions that a flood's first forged SYNs have opened end that way.
+        // Ignore timeouts, because the first forged SYNs of a flood still open sessions, and those sessions time out.
         let timeouts = [Failure::Unanswered, Failure::Unfinished];
         let reasons = Failure::ALL.iter().filter(|reason| !timeouts.contains(reason));
         let failed = reasons.map(|reason| (reason.label(), totals.failed(*reason))).collect();
@@ -32,7 +32,8 @@ impl Sample {
     }
 
     fn mostly_failed_since(&self, earlier: &Sample) -> bool {
-        // Each retry after a backend's refusal opens another session.
+        // Subtract the refused sessions, because each retry after a backend's refusal opens another session for the
+        // same connection.
         let opened = self.opened.saturating_sub(earlier.opened);
         let served = opened.saturating_sub(self.failed_since(earlier, Failure::Refused));
         2 * served < self.accepted.saturating_sub(earlier.accepted)

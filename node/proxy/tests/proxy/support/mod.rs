@@ -45,7 +45,8 @@ pub fn raise_descriptor_limit() {
 }
 
 pub fn group(backends: impl IntoIterator<Item = ProxyBackend>) -> ProxyGroup {
-    // With the default, the reuse of a connection for a POST request would depend on the machine's speed.
+    // Use a long keep-alive time. With the default, it would depend on the machine's speed whether a POST request
+    // reuses a connection.
     let keep_alive_ms = Some(30_000);
     ProxyGroup { backends: backends.into_iter().collect(), keep_alive_ms, ..ProxyGroup::default() }
 }
@@ -105,7 +106,7 @@ pub fn proxy_header(client: SocketAddr, front: SocketAddr) -> Vec<u8> {
         .unwrap()
 }
 
-/// A scripted backend would mistake a probe for the next request.
+/// Limits that disable probes, because a scripted backend would mistake a probe for the next request.
 pub fn without_probes() -> Limits {
     Limits { probe_interval: Duration::from_secs(3600), ..Limits::default() }
 }

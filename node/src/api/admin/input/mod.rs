@@ -53,7 +53,7 @@ fn refusal(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorCode::BadRequest, message, hint)
 }
 
-/// A client's name, as a message quotes it.
+/// Formats a name from the client's request for use in a message.
 fn shown(name: &str) -> String {
     name.chars().take(64).flat_map(char::escape_default).collect()
 }
@@ -118,7 +118,7 @@ fn parse_body(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
     }
     match unique::parse(body).map_err(|e| refusal(format!("the body is not valid JSON: {e}")))? {
         Value::Object(fields) => Ok(fields),
-        // `holdfast` sends this to the routes without a body.
+        // Accept `null`, because `holdfast` sends it to the routes that take no body.
         Value::Null => Ok(Map::new()),
         _ => Err(refusal("the body must be a JSON object")),
     }
@@ -170,7 +170,7 @@ struct Walk<'v> {
 }
 
 impl<'v> Walk<'v> {
-    /// A value of the wrong type is skipped, because the handler refuses it.
+    /// Checks the field names in a value. A value of the wrong type is skipped, because the handler refuses it.
     fn value(&mut self, shape: &Shape, value: &'v Value, at: Place<'_>) -> Result<(), ApiError> {
         match (value, &shape.members) {
             (Value::Array(items), Some(inner)) => {
@@ -182,7 +182,7 @@ impl<'v> Walk<'v> {
                 .try_for_each(|(key, item)| self.value(inner, item, Place::Field(&at, key))),
             _ if shape.fields.is_empty() => Ok(()),
             (Value::Object(fields), None) => self.object(shape, fields, at),
-            // serde would read the items as the fields, by position.
+            // Refuse an array in place of an object, because serde would assign its items to the fields by position.
             (Value::Array(_), None) => Err(refusal(format!("`{}` must be an object", at.path()))),
             _ => Ok(()),
         }

@@ -17,7 +17,8 @@ pub struct Shape {
     pub fields: BTreeMap<String, Shape>,
     /// The shape of a list's items, or of a map's values.
     pub members: Option<Box<Shape>>,
-    /// Whether every unknown field is an error. Ignoring a filter or a restriction would widen a request.
+    /// Whether every unknown field is an error. This is set where ignoring a misspelt filter or restriction would widen
+    /// the request's effect.
     pub is_closed: bool,
     /// The forms of a tagged object, each with the name and the value of its tag.
     pub variants: Vec<(String, Value, Shape)>,
@@ -89,7 +90,7 @@ impl Shape {
         self.fields.insert(name.to_owned(), shape);
     }
 
-    /// Adds the names of a schema.
+    /// Adds the field names that a JSON schema declares.
     fn with(mut self, schema: &Value, description: &Value) -> Shape {
         let target = schema["$ref"].as_str().and_then(|target| description.pointer(&target[1..]));
         for part in target.into_iter().chain(items(&schema["anyOf"])) {

@@ -1,4 +1,4 @@
-//! Parses JSON, and refuses an object that has a name twice. `serde_json` would drop the first of the two values.
+//! Parses JSON, and refuses an object with a duplicate key. `serde_json` would silently drop the first value.
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};

@@ -207,7 +207,7 @@ pub async fn adjust_backends(
     request: Result<Json<BackendAdjustments>, JsonRejection>,
 ) -> Edited {
     let BackendAdjustments { backends, options } = body(request)?;
-    // An adjustment removes nothing, so it must not appear among the forced changes.
+    // Ignore `force`. An adjustment removes nothing, so it must not be recorded as a forced change.
     let options = EditOptions { force: None, ..options };
     let edit = |cluster: &ClusterState| {
         for (name, change) in &backends {
@@ -235,7 +235,8 @@ fn check_adjustment(
         return Ok(());
     };
     let (message, flag) = match change.draining {
-        // An address that the source no longer lists can still be removed from `drained`.
+        // An undrain is allowed for an unknown backend, so that an address that the source no longer lists can still be
+        // removed from `drained`.
         None | Some(true) if cluster.backend_named(group, name).is_none() => {
             return Err(unknown_backend(group, name).into());
         }

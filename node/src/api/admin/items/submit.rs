@@ -20,7 +20,8 @@ use crate::api::admin::error::ApiError;
 use crate::api::admin::{change, config, forecast};
 use crate::api::features::Api;
 
-/// The longest pause before another attempt, in milliseconds. Pauses are random, so that competing requests separate.
+/// The longest pause before another attempt, in milliseconds. Pauses are random, so that competing requests do not
+/// collide again.
 const MAX_PAUSE_MS: u64 = 100;
 
 /// Makes the edit that `edit_of` derives from the current state.
@@ -44,8 +45,8 @@ pub async fn submit(
         }
         let ended_sessions = check(api, caller, &cluster, (&edit, &scope), options).await?;
         let mut notes = notes(&cluster, &scope, message.is_some());
-        // An edit with a basis conflicts with concurrent changes of its item. An adjustment is valid for any state of
-        // its backends, so it needs a basis only with `expected_version` or `keep_serving`.
+        // An edit's `basis` makes the edit fail if its item has changed concurrently. An adjustment is valid for any
+        // state of its backends, so it needs a basis only with `expected_version` or `keep_serving`.
         let is_based =
             !is_adjustment(&edit) || options.expected_version.is_some() || caller.keep_serving;
         let adjusted =
@@ -99,7 +100,8 @@ fn is_adjustment(edit: &Edit) -> bool {
     matches!(edit, Edit::AdjustBackends { .. })
 }
 
-/// Makes the receiving director's checks. Returns the sessions that a dry run would end.
+/// Validates an edit on this director before it is proposed. For a dry run, returns the sessions that the edit would
+/// end.
 async fn check(
     api: &Api,
     caller: &Caller,

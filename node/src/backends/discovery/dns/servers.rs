@@ -36,7 +36,7 @@ impl Servers {
         head_start: Duration,
     ) -> Result<Servers, String> {
         (options.use_hosts_file, options.cache_size) = (ResolveHosts::Never, 0);
-        // Without EDNS, Consul returns only three records over UDP.
+        // Enable EDNS, because Consul otherwise returns only three records over UDP.
         options.edns0 = true;
         let mut routes = Vec::new();
         for address in addresses {

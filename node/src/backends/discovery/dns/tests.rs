@@ -174,7 +174,7 @@ async fn large_answer_arrives_over_tcp() {
 async fn trimmed_udp_answer_is_avoided() {
     let zone = (1..=40).map(|n| ("app.test", A, 0, vec![10, 0, 0, n])).collect();
     let (mut system, _folder) = serve_as(zone, Manner::Trimming).await;
-    // On a busy machine, TCP could otherwise be mistaken for filtered.
+    // Give TCP a long head start, so that the lookup does not fall back to UDP on a busy machine.
     system.head_start = Duration::from_secs(60);
     assert_eq!(query(&system, &source("app.test"), BOTH).await.unwrap().0.entries.len(), 40);
 }
@@ -186,7 +186,8 @@ async fn filtered_tcp_delays_a_query_only_once() {
     let (mut system, _folder) = serve_as(zone, Manner::SilentTcp).await;
     std::fs::write(&system.resolv_conf, "nameserver 127.0.0.1\noptions timeout:30\n").unwrap();
     system.head_start = Duration::from_secs(2);
-    // The query has three rounds of lookups: the SRV record, and two batches of targets.
+    // The query has three rounds of lookups: the SRV record, and two batches of targets. It would therefore time out if
+    // each round waited for TCP.
     let source = source("_web._tcp.test");
     let result = tokio::time::timeout(system.head_start * 3, query(&system, &source, BOTH)).await;
     assert_eq!(result.unwrap().unwrap().0.entries.len(), 12);

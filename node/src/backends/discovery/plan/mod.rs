@@ -83,8 +83,8 @@ pub fn updates(inputs: &Inputs<'_>) -> Vec<SourceUpdate> {
     updates
 }
 
-/// The amount by which the answers raise the priority of each backup target. A source's first backups get 0, so that
-/// they serve together with the declared backups of the source's priority.
+/// Maps each backup SRV target to the offset that is added to its priority. A source's first backups get 0, so that
+/// they serve together with the declared backups that have the source's priority.
 pub fn srv_ranks(cluster: &ClusterState, answers: &Answers) -> BTreeMap<BackendId, u16> {
     let mut ranks = BTreeMap::new();
     for ((group, source), answer) in answers {

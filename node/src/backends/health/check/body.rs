@@ -1,5 +1,5 @@
-//! Compares the body of an HTTP response with a check's conditions. The body is not stored if they are only `expect`
-//! and `digest`. This module does no I/O.
+//! Compares the body of an HTTP response with a check's conditions. The body is not stored if `expect` and `digest` are
+//! the only conditions. This module does no I/O.
 
 use holdfast_schema::config::HealthCheck;
 use md5::Md5;
@@ -23,7 +23,7 @@ pub(super) struct BodyCheck<'e> {
     tail: Vec<u8>,
     /// The hash of the body so far, and the expected digest.
     digest: Option<(Box<dyn DynDigest + Send>, Vec<u8>)>,
-    /// The body so far, and the conditions that need all of it.
+    /// The body received so far, and the conditions that can only be evaluated on the complete body.
     whole: Option<(Vec<u8>, &'e Exchange)>,
     length: usize,
 }

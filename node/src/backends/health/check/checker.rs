@@ -24,7 +24,7 @@ use crate::backends::health::proxy::ProxyHeader;
 use crate::backends::health::restraint::{LoginPause, Patience};
 use crate::backends::health::target::Target;
 
-/// The warning about a backend that has passed a check, but has not finished it.
+/// The warning for a backend that has passed a check but is still delaying the end of the check's login.
 const DELAYED: &str = "the server delays failed logins, so it is checked less often: \
                        give the check an account with `user` and `password-file`";
 
@@ -49,7 +49,7 @@ pub struct LocalSettings {
 pub struct CheckOutcome {
     /// Whether the backend passed.
     pub result: Result<(), Failure>,
-    /// The reason why a check that the backend passed can miss a fault.
+    /// A warning that explains why the check could miss a fault, although the backend passed it.
     pub warning: Option<&'static str>,
 }
 
@@ -59,7 +59,7 @@ impl From<Failure> for CheckOutcome {
     }
 }
 
-/// One form of a check that has a result.
+/// One run of a check, with or without a PROXY header. Its result is known, but its connection may still be open.
 struct Attempt<'t> {
     result: Result<(), Failure>,
     progress: Arc<Mutex<Progress>>,
@@ -81,7 +81,8 @@ pub struct Checker<'t> {
     /// The reason why the password file cannot be used.
     password_fault: Option<String>,
     last: Option<Attempt<'t>>,
-    /// The earlier checks that continue, oldest first, because MySQL counts an incomplete handshake against the host.
+    /// The earlier checks that are still running, oldest first. They are left to finish because MySQL counts an aborted
+    /// handshake towards blocking the director.
     background: VecDeque<BoxFuture<'t, ()>>,
     patience: Patience,
     pause: LoginPause,
@@ -110,7 +111,8 @@ impl<'t> Checker<'t> {
     pub async fn check(&mut self) -> CheckOutcome {
         let outcome = self.check_backend().await;
         let Some(fault) = self.password_fault.clone() else { return outcome };
-        // A gRPC server may refuse a call only because the token is missing.
+        // If a gRPC server was reached and failed the call in time, report only the fault of the password file, because
+        // the missing token may be the only cause.
         let may_lack_token = self.target.health.check.kind == CheckType::Grpc
             && self.last.as_ref().is_some_and(|l| !l.timed_out && l.progress.lock().connected);
         match outcome.result {
@@ -172,14 +174,15 @@ impl<'t> Checker<'t> {
             if !last.awaited {
                 self.patience = Patience::default();
             }
-            // A server that has finished a check in time has also had the time to finish the earlier ones.
+            // Abort the earlier checks if the last check finished in time, because the server has then had enough time
+            // to finish them too.
             if !last.timed_out {
                 self.background.clear();
             }
         } else if in_login && !self.patience.abandons(age) {
             last.awaited = true;
-            // The greeting arrived after the timeout, but is enough to pass. Otherwise the timeout would be reported
-            // again and again while the server delays the login.
+            // Change a timeout to a pass if the greeting has arrived since and is enough to pass the check. Otherwise
+            // the timeout would be reported repeatedly while the server delays the login.
             if last.timed_out && last.progress.lock().passes_if_late {
                 last.result = Ok(());
             }
@@ -234,8 +237,9 @@ impl<'t> Checker<'t> {
             self.header.confirm(send);
             return first;
         }
-        // The form cannot have caused the failure if no connection was established, or if the server understood the
-        // check. MySQL counts each attempt in the wrong form towards blocking the director.
+        // Do not try the other form if no connection was established or if the server understood the check, because the
+        // form then cannot have caused the failure. MySQL counts each attempt in the wrong form towards blocking the
+        // director.
         let Progress { connected, understood, .. } = *first.progress.lock();
         if !connected || understood || !self.header.retries(first.timed_out) {
             return first;
@@ -252,7 +256,7 @@ impl<'t> Checker<'t> {
     }
 }
 
-/// Adds the time for which no check starts to the reason for a failure.
+/// Extends a failure's message with `wait`, the time until the next check may start.
 fn with_wait(result: &Result<(), Failure>, wait: Duration) -> Result<(), Failure> {
     let Err(Failure::Backend(reason)) = result else { return result.clone() };
     let seconds = wait.as_millis().div_ceil(1_000);
@@ -265,7 +269,7 @@ fn with_wait(result: &Result<(), Failure>, wait: Duration) -> Result<(), Failure
 fn without_account(target: &Target) -> Target {
     let mut health = (*target.health).clone();
     (health.check.password_file, health.check.writable) = (None, false);
-    // MySQL would count the login against the account.
+    // Skip the MySQL login, because without the password it would count as a failed login of the account.
     if health.check.kind == CheckType::Mysql {
         health.check.user = None;
     }

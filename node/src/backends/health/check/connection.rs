@@ -51,7 +51,7 @@ pub(super) struct Progress {
     pub(super) in_login: bool,
     /// The reason why this check can miss a fault.
     pub(super) warning: Option<&'static str>,
-    /// The position of the current step in the key `steps`, from 1, or else 0.
+    /// The 1-based position of the current step in the key `steps`, or 0 if none of those steps is running.
     pub(super) step: usize,
 }
 
@@ -147,7 +147,7 @@ impl Connection {
         self.progress.lock()
     }
 
-    /// Returns a failure after which logins pause.
+    /// Records that the server rejected the check, which pauses further logins, and returns the failure.
     pub(super) fn reject(&self, reason: String) -> Failure {
         self.progress().rejection = Some(reason.clone());
         Failure::Backend(reason)
@@ -198,7 +198,8 @@ impl Connection {
             if !self.received.is_empty() {
                 self.progress().unparsed = Some(self.quote(&self.received));
             }
-            // All available bytes are read at once, so that rejected text is found even after the expected text.
+            // Read all available bytes at once, so that text that fails the check is found even if it follows the
+            // expected text.
             let mut chunk = Vec::with_capacity(MAX_REPLY_BYTES - self.received.len());
             let count =
                 self.read_buf(&mut chunk).await.map_err(|e| Failure::of_io("receive", &e))?;
@@ -228,8 +229,9 @@ impl Connection {
             }
             self.discard_rest().await;
         };
-        // After the timeout, a server has sent all its data even if it keeps the connection open. A database is awaited
-        // further: it is delaying a failed login, and the slot stays in use until it closes the connection.
+        // Stop waiting after the timeout, because a server has sent all its data by then. Keep waiting only for a
+        // database: it is delaying a failed login, which occupies a connection slot until the database closes the
+        // connection.
         let is_open = tokio::time::timeout(target.timeout(), orderly).await.is_err();
         if is_open && matches!(target.health.check.kind, CheckType::Mysql | CheckType::Postgresql) {
             let _ = self.shutdown().await;

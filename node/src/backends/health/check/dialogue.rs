@@ -13,7 +13,7 @@ use crate::backends::health::failure::{Failure, quote};
 #[derive(Clone, Debug, Default)]
 pub struct Dialogue(Arc<OnceLock<Result<Vec<Exchange>, Failure>>>);
 
-/// A dialogue is derived from its check, so it never distinguishes two targets.
+/// All dialogues compare equal. A dialogue is derived from its check, so comparing the checks of two targets is enough.
 impl PartialEq for Dialogue {
     fn eq(&self, _: &Dialogue) -> bool {
         true

@@ -19,7 +19,7 @@ const SERVICE_KEY: u8 = 0x0a;
 /// The protobuf key of the response's field `status`: number 1, varint.
 const STATUS_KEY: u64 = 0x08;
 
-/// Turns a part of a reply into text for a reason.
+/// Formats a part of a reply for use in a failure message.
 type Show = fn(&[u8]) -> String;
 
 pub(super) async fn check(
@@ -42,7 +42,8 @@ pub(super) async fn check(
         token.set_sensitive(true);
         request.headers_mut().insert(AUTHORIZATION, token);
     }
-    // The server may repeat the token in its replies, and in the debug data of a GOAWAY frame.
+    // Hide the server's text if a token is sent, because the server may repeat the token in its replies or in the debug
+    // data of a GOAWAY frame.
     let show: Show = if password.is_some() { |_| HIDDEN.to_owned() } else { quote };
     let failed = |error: h2::Error| match error.reason().filter(|_| password.is_some()) {
         Some(reason) => Failure::Backend(format!("HTTP/2: {reason}")),

@@ -44,7 +44,8 @@ impl Authority {
 
     fn verifier(self: Arc<Self>, name: Option<ServerName<'static>>) -> Arc<dyn ServerCertVerifier> {
         server_verifier(move |certificate, intermediates, now| {
-            // A self-signed certificate that is stored as the CA identifies its server by itself.
+            // Accept a certificate that is itself stored as the CA, without checking its chain or name. An exact match
+            // of a self-signed certificate is enough to identify the server.
             if self.certificates.iter().any(|stored| stored == certificate) {
                 return Ok(());
             }

@@ -72,7 +72,8 @@ struct Counts {
 /// Runs this director's health checks and stores their results.
 pub struct Runner {
     backends: Mutex<BTreeMap<BackendId, BackendState>>,
-    /// The backends that follow another backend's check. They have no entry in `backends`, which is locked first.
+    /// The backends that use the result of another backend's check. They have no entry in `backends`. Lock `backends`
+    /// before this field.
     tracking: Mutex<BTreeMap<BackendId, Tracked>>,
     groups: Mutex<BTreeMap<String, Arc<GroupPace>>>,
     /// Limits the total number of concurrent checks, because each check needs a file descriptor.
@@ -224,7 +225,8 @@ impl Runner {
             if is_program { &self.unhealthy_program_permits } else { &pace.unhealthy };
         let permits = if is_program { &self.program_permits } else { &self.permits };
         let mut next = Instant::now() + first;
-        // An owner adds a backend while the backend itself is still being configured.
+        // Repeat failed checks of an owner's new backend more often at first, because an owner adds a backend while
+        // that backend is still being configured.
         let starting_until = Some(next + STARTING_TIME).filter(|_| is_owned(&target.group));
         let mut failed = true;
         // The permit for the descriptor is kept for as long as the connection of a check is open.

@@ -29,7 +29,8 @@ fn reason(failure: Failure) -> String {
 }
 
 impl Runner {
-    /// Runs a check that need not be configured. Returns `None` if it has no result in time.
+    /// Runs the given check once, whether or not it is in the cluster's configuration. Returns `None` if the check has
+    /// no result within `TIME_LIMIT`.
     pub async fn try_check(&self, target: &Target) -> Option<Result<(), String>> {
         let mut checker = Checker::new(target, self.settings.get()?);
         // A program uses the permits for unhealthy backends, so that it cannot crowd out the checks of healthy ones.
@@ -52,8 +53,8 @@ impl Runner {
             .get(&id)
             .and_then(|state| Some((state.shared_target()?, state.local())))?;
         let check = async {
-            // A failing server is not checked again here, because more failed logins could make it block this director.
-            // The regular checks pause to avoid that.
+            // If the regular check is failing, return its failure without a new check. A new check would bypass the
+            // pause after failed logins, and the server could then block this director.
             local.reason.map_or(Ok(()), Err)?;
             self.try_check(&target).await.ok_or("the check took too long")??;
             self.reach(id, &target, target.timeout()).await.map_err(reason)

@@ -71,7 +71,7 @@ pub(super) struct BackendState {
 }
 
 impl BackendState {
-    /// The state of a backend that continues this backend's check.
+    /// The initial state for another backend that takes over running this backend's shared check.
     pub(super) fn successor(&self) -> BackendState {
         BackendState { tracker: self.tracker.clone(), ..BackendState::default() }
     }

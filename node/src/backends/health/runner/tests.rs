@@ -300,7 +300,7 @@ async fn tracking_backends_share_one_result_from_the_start() {
     let reason = runner.local()[&BackendId(3)].reason.clone();
     assert_eq!(reason.as_deref(), Some("tracks web/b0: HTTP status 503"));
 
-    // A replaced backend has a new ID.
+    // Replace the tracked backend, which gives it a new ID. The tracking backends must follow the replacement.
     let mut replaced = group(BackendId(9), 1, address, 60_000);
     replaced.spec.health.check.kind = CheckType::None;
     cluster.groups.insert("web".into(), replaced);
@@ -354,7 +354,8 @@ async fn identical_checks_of_services_run_once_and_keep_their_result() {
 
 #[tokio::test]
 async fn promotion_confirms_one_failure_of_the_writer() {
-    // `w` and `s` are failures of the writer and of the other server, `r` is a read-only reply, and capitals are successes.
+    // Each letter is a check result. `W` and `w` are a success and a failure of the writer, `S` and `s` are the same
+    // for the other server, and `r` is a read-only reply.
     for (results, is_healthy) in [("WrwS", false), ("WrSw", false), ("WrSWw", true), ("WswS", true)]
     {
         let (mut cluster, runner) = (cluster(), Runner::new(8));

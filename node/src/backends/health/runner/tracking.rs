@@ -10,7 +10,7 @@ use holdfast_schema::config::HealthCheck;
 use super::{BackendState, LocalHealth};
 use crate::backends::health::target::Target;
 
-/// The backend whose check decides for another backend.
+/// A backend whose check result is also used for another backend.
 #[derive(PartialEq)]
 pub(crate) struct Tracked {
     pub(crate) id: BackendId,
@@ -27,7 +27,7 @@ impl Tracked {
     }
 }
 
-/// Maps each backend that has `track` to the backend whose check decides.
+/// Maps each backend that has `track` to the backend whose check result it uses.
 pub(crate) fn resolve(cluster: &ClusterState) -> BTreeMap<BackendId, Tracked> {
     let backends = cluster.groups.values().flat_map(|g| g.backends.values().map(move |b| (g, b)));
     backends
@@ -48,7 +48,8 @@ fn follow<'c>(cluster: &'c ClusterState, mut name: &'c str) -> Option<Tracked> {
     None
 }
 
-/// The distinct checks of the owners' backends. Hundreds of Kubernetes Services have the same check of each node.
+/// The distinct checks of the owners' backends. Identical checks are shared, because hundreds of Kubernetes Services
+/// can have the same check of each node.
 #[derive(Default)]
 pub(super) struct SharedChecks(HashMap<SocketAddr, Vec<(BackendId, Target)>>);
 
@@ -71,7 +72,7 @@ impl SharedChecks {
     }
 }
 
-/// Keeps the results of shared checks when another backend begins to run them.
+/// Carries the results of a shared check over when a different backend takes over running that check.
 pub(super) fn hand_over(
     states: &mut BTreeMap<BackendId, BackendState>,
     old: &BTreeMap<BackendId, Tracked>,

@@ -80,7 +80,7 @@ async fn follow(mut attempt: Attempt<'_>) -> anyhow::Result<i64> {
     let (planned_s, draw) = (state.next_attempt_s, rand::random());
     let renew_at_s = schedule::advised(planned_s, &advice.window, &issued.chain, draw);
     if renew_at_s != planned_s {
-        // Recording the same certificate again changes only the time of its renewal.
+        // To reschedule the renewal, record the same certificate again. This changes nothing but the renewal time.
         attempt.record(AcmeStep::Issued { issued: issued.clone(), renew_at_s }).await?;
         let (certificate, at, explanation) =
             (attempt.name, timestamp(renew_at_s), advice.explanation);

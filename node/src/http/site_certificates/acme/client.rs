@@ -93,7 +93,8 @@ impl CaClient {
         let (mut parts, body) = self.http.request(request).await?.into_parts();
         let (now_s, given) = (now_s(), parts.headers.remove(RETRY_AFTER));
         if let Some(delay_s) = given.and_then(|value| delay_s(&value, now_s)) {
-            // The ACME library panics on a delay that overflows the clock.
+            // Replace the header with the bounded delay, because the ACME library panics on a delay that overflows the
+            // clock.
             parts.headers.insert(RETRY_AFTER, delay_s.into());
             if !parts.status.is_success() {
                 self.refused_until_s.fetch_max(now_s + delay_s, Ordering::Relaxed);

@@ -73,7 +73,8 @@ pub async fn run(node: Arc<Node>, proxies: Arc<Proxies>) {
         } else {
             queries.advance(&node, &cluster.certificates).await;
         }
-        // Renewals are due by the wall clock, which may jump.
+        // Poll instead of sleeping until the next renewal, because renewals are scheduled by the wall clock, which may
+        // jump.
         tokio::time::sleep(TICK).await;
     }
 }

@@ -91,7 +91,8 @@ impl<'n> Attempt<'n> {
         if order.state().status == OrderStatus::Pending {
             self.answer_challenges(&mut order, proxies).await?;
         }
-        // The records are removed while the order is stored, so that a new leader can complete the removal.
+        // Remove the records while the order is still in the cluster state, so that a new leader can finish an
+        // interrupted removal.
         self.withdraw_records().await;
         if order.state().status == OrderStatus::Ready {
             let mut params = CertificateParams::new(self.state.settings.hosts.clone())?;
@@ -125,7 +126,7 @@ impl<'n> Attempt<'n> {
         };
         self.published = stored.challenges.clone();
         let records = publisher.publish(&self.published).await?;
-        // The CA may see records that this director cannot see, so the validation is requested in either case.
+        // Request the validation even if this wait fails, because the CA may see records that this director cannot see.
         let spread = publisher.wait_until_served(&records).await;
         let result = validate(order, ChallengeType::Dns01).await;
         match spread {
@@ -243,9 +244,10 @@ impl<'n> Attempt<'n> {
         Ok((order, key))
     }
 
-    /// Places an order that names the certificate in force as its predecessor, which exempts the order from some of the
-    /// CA's limits. The order is repeated without that field if the CA does not support it or refuses it. A CA does so
-    /// if another account has ordered the predecessor, or an abandoned order has already named it.
+    /// Places an order that names the current certificate as its predecessor, which exempts the order from some of the
+    /// CA's rate limits. The order is repeated without that field if the CA does not support or refuses the field. A CA
+    /// refuses it if another account ordered the predecessor, or if an abandoned order has already named the
+    /// predecessor.
     async fn renew(&self, account: &Account, identifiers: &[Identifier]) -> Result<Order, Error> {
         let hosts = &self.state.settings.hosts;
         let chain = self.state.issued.as_ref().map(|keyed| &keyed.chain);
@@ -347,7 +349,8 @@ async fn validate(order: &mut Order, kind: ChallengeType) -> anyhow::Result<()> 
             && let Some(mut challenge) = authorization.challenge(kind.clone())
             && challenge.status == ChallengeStatus::Pending
         {
-            // This also fails if the CA has already finished the validation, without success.
+            // Do not return an error at once. This request also fails if the CA's validation has already failed, and
+            // the code below then finds the cause.
             requested = challenge.set_ready().await.context("cannot request the validation");
         }
     }

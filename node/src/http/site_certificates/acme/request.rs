@@ -36,7 +36,7 @@ pub fn validate(mut settings: AcmeSettings, agree_terms: bool) -> Result<AcmeSet
             hosts.push(host);
         }
     }
-    // Let's Encrypt refuses an order with a name that one of its wildcards covers.
+    // Drop the names that a wildcard in the list covers, because Let's Encrypt refuses an order that contains both.
     let is_covered = |host: &String| {
         host.split_once('.')
             .is_some_and(|(label, domain)| label != "*" && hosts.contains(&format!("*.{domain}")))

@@ -49,9 +49,9 @@ pub fn query_delay(retry_after_s: Option<i64>, has_begun: bool) -> i64 {
     retry_after_s.unwrap_or(QUERY_S).clamp(if has_begun { QUERY_S } else { 60 }, 86_400)
 }
 
-/// The name of the certificate to work on now. Of those that are due, one with an order comes first, and then
-/// the one that has been due longest. A certificate whose storage key is `lost` is due at once, unless its last
-/// attempt has failed. Certificates that use HTTP-01 are skipped unless the cluster `serves_http`.
+/// The name of the certificate to work on now. Among the due certificates, those with an order in progress come first,
+/// and then the certificate that has been due longest. A certificate whose storage key is in `lost` is due at once,
+/// unless its last attempt failed. Certificates that use HTTP-01 are skipped unless `serves_http` is true.
 pub fn due<'c>(
     stored: &'c Certificates,
     lost: &[StorageKeyId],

@@ -165,7 +165,8 @@ fn is_issued_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>)
             != Err(X509Error::SignatureVerificationError)
 }
 
-/// Returns the indexes of the different certificates: `first`, and after each certificate its issuer.
+/// Returns the indexes of the distinct certificates in chain order: it starts with `first`, and each certificate is
+/// followed by its issuer.
 fn chain_order(all: &[X509Certificate<'_>], first: usize) -> Result<Vec<usize>, Problem> {
     let (mut order, mut rest, mut last) = (Vec::new(), Vec::from_iter(0..all.len()), first);
     loop {

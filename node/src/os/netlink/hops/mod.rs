@@ -67,7 +67,8 @@ impl Hops {
 pub enum Condition {
     /// No fault is known.
     Working,
-    /// The router's BGP session is down, while that of another router is up. BFD ends the session when it fails.
+    /// The router's BGP session is down, while another router's session is up. This covers BFD failures too, because
+    /// they end the BGP session.
     SessionDown,
     /// The gateway does not answer. Its last MAC address is kept, so that no packet has to wait when it returns.
     Unresolved,
@@ -156,7 +157,8 @@ impl Inputs {
         exits
     }
 
-    /// The data interfaces on which a remote address is on-link according to its longest matching prefix.
+    /// The data interfaces on which a remote address is on-link, according to the longest prefix that matches the
+    /// address.
     fn on_link(&self, ip: IpAddr) -> impl Iterator<Item = Exit<'_>> {
         let longest = self.routes.covering(Prefix::host(ip)).next();
         let longest = longest.filter(|_| !self.routes.own_addresses.contains(&ip));
@@ -213,7 +215,8 @@ impl Inputs {
             let route = routed.get(prefix).cloned().map(Route::Gateway).or_else(on_link);
             table.entry(*prefix).or_insert(route.unwrap_or(Route::Unusable));
         }
-        // The workers map IPv4 addresses into IPv6, where `::/0` would match them.
+        // Always add an IPv4 default entry. The workers look up IPv4 addresses in their IPv4-mapped form, so `::/0`
+        // would otherwise match them.
         table.entry(Prefix::containing(Ipv4Addr::UNSPECIFIED.into(), 0)).or_insert(Route::Unusable);
         let mut table = Vec::from_iter(table);
         table.sort_by_key(|(prefix, _)| (std::cmp::Reverse(prefix.length()), *prefix));
@@ -225,7 +228,8 @@ impl Inputs {
             self.cached.get(key).map(|(mac, _)| *mac).or_else(|| previous.gateways.get(key)?.mac)
         };
         let mac = mac_of(&key);
-        // One session usually carries both families, so it also applies to the router's other addresses.
+        // If this address has no BGP session, use a session with another address of the same router, identified by its
+        // MAC address. One session usually carries both address families.
         let of_router = self
             .sessions
             .iter()

@@ -46,8 +46,8 @@ pub struct Inputs {
     pub others_drain_first: bool,
     /// Whether this director is in contact with the leader of every Raft group.
     pub quorum: bool,
-    /// Whether this director is in contact with the larger part of the cluster. If the shards are placed, that part may
-    /// lack the quorum of some of them.
+    /// Whether this director is in contact with the larger part of the cluster. If each shard is placed on only some
+    /// directors, that part may still lack a quorum for some shards.
     pub majority: bool,
     /// `Ok` if this director's Raft replicas have caught up. Otherwise, the reason why they have not.
     pub caught_up: Result<(), String>,
@@ -448,8 +448,8 @@ impl Machine {
         }
         let desired = DesiredLevels { vips: Level::Normal, lips: Level::Normal };
         self.not_ready_reasons = vec!["waiting until the VIPs are announced".to_owned()];
-        // Begin at `Level::Yielding`, so that the spine keeps using other racks. A leaf router may advertise a route
-        // before it has installed it, and would meanwhile send the spine's packets back.
+        // Begin at `Level::Yielding`, so that the spine routers keep using other racks for now. This rack's leaf router
+        // may advertise the route before it has installed it, and would until then send the packets back to the spine.
         let may_yield =
             self.is_routed && self.base.vips < Level::Normal && inputs.others_serve.is_ok();
         if may_yield && inputs.now_ms < self.since_ms + QUIET_MS {
@@ -494,8 +494,9 @@ impl Machine {
         desired
     }
 
-    /// Whether the VIPs must be at [`Level::Yielding`] before they are lowered further. A leaf that turns to the spine
-    /// while the spine still uses that leaf forms a loop, whose ICMP errors abort new connections.
+    /// Whether the VIPs must pass through [`Level::Yielding`] before their preference is lowered further. Otherwise the
+    /// leaf router could route them to the spine while the spine still routes them to that leaf. The ICMP errors from
+    /// this loop would abort new connections.
     fn must_yield(&self, inputs: &Inputs) -> bool {
         let within = |ms| self.changed_within(inputs.now_ms, ms);
         matches!(inputs.handover, Handover::Vips(_))

@@ -628,7 +628,7 @@ mod any_order {
 
 const LOWEST: DesiredLevels = DesiredLevels { vips: Level::Draining, lips: Level::Draining };
 
-/// A drain whose LIPs have reached only the draining director for a minute.
+/// A drain in which the probes for the LIPs have reached only the draining director for a minute.
 fn waiting_drain() -> World {
     let mut world = World::serving();
     (world.machine.convergence_ms, world.inputs.state) = (90_000, Some(MemberState::Draining));

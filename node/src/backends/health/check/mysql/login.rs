@@ -87,7 +87,8 @@ impl Login<'_> {
         request.extend([0; 23]);
         if self.tls {
             send(connection, 1, &request).await?;
-            // A failed TLS handshake counts towards `max_connect_errors`.
+            // Record a failed TLS handshake, so that logins pause if it recurs. The server counts each such failure
+            // towards `max_connect_errors`.
             let handshake = connection.start_tls(target).await;
             if let Err(Failure::Backend(reason)) = &handshake {
                 connection.progress().failed_handshake = Some(reason.clone());
@@ -100,7 +101,8 @@ impl Login<'_> {
             .extend([self.user.as_bytes(), &[0, proof.len() as u8], &proof, method, &[0]].concat());
         connection.hides_replies = self.password.is_some();
         connection.progress().in_login = true;
-        // A server that has refused a PROXY header resets the connection. Its error can still be received.
+        // Ignore a failure to send. A server that has refused a PROXY header resets the connection, but its error
+        // packet can still be read below.
         let _ = send(connection, 1 + u8::from(self.tls), &request).await;
         let (mut obstacle, mut has_password) = (None, self.password.is_some());
         for _ in 0..MAX_LOGIN_PACKETS {
@@ -121,7 +123,8 @@ impl Login<'_> {
                 _ => return Err(refusal(connection, &payload)),
             };
             obstacle = proof.as_ref().err().copied();
-            // MariaDB counts a signature of another length as an incomplete handshake.
+            // For ed25519, replace a missing signature with zeros, because MariaDB counts a signature of the wrong
+            // length as an incomplete handshake. The server then regards the login as having a password.
             has_password |= method == ED25519;
             let length = if method == ED25519 { ED25519_SIGNATURE_LEN } else { 0 };
             let proof = proof.ok().filter(|proof| !proof.is_empty());

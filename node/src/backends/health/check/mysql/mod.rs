@@ -22,8 +22,8 @@ const QUERY: u8 = 3;
 /// The errors with which a server refuses a handshake that it cannot parse.
 const MALFORMED: [u16; 2] = [1043, 1156];
 
-/// The errors that show that the server serves no client: it is out of memory, threads or connection slots, is not
-/// ready, is shutting down or is offline.
+/// The errors that mean that the server cannot serve any client: it is out of memory, threads or connection slots, is
+/// not ready, is shutting down or is offline.
 const FAULTS: [u16; 7] = [1037, 1040, 1041, 1047, 1053, 1135, 3032];
 
 /// The errors for a wrong password, and for an account that wrong passwords have locked.
@@ -46,7 +46,8 @@ pub(super) async fn check(
     connection.progress().understood = true;
     let greeting = Greeting::parse(&first).ok_or_else(|| refusal(connection, &first))?;
     if check.switches_to_tls() && !greeting.offers_tls {
-        // The handshake must be completed, but the account's credentials must not be sent.
+        // Log in as the default user without a password. This completes the handshake without sending the account's
+        // credentials unencrypted.
         let login = Login { user: DEFAULT_USER, password: None, tls: false };
         login.run(connection, target, &greeting).await?;
         return Err(connection.reject("the server does not offer TLS".to_owned()));
@@ -71,14 +72,16 @@ pub(super) async fn check(
     }
     let mut reason = packet::describe(connection, &reply.payload);
     reason.extend(reply.obstacle.map(|obstacle| format!("; {obstacle}")));
-    // MariaDB does not count a login without a password against the account.
+    // Pause logins after a denial, so that the server does not lock the account. A login to MariaDB without a password
+    // needs no pause, because MariaDB does not count it against the account.
     if DENIED.contains(&code) && (reply.has_password || !greeting.is_mariadb) {
         return Err(connection.reject(reason));
     }
     Err(Failure::Backend(reason))
 }
 
-/// Whether a reply may be caused by a PROXY header. MariaDB has no error code of its own for that.
+/// Whether an error reply may be caused by a PROXY header. The text is searched too, because MariaDB has no specific
+/// error code for a refused header.
 fn refuses_form(reply: &[u8]) -> bool {
     error_code(reply)
         .is_some_and(|code| MALFORMED.contains(&code) || contains(reply, b"Proxy header"))
@@ -86,8 +89,8 @@ fn refuses_form(reply: &[u8]) -> bool {
 
 /// Checks a server that has accepted the login.
 async fn check_session(connection: &mut Connection, target: &Target) -> Result<(), Failure> {
-    // A Galera node outside its cluster's majority accepts logins, but refuses statements other than SHOW, SET and
-    // SELECT without a table.
+    // `DO 1` detects a Galera node outside its cluster's majority. Such a node accepts logins, but refuses all
+    // statements except SHOW, SET, and SELECT without a table.
     query(connection, "DO 1").await?;
     let (_, reply) = receive(connection).await?;
     if error_code(&reply).is_some_and(|code| FAULTS.contains(&code)) {
@@ -97,7 +100,8 @@ async fn check_session(connection: &mut Connection, target: &Target) -> Result<(
         return Ok(());
     }
     query(connection, "SELECT @@global.read_only, @@global.innodb_read_only").await?;
-    // Each value is preceded by its length. MariaDB 12 reports `read_only` as a word.
+    // Match a row in which both variables are off. Each value is preceded by its length, and MariaDB 12 reports
+    // `read_only` as `OFF` instead of `0`.
     if matches!(receive_row(connection).await?.as_slice(), b"\x010\x010" | b"\x03OFF\x010") {
         query(connection, READ_ONLY_DEFAULT).await?;
         if receive_row(connection).await?.is_empty() {

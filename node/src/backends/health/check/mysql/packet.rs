@@ -28,7 +28,8 @@ pub(super) async fn receive(connection: &mut Connection) -> Result<(u8, Vec<u8>)
     }
 }
 
-/// The length of the first packet. If the bytes cannot begin a packet of a check, all of them are returned at once.
+/// The length of the first packet. If the bytes cannot begin a packet that a check expects, returns their total length,
+/// so that the caller does not wait for more.
 fn packet_length(bytes: &[u8]) -> Option<usize> {
     match *bytes.first_chunk::<HEADER_LEN>()? {
         [low, middle, 0, _] => Some(HEADER_LEN + usize::from(u16::from_le_bytes([low, middle]))),

@@ -1,5 +1,6 @@
 //! Checks a PostgreSQL server. The server reports that it is starting up or shutting down before it authenticates the
-//! client, so the check needs no password for that. It reports that only reserved slots are left after the login.
+//! client, so the check detects those states without a password. Only after the login does the server report that all
+//! unreserved connection slots are taken.
 
 mod scram;
 
@@ -58,7 +59,8 @@ pub(super) async fn check(
     let result = log_in(connection, target, password).await;
     let is_refused =
         matches!(&result, Err(Failure::Backend(text)) if text.starts_with(NOT_ADMITTED));
-    // The server may admit the user only without TLS. A password that it has rejected is not sent again.
+    // Retry without TLS, because `pg_hba.conf` may admit the user only on unencrypted connections. Do not retry if the
+    // password was already sent (`hides_replies`), because the server has then rejected it.
     if is_refused && has_tls && !requires_tls && !connection.hides_replies {
         dialer.connection = None;
         return log_in(dialer.connect().await?, target, password).await;
@@ -87,7 +89,8 @@ async fn log_in(
                 connection.progress().understood = true;
                 connection.progress().in_login = true;
                 let Some(password) = password else {
-                    // The server logs no error if the client disconnects now.
+                    // Without a password, end the check here. The server logs no error for a client that disconnects at
+                    // this point.
                     let reason = "the server requests a password: set health `password-file`";
                     return if check.writable { Err(Failure::backend(reason)) } else { Ok(()) };
                 };

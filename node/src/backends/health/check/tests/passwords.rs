@@ -1,4 +1,4 @@
-//! Tests that a reason never shows a password, and that only a verified server receives it.
+//! Tests that a failure message never shows the password, and that only a verified server receives the password.
 
 use super::*;
 use crate::backends::health::check::Authority;

@@ -30,7 +30,7 @@ pub const TSIG_KEY: &str = "TSIG key";
 /// The port of name servers.
 pub const PORT: u16 = 53;
 
-/// The records' time to live. It ends before a failed order is repeated.
+/// The records' time to live. It is short enough that cached records expire before a failed order is retried.
 const TTL_S: u32 = 30;
 
 /// The time limit for one run of the program.
@@ -70,8 +70,9 @@ enum Change {
     Remove,
 }
 
-/// Manages the TXT records of one certificate. It changes single values, because a domain and its wildcard need two
-/// values at the same name, and other ACME clients may use that name too.
+/// Manages the TXT records of one certificate. It adds and removes individual values instead of replacing the record
+/// set, because a domain and its wildcard need two values at the same name, and other ACME clients may use that name
+/// too.
 pub struct Publisher {
     /// The source of aliases, zones and name servers.
     pub zones: Zones,

@@ -77,7 +77,8 @@ impl Server {
             Some(other) => bail!("it rejected the signature ({other:?})"),
             None => {}
         }
-        // Servers do not sign every refusal, and a forged refusal cannot misplace a record.
+        // Verify the signature only on successful responses. Servers do not sign every refusal, and a forged refusal
+        // cannot cause a record to be written in the wrong place.
         if let (Some(mut verifier), ResponseCode::NoError) = (verifier, response.response_code) {
             ensure!(response.signature.is_some(), "the response is not signed");
             verifier.verify(&bytes).context("the response has an invalid signature")?;

@@ -24,7 +24,8 @@ impl Zones {
             match server.query(name, kind).await {
                 Ok(Some(records)) => return Ok(records),
                 Ok(None) => {}
-                // The server with the key also receives the dynamic updates, which would fail in the same way.
+                // Do not try the next server if the server with the TSIG key fails. That server also receives the
+                // dynamic updates, which would fail in the same way.
                 Err(error) if server.signer.is_some() => return Err(error),
                 Err(error) => failure = error,
             }
@@ -44,11 +45,12 @@ impl Zones {
         let mut name = Name::from_ascii(format!("_acme-challenge.{domain}."))?;
         for _ in 0..=MAX_ALIASES {
             let Some(target) = self.alias(&name).await? else { return Ok(name) };
-            // A wildcard's CNAME is no delegation. It ceases to apply once the name has a record of its own.
+            // Do not follow a CNAME that comes from a wildcard record, because it stops applying once the name has its
+            // own TXT record.
             if self.alias(&name.clone().into_wildcard()).await?.as_ref() == Some(&target) {
                 return Ok(name);
             }
-            // The name may become an argument of a script.
+            // Allow only the characters of host names, because the name may be passed to a script as an argument.
             let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
             ensure!(
                 target.iter().flatten().all(is_plain),
@@ -62,7 +64,8 @@ impl Zones {
     /// The zone that contains a name. It is the name itself or one of its ancestors.
     pub(super) async fn zone_of(&self, name: &Name) -> Result<Name> {
         let mut zone = name.clone();
-        // An alias is never a zone, and a query for its SOA record would be resolved in the target's zone.
+        // Skip names that have a CNAME. An alias is never the apex of a zone, but a query for its SOA record would
+        // follow the CNAME into the target's zone.
         while self.alias(&zone).await?.is_some()
             || self.lookup(&zone, RecordType::SOA).await?.is_empty()
         {
@@ -86,7 +89,8 @@ impl Zones {
         try_join_all(queries).await.map(drop)
     }
 
-    /// Ignores the addresses that do not respond if another one does, because a director may lack IPv4 or IPv6.
+    /// Checks that one name server has the record. Addresses that do not respond are ignored as long as another address
+    /// of the server responds, because a director may lack IPv4 or IPv6.
     async fn confirm_at(&self, host: &Name, record: &Record) -> Result<()> {
         let mut addresses = self.lookup(host, RecordType::A).await?;
         addresses.extend(self.lookup(host, RecordType::AAAA).await?);
