@@ -19,7 +19,7 @@ pub struct Limits {
     pub registrations_per_witness: usize,
     /// The maximum number of bytes of Raft log that a group writes between two checkpoints.
     pub log_bytes: u64,
-    /// A shard's snapshot with more records is built and loaded on a thread of its own.
+    /// A shard's snapshot with more than this many records is built and loaded on a separate thread.
     pub inline_snapshot_records: u64,
 }
 

@@ -52,7 +52,8 @@ impl Readiness {
                 if tables.revision != revision {
                     problems.push(format!("configuration revision {revision} is being applied"));
                 }
-                // A director that has caught up always has local ports.
+                // A lack of local ports makes this director unready only if another active director has ports. Any
+                // director that has caught up has them.
                 let has_ports = |other: &Member| {
                     Some(other.id) != self.node.me()
                         && other.state == MemberState::Active
@@ -65,8 +66,9 @@ impl Readiness {
                         "no local port is known to be free until the store has caught up".into(),
                     );
                 }
-                // A director that ignored a key would handle connections differently from the other directors. The
-                // check is slow with many backends, so it is skipped unless the tables show that there is such a key.
+                // An unknown configuration key makes this director unready, because it would handle connections
+                // differently from the others. Finding the key is slow with many backends, so search only if the tables
+                // report an unknown key.
                 if tables.has_unknown_keys {
                     problems.extend(format::unsupported_key(&cluster.spec));
                 }
@@ -80,7 +82,8 @@ impl Readiness {
                 problems.dedup();
             }
             None => {
-                // Two interfaces may be two uplinks, of which one suffices to reach clients and backends.
+                // Ignore a link that is down as long as clients and backends are still reachable, because the
+                // interfaces may be redundant uplinks.
                 let down = network.link_problems(required);
                 let reaches_both = || {
                     (0..2).any(|f| network.has_default_route(f))

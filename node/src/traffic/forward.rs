@@ -32,8 +32,8 @@ pub fn use_worker_priority() {
     let _ = crate::os::sys::nice_thread(WORKER_NICE);
 }
 
-/// Gives the calling thread a priority between the workers' and the normal one, which the threads that it starts do not
-/// inherit. Busy workers would otherwise make queries time out, and Raft groups lose their leaders.
+/// Gives the calling thread a priority above normal but below the workers'. Busy workers would otherwise make queries
+/// time out and Raft groups lose their leaders. Child threads do not inherit the priority.
 pub fn use_control_priority() {
     use crate::os::sys;
     let _ = sys::reset_priority_on_fork().and_then(|()| sys::nice_thread(WORKER_NICE / 2));
@@ -218,7 +218,7 @@ impl Forwarder {
             if let Some(reason) = self.director.failure() {
                 return reason;
             }
-            // The sender lives as long as the director.
+            // This cannot fail, because the sender lives as long as `self.director`.
             let _ = failures.changed().await;
         }
     }

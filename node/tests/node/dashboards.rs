@@ -40,7 +40,8 @@ fn dashboards_use_only_defined_metrics() {
     assert!(seen > 100, "only {seen} metrics were found");
 }
 
-/// The static files of Prometheus have other paths in Debian's build than in the upstream builds.
+/// The consoles must not load Prometheus's static files, because their paths differ between Debian's build and the
+/// upstream builds.
 #[test]
 fn consoles_load_no_scripts_or_styles() {
     for path in files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/prometheus")) {

@@ -223,8 +223,9 @@ fn routes_are_withdrawn_on_command_or_when_guard_is_killed() {
     assert_eq!(daemon.next_release_reason(), "guard-failed");
 }
 
-/// With this timeout, the guard checks the heartbeats only every 500 ms. The daemon of release 0.3.0, which starts the
-/// new guard after its package was upgraded, passes /dev/null as the standard input and does not wake the guard.
+/// With this timeout, the guard checks the heartbeats only every 500 ms. After a package upgrade, a running daemon of
+/// release 0.3.0 may start the new guard. That daemon passes /dev/null as the standard input and does not wake the
+/// guard.
 #[test]
 fn command_does_not_wait_for_next_check() {
     if !root() {
@@ -280,7 +281,8 @@ fn last_serving_director_keeps_routes_for_a_limited_time() {
     assert!(from.elapsed() >= Duration::from_secs(1), "{:?}", from.elapsed());
 }
 
-/// A daemon of release 0.4.0 sends this command, and may start the new guard after its package was upgraded.
+/// The guard must still support this command, because a running daemon of release 0.4.0 sends it and may start the new
+/// guard after a package upgrade.
 #[test]
 fn withdrawal_after_stall_is_reported_as_stalled() {
     if !root() {

@@ -22,7 +22,7 @@ fn documented_order(heading: &str) -> Vec<Module> {
         match first[0].strip_suffix('/') {
             Some(layer) => {
                 order.extend(names(cells[2]).into_iter().map(|name| vec![layer.to_owned(), name]));
-                // The folder's own `mod.rs` may import all of its modules.
+                // List the folder itself last, because its `mod.rs` may import all of its modules.
                 order.push(vec![layer.to_owned()]);
             }
             None => order.extend(first.into_iter().map(|name| vec![name])),
@@ -88,7 +88,7 @@ fn violations(order: &[Module], module: &Module, source: &str) -> Vec<String> {
     let has_modules = |layer: &Module| order.iter().any(|m| m != layer && m.starts_with(layer));
     let own = rank(module).filter(|own| order[*own] == *module || !has_modules(&order[*own]));
     let Some(own) = own else { return vec![format!("{} is not listed", module.join("::"))] };
-    // An item that a folder's `mod.rs` defines or exports is available to the folder's modules.
+    // An import from the enclosing folder's `mod.rs` does not count as upward, although that file ranks higher.
     let is_upward = |path: &Module| {
         rank(path).is_some_and(|target| target > own && !module.starts_with(&order[target]))
     };

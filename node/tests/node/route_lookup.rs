@@ -14,7 +14,7 @@ use tokio::sync::watch::Receiver;
 
 use super::netlink::in_namespace;
 
-/// Nested prefixes of each family, and an address that is in each but not in the next.
+/// Nested prefixes of each family. Each prefix comes with an address that lies inside it but outside the next prefix.
 const PREFIXES: [[(&str, &str); 3]; 2] = [
     [("0.0.0.0/0", "192.0.2.1"), ("172.16.0.0/12", "172.17.0.1"), ("172.16.0.1/32", "172.16.0.1")],
     [("::/0", "3fff::1"), ("2001:db8::/32", "2001:db8::2"), ("2001:db8::1/128", "2001:db8::1")],
@@ -42,11 +42,11 @@ fn repair(n: u8) -> String {
     commands
 }
 
-/// Creates three links, of which eth2 is no data interface.
+/// Creates three links. Only eth0 and eth1 are data interfaces.
 async fn start() -> Receiver<Arc<Network>> {
     for family in ["ipv4", "ipv6"] {
         sysctl(&format!("{family}/fib_multipath_hash_policy"), "1");
-        // Directors avoid a link without a carrier regardless of this setting.
+        // Make the kernel avoid a link without a carrier, as directors always do.
         sysctl(&format!("{family}/conf/default/ignore_routes_with_linkdown"), "1");
     }
     for n in 0..3 {
@@ -56,8 +56,8 @@ async fn start() -> Receiver<Arc<Network>> {
     watch::start(Netlink::open().unwrap(), interfaces, false, Default::default()).await.unwrap()
 }
 
-/// The kernel overlooks a missing carrier when it adds an IPv4 route through an IPv6 gateway, and then uses a link that
-/// directors avoid. Links that are `down` therefore get no such route.
+/// Returns the commands for a random change. A link in `down` gets no IPv4 route through an IPv6 gateway, because the
+/// kernel overlooks the missing carrier when it adds such a route, and would use a link that directors avoid.
 fn change(random: &mut StdRng, down: &mut BTreeSet<u8>) -> String {
     let (family, link) = (random.random_range(0..2), random.random_range(0..2));
     let prefix = PREFIXES[family].choose(random).unwrap().0;

@@ -85,7 +85,7 @@ impl FromStr for AccessToken {
     fn from_str(text: &str) -> Result<AccessToken, AccessTokenError> {
         let text = envelope::clean(text);
         let encoded = text.strip_prefix(PREFIX).ok_or(AccessTokenError::Prefix)?;
-        // The name and the addresses appear in logs and messages.
+        // Validate the name and the addresses, because they are printed in logs and messages.
         let is_printable = |token: &AccessToken| {
             check_name(&token.name).is_ok()
                 && token.addresses.len() <= MAX_ADDRESSES

@@ -50,7 +50,8 @@ impl Transitions {
     /// The transitions that must survive a restart. `version` is the version of the stored choices that the result
     /// replaces.
     pub fn choices(&self, version: u64) -> Choices {
-        // A new field must be stored, or be ignored here because a restart may lose it.
+        // List every field, so that adding a field forces a decision here: store it, or ignore it if losing it in a
+        // restart is harmless.
         let Transitions {
             on_backup,
             on_priority,
@@ -141,8 +142,8 @@ impl Group {
         sizes
     }
 
-    /// The tier that receives the new sessions. Without any available backend it is the lowest primary tier, whose
-    /// backends of weight 0 then keep their persistent clients.
+    /// The tier that receives the new sessions. If no backend is available, returns the lowest primary tier, so that
+    /// its backends of weight 0 keep their persistent clients.
     pub fn serving_tier(
         &self,
         healthy: &dyn Fn(BackendId) -> bool,

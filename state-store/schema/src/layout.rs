@@ -2,8 +2,8 @@
 //! time. A *layout* is one version of the binary encoding of such a type.
 //!
 //! The first layout of such a type begins with a string or a list, so its first encoded value is a length. Later
-//! layouts begin with a marker that cannot be a valid length, followed by that field. A value that uses no newer fields
-//! is written in the first layout, which every release of Holdfast can read.
+//! layouts begin with a marker that cannot be a valid length, followed by that string or list. A value that uses no
+//! newer fields is written in the first layout, which every release of Holdfast can read.
 
 use bincode::de::Decoder;
 use bincode::de::read::Reader;

@@ -9,13 +9,14 @@ use crate::config::ValueError;
 /// The limit for a compiled pattern, and for each thread's cache of its states.
 const MAX_BYTES: usize = 256 << 10;
 
-/// Compiles a pattern. The error's message follows the name of the key that holds the pattern.
+/// Compiles a pattern. The error's message is worded to follow the name of the key that holds the pattern.
 pub fn compile(pattern: &str) -> Result<Regex, ValueError> {
     let mut builder = RegexBuilder::new(pattern);
     builder.unicode(false).size_limit(MAX_BYTES).dfa_size_limit(MAX_BYTES);
     builder.build().map_err(|error| match error {
         regex::Error::Syntax(report) => {
-            // The report starts with the pattern and a marker, and its last line has the reason.
+            // Keep only the last line, which has the reason. The earlier lines repeat the pattern and mark the error's
+            // position.
             let reason = report.lines().last().unwrap_or_default().trim_start_matches("error: ");
             ValueError {
                 message: format!("has an invalid regular expression: {reason}"),

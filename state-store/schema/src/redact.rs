@@ -174,7 +174,8 @@ pub fn json_text(source: &str) -> serde_json::Result<String> {
                 start = None;
             }
             (b'\\', _) => (is_plain, _) = (false, bytes.next()),
-            // Every phrase of `secret_start` needs one of these.
+            // Every phrase that `secret_start` looks for matches one of the next three arms, so a string that matches
+            // none of them needs no redaction.
             (b' ' | b'=' | b'@', _) => is_plain = false,
             (b':', _) => is_plain &= u8::is_ascii_digit(&previous),
             (b'f' | b'F', _) => is_plain &= !matches!(previous, b'h' | b'H'),

@@ -80,7 +80,7 @@ pub struct Poll {
 pub enum Position {
     /// All changes up to this log index.
     After(u64),
-    /// The sessions before this slot in the table of the leader of [`Poll::term`].
+    /// The sessions before this slot in the leader's table. The slot is valid only for the leader of [`Poll::term`].
     Slot(u64),
 }
 

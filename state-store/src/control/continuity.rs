@@ -1,5 +1,5 @@
-//! Decides whether the directors' control logs still have one history. Raft assumes so, but a disk can return to a
-//! snapshot. This module does no I/O.
+//! Decides whether the directors' control logs still share one history. Raft assumes that they do, but reverting a disk
+//! to a snapshot can break that assumption. This module does no I/O.
 
 use std::cmp::Ordering;
 
@@ -36,7 +36,8 @@ fn check(own: &LogState, other: &LogState) -> Continuity {
         Ordering::Less => false,
         Ordering::Greater => follows,
         Ordering::Equal if votes_alone(own) && votes_alone(other) => {
-            // An entry that is not applied yet may transfer the vote.
+            // Both directors appear to be the sole voter. Wait until both have applied their whole logs, because a
+            // remaining entry may transfer the vote.
             if own.applied < own.index || other.applied < other.index {
                 return Continuity::Pending;
             }
@@ -64,7 +65,9 @@ pub fn diverge(a: &LogState, b: &LogState) -> bool {
             .rev()
             .zip(behind.requests.iter().rev())
             .any(|(a, b)| a != b),
-        // Terms never decrease within one history.
+        // `ahead` does not list the last request of `behind`. The logs have diverged if that request is recent enough
+        // that it should still be listed. They have also diverged if `behind` has applied its whole log and has the
+        // higher term, because terms never decrease within one history.
         None => {
             ahead.applied - behind.applied < MAX_REQUESTS as u64
                 || behind.applied == behind.index && behind.term > ahead.term

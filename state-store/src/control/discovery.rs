@@ -105,10 +105,11 @@ pub(super) fn check_room(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(
     )
 }
 
-/// Applies results that no leader has committed to a copy of the state.
+/// Returns a copy of the state with uncommitted discovery results applied.
 ///
-/// The new backends get IDs that are derived from their names and lie beyond all allocated IDs. Their sessions therefore
-/// outlast the next committed state, in which the backends have other IDs. The version stays that of the committed state.
+/// The new backends get IDs that are derived from their names and lie beyond all allocated IDs. Their sessions
+/// therefore outlast the next committed state, in which the backends have other IDs. The version stays that of the
+/// committed state.
 pub fn provisional(cluster: &ClusterState, updates: &[SourceUpdate]) -> Option<ClusterState> {
     let mut new = cluster.clone();
     discover(&mut new, (cluster.revision, cluster.discovery.version), updates).ok()?;

@@ -75,7 +75,7 @@ fn new_replica(cluster: &mut ClusterState) -> ReplicaId {
     replica
 }
 
-/// Refuses a join after which a tie-breaker would not be the third of three members.
+/// Refuses a join that would result in a tie-breaker without exactly two directors.
 pub fn check_tie_breaker(cluster: &ClusterState, is_tie_breaker: bool) -> Result<(), Refusal> {
     let (message, hint) = match (&cluster.extensions.tie_breaker, cluster.members.len()) {
         (Some(Member { name, .. }), directors) if is_tie_breaker || directors == 2 => (
@@ -95,8 +95,8 @@ pub fn check_tie_breaker(cluster: &ClusterState, is_tie_breaker: bool) -> Result
             ),
             "`holdfast status` shows which directors delay the format switch".to_owned(),
         ),
-        // A director that is down may hold an unlimited lease on an active backend, or have changes that must still be
-        // merged.
+        // Require both directors to be up. A director that is down may hold an unlimited lease on an active backend, or
+        // have changes that must still be merged.
         _ if is_tie_breaker && cluster.members.values().any(|member| member.down) => (
             "a tie-breaker can join only while both directors are up".to_owned(),
             "start or replace the other director".to_owned(),
@@ -200,7 +200,8 @@ pub(super) fn started(
     member.unclean = start.unclean;
     member.connected = start.connected.to_vec();
     member.down = false;
-    // The other director may have taken over while this one was off.
+    // Stop treating either director as stopped, because the other director may have started and taken over while this
+    // director was off.
     cluster.extensions.stopped.clear();
     cluster.membership_epoch += 1;
     Ok(Some(replica.0))

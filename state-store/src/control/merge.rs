@@ -1,8 +1,8 @@
 //! Merges the states of a pair after a [take-over](super::take_over). This module does no I/O.
 //!
-//! Each change or removal of an *item*, such as a token, gets a *stamp* from a logical clock, and the higher stamp wins.
-//! An item that one director has not changed has a stamp from before the separation, so it never wins. Secrets are not
-//! edited in place, so a revoked one never returns.
+//! Each change or removal of an *item*, such as a token, gets a *stamp* from a logical clock, and the higher stamp
+//! wins. An item that one director has not changed has a stamp from before the separation, so it never wins. Secrets
+//! are not edited in place, so a merge never restores a revoked secret.
 
 use std::collections::BTreeMap;
 
@@ -32,12 +32,13 @@ enum Value {
     Proxy(Option<Proxy>),
     ProxyDrain(Option<ProxyDrain>),
     ProxySecret(Option<Sealed>),
-    /// With the credentials of its ACME account.
+    /// A certificate, with the credentials of its ACME account.
     Certificate(Option<Box<(CertificateContent, Option<Sealed>)>>),
     Service(Option<ServiceChange>),
 }
 
-/// The kinds of item. The names are replicated state, and their order is that of a merge.
+/// The kinds of item. The names are part of the replicated state, and their order determines the order in which items
+/// are merged.
 mod kind {
     pub const AUTHORITY: &str = "CA";
     pub const CERTIFICATE: &str = "certificate";
@@ -79,7 +80,7 @@ fn value(cluster: &ClusterState, kind: &str, name: &str) -> Option<Value> {
         listeners: _,
         groups: _,
         lips: _,
-        // These never change while a director is away.
+        // These fields need no merge, because they never change while a director is away.
         cluster_id: _,
         bucket_key: _,
         shards: _,
@@ -150,7 +151,8 @@ fn subject(command: &ControlCommand) -> Option<(&'static [&'static str], String)
             | Replace { name, .. }
             | Remove { name }
             | Progress { name, step: Issued { .. }, .. } => (&[kind::CERTIFICATE], name),
-            // A failed renewal must not win against the other director's new certificate.
+            // Do not stamp other ACME progress, because a failed renewal could then win the merge against the other
+            // director's new certificate.
             Progress { .. } => return None,
             SetProxySecret { .. } => (&[kind::PROXY_SECRET], &""),
         },
@@ -165,8 +167,8 @@ fn subject(command: &ControlCommand) -> Option<(&'static [&'static str], String)
 /// Stamps the items that an applied command has changed.
 pub(super) fn stamp(cluster: &mut ClusterState, command: &ControlCommand) {
     let subject = subject(command).filter(|_| cluster.is_bare_pair());
-    // `agreed` must not advance before the merge. A returning director is declared up before the merge, so that command
-    // does not count. Its planned change ends after the merge, so `EndPlanned` does.
+    // Advance `agreed` only on an item's change or on `EndPlanned`, because it must not advance before the merge. A
+    // returning director is already declared up before the merge, but its planned change ends only afterwards.
     let is_shared = subject.is_some() || matches!(command, ControlCommand::EndPlanned { .. });
     if let Some((kinds, name)) = subject {
         let stamp = cluster.extensions.merging.clock + 1;
@@ -261,7 +263,8 @@ pub fn merge(
     cluster.extensions.merging.revision = cluster.revision;
 }
 
-/// Puts the other director's configuration in force, without counting a revision. Returns false if it is not valid here.
+/// Puts the other director's configuration in force, without creating a revision. Returns false if it is not valid
+/// here.
 pub fn adopt(cluster: &mut ClusterState, spec: &ClusterSpec) -> bool {
     let revision = cluster.revision;
     let is_adopted = validate::check_as_leader(cluster, spec).is_ok()

@@ -287,7 +287,8 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
             cluster.ca_certificate.clone_from(certificate);
             cluster.ca_key.clone_from(key);
             cluster.tokens.clear();
-            // Clients verify directors by the old CA, whose key may have leaked.
+            // Revoke the admin API's tokens, because each token makes its client trust the old CA, whose key may have
+            // leaked.
             cluster.access.clear();
             Ok(None)
         }

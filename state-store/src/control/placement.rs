@@ -11,7 +11,8 @@ pub(super) fn apply(cluster: &mut ClusterState, command: &PlacementCommand) -> C
                 return refuse(RefusalCode::Precondition, "the placement has changed", "");
             }
             cluster.placement.replicas.clone_from(replicas);
-            // The witnesses follow from the placement, and all directors must agree on them within an epoch.
+            // Start a new epoch, because the placement determines the witnesses, and all directors must agree on the
+            // witnesses within an epoch.
             cluster.membership_epoch += 1;
         }
         PlacementCommand::SetDomain { director, domain } => {

@@ -159,7 +159,8 @@ impl Survey<'_> {
                 "start its daemon, or name it with --lost if it is permanently lost",
             );
         }
-        // A tie-breaker accepts no commands.
+        // Compare only the directors' logs. The operator cannot run the recovery on a tie-breaker, because it accepts
+        // no commands.
         let directors = self.others.iter().filter(|(id, _)| self.cluster.members.contains_key(id));
         let newest = directors.max_by_key(|(_, s)| s.log);
         if let Some((id, newest)) = newest.filter(|(_, s)| s.log > self.local_report.log) {
@@ -282,7 +283,7 @@ pub fn remove_all_members(record: &mut ControlRecord) -> Vec<String> {
     cluster.planned.clear();
     cluster.tokens.clear();
     cluster.proxies.tokens.clear();
-    // Tokens may have been revoked after the backup was made.
+    // Drop the admin API's tokens, because some may have been revoked after the backup was made.
     cluster.access.clear();
     cluster.requests.clear();
     cluster.control.seats.clear();

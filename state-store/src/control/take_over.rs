@@ -71,7 +71,7 @@ pub fn take_over(record: &mut ControlRecord, me: DirectorId) -> Result<DirectorI
     let (cluster, is_second) = (&mut record.cluster, me > other);
     let used =
         record.shards.iter().map(|shard| shard.generation).chain([cluster.control.generation]);
-    // The directors use different offsets, so that two take-overs never tie.
+    // Each director uses a different offset, so that they never choose the same generation if both take over.
     let generation =
         (used.max().unwrap_or(0) / STRIDE + 2) * STRIDE + u32::from(is_second) * STRIDE / 2;
     (cluster.control.generation, cluster.control.first) = (generation, cluster.control.replica(me));
@@ -79,7 +79,7 @@ pub fn take_over(record: &mut ControlRecord, me: DirectorId) -> Result<DirectorI
     record.shards.fill(ShardGeneration { generation, first_voter });
     cluster.members.values_mut().for_each(|member| member.down = member.id != me);
     cluster.membership_epoch += 1;
-    // The two directors continue in different ranges of IDs.
+    // The second director skips twice as many IDs, so that the two allocate from different ranges if both take over.
     (0..=u8::from(is_second)).for_each(|_| skip_ids(&mut cluster.next));
     let operation = format!("take-over by {}", members::name(cluster, me));
     record_forced(record, &operation, "the other director was down");

@@ -36,7 +36,8 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
                 break;
             }
             check_connected(cluster.format, spec, &member.name, &member.connected, &mut invalid);
-            // A director that has lost an interface must not prevent unrelated changes.
+            // Ignore the problems that the running configuration already has, so that a director that has lost an
+            // interface does not block unrelated changes.
             if invalid.len() > before && lan::applies(cluster.format, &member.connected) {
                 let mut known = Vec::new();
                 for running in [&cluster.spec, &services::checks::running(cluster)] {

@@ -29,7 +29,8 @@ pub struct Revision {
     pub spec: ClusterSpec,
 }
 
-/// Whether two descriptions belong to the same revision. One director may have missed its confirmation.
+/// Whether two descriptions belong to the same revision. The confirmation is not compared, because one director may
+/// have missed it.
 fn is_same(a: &RevisionInfo, b: &RevisionInfo) -> bool {
     (a.revision, &a.author, &a.message) == (b.revision, &b.author, &b.message)
 }
@@ -37,7 +38,8 @@ fn is_same(a: &RevisionInfo, b: &RevisionInfo) -> bool {
 /// The revisions of `old` that the history of a later generation lacks, oldest first.
 pub fn superseded(old: &History, new: &History) -> Vec<Superseded> {
     let is_lost = |info: &&RevisionInfo| {
-        // Older revisions may have been discarded from the new history.
+        // A revision older than the whole new history does not count as lost, because that history may have discarded
+        // it.
         new.infos().next_back().is_some_and(|oldest| info.revision >= oldest.revision)
             && !new.infos().any(|kept| is_same(kept, info))
     };
@@ -92,7 +94,8 @@ fn append(cluster: &mut ClusterState, history: &mut History, mut lost: Vec<&Revi
     for (index, Revision { info, spec }) in lost.iter().enumerate() {
         let message =
             format!("{} {}", if index < adopted { "merged" } else { "superseded" }, origin(info));
-        // The revision numbers in a rollback's cause do not refer to this history.
+        // Record every revision as a plain change, because a rollback's cause would refer to revision numbers of the
+        // other director's history.
         push(
             RevisionInfo { cause: Cause::Change, message, confirm_within_ms: None, ..info.clone() },
             spec,

@@ -1,8 +1,8 @@
 //! Finds the broken links between members, and the paths around them. This module does no I/O.
 //!
-//! A link is *broken* if datagrams are lost in either direction, because QUIC needs both. Its ends exchange probes until
-//! it works again. Heartbeats list their sender's broken links. They also pass through relays, so each member learns of
-//! all links within its part of the cluster.
+//! A link is *broken* if datagrams are lost in either direction, because QUIC needs both. The two members exchange
+//! probes until the link works again. Each heartbeat lists its sender's broken links. Heartbeats also pass through
+//! relays, so each member learns of all links within its part of the cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -37,7 +37,8 @@ impl Links {
         self.0 = peers.map(|id| (id, self.0.remove(&id).unwrap_or_default())).collect();
     }
 
-    /// Records a datagram that has arrived without a relay. `receives_nothing` is the content of a probe.
+    /// Records a datagram that has arrived without a relay. `receives_nothing` is true for a probe in which the peer
+    /// reports that nothing arrives from this member.
     pub fn on_datagram(&mut self, from: DirectorId, receives_nothing: bool, now_ms: u64) {
         if let Some(link) = self.0.get_mut(&from) {
             link.received_ms = Some(now_ms);
@@ -45,7 +46,7 @@ impl Links {
         }
     }
 
-    /// Records the list in a heartbeat.
+    /// Records the broken links that a peer lists in its heartbeat.
     pub fn on_report(&mut self, from: DirectorId, broken: Broken, now_ms: u64) {
         if let Some(link) = self.0.get_mut(&from) {
             link.report = Some((now_ms, broken));
@@ -91,7 +92,8 @@ impl Links {
         let others = self.0.keys().filter_map(|id| Some((*id, self.report(*id, now_ms)?)));
         let reports: BTreeMap<_, _> = others.chain([(me, &own)]).collect();
         let pairs = reports.keys().flat_map(|from| reports.keys().map(move |to| (*from, *to)));
-        // Both ends must agree, because a member that has just started or died is in only some reports.
+        // Require both ends to report the link as broken, because the reports disagree for a while after a member
+        // starts or dies.
         let fails = |(from, to): &(DirectorId, DirectorId)| {
             reports[to].get(from) == Some(&true) && reports[from].contains_key(to)
         };

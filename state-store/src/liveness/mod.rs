@@ -201,8 +201,8 @@ impl Liveness {
     ) -> bool {
         self.advance(now_ms);
         let Some(member) = self.members.get_mut(&from) else { return false };
-        // A boot count above the recorded one may come from a clone of the member. It expires when its heartbeats stop,
-        // so that the original's heartbeats are accepted again.
+        // Forget a boot count above the recorded count once its heartbeats stop. It may have come from a clone of the
+        // member, and would otherwise keep the original's heartbeats from being accepted.
         let is_valid = |last: &&LastHeartbeat| {
             last.incarnation <= member.incarnation
                 || now_ms < last.at_ms + self.timing.down_after_ms

@@ -85,8 +85,9 @@ pub fn plan(
         return Some(step);
     }
     let mut changes = changes(&members, conf, voters);
-    // An old replica stays until its successors have the log. A voter first becomes a learner, so that the other voters
-    // know of that change before the replica discards its log and stops voting.
+    // Remove a replica that is no longer placed only after the live placed replicas have caught up. Remove only
+    // learners: a voter is demoted first, so that the other voters know of the demotion before it discards its log and
+    // stops voting.
     if changes.is_empty() && members.iter().all(|m| !m.placed || !m.live || caught_up(m.replica)) {
         let old = members.iter().filter(|m| !m.placed && conf.learners.contains(&m.replica));
         changes.extend(old.map(|m| (m.replica, Role::Removed)));

@@ -27,7 +27,8 @@ const DIRECT_BYTES_PER_S: u64 = 16 << 20;
 /// The amount that `hf-peers` handles itself at once, in bytes.
 const DIRECT_BURST_BYTES: u64 = 64 << 10;
 
-/// The maximum total size of a connection's messages that wait for the handler. A larger message waits alone.
+/// The maximum total size of a connection's messages that wait for the handler. A message above this size is queued
+/// only when no other message waits.
 const BACKLOG_BYTES: usize = 4 << 20;
 
 /// The number of bytes that are added to each message's length, so that both limits also apply to empty messages.

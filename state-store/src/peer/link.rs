@@ -276,7 +276,8 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
                 {
                     shared.report_removal(successor);
                 }
-                // After a quick move to another address, the peer needs a moment to notice that the old run has ended.
+                // Report a duplicate identity only if the refusals last for `STABLE_AFTER`. If this director has just
+                // restarted at another address, the peer needs a moment to notice that the old process has ended.
                 if failure.reason != HandshakeFailure::Duplicate
                     || link.class != TrafficClass::Control
                 {
@@ -324,7 +325,7 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
 /// at once. A new attempt is faster than waiting for the current one: our first packets may have been lost while the
 /// peer was down, and QUIC retransmits them only at growing intervals.
 ///
-/// An attempt to which the peer has responded always continues. Its hello makes the peer dial again, so two distant
+/// An attempt is never abandoned once the peer has responded. Our hello makes the peer dial again, so two distant
 /// directors would otherwise interrupt each other for ever.
 async fn attempt(
     shared: &Shared,

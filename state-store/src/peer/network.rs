@@ -53,7 +53,7 @@ pub(super) struct Shared {
     /// The other members, with their pinned keys and the tasks that send to them.
     pub(super) peers: RwLock<HashMap<DirectorId, Arc<Peer>>>,
     pub(super) registry: Registry,
-    /// The socket, which only the endpoint keeps open.
+    /// The socket. The reference is weak, so that the socket closes with the endpoint.
     pub(super) relay: Weak<Relay>,
     pub(super) liveness: Mutex<Liveness>,
     pub(super) incarnation: AtomicU64,
@@ -203,7 +203,8 @@ impl Network {
             let _ = state.set_recv_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
             let _ = state.set_send_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
         }
-        // These options override the kernel's cap. They need CAP_NET_ADMIN, which a tie-breaker lacks.
+        // Also try to override the kernel's cap. Errors are ignored, because these options need CAP_NET_ADMIN, which a
+        // tie-breaker lacks.
         let _ = setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES);
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SOCKET_BUFFER_BYTES);
         let (stopping, mut stop) = watch::channel(false);
@@ -330,8 +331,8 @@ impl Network {
         add(&shared.metrics.revoked, removed + changed);
     }
 
-    /// Dials a member at this address until an attempt fails. Its new address cannot be committed while no majority
-    /// is connected.
+    /// Dials a member at this address until an attempt fails. This reaches a member that has moved while no majority is
+    /// connected to commit its new address.
     pub fn suggest_address(&self, director: DirectorId, address: SocketAddr) {
         if let Ok(peer) = self.shared.peer(director) {
             peer.suggest(address);

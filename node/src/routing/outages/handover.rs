@@ -12,7 +12,7 @@ const LOSSES: u32 = 10;
 /// The number of unanswered probes after which the handover begins without evidence for an address.
 const FIRST_ATTEMPTS: u32 = 3;
 
-/// The progress of moving a director's traffic. Each text names an address and a router.
+/// The progress of moving a director's traffic to the others. Each `String` names an address and a router.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Handover {
     /// The routes must stay as they are, because it is not yet known which probes are answered.
@@ -24,7 +24,7 @@ pub enum Handover {
     /// Every address whose probes are answered has reached another director.
     #[default]
     Complete,
-    /// An address that reached this director now reaches none.
+    /// The probes for an address used to reach this director, and now reach no director.
     Lost(String),
 }
 
@@ -68,19 +68,21 @@ impl Evidence {
         Evidence { seen: vec![Seen::Nowhere; probes.len()], probes, vips, me, rounds: 0 }
     }
 
-    /// For each router, a probe that has reached another director. A loss counts only if this control, or a later probe, is answered.
+    /// Picks a *control* for each router: a probe that has reached another director before. A lost probe counts only if
+    /// the control, or a later probe through that router, is answered in the same round.
     fn controls(&self) -> BTreeMap<&Router, usize> {
         let moved = (0..self.seen.len()).filter(|index| self.seen[*index] == Seen::Elsewhere);
         moved.map(|index| (&self.probes[index].router, index)).collect()
     }
 
-    /// The indexes of the next round's probes. The controls come last, where a rate limit drops them first.
+    /// The indexes of the next round's probes. The controls come last, so that a rate limit drops them before any other
+    /// probe.
     pub fn due(&self) -> Vec<usize> {
         let is_due = |index: &usize| self.seen[*index] != Seen::Elsewhere;
         (0..self.seen.len()).filter(is_due).chain(self.controls().into_values()).collect()
     }
 
-    /// Records the responder of each answered probe. `routers` are those that still work.
+    /// Records the responder of each answered probe. `routers` lists the routers that still work.
     pub fn record(&mut self, answered: &BTreeMap<usize, u16>, routers: &[Router]) -> Handover {
         let controls = self.controls();
         let next = |(index, (probe, seen)): (usize, (&Probe, &Seen))| match (
@@ -92,8 +94,8 @@ impl Evidence {
             (_, Some(responder)) if *responder == self.me => Seen::Here(0),
             (_, Some(_)) => Seen::Elsewhere,
             (Seen::Here(losses), None) => {
-                // A later answered probe through the same router also serves as a control. If no other director has
-                // routes, only the probes for this director's remaining addresses are answered.
+                // Also accept a later answered probe through the same router as a control. If no other director has
+                // routes, there is no regular control, because only probes that reach this director are answered.
                 let mut later =
                     answered.range(index..).map(|(later, _)| &self.probes[*later].router);
                 let control = controls.get(&probe.router).is_some_and(|c| answered.contains_key(c))
@@ -130,7 +132,8 @@ mod tests {
     use super::super::delivery::tests::targets;
     use super::*;
 
-    /// Runs rounds on director 1. Each has the responders for a VIP and two LIPs, where 9 stands for a lost probe.
+    /// Runs rounds on director 1. Each round lists the directors that answer the probes for a VIP and two LIPs, where 9
+    /// stands for a lost probe.
     fn run(rounds: &[([u16; 3], u32)]) -> Handover {
         let t = targets();
         let (mut evidence, mut state) =

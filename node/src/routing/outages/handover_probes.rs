@@ -41,7 +41,7 @@ fn probe(node: &Node, sender: &watch::Sender<Handover>) -> io::Result<()> {
         let network = node.network.borrow().clone();
         let routers = prober.routers(&network, node.spec.announce.as_ref())?;
         let addresses = (cluster.vips(), Vec::from_iter(cluster.lips.keys().copied()));
-        // The probes for a removed address would be lost.
+        // Start over when the addresses change, because the probes for a removed address would count as lost.
         probed.take_if(|(earlier, ..)| *earlier != addresses);
         let (_, evidence, token) = probed.get_or_insert_with(|| {
             let evidence = Evidence::new(me.0 as u16, &routers, &addresses.0, &addresses.1);

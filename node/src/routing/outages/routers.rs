@@ -233,7 +233,7 @@ mod tests {
         report_with_policy(&[], loses)
     }
 
-    /// The same if the VIPs are withheld from some routers.
+    /// Like `report`, but the VIPs are not announced to the routers in `excluded`.
     fn report_with_policy(excluded: &[u8], loses: impl Fn(String, u8) -> bool) -> Report {
         let mut targets = Targets { standby: vec![[198, 51, 100, 9].into()], ..targets() };
         targets.routers.push(router(6, "192.0.2.2", "192.0.2.3"));

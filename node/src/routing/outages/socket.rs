@@ -27,7 +27,7 @@ const PROBES_PER_BURST: usize = 25;
 
 const BURST_PAUSE: Duration = Duration::from_millis(20);
 
-/// The maximum number of frames that are read at once, which exceeds the capacity of the receive buffer.
+/// The maximum number of frames that are read at once. This is more than the receive buffer can hold.
 const MAX_FRAMES: usize = 2_048;
 
 /// The maximum number of routers that are probed in each address family.
@@ -140,7 +140,7 @@ impl Prober {
             }
             let router = || {
                 let (name, link) = network.links.iter().find(|(_, link)| link.index == *index)?;
-                // An unnumbered interface uses an address of the loopback interface.
+                // Consider the loopback interface's addresses too, because an unnumbered interface has none of its own.
                 let own = addresses.iter().filter(|(on, own)| {
                     (on == name || on == "lo") && own.is_ipv6() == v6 && !own.is_loopback()
                 });

@@ -39,7 +39,7 @@ pub fn merge(reports: &[(&str, &Report)]) -> Syns {
     merged
 }
 
-/// The flooded listeners' defences, by name.
+/// The defence of each flooded listener, by the listener's name.
 pub fn flooded(cluster: &ClusterState, syns: &Syns) -> BTreeMap<String, SynDefence> {
     let each = cluster.listeners.iter().filter_map(|(name, l)| Some((name, syns.get(&l.id)?)));
     each.filter_map(|(name, syns)| syns.flood_rate.map(|_| (name.clone(), syns.defence))).collect()

@@ -8,8 +8,11 @@
 //!
 //! In the forwarding mode `dnat`, a backend's answer may pass through any director. Each director therefore publishes
 //! its suspects, and the other directors report when they last forwarded an answer for each suspect. A recent answer
-//! *refutes* the suspect, which is then forgotten. With full NAT, a router may prefer a nearer director to a LIP's owner.
-//! But the backend may also reject only this director's LIPs, so a refutation then also requires a completed handshake.
+//! *refutes* the suspect, which is then forgotten.
+//!
+//! With full NAT, answers can bypass this director too, because a router may prefer a nearer director to the LIP's
+//! owner. In that mode a refutation also requires a completed handshake, because the backend may answer other directors
+//! and reject only this director's LIPs.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -56,8 +59,9 @@ pub struct Rule {
     /// The number of rounds to wait before the pair is reported, so that the health check can detect a dead backend
     /// first.
     pub grace_rounds: u32,
-    /// Whether resets do not count as answers. The check of a Kubernetes node passes although its pods refuse all clients.
-    /// With SYN cookies, clients connect although the backend refuses them.
+    /// Whether to treat a reset as no answer. This exposes refusals that would otherwise be hidden: a Kubernetes node
+    /// passes its check even if its pods refuse all clients, and with SYN cookies clients connect even if the backend
+    /// refuses them.
     pub ignores_resets: bool,
 }
 

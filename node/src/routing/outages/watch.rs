@@ -271,7 +271,8 @@ impl Watch {
         let (Ok(bird), Some(announce)) = (&*bird, &context.node.spec.announce) else {
             return report.findings.extend(self.sessions.findings());
         };
-        // A VIP that is limited to some peers depends on their sessions.
+        // If a VIP is announced to only some BGP peers, a session with any other peer does not help. Require that BIRD
+        // exports that VIP's route.
         let has_session = |vip| {
             bird.routes.contains_key(&vip)
                 || !(1..announce.peers.len()).contains(&announce.excluded_peers(vip))
@@ -298,7 +299,8 @@ impl Watch {
         self.paths.describe(&network, bird, announce, report);
     }
 
-    /// Returns the listeners that are flooded or have used a defence, and looks for failures after their cookies.
+    /// Returns the listeners that are flooded or have used a defence. Also looks for connections that fail after a SYN
+    /// cookie was sent.
     fn check_syns(
         &mut self,
         forwarder: &Forwarder,
@@ -366,7 +368,7 @@ impl Watch {
             let applies = context.serving
                 && listener.transport() == Protocol::Tcp
                 && !listener.mode.is_direct()
-                // With the stateless defence, a session opens only after the backend has answered.
+                // Skip the stateless defence, because it opens a session only after the backend has answered.
                 && defence != Some(SynDefence::Stateless)
                 && !healthy.contains(&Some(false))
                 && (!shared || stable && !context.mixed_releases);

@@ -12,7 +12,7 @@ use crate::cluster::confirmation::timer::record_interval_ms;
 use crate::os::clock::{TICK, mono_ms};
 use crate::traffic::forward::ForwarderCell;
 
-/// A follower stores the remaining times only once they are overdue by this long. The leader normally stores them
+/// A follower stores the remaining times only if the update is overdue by this long. The leader normally stores them
 /// first, but can be late after its own restart.
 const FOLLOWER_DELAY_MS: u64 = 2_000;
 
@@ -20,7 +20,7 @@ fn running(tables: &ForwardingTables) -> impl Iterator<Item = (Drain, u64)> {
     tables.drain_deadlines().filter(|(drain, _)| drain.remaining_ms > 0)
 }
 
-/// The time of the next record. The last record of a drain is due at its deadline.
+/// When the remaining times must next be stored. A drain's last update is due at its deadline.
 fn due_ms(tables: &ForwardingTables) -> Option<u64> {
     let due = |(drain, at_ms): (Drain, u64)| {
         let next_ms = drain.remaining_ms.saturating_sub(record_interval_ms(drain.duration_ms));

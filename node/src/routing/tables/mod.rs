@@ -149,7 +149,7 @@ pub async fn run(
             });
             if !built.as_ref().is_some_and(|(c, _)| Arc::ptr_eq(c, &cluster)) {
                 let backends = cluster.groups.values().flat_map(|group| group.backends.values());
-                // No BGP session watches the gateway of a LAN, so it is probed like a backend.
+                // In LAN mode, probe the gateways like backends, because no BGP session monitors them.
                 let gateways = inputs.network.hops.gateways.keys().filter(|_| lan.is_some());
                 let backends = backends.map(|backend| backend.spec.address.ip());
                 demand.set_backends(backends.chain(gateways.map(|(_, ip)| *ip)).collect());

@@ -133,7 +133,7 @@ impl Leader {
         self.core.process(tables, now_ms * 1_000_000, &mut frames, &mut verdicts);
         match verdicts[0] {
             Verdict::Drop(reason) => Err(reason),
-            // This is the last byte of the destination address.
+            // Byte 33 is the last byte of the destination address, which identifies the backend.
             Verdict::Transmit => Ok(usize::from(frames[0].packet()[33]) - 1),
             Verdict::Parked => panic!("the datagram waits for other directors"),
         }
@@ -189,7 +189,8 @@ fn check_scheduler(
     (scheduler, port): (&str, u8),
 ) -> Result<(), String> {
     let weights = model.weights();
-    // Each backend's flows, and their expected value and variance if each choice were drawn by weight.
+    // For each backend: its number of flows, and that number's expected value and variance under weighted random
+    // choice.
     let mut shares = vec![(0.0, 0.0, 0.0); weights.len()];
     let mut has_skipped = false;
     for _ in 0..leader.flows {

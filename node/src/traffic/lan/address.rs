@@ -38,7 +38,7 @@ pub struct Address {
     unanswered: u8,
     probe_ms: u64,
     announced: usize,
-    /// Whether the hosts send to another MAC address until the next announcement.
+    /// Whether the next announcement is urgent, because hosts send to another MAC address until they receive it.
     urgent: bool,
     /// Whether a director has held the address since the last reset.
     was_in_use: bool,
@@ -106,7 +106,8 @@ impl Address {
         self.restart_announcements();
     }
 
-    /// Handles an announcement by a director that counts as dead. One of its two links may still work.
+    /// Handles an announcement by a director that counts as dead. That director can still announce if only one of its
+    /// two links has failed.
     pub fn on_silent_rival(&mut self) {
         if self.held && self.corrections > 0 {
             self.corrections -= 1;

@@ -207,7 +207,8 @@ pub enum Form {
 pub fn announcement(own: Mac, address: IpAddr, form: Form, is_router: bool) -> Vec<u8> {
     match (address, form) {
         (IpAddr::V4(ip), Form::Request) => arp(BROADCAST, ARP_REQUEST, (own, ip), ([0; 6], ip)),
-        // Linux exempts a gratuitous reply from `locktime` only if its two MAC addresses are equal.
+        // Use `own` as the target MAC address too, because Linux exempts a gratuitous reply from `locktime` only if the
+        // sender and target MAC addresses are equal.
         (IpAddr::V4(ip), Form::Reply) => arp(BROADCAST, ARP_REPLY, (own, ip), (own, ip)),
         (IpAddr::V6(_), _) => {
             reply(own, address, is_router, &Message { mac: own, sender: None, target: None })

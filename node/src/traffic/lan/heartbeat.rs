@@ -81,8 +81,8 @@ pub struct Heartbeat {
     pub pages: u16,
     /// The page's entries.
     pub entries: Vec<(IpAddr, Entry)>,
-    /// The sender's peer address, so that directors find each other after all their addresses have changed. It follows
-    /// the tag and has a tag of its own, because release 0.3.0 ignores that part of a frame.
+    /// The sender's peer address, so that directors find each other after all their addresses have changed. The address
+    /// is placed after the authentication tag, where release 0.3.0 ignores it, and has a tag of its own.
     pub peer_address: Option<SocketAddr>,
 }
 

@@ -29,7 +29,8 @@ pub struct Kernel {
     members: Vec<Socket>,
     /// The routed addresses, each with the source address of its route.
     routes: BTreeMap<IpAddr, Option<IpAddr>>,
-    /// The interfaces whose reverse-path filter must not be strict, except those on which it cannot be changed.
+    /// The interfaces whose reverse-path filter must not be strict. An interface is left out if its filter cannot be
+    /// changed.
     filtered: Vec<String>,
     reconcile_ms: u64,
 }
@@ -39,7 +40,7 @@ pub struct Kernel {
 fn loosen_filter(interface: &str) -> io::Result<()> {
     let path = |name: &str| format!("/proc/sys/net/ipv4/conf/{name}/rp_filter");
     let read = |name| std::fs::read_to_string(path(name)).unwrap_or_default();
-    // The kernel uses the larger of the two values.
+    // The kernel uses the larger of the settings for `all` and for the interface. 1 is strict, and 2 is loose.
     if read("all").max(read(interface)).trim() == "1" && std::fs::exists(path(interface))? {
         std::fs::write(path(interface), "2")?;
         tracing::info!(interface, "changed the reverse-path filter from strict to loose");
@@ -105,7 +106,7 @@ impl Kernel {
         if let (Err(NetlinkError::NoInterface(_)), Some(first)) =
             (netlink.link(KERNEL_END).await, settings.interfaces.first())
         {
-            // The next step reports a failure.
+            // Ignore an error here, because `set_local_routes` then fails too and is logged.
             let _ = netlink.create_local_link(&first.name).await;
         }
         if let Err(error) = netlink.set_local_routes(&self.routes, &wanted).await {

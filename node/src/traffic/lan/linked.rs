@@ -8,7 +8,7 @@ use holdfast_schema::cluster::DirectorId;
 /// partition, the two directors use this time to register and replicate the sessions that only one of them has.
 const LINKED_MS: u64 = 2_000;
 
-/// The time since which the store has reached each director.
+/// For each director, the time since which it has been reachable by the store.
 #[derive(Debug, Default)]
 pub struct Linked(BTreeMap<DirectorId, u64>);
 

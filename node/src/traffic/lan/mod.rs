@@ -56,8 +56,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The interface on which an address is answered: the one in whose subnet it lies, or the first for a VIP with
-    /// `outside-subnet`.
+    /// The interface that answers for an address, which is the interface whose subnet contains it. A VIP with
+    /// `outside-subnet` uses the first interface.
     pub fn interface_of(&self, address: IpAddr) -> Option<&Interface> {
         let on_link =
             self.interfaces.iter().find(|interface| interface.source_for(address).is_some());
@@ -156,8 +156,8 @@ impl Lan {
         at_ms != 0 && mono_ms() < at_ms + RECOVERY_MS
     }
 
-    /// The position of the current *second link*. All interfaces but the first take turns, so that the rate of link
-    /// checks does not grow with their number.
+    /// The index of the *second link*: the interface that is currently checked besides the first. All interfaces but
+    /// the first take turns, so that the rate of link checks does not grow with their number.
     pub fn checked_link(&self) -> usize {
         self.checked_link.load(Ordering::Relaxed)
     }

@@ -20,8 +20,8 @@ const OVERDUE_MS: u64 = 150;
 /// After this silence a director is dead.
 pub const DEAD_MS: u64 = 350;
 
-/// The time for which a silent director is still listed as received. A director that can only send is declared dead
-/// after this time and [`DEAD_MS`].
+/// How long this director still reports that it receives a director that has gone silent. A director that can send but
+/// not receive is declared dead after this time plus [`DEAD_MS`].
 const LISTED_MS: u64 = 400;
 
 /// The silence after which a director's last stamp may be forgotten. If the director had died, the store would have
@@ -126,8 +126,8 @@ impl Peers {
     }
 
     /// Forgets a silent director's last stamp, so that its next heartbeat is accepted. Call this for a director that
-    /// the store still reaches. The stamp then came from a clone, or from before the director was reverted to a
-    /// snapshot.
+    /// the store still reaches. That director is running, so the stored stamp must be from a clone, or from before the
+    /// director was reverted to a snapshot.
     pub fn forget_stamp_if_silent(&mut self, id: DirectorId, now_ms: u64) {
         if let Some(peer) =
             self.all.get_mut(&id).filter(|p| now_ms >= p.received_ms + STAMP_MS + self.slack_ms)

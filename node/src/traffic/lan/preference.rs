@@ -1,8 +1,9 @@
 //! Adjusts this director's offers, so that address groups stay together and return to their preferred holder. This
 //! module does no I/O.
 //!
-//! All directors rank the members in the same order for each group, and add their rank to their offers. The assignment
-//! of holders is unchanged, so directors of a release without preferences reach the same result.
+//! All directors rank the members in the same order for each group, and add their rank to their offers. Preferences
+//! affect only the offers and not the algorithm that assigns holders, so directors of a release without preferences
+//! reach the same result.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, MAX_LAN_DIRECTORS};
 use holdfast_schema::config::AddressGroup;

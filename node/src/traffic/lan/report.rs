@@ -43,7 +43,7 @@ pub fn unsettled(lan: &Lan) -> Vec<String> {
     };
     let view = lan.view();
     if view.is_detached() {
-        // This director does not know which addresses the others hold.
+        // Report nothing, because a detached director does not know which addresses the others hold.
         return Vec::new();
     }
     let moving = view.addresses.iter().filter(|(_, view)| view.moving && view.holder.is_some());
@@ -103,7 +103,7 @@ pub fn unknown_holders(cluster: &ClusterState) -> Option<String> {
     })
 }
 
-/// Those of the addresses that no data interface has in its subnet.
+/// Returns the addresses that are outside the subnets of all data interfaces.
 pub fn off_link(settings: &Settings, addresses: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
     addresses.filter(|address| settings.interface_of(*address).is_none()).collect()
 }

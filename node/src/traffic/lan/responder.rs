@@ -46,7 +46,8 @@ const STALE_MS: u64 = 250;
 const RESOLUTION_MS: u64 = 100;
 const RESOLUTION_POLL_MS: u64 = 2;
 
-/// The time after the first step in which a silent LAN is not an outage, because no reply has arrived yet.
+/// For this long after the first step, a silent LAN does not count as an outage, because the first reply may not have
+/// arrived yet.
 const FIRST_REPLY_MS: u64 = 1_000;
 
 /// The maximum number of waiting answers. Further requests are answered at once.
@@ -117,7 +118,7 @@ struct Responder<'n> {
     offered: (u64, Option<Arc<DesiredRoutes>>),
     /// The requests to answer, each with the time at which its answer stops waiting.
     requests: Vec<(Message, u64)>,
-    /// The host that was last received on each interface.
+    /// For each interface, the host from which a frame last arrived.
     last_hosts: [Option<IpAddr>; INTERFACES],
     link_checks: [usize; INTERFACES],
     first_step_ms: Option<u64>,
@@ -133,7 +134,8 @@ pub fn run(lan: &Lan, page: &'static SharedPage, forwarder: &ForwarderCell, sock
         page,
         sockets,
         machine: Machine::default(),
-        // Without a writable disk, successive daemons have the same boot count. Their terms must still increase.
+        // Derive the first term from the wall clock, so that terms increase across restarts even if the boot count
+        // cannot be written to disk.
         first_term: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
         offered: (0, None),
         requests: Vec::new(),
@@ -312,7 +314,8 @@ impl Responder<'_> {
             }
             Output::CheckLink { urgent } => self.check_link(settings, 0, urgent),
             Output::CheckSecondLink { urgent } => {
-                // An interface keeps its turn until it has replied.
+                // Move on to the next interface only if the last check was answered. Otherwise `urgent` is set, and the
+                // same interface is checked again.
                 let turns = (self.lan.checked_link() + usize::from(!urgent)..INTERFACES)
                     .chain(1..INTERFACES);
                 let mut turns = turns.filter(|index| {

@@ -1,6 +1,6 @@
-//! Detects a second data interface that has a carrier but carries nothing, or carries frames in one direction only.
-//! Heartbeats use the first interface, so only replies to ARP requests or solicitations test the second. This module does
-//! no I/O.
+//! Detects a second data interface that has a carrier but passes no frames, or passes frames in one direction only.
+//! Heartbeats use the first interface, so only replies to ARP requests or solicitations test the second. This module
+//! does no I/O.
 
 /// The interval between two checks while they are answered.
 const CHECK_MS: u64 = 200;

@@ -91,8 +91,8 @@ fn settings(
     Some(Settings { config, key, interfaces, neighbours })
 }
 
-/// Reads the data interfaces. A required one that has disappeared keeps its last state, and an unusable extra one is
-/// omitted.
+/// Reads the data interfaces. A required interface that has disappeared keeps its last state. An extra interface is
+/// omitted if it is unusable.
 fn read_interfaces(
     spec: &NodeSpec,
     network: &Network,

@@ -77,7 +77,8 @@ impl View {
         matches!(self.attachment, Attachment::NoCarrier | Attachment::Silent)
     }
 
-    /// Whether a holder or the set of live directors has changed. Denials are then not authoritative for a while.
+    /// Whether a holder or the set of live directors has changed. Such a change moves sessions between directors, so
+    /// "no such session" answers are not authoritative for a while.
     pub fn moves_sessions_since(&self, old: &View) -> bool {
         let holders = |view: &View| view.addresses.values().map(|a| a.holder).collect::<Vec<_>>();
         holders(self) != holders(old) || self.alive != old.alive

@@ -44,7 +44,7 @@ impl Load {
         Load { forwarder, exchange: Mutex::default(), shares: Mutex::default() }
     }
 
-    /// Whether this director has started, and its counts are still too low.
+    /// Whether this director has just started and still lacks other directors' counts, so that its totals are too low.
     pub fn is_copying(&self) -> bool {
         self.shares.lock().is_copying()
     }

@@ -1,8 +1,8 @@
 //! Divides the counting of sessions among directors that do not store every shard. This module does no I/O.
 //!
-//! A director's *share* consists of the sessions that it owns, so neither the replication of a session nor the move of a
-//! replica changes a count. The sessions of an owner that is down or removed belong to the share of their shard's first
-//! replica that stores the shard.
+//! A director's *share* consists of the sessions that it owns, so neither the replication of a session nor the move of
+//! a replica changes a count. If a session's owner is down or removed, the session is counted by the first of its
+//! shard's replicas that currently stores the shard.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,7 +14,8 @@ use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use serde::{Deserialize, Serialize};
 
-/// An unchanged report is repeated after this time, which is shorter than the second between two idle turns.
+/// An unchanged report is repeated after this time. It is just under a second, because an idle exchange takes one turn
+/// per second.
 const REPEAT_MS: u64 = 900;
 /// A director counts as silent after this time without a report.
 const SILENT_MS: u64 = 3_000;
@@ -22,13 +23,14 @@ const SILENT_MS: u64 = 3_000;
 const COPY_MS: u64 = 10_000;
 /// The number of session records that one turn recounts.
 const RECOUNT_BUDGET: u32 = 1 << 18;
-/// The second pass corrects the sessions that another thread was changing while the rule changed.
+/// The number of passes over the session table after the share rule changes. The second pass corrects the sessions that
+/// another thread was modifying at the time of the change.
 const RECOUNT_PASSES: u8 = 2;
 
 /// The counts of a director's share.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ShareReport {
-    /// The time of the sender's first report. It reveals a restart.
+    /// The time of the sender's first report. A new value shows that the sender has restarted.
     started_ms: u64,
     /// The shards that the sender does not store.
     lacking: Vec<ShardId>,
@@ -75,7 +77,7 @@ fn is_live(cluster: &ClusterState, id: DirectorId) -> bool {
 }
 
 impl ShareExchange {
-    /// Whether this director has started, and still lacks shares of other directors. Its counts are then too low.
+    /// Whether this director has just started and still lacks other directors' shares, so that its totals are too low.
     pub fn is_copying(&self) -> bool {
         !self.has_copied
     }
@@ -129,7 +131,7 @@ impl ShareExchange {
         let (owners, absent): (Vec<_>, _) = cluster.members.keys().copied().partition(counts);
         self.absent = absent;
         if !is_live(cluster, me) {
-            // The other directors discard this director's share, so they will need all of it again.
+            // Send the whole share again, because the others discard the share of a director that is declared down.
             self.repeats_left = self.clients.ranges();
         }
         let is_first = |shard: &ShardId| {
@@ -139,7 +141,7 @@ impl ShareExchange {
                     !peer.lacking.contains(*shard)
                 }),
             };
-            // A replica that is about to leave is the last choice.
+            // Try the shard's assigned replicas first. Any other director that stores the shard is about to drop it.
             let replicas = cluster.replicas(*shard).unwrap_or_default().iter().chain(&owners);
             replicas.filter(|id| owners.contains(id)).find(stores) == Some(&me)
         };
@@ -147,11 +149,12 @@ impl ShareExchange {
         ShareRule { owners, shards }
     }
 
-    /// Continues to apply the rule to the existing sessions.
+    /// Recounts the next portion of the existing sessions under `rule`.
     fn recount(&mut self, table: &SessionTable, rule: ShareRule) {
         if rule != self.rule {
             table.load().set_share_rule(&rule);
-            // A pass in progress is completed first, so that frequent changes cannot starve the last slots.
+            // Finish a pass in progress as an extra pass. If each change restarted the pass, frequent changes could
+            // keep it from reaching the last slots.
             (self.rule, self.passes_left) = (rule, RECOUNT_PASSES + u8::from(self.next_slot > 0));
         }
         if self.passes_left > 0 {
@@ -206,7 +209,8 @@ impl ShareExchange {
         Some(report)
     }
 
-    /// Applies another director's report. Its counts do not expire, because its sessions outlast a restart or partition.
+    /// Applies another director's report. The counts do not expire, because the sender's sessions survive if it
+    /// restarts or is cut off.
     pub fn apply(
         &mut self,
         load: &Load,

@@ -83,8 +83,8 @@ impl Lab {
         serving.map(|director| director.table.load().backend_sessions(self.backend, Counted::Open))
     }
 
-    /// Runs some turns, after which all counts must be exact. Returns the lowest count meanwhile, and the number of
-    /// reports.
+    /// Runs some turns, after which all counts must be exact. Returns the lowest count seen during those turns, and the
+    /// number of reports.
     #[track_caller]
     fn run(&mut self, turns: usize) -> (u32, usize) {
         let (mut lowest, mut reports) = (u32::MAX, 0);

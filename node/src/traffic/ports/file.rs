@@ -10,8 +10,8 @@ use std::path::Path;
 
 use super::ledger::Blocks;
 
-/// The blocks that may be in use at the director's start with the number `incarnation`. Returns `None` if the file
-/// does not show them.
+/// Reads the blocks that may be in use when the director starts with the boot count `incarnation`. Returns `None` if
+/// the file is missing, malformed or out of date.
 pub fn read(path: &Path, incarnation: u64) -> Option<Blocks> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let word = |word: &str| u64::from_str_radix(word, 16).ok().filter(|_| word.len() == 16);

@@ -28,9 +28,9 @@ pub type Blocks = [PortBlocks; 2];
 struct Pool {
     /// The blocks that may have sessions which are not in the table.
     unknown: PortBlocks,
-    /// The blocks that this start has taken from the reserve, to use instead of the common blocks.
+    /// The blocks that this process took from the reserve when it started, to use instead of the common blocks.
     taken: PortBlocks,
-    /// The further blocks that the load needs.
+    /// The blocks that were added because ports ran short.
     added: PortBlocks,
     /// The time at which unused blocks return to the reserve. `None` until the table has caught up.
     review_ms: Option<u64>,
@@ -43,7 +43,7 @@ impl Pool {
     }
 }
 
-/// The record that a start finds.
+/// The record of used blocks that a starting director finds on disk.
 #[derive(Clone, Copy)]
 pub struct Record {
     /// The blocks that may be in use.
@@ -53,8 +53,8 @@ pub struct Record {
 }
 
 impl Record {
-    /// The single blocks of a set, in the order in which they are taken. Without a durable record, the order begins with
-    /// the blocks that later starts take last.
+    /// Splits a set into single blocks, in the order in which to take them. If the record is not durable, later starts
+    /// may not learn which blocks were taken, so begin with the blocks that they would take last.
     fn in_order(self, blocks: PortBlocks) -> impl Iterator<Item = PortBlocks> {
         let nth = move |n: u32| 1_u64 << if self.is_durable { n } else { PortBlocks::BITS - 1 - n };
         (0..PortBlocks::BITS).map(nth).filter(move |block| blocks & block != 0)
@@ -82,7 +82,7 @@ pub struct Inputs<'i> {
     pub caught_up: bool,
     /// The director's sessions.
     pub table: &'i SessionTable,
-    /// Receives the grants.
+    /// The forwarder's port cursors, to which the step grants the usable blocks.
     pub ports: &'i PortCursors,
 }
 
@@ -112,16 +112,17 @@ impl Ledger {
         self.pools[0].review_ms.is_some()
     }
 
-    /// Updates the grants, and returns the milliseconds until the next step is due. `write` must record its argument, or
-    /// return false.
+    /// Updates the grants, and returns the milliseconds until the next step is due. `write` must store the given blocks
+    /// on disk, and return false if it cannot.
     pub fn step(&mut self, inputs: &Inputs<'_>, write: impl FnOnce(Blocks) -> bool) -> u64 {
         let Inputs { now_ms, cluster, table, ports, .. } = *inputs;
         let (period_ms, up_ms) = (confinement_ms(cluster), now_ms - self.started_ms);
         if inputs.caught_up && !self.has_caught_up() {
             let [tcp, udp] = &mut self.pools;
             (tcp.unknown, tcp.taken, tcp.review_ms) = (0, 0, Some(now_ms + period_ms));
-            // UDP keeps its blocks until the review. Backends may still send to flows that never reached the store, and
-            // no sequence number would keep a new client from accepting those datagrams.
+            // Unlike TCP, UDP stays on its reserve blocks until `review_ms`. Backends may still send to old flows that
+            // never reached the store. UDP has no sequence numbers, so a new client on the same port would accept those
+            // datagrams.
             udp.unknown = 0;
             udp.review_ms = Some(now_ms + period_ms.max(longest_udp_timeout_ms(cluster)));
         }

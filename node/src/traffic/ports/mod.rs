@@ -22,12 +22,13 @@ use super::forward::ForwarderCell;
 use crate::cluster::Node;
 use crate::os::clock::mono_ms;
 
-/// The record in the data directory, and its substitute in the runtime directory for a disk that cannot be written.
+/// The paths of the record in the data directory, and of its substitute in the runtime directory. The substitute is
+/// used if the disk cannot be written.
 fn paths(node: &Node) -> [PathBuf; 2] {
     [node.spec.data_dir.join("local-ports"), node.spec.admin_socket.with_extension("local-ports")]
 }
 
-/// Reads the blocks that earlier starts may have used, and records this start with them.
+/// Reads the blocks that earlier starts may have used, and writes them back with the current boot count.
 pub fn recorded(node: &Node) -> Record {
     let (paths, incarnation) = (paths(node), node.store.incarnation());
     let stored = file::read(&paths[0], incarnation).unwrap_or([ALL_BLOCKS; 2]);
@@ -39,8 +40,8 @@ pub fn recorded(node: &Node) -> Record {
 /// Creates this process's ledger. `known` lists the blocks whose sessions are all in the session table already.
 pub fn start(node: &Node, cluster: &ClusterState, me: DirectorId, mut known: Blocks) -> Ledger {
     let (record, tcp) = (recorded(node), protocol_index(Protocol::Tcp));
-    // A sole director without its store never catches up, and no other director forwards its older connections. If no
-    // TCP block is known to be free, it therefore uses all of them.
+    // If a sole director's store is offline and no TCP block is known to be free, use all blocks. Waiting would not
+    // help, because the director never catches up. No other director can be forwarding its older connections.
     let is_stranded = cluster.members.len() == 1 && node.store.offline_cause().is_some();
     if is_stranded && record.blocks[tcp] & !known[tcp] == ALL_BLOCKS {
         known[tcp] = ALL_BLOCKS;
@@ -61,8 +62,8 @@ fn record(node: &Node, blocks: Blocks) -> bool {
     let ([stored, substitute], incarnation) = (paths(node), node.store.incarnation());
     let Err(error) = file::write(&stored, incarnation, blocks) else { return true };
     tracing::warn!(%error, "cannot record the local ports in use in the data directory");
-    // A director without its store shares no sessions, so none can survive a reboot. A record in the runtime directory
-    // is then enough.
+    // If the store is offline, fall back to the runtime directory. A reboot loses that record, but also all sessions,
+    // because this director shares none of them.
     node.store.offline_cause().is_some() && file::write(&substitute, incarnation, blocks).is_ok()
 }
 

@@ -1,6 +1,6 @@
 //! Collects the claims of cookies for one arbiter while its previous request is unanswered.
 //!
-//! A request costs much more CPU time than a claim in it.
+//! Claims are batched because each request costs much more CPU time than an additional claim in a request.
 
 use holdfast_director::core::tuning::BULK_NS;
 
@@ -26,7 +26,7 @@ impl ClaimQueue {
         self.awaited.take_if(|(awaited, _)| *awaited == id);
     }
 
-    /// The time at which the waiting claims leave.
+    /// The time at which the waiting claims must be sent.
     pub(super) fn due_ns(&self) -> Option<u64> {
         self.claims.first().map(|_| self.awaited.map_or(0, |(_, until_ns)| until_ns))
     }

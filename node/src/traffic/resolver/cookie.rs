@@ -1,4 +1,4 @@
-//! Combines the votes on the claim of a SYN cookie. Silence never grants a claim.
+//! Combines the votes on the claim of a SYN cookie. A missing vote never counts in favour of a claim.
 
 use std::collections::BTreeMap;
 
@@ -54,8 +54,8 @@ impl Tally {
             Some(_) if matches!(kind, MissKind::OwnCookie(_)) => return Some(ClaimResult::Granted),
             Some(_) => WitnessTable::ranking(bucket, live(cluster)),
         };
-        // Taking over a reservation needs the votes of all running directors. Any of them may have made the
-        // reservation, and would then refuse the take-over.
+        // To take over a reservation, ask all running directors as well as the arbiters. Any of them may have made the
+        // reservation, and must get the chance to refuse.
         let takes_over = matches!(kind, MissKind::AbandonedCookie(_));
         let running = || live(cluster).filter(|id| takes_over && !peers.is_silent(*id));
         for id in arbiters.iter().copied().chain(running()) {
@@ -70,7 +70,8 @@ impl Tally {
         }
         let votes: Vec<Vote> = arbiters.iter().filter_map(|id| self.vote(id)).collect();
         let first = votes.iter().filter(|vote| vote.is_first()).count();
-        // An arbiter that has just started, or that stands in for another, may lack an earlier claim.
+        // The regular arbiters are those chosen when no member is down. Only their `First` votes are reliable, because
+        // a stand-in or an arbiter that has just started may not know of an earlier claim.
         let regular = WitnessTable::ranking(bucket, cluster.members.keys().copied());
         let reliable = regular.iter().filter(|id| self.vote(id) == Some(Vote::First)).count();
         // Count the regular arbiters whose ledgers could show an earlier grant. Such a grant is in the ledgers of two
@@ -92,7 +93,8 @@ impl Tally {
             // Refuse the claim if any arbiter has a rival. If the rival lacks a majority too, both claims are
             // withdrawn, and the client's next segment claims the cookie again.
             () if cluster.format >= Format::TENTH => first == votes.len(),
-            // An arbiter that is declared down may be running, and may have completed the rival's majority.
+            // Leave a contested claim undecided while a regular arbiter is declared down. That arbiter may still be
+            // running, and its vote may have given the rival claim a majority.
             () if first < votes.len() && arbiters != regular => {
                 return Some(ClaimResult::Undecided);
             }
@@ -100,8 +102,8 @@ impl Tally {
             () => 2 * first + usize::from(votes.first()?.is_first()) > votes.len(),
         };
         match is_granted {
-            // A grant also needs contact with the majority, which may otherwise have declared this director down and be
-            // using other arbiters.
+            // Grant the claim only while in contact with a majority. Otherwise the majority may have declared this
+            // director down, and may be using other arbiters.
             true => {
                 has_majority(cluster, me, |id| peers.is_silent(id)).then_some(ClaimResult::Granted)
             }

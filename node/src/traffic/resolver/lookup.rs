@@ -41,7 +41,8 @@ impl Lookup {
         peers: &Peers,
     ) -> Lookup {
         let Recipients { witnesses, leader, others, .. } = &recipients;
-        // Without a quorum, failed witnesses are not replaced. A young session then exists only on its owner.
+        // If the witnesses are silent, query all live directors. Without a quorum, failed witnesses are not replaced,
+        // so a young session may exist only on its owner.
         let lacks_witnesses =
             witnesses.iter().filter(|id| peers.is_silent(**id)).count() >= WITNESSES;
         // Reset, expiry and challenge lookups can end a connection. They go to all live directors, because the
@@ -74,7 +75,7 @@ impl Lookup {
         self.states.iter().filter(|(_, state)| *state == State::Pending).map(|(id, _)| *id)
     }
 
-    /// Records an answer. Returns false if the director was not awaited.
+    /// Records an answer. Returns false if no answer from that director was pending.
     pub(super) fn record(&mut self, from: DirectorId, answer: Answer, me: DirectorId) -> bool {
         let Some((_, state)) =
             self.states.iter_mut().find(|entry| **entry == (from, State::Pending))
@@ -122,8 +123,9 @@ impl Lookup {
         })
     }
 
-    /// Whether the shard's replicas have yet to answer. A witness outside the shard is not notified when its copy is
-    /// replaced, and a replica that answers `Unknown` may still be receiving the shard.
+    /// Whether an answer from a replica of the shard is still needed. A witness outside the shard does not count,
+    /// because it is not notified when its copy is replaced. Nor does a replica that answers `Unknown`, because it may
+    /// still be receiving the shard.
     fn lacks_replica(&self) -> bool {
         let mut replicas =
             self.states.iter().filter(|(id, _)| self.recipients.replicas.contains(id));
@@ -142,7 +144,7 @@ impl Lookup {
             2.. => 0,
             1 => timeout_ns,
             0 if is_silent => timeout_ns,
-            // The repetition gets twice the time of the first attempt.
+            // Wait one timeout for the first request, and two more for the repeated request.
             0 if has_fallback => 3 * timeout_ns,
             0 => PATIENCE_NS.max(3 * timeout_ns),
         }
@@ -160,7 +162,7 @@ impl Lookup {
             }
     }
 
-    /// The result without further answers. `is_stable` states whether no flows can have moved recently.
+    /// The lookup's result, given the answers so far. `is_stable` is true if no flows can have moved recently.
     pub(super) fn result(&self, cluster: &ClusterState, is_stable: bool) -> MissAnswer {
         let MissQuery { id, kind, is_fetch, .. } = self.query;
         let is_complete = self.pending().next().is_none();
@@ -168,8 +170,8 @@ impl Lookup {
             !self.states.is_empty() && self.states.iter().all(|(_, s)| holds(s))
         };
         let is_denied = if kind.opens_session() {
-            // A SYN gets no denial while a serving director is down. That director may merely be cut off, in which case
-            // it chooses the SYN's backend by a hash, and the other directors must do the same.
+            // Do not answer "no such session" for a SYN while a serving director is down. If that director is merely
+            // cut off, it chooses the SYN's backend by a hash, and the other directors must do the same.
             let mut down = cluster
                 .members
                 .values()
@@ -186,8 +188,9 @@ impl Lookup {
                 && !witnesses.is_empty()
                 && all(|s| *s == State::Absent(true))
         };
-        // A session with its backend's SYN-ACK is registered before its cookie is committed, so the record outlives the
-        // director that received the SYN-ACK.
+        // A challenge can be denied once all members have answered without the wanted record. A session that has its
+        // backend's SYN-ACK is registered before its cookie is committed, so its record outlives the director that
+        // received the SYN-ACK and would have been found.
         let has_all_answers =
             || is_complete && commits(cluster) && live(cluster).count() == cluster.members.len();
         match &self.best {

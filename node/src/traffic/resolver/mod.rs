@@ -31,7 +31,7 @@ use cookie::Tally;
 use lookup::Lookup;
 use peers::Peers;
 
-/// The most queries in a message. Their results then fit into one reply.
+/// The maximum number of queries in a message, chosen so that their results fit into one reply.
 const MAX_BATCH: usize = 256;
 
 /// The director's state that the resolver reads.
@@ -55,9 +55,10 @@ pub enum Request {
     Lookups(Vec<wire::Lookup>),
     /// A lookup on a stream of its own. It never goes to this director.
     Lookup(wire::Lookup),
-    /// Claims of cookies. Before format 10, a request has only one.
+    /// Claims of cookies. Before format 10, a request carries only one claim.
     Cookies(Vec<CookieClaim>),
-    /// The ID and the fingerprint of a claim that was not granted, so that the cookie can be claimed again. It has no reply.
+    /// Withdraws a claim that was not granted, so that the cookie can be claimed again. Holds the claim's ID and the
+    /// cookie's fingerprint. There is no reply.
     Withdrawal(u64, u64),
     /// The ID of a claim, and the proposed binding.
     Binding(u64, ClaimRequest),
@@ -66,11 +67,11 @@ pub enum Request {
 /// A director's reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
-    /// To a lookup.
+    /// The answer to a lookup.
     Lookup(Answer),
-    /// To the claim of a cookie.
+    /// The vote on the claim of a cookie.
     Cookie(Vote),
-    /// To the claim of a backend: whether the client has a binding now.
+    /// The reply to the claim of a backend: whether the client has a binding now.
     Binding(bool),
 }
 
@@ -79,7 +80,7 @@ pub enum Reply {
 pub struct Actions {
     /// The requests to send.
     pub requests: Vec<(DirectorId, Request)>,
-    /// The number of lookups among them that are repeated.
+    /// The number of repeated lookups in `requests`.
     pub repeated: u64,
     /// The results for the workers. A lookup gets a second result if a late answer has a better record.
     pub results: Vec<(WorkerId, MissQuery, Resolution)>,
@@ -120,7 +121,7 @@ pub struct Resolver {
     queries: BTreeMap<u64, Box<Query>>,
     unresolved: usize,
     timers: BTreeSet<(u64, u64)>,
-    /// The lookups of the next batch, the time at which it leaves, and the time of the previous one.
+    /// The lookups of the next batch, the time at which to send it, and the time at which the previous batch was sent.
     #[allow(clippy::vec_box, reason = "the queries move between this list and the map")]
     batch: Vec<Box<Query>>,
     batch_due_ns: Option<u64>,
@@ -137,7 +138,8 @@ fn live(cluster: &ClusterState) -> impl Iterator<Item = DirectorId> {
 }
 
 impl Resolver {
-    /// IDs depend on the boot count, because a peer may still have queued replies for the previous process.
+    /// Creates a resolver. Its request IDs depend on the boot count, so that they do not match replies that a peer
+    /// still has queued for the previous process.
     pub fn new(me: DirectorId, boot_count: u64) -> Resolver {
         Resolver { me, last_id: boot_count << 48, ..Resolver::default() }
     }
@@ -195,7 +197,8 @@ impl Resolver {
                 if lookup.record(from, answer, self.me) {
                     self.peers.measure(now_ns, from, age_ns);
                 }
-                // A late record is still used, unless the packet has opened its own session by now.
+                // Pass a record that arrives after the result on to the worker, unless the packet has opened its own
+                // session by now.
                 if query.is_resolved
                     && !query.miss.kind.is_placement()
                     && let Some(record) =
@@ -242,7 +245,7 @@ impl Resolver {
         std::mem::take(&mut self.actions)
     }
 
-    /// Starts a claim, or adds a lookup to the next batch. After a pause, that batch leaves at once.
+    /// Starts a claim, or adds a lookup to the next batch. The batch is sent at once if no batch was sent recently.
     fn start(&mut self, now_ns: u64, id: u64, mut query: Box<Query>, view: &impl View) {
         query.task = match (query.miss.kind, view.arbiter(&query.miss)) {
             (kind, _) if kind.cookie().is_some() => Task::Cookie(Tally::default()),
@@ -349,7 +352,8 @@ impl Resolver {
                 let send = |to| claims.entry(to).or_default().push((id, cookie, purpose));
                 let result = tally.advance((now_ns, *me), miss, (cluster, peers), send);
                 let has_failed = result.map_or(age_ns >= CLAIM_NS, |r| r != ClaimResult::Granted);
-                // Another director may be committing the same session.
+                // Withdraw a failed claim, so that the cookie can be claimed again. Never withdraw a commit, because
+                // another director may be committing the same session.
                 if has_failed
                     && cluster.format >= Format::TENTH
                     && !matches!(purpose, Purpose::Commit(_))

@@ -11,7 +11,7 @@ struct Peer {
     /// The round trip that the transport has measured.
     path_ns: u64,
     is_silent: bool,
-    /// `SRTT` and `RTTVAR` of the peer's replies, which include its queues.
+    /// `SRTT` and `RTTVAR` of the peer's replies, including the time that requests wait in the peer's queues.
     estimate: (u64, u64),
     /// The time at which the estimate is out of date.
     expires_ns: u64,
@@ -65,8 +65,8 @@ impl Peers {
         self.0.values().map(|peer| peer.path_ns).max().unwrap_or(0)
     }
 
-    /// Permits one repetition for each timeout. That suffices for QUIC to detect the loss of any earlier packet, and does
-    /// not multiply the load of a slow peer.
+    /// Whether a request to the peer may be repeated now, which is allowed once per timeout. One repetition lets QUIC
+    /// detect the loss of any earlier packet, and does not multiply the load on a slow peer.
     pub(super) fn take_repetition(&mut self, now_ns: u64, id: DirectorId) -> bool {
         let next_ns = now_ns + self.timeout_ns(now_ns, id);
         let peer =

@@ -412,7 +412,8 @@ fn exactly_one_of_two_simultaneous_claims_is_granted() {
     let mut older_pair = arbiters([(0, First); 2]);
     older_pair.cluster.format = Format::NINTH;
     for site in [older_pair, arbiters([(0, First); 3]), arbiters([(0, First); 5])] {
-        // Bit `n` selects the claim that reaches director `n + 1` first. Each claimant receives its own first.
+        // Bit `n` of `order` selects the claim that reaches director `n + 1` first. The two lowest bits are fixed,
+        // because each claimant receives its own claim first.
         for order in (0b10..32).step_by(4) {
             let results = [0, 1].map(|claim| {
                 let mut tally = Tally::default();

@@ -1,4 +1,4 @@
-//! Checks that the directors which responded to a request store every shard between them.
+//! Checks that every shard is stored by at least one of the directors that responded to a request.
 
 use holdfast_director::session::SessionTable;
 use holdfast_schema::bucket::ShardId;
@@ -21,12 +21,13 @@ pub fn lacking_during(
     (0..count).map(ShardId).filter(|s| !before.contains(*s) || !after.contains(*s)).collect()
 }
 
-/// Names the shards that every response lacks, for a list of missing directors.
+/// Names the shards that no responding director stores. The text is meant for the list of missing directors.
 pub fn uncovered<'r>(
     cluster: Option<&ClusterState>,
     lacking: impl IntoIterator<Item = &'r Vec<ShardId>>,
 ) -> Option<String> {
-    // Directors may still be copying shards after the placement's lists have been dropped.
+    // Also check a cluster whose shards are no longer placed on selected directors, because directors may still be
+    // copying the shards that they lacked.
     let count = cluster.filter(|c| c.is_placed() || c.placement.version > 0)?.shard_count;
     let mut shards: Vec<ShardId> = (0..count).map(ShardId).collect();
     lacking.into_iter().for_each(|lacking| shards.retain(|shard| lacking.contains(shard)));

@@ -98,7 +98,7 @@ pub struct HeldSessions {
 pub struct HeldCount {
     /// Session counts by owner, then by state.
     pub by_owner: OwnerCounts,
-    /// The same counts for each shard. They are absent before format 9.
+    /// The counts by owner, separately for each shard. `None` before format 9.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by_shard: Option<BTreeMap<ShardId, OwnerCounts>>,
     /// The shards that the director does not store.

@@ -82,7 +82,7 @@ impl Misses {
     ) -> (Arc<Misses>, mpsc::Receiver<Event>) {
         let (events, queue) = mpsc::channel(MAX_QUERIES);
         let answers = events.clone();
-        // An answer that finds the queue full counts as lost.
+        // If the queue is full, drop the answers, as if the network had lost them.
         sessions.node.store.on_answers(Box::new(move |from, batch| {
             _ = answers.try_send(Event::Answers(from, batch))
         }));

@@ -29,7 +29,7 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(2);
 /// The time without work after which the thread becomes dormant, in milliseconds.
 const DORMANT_AFTER_MS: u64 = 100;
 
-/// The time after a new session for which [`Forwarder::opens_sessions`] holds, in milliseconds.
+/// How long [`Forwarder::opens_sessions`] stays true after a new session, in milliseconds.
 const OPENING_MS: u64 = 4_000;
 
 /// The maximum numbers of queries and of new sessions that one poll takes from the queues. The limits prevent either
@@ -61,7 +61,8 @@ pub fn run(sessions: &Sessions, misses: &Misses) {
         more = forwarder.take_queries(MAX_QUERIES, |worker, query| queries.push((worker, query)));
         let registrar = node.store.registrar();
         let is_busy = registrar.as_ref().is_some_and(|r| registration.poll(forwarder, &table, r));
-        // The commit of a cookie must not overtake the registration of its session.
+        // Send the queries only after the registrations above, because the commit of a cookie must not overtake the
+        // registration of its session.
         if !queries.is_empty() {
             misses.send(Event::Queries(queries));
         }

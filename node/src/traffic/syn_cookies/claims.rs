@@ -7,14 +7,15 @@ use holdfast_schema::format::Format;
 use holdfast_state_store::PeerStatus;
 use serde::{Deserialize, Serialize};
 
-/// The director that has made a claim, and the ID of its query. In a commit, they are a session's creator and counter.
+/// The director that has made a claim, and the ID of its query. In a commit, the pair identifies a session instead, by
+/// its creator and counter.
 pub type Claimant = (DirectorId, u64);
 
 /// The effect of a claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Purpose {
-    /// Spends the cookie at once, because no other director could take a reservation over.
+    /// Spends the cookie at once. Used when no other director could take over a reservation.
     Spend,
     /// Reserves the cookie.
     Reserve,
@@ -96,7 +97,8 @@ pub fn lacks_arbiters(
     };
     !has_majority(cluster, me, is_silent)
         || peers.iter().any(is_undeclared)
-        // Both directors of a pair can regard the other as down, after a take-over.
+        // A pair lacks arbiters as soon as either member is down, because after a take-over each director may regard
+        // the other as down.
         || members.len() == 2 && members.clone().any(is_down)
         || members.filter(|id| is_down(*id) || is_silent(*id) || !has_all_claims(*id)).count() > 1
 }

@@ -1,7 +1,8 @@
 //! Records the claims of SYN cookies, so that a cookie opens only one session in the cluster. This module does no I/O.
 //!
-//! A ledger is *complete* if it lacks no claim of a valid cookie on which its director may have voted. A new process copies
-//! the ledgers of all other members. If one of those has lost claims too, the process makes all cookies expire instead.
+//! A ledger is *complete* if it holds every claim on which its director may have voted, unless the cookie has expired.
+//! A new process completes its ledger by copying the ledgers of all other members. If one of those members has lost
+//! claims too, the process makes all cookies expire instead.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use super::claims::{Claimant, Purpose, Vote};
 use super::rotation::{EPOCH_MS, Rotation};
 use crate::cluster::summary::Summary;
 
-/// The time for which a ledger keeps a claim at least. The cookie has expired by then.
+/// The minimum time for which a ledger keeps a claim. The cookie has expired by then.
 const RETENTION_MS: u64 = 2 * EPOCH_MS;
 
 /// The number of claims in one of a ledger's two generations. It suffices for 30,000 claims a second. At a higher rate,
@@ -46,14 +47,16 @@ pub enum LedgerCopy {
 /// The progress of an incomplete ledger.
 #[derive(Default)]
 struct Recovery {
-    /// The time at which the missing claims have expired.
+    /// The time by which the cookies of all missing claims will have expired.
     until_ms: Option<u64>,
-    /// Whether claims have been lost. At a director's first start, they have only been missed.
+    /// Whether this director may have lost claims. False at its first start, when it merely lacks the claims made
+    /// before it ran.
     has_lost_claims: bool,
     copied: BTreeSet<DirectorId>,
     was_refused: bool,
     is_too_large: bool,
-    /// Whether the cluster has had a format before the tenth, whose directors cannot copy their ledgers.
+    /// Whether the cluster's format was below 10 at the last `review`. Directors can copy ledgers only from format 10
+    /// on.
     is_before_copies: bool,
     /// The time to which this director has advanced the cookies' clock.
     skipped_to_ms: Option<u64>,
@@ -64,7 +67,8 @@ struct Recovery {
 enum Use {
     Reserved(Claimant),
     Committed(Claimant),
-    /// Only a known claimant can repeat or withdraw its claim, and the requests of older releases name none.
+    /// The cookie was spent without a reservation. The claimant is `None` for the request of an older release, whose
+    /// claim therefore cannot be repeated or withdrawn.
     Spent(Option<Claimant>),
     /// Another ledger has the cookie as spent or committed.
     Copied,
@@ -126,14 +130,16 @@ impl Ledger {
         {
             (None, _) | (Some((_, Use::Reserved(_))), Use::Committed(_)) => (first, new),
             (Some((_, Use::Copied)), Use::Committed(_)) => return Vote::FirstSinceStart,
-            // The session was opened before the cluster began to reserve cookies, so its claim spent the cookie at
-            // once.
+            // Accept the commit of a cookie that the session's creator has spent. This happens if the session was
+            // opened before the cluster began to reserve cookies.
             (Some((_, Use::Spent(by))), Use::Committed(of)) if by.is_none_or(|by| by.0 == of.0) => {
                 (first, new)
             }
-            // The vote is not `Spent`, because the rival in this ledger may have won only a minority of the arbiters.
+            // Vote `Contested` instead of `Spent`, because the rival claim in this ledger may have won only a minority
+            // of the arbiters.
             (Some(_), Use::Committed(_)) => return Vote::Contested,
-            // The entry was just copied from another ledger, so it may stem from this same claim and not from a rival.
+            // A time in the future marks an entry that was just copied from another ledger. Do not treat it as a rival,
+            // because it may stem from this same claim.
             (Some((at_ms, old)), _) if now_ms < at_ms => (Vote::FirstSinceStart, old),
             (Some((at_ms, _)), _) if now_ms < at_ms + DECIDED_MS => return Vote::Contested,
             // This director made the reservation and is still running, so no other director may take it over.
@@ -193,7 +199,8 @@ impl Ledger {
                 if self.current.len() + claims.len() < GENERATION_CAPACITY =>
             {
                 for cookie in claims {
-                    // The copied claim may differ from the local one, whose withdrawal must not remove it.
+                    // Mark an existing entry as `Copied` too. The other ledger may hold a different claim of this
+                    // cookie, so the entry must remain even if the local claim is withdrawn.
                     self.current.entry(cookie).or_insert((now_ms + CLAIM_MS, Use::Copied)).1 =
                         Use::Copied;
                 }
@@ -214,8 +221,9 @@ impl Ledger {
     ) -> Option<DirectorId> {
         self.expire(now_ms);
         self.me = me;
-        // In a pair, the other director grants claims alone while this director is down, which leaves this ledger
-        // incomplete. This director may also have been down in a membership epoch that it never observed.
+        // In a pair, restart the recovery if this director is declared down, because the other director then grants
+        // claims alone. Also restart it after a gap in the observed membership epochs, during which this director may
+        // have been declared down.
         let (generation, epoch) = (cluster.control.generation, cluster.membership_epoch);
         let is_down = cluster.members.get(&me).is_none_or(|member| member.down);
         let has_gap = (self.reviewed.replace((generation, epoch)))

@@ -119,7 +119,8 @@ impl SynCookies {
         let mut own_keys = OwnKeys::default();
         loop {
             let keys = self.rotation.lock().keys(mono_ms(), secret);
-            // An older release would forward a cookie session without translating its sequence numbers.
+            // Enable cookies only from format 9 on, because an older release would forward a cookie session without
+            // translating its sequence numbers.
             if node.cluster().is_some_and(|cluster| cluster.format >= Format::NINTH)
                 && let Some(keys) = keys
                 && let Some(me) = node.me()
@@ -179,7 +180,7 @@ impl SynCookies {
         let summaries = node.live_others().into_iter().filter_map(|id| node.summaries.get(id));
         let elsewhere: BTreeSet<_> =
             summaries.flat_map(|s| s.defending_listeners.clone()).collect();
-        // The state of the groups matters only during a flood.
+        // Read the state of the Raft groups only during a flood, because it is not needed otherwise.
         let is_needed = !elsewhere.is_empty()
             || tables.listeners().iter().any(|l| l.expects_hashed_handshakes(now_ms));
         let is_current = is_needed
@@ -193,12 +194,12 @@ impl SynCookies {
         self.ledger.lock().claim(cookie, None, mono_ms())
     }
 
-    /// Votes on a director's claims, or removes one.
+    /// Votes on a director's claims, or removes a withdrawn claim.
     pub fn arbitrate(&self, from: DirectorId, request: &BatchRequest) -> Vec<Vote> {
         request.apply(from, &mut self.ledger.lock())
     }
 
-    /// Like [`Self::arbitrate`], unless that would have to wait.
+    /// Like [`Self::arbitrate`], but returns `None` instead of blocking.
     pub fn try_arbitrate(&self, from: DirectorId, request: &BatchRequest) -> Option<Vec<Vote>> {
         let BatchRequest::ClaimCookies(claims) = request else { return None };
         let mut ledger = self.ledger.try_lock()?;

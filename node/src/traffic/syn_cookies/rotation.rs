@@ -62,7 +62,8 @@ impl Rotation {
         self.set_at_ms = now_ms;
     }
 
-    /// Advances the clock, and returns its new age. The other directors follow.
+    /// Advances the clock, and returns its new age. The other directors adopt the new age, because the oldest clock
+    /// prevails.
     pub fn skip(&mut self, now_ms: u64, by_ms: u64) -> u64 {
         self.clock.elapsed_ms += by_ms;
         self.clock(now_ms).elapsed_ms
@@ -87,11 +88,12 @@ impl Rotation {
     }
 }
 
-/// The keys that only this process has. No other director can claim their cookies, so those need no arbiters.
+/// The keys that only this process has. Cookies issued with these keys need no arbiters, because no other director can
+/// claim them.
 #[derive(Default)]
 pub struct OwnKeys {
     rotation: Option<Rotation>,
-    /// The time until which their cookies are accepted.
+    /// The time until which cookies issued with these keys are accepted.
     needed_until_ms: u64,
 }
 

@@ -328,13 +328,13 @@ fn audit_line_names_only_a_created_revision() {
         ("PUT", "/v1/config", whole, 409, None),
         ("PATCH", backends, weight(true), 200, None),
         ("PATCH", backends, weight(false), 200, Some(first + 2)),
-        // The backend already has this weight.
+        // This request creates no revision, because the backend already has this weight.
         ("PATCH", backends, weight(false), 200, None),
         ("POST", "/v1/config/rollback", rollback, 200, Some(first + 3)),
     ] {
         let (code, response) = daemon.request(method, path, &body);
         assert_eq!(code, status, "{method} {path}: {response}");
-        // The line is written before the response is sent.
+        // There is no need to wait, because the daemon writes the audit line before it responds.
         let log = std::fs::read_to_string(machine.path("log")).unwrap();
         let line = log.lines().rfind(|line| line.contains(" audit: ")).unwrap();
         let field = created.map(|revision| format!(" revision={revision}")).unwrap_or_default();

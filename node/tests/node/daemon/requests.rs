@@ -8,7 +8,8 @@ fn path_of(route: Route) -> String {
     route.path().replace("{revision}", "1").replace(['{', '}'], "")
 }
 
-/// Lists the objects that a schema permits. Each has a body that leads to it, its JSON pointer and its schema.
+/// Lists the objects that a schema permits at any depth. Each entry holds a request body that contains the object, the
+/// object's JSON pointer and its schema.
 fn objects<'d>(schema: &'d Value, all: &'d Value) -> Vec<(Value, String, &'d Value)> {
     if let Some(target) = schema["$ref"].as_str() {
         return objects(all.pointer(&target[1..]).unwrap(), all);
@@ -40,7 +41,7 @@ fn no_route_drops_a_field_unnoticed() {
     if !privileged() {
         return;
     }
-    // Without a cluster, the requests that reach a handler change nothing.
+    // Create no cluster, so that the requests that pass validation change nothing.
     let machine = Machine::new("fields");
     let daemon = machine.start();
     let (all, mut faults, mut count) = (daemon.try_get("/v1/openapi.json").unwrap(), Vec::new(), 0);

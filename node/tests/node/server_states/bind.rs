@@ -87,7 +87,7 @@ fn txt_values_are_added_and_removed_individually() {
                 site.run(&format!("dig +short @{ADDRESS} {name} TXT | grep '\"' | sort | xargs"))
             };
             publisher.publish(&challenges(domain)).await.unwrap();
-            // A new leader adds the same records again.
+            // Publish the same records again, as a new leader would.
             for record in publisher.publish(&challenges(domain)).await.unwrap() {
                 publisher.zones.confirm(&record).await.unwrap();
             }

@@ -2,8 +2,9 @@
 
 use super::*;
 
-/// Serves one call at a time, with TLS on port 50052. The service `private` demands a token, and repeats a wrong one.
-/// A call for `slow` occupies the server for as long as the file `busy` exists. SIGTERM begins a graceful shutdown.
+/// Serves one call at a time, with TLS on port 50052. The service `private` demands a token, and echoes a wrong token
+/// in its reply. A call for `slow` occupies the server for as long as the file `busy` exists. SIGTERM begins a graceful
+/// shutdown.
 const SERVER: &str = r#"
 import grpc, os, signal, time
 from concurrent.futures import ThreadPoolExecutor

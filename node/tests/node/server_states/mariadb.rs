@@ -12,8 +12,8 @@ const LOGIN: &str = "user = 'probe', password-file = 'right'";
 const SMALL: &str = "--innodb-log-file-size=4M --innodb-buffer-pool-size=16M";
 
 /// Starts a server that blocks a host after three incomplete handshakes, and an account after three wrong passwords. It
-/// counts handshakes only if it can resolve the client's address, so it gets a private /etc/hosts. It remains in its
-/// start until the FIFO `init` has been written.
+/// counts handshakes only if it can resolve the client's address, so it gets a private /etc/hosts. It does not finish
+/// starting until the FIFO `init` has been written.
 fn start(site: &Site) -> Server {
     site.write("hosts", &format!("127.0.0.1 localhost\n{ADDRESS} director\n"));
     site.run(&format!(
@@ -93,7 +93,8 @@ async fn passwords_and_tls(site: &Site) {
 
 async fn host_is_not_blocked(site: &Site) {
     sql(site, "CREATE USER curve IDENTIFIED VIA ed25519 USING PASSWORD('x')");
-    // The server counts an empty reply to this method as an incomplete handshake, and any other as a wrong password.
+    // These checks must not get the host blocked. With ed25519, the server counts an empty reply as an incomplete
+    // handshake, and any other reply as a wrong password, which blocks only the account.
     for _ in 0..4 {
         let target = site.target("user = 'curve'");
         assert_reason(&repeat(&mut Checker::new(&target, &site.settings), 6).await, "error 1045");
@@ -101,7 +102,7 @@ async fn host_is_not_blocked(site: &Site) {
     }
     site.expect("user = 'curve', password-file = 'right'", "does not support the account's").await;
 
-    // The server refuses PROXY headers from this address.
+    // The host must not get blocked either if the server refuses its PROXY headers, as it does for this address.
     for (keys, expected) in [("user = 'probe'", "MySQL error 1045"), ("", "")] {
         site.expect(LOGIN, "").await;
         let target = Target { header: HeaderPolicy::Expected(Version::V2), ..site.target(keys) };

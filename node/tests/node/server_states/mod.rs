@@ -25,7 +25,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-/// The address of the servers and of the checks. MariaDB counts no errors for 127.0.0.1.
+/// The address of the servers and of the checks. It is not 127.0.0.1, because MariaDB counts no connection errors for
+/// that address.
 const ADDRESS: &str = "192.0.2.1";
 
 /// The password in the file `right`. The file `wrong` has another one that begins with the same word.
@@ -111,7 +112,7 @@ impl Site {
         Target::new(SocketAddr::new(ADDRESS.parse().unwrap(), port), health)
     }
 
-    /// Runs a first check until the result matches. See [`matches`].
+    /// Repeats the check, each time with a new checker, until the result matches. See [`matches`].
     async fn expect(&self, keys: &str, expected: &str) {
         let (target, end) = (self.target(keys), Instant::now() + DEADLINE);
         loop {
@@ -153,7 +154,7 @@ async fn repeat(checker: &mut Checker<'_>, count: usize) -> String {
     reason
 }
 
-/// Whether a check passed if `expected` is empty, and otherwise whether its reason contains `expected`.
+/// Whether a check's failure reason contains `expected`. An empty `expected` matches only a check that passed.
 fn matches(reason: &str, expected: &str) -> bool {
     reason.is_empty() == expected.is_empty() && reason.contains(expected)
 }

@@ -123,7 +123,8 @@ async fn delayed_logins_hold_two_slots(site: &Site) {
     let mut checker = Checker::new(&target, &site.settings);
     repeat(&mut checker, 10).await;
     assert!((1..=2).contains(&site.open_connections()));
-    // The wait ends if the server's machine vanishes.
+    // Drop all packets, as if the server's machine had vanished. The checker must then stop waiting for the connection
+    // to close.
     site.run(
         "nft 'add table t; add chain t c { type filter hook input priority 0; policy drop; }'",
     );
@@ -131,6 +132,6 @@ async fn delayed_logins_hold_two_slots(site: &Site) {
     site.run("nft delete table t");
     site.expect(LOGIN, "").await;
     set_delay("0");
-    // The processes that serve the delayed connections end their delay at a signal.
+    // Kill the server processes of the delayed connections, so that they do not wait out their delay.
     site.run("for pid in $(ss -Htnp state close-wait | grep -o 'pid=[0-9]*' | cut -d= -f2); do kill $pid; done");
 }

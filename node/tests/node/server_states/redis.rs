@@ -73,7 +73,7 @@ fn redis_passes_only_while_it_serves() {
     });
 }
 
-/// Redis repeats the arguments of a command that it does not know.
+/// The error for an unknown command could reveal the password, because Redis echoes the command's arguments.
 #[test]
 fn password_in_redis_error_is_not_shown() {
     with_site("redis", 6379, &["redis-server"], async |site| {

@@ -36,7 +36,8 @@ fn smtp_server_passes_only_while_it_serves() {
         }
         site.expect("starttls = true, port = 26", "the reply to STARTTLS is \"454").await;
 
-        // A server that is starting, or whose processes are all busy, leaves new connections in its backlog.
+        // Stop the server, so that new connections stay in its backlog as if it were starting or all its processes were
+        // busy.
         server.signal(Signal::SIGSTOP);
         site.run(&format!("grep -q stopped /proc/{}/status", server.0.id()));
         let target = site.target(HASTY);

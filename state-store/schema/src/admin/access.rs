@@ -24,7 +24,8 @@ pub enum Role {
     Owner,
 }
 
-// The encoding fixes the order of the variants, so the order of the rights is not derived from it.
+// Compare roles by their position in `Role::ALL`. A derived order would be wrong, because the variants are ordered by
+// their encoding and not by their rights.
 impl PartialOrd for Role {
     fn partial_cmp(&self, other: &Role) -> Option<std::cmp::Ordering> {
         let rank = |role: &Role| Role::ALL.iter().position(|other| other == role);

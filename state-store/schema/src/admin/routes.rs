@@ -102,8 +102,8 @@ impl Route {
         [Route::Identity, Route::Owners, Route::Owner, Route::PutService, Route::RemoveService];
 }
 
-// The method does not determine the role: a backup or a join token yields the CA's key, a proxy's token yields the keys of
-// certificates, and a capture yields payload.
+// Each route states its role, because the HTTP method does not show how sensitive it is. A backup or a join token gives
+// access to the CA's key, a proxy's token to the certificates' keys, and a capture to packet payloads.
 routes! {
     "Monitoring":
     /// Returns this description of the API, in the OpenAPI format.

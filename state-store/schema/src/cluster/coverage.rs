@@ -22,14 +22,15 @@ impl Coverage {
         let certificates = listener.options.http.certificates.iter();
         let mut covered = BTreeSet::new();
         for (index, names) in certificates.filter_map(|name| names_of(name)).enumerate() {
-            // A client that connects to an address sends no server name, and receives the first certificate.
+            // Count IP addresses only in the first certificate. A client that connects by address sends no server name,
+            // so it always receives that certificate.
             let served = names.iter().filter(|name| index == 0 || name.parse::<IpAddr>().is_err());
             covered.extend(served.map(|name| name.to_ascii_lowercase()));
         }
         Coverage(covered)
     }
 
-    /// Whether a certificate is valid for a name in lower case. A wildcard stands for one label.
+    /// Whether any certificate is valid for `name`, which must be in lower case. A wildcard matches one label.
     pub fn covers(&self, name: &str) -> bool {
         let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
         self.0.contains(name) || wildcard.is_some_and(|wildcard| self.0.contains(&wildcard))

@@ -15,8 +15,8 @@ const SEPARATOR: char = '@';
 /// The results of all sources.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct Discovery {
-    /// A counter that increases with each change of the results, and of the proxies and the owners' services, which also
-    /// have backends that the configuration does not declare. It is independent of the configuration's revision.
+    /// A counter that increases when the discovery results change. It also increases when the proxies or the owners'
+    /// services change, because they too add undeclared backends. It is independent of the configuration's revision.
     pub version: u64,
     /// The results by group and source. A source that has not been queried yet is absent.
     pub groups: BTreeMap<String, BTreeMap<String, SourceState>>,

@@ -43,7 +43,7 @@ pub struct Extensions {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Merging {
-    /// The number of changes.
+    /// The logical clock, which counts the changes.
     pub clock: u64,
     /// The clock when both directors were last up.
     pub agreed: u64,
@@ -51,7 +51,7 @@ pub struct Merging {
     pub stamps: BTreeMap<String, BTreeMap<String, u64>>,
     /// The items that differed in a merge, and whether the returning director's version was taken.
     pub differences: BTreeMap<String, bool>,
-    /// The configuration's revision after that merge.
+    /// The configuration's revision after the merge that produced `differences`.
     pub revision: u64,
 }
 
@@ -108,7 +108,7 @@ pub enum ExtensionCommand {
     Choose(Choices),
     /// Lowers the remaining times of drains, which are given by serial number.
     CountDown(BTreeMap<u64, u32>),
-    /// Records that a director ends the run with this boot count.
+    /// Records that a director is stopping. The number is the boot count of the stopping process.
     Stop(DirectorId, u64),
 }
 

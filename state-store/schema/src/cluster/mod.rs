@@ -252,7 +252,7 @@ pub fn is_lan_marker(prefix: &Prefix) -> bool {
     *prefix == lan_marker()
 }
 
-/// The prefix that marks a joining member as a tie-breaker, which reports it as its only connected prefix. No real
+/// A joining member marks itself as a tie-breaker by reporting this prefix as its only connected prefix. No real
 /// interface can have this address.
 pub fn tie_breaker_marker() -> Prefix {
     Prefix::host(std::net::Ipv4Addr::UNSPECIFIED.into())

@@ -161,7 +161,8 @@ impl ListenerSpec {
                 if http.trusted_only { http.trusted_proxies.clone() } else { Default::default() };
             options.deny = Default::default();
         }
-        // The directors must not end a silent connection that a rule still permits.
+        // Use the longest timeout of the listener and its rules, so that the directors do not end a silent connection
+        // that a rule still permits.
         let rules = self.options.http.rules.iter();
         let of_rules = rules.flat_map(|rule| rule.idle_timeout_ms.max(rule.response_timeout_ms));
         let longest_pause_ms = of_rules.fold(self.idle_timeout_ms, u32::max);

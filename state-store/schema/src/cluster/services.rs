@@ -56,7 +56,7 @@ pub enum ServiceCommand {
     Put(ServiceName, Box<ServiceChange>),
     /// Delete a service. If a generation is given, it must be the service's current generation.
     Delete(ServiceName, Option<u64>),
-    /// Remove those of these backends that have departed. The leader has found them without sessions.
+    /// Remove the listed backends, for which the leader has found no sessions. A backend that has not departed is kept.
     Retire(BTreeSet<BackendId>),
 }
 
@@ -66,7 +66,7 @@ impl ServiceName {
         format!("{}:{}:{item}", self.owner, self.name)
     }
 
-    /// The service of a running listener or group, unless the item is declared.
+    /// The service to which a running listener or group belongs, or `None` if the configuration declares the item.
     pub fn of(item: &str) -> Option<ServiceName> {
         let (owner, rest) = item.split_once(':')?;
         Some(ServiceName { owner: owner.to_owned(), name: rest.split_once(':')?.0.to_owned() })
@@ -93,7 +93,7 @@ impl BackendSpec {
 }
 
 impl ServiceSpec {
-    /// The listeners, each with the one of `vips` that has its family.
+    /// Returns the listeners, each with the VIP from `vips` that matches its address family.
     pub fn listeners_at(&self, vips: &[IpAddr]) -> Vec<ListenerSpec> {
         let placed = |listener: &ListenerSpec| {
             let vip = vips.iter().find(|vip| vip.is_ipv4() == listener.vip.is_ipv4());
@@ -102,7 +102,8 @@ impl ServiceSpec {
         self.listeners.iter().map(placed).collect()
     }
 
-    /// The listeners and groups as they run. The result is replicated state, so it may change only with the format.
+    /// The listeners and groups as they run. The result is replicated state, so changing how it is computed requires a
+    /// new format.
     pub fn running(
         &self,
         name: &ServiceName,

@@ -25,7 +25,7 @@ impl Key {
                 let list = DeValue::parse(text).map_err(|e| e.message().to_owned())?;
                 self.read(list.get_ref()).map_err(|problem| format!("it {}", problem.message))?
             }
-            // The statuses of one page are separated by commas too.
+            // Do not split a single error page at its commas, because they separate the page's status codes.
             Kind::Texts if self.name == "error-page" && text.matches(':').count() == 1 => {
                 Value::List(vec![Value::text(text)])
             }

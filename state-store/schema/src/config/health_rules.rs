@@ -70,7 +70,8 @@ impl Validator<'_> {
         let backends = spec.groups.iter().flat_map(|g| g.backends.iter().map(move |b| (g, b)));
         let links = backends.map(|(g, b)| (format!("{}/{}", g.name, b.name), g.tracked_by(b)));
         let links: HashMap<String, Option<&str>> = links.collect();
-        // The admin API can combine `track` with the keys of the first release, which `check_keys` does not examine.
+        // Reject `track` together with a health key of the first release. The admin API can submit that combination,
+        // and `check_keys` does not examine those keys.
         for (index, GroupSpec { name, health, .. }) in spec.groups.iter().enumerate() {
             let is_set = |key: &&Key| key.since == 1 && !health.same(&Default::default(), key.name);
             if health.check.track.is_some()

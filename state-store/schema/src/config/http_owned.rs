@@ -109,14 +109,15 @@ impl ListenerSpec {
                 }
             }
         }
-        // Trusted proxies may send these, and they are removed from the requests of all other peers anyway.
+        // Leave out the headers that trusted proxies may send. They are removed from all other peers' requests anyway.
         let relayed = ["x-forwarded-for", "x-forwarded-proto", "x-forwarded-host"];
         for name in relayed.into_iter().chain(http.trusted_header.as_deref()) {
             owned.remove(&HttpOptions::canonical_header(name));
         }
         let approved = http.request_options().flat_map(|options| &options.forward_auth_headers);
         let approved = approved.map(|name| HttpOptions::canonical_header(name));
-        // Authentication servers and public rules need the client's own credentials.
+        // Leave out `authorization` and `cookie`, because authentication servers and public rules need the client's own
+        // credentials.
         owned.extend(approved.filter(|name| name != "authorization" && name != "cookie"));
         owned
     }

@@ -70,7 +70,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
     }
     let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
     let factor = match unit.trim_start().to_ascii_lowercase().as_str() {
-        // A bare 0 means "unlimited" in nginx, so it is refused instead of being read as the opposite.
+        // Refuse a bare 0, because it means "unlimited" in nginx and would mean "no body" here.
         "" if number != "0" => 1,
         "b" => 1,
         "k" | "kib" => 1 << 10,

@@ -70,7 +70,8 @@ pub(super) fn listener_conflict(listener: &ListenerSpec, key: &str) -> Option<Va
             "set trusted-header = \"PROXY\"",
         ),
         "trusted-proxies" => return long_list(&http.trusted_proxies),
-        // A rule's key of this name has another syntax.
+        // Skip the syntax check below, which is meant for a rule's `cookie` key. The listener's key has a different
+        // syntax.
         "cookie" => return None,
         _ => return request_conflict(listener, key).or_else(|| http_syntax::check(listener, key)),
     })

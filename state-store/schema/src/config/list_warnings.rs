@@ -21,7 +21,7 @@ impl Validator<'_> {
     pub(super) fn check_list_families(&mut self) {
         for (index, listener) in self.spec.listeners.iter().enumerate() {
             let (allow, is_v4) = (&listener.options.allow, listener.vip.is_ipv4());
-            // Behind a trusted proxy, clients can have either family.
+            // Skip listeners with trusted proxies, because a client behind a proxy can have either address family.
             if allow.is_empty()
                 || !listener.options.http.trusted_proxies.is_empty()
                 || allow.iter().any(|prefix| prefix.address().is_ipv4() == is_v4)

@@ -137,7 +137,7 @@ fn peer(table: &Table<'_, '_>) -> Option<PeerSpec> {
             "for a link-local peer, set only `interface`",
         );
     }
-    // These values enter BIRD's configuration and shell commands.
+    // Allow only safe characters, because these values are inserted into BIRD's configuration and into shell commands.
     let path = password_file.as_ref().map(|path| path.to_string_lossy());
     for (key, text) in [("interface", interface.as_deref()), ("password-file", path.as_deref())] {
         if text.is_some_and(|text| {

@@ -100,7 +100,7 @@ pub(super) fn read_file<T>(
 ) -> Result<T, ConfigErrors> {
     let report = Report { source: Source::new(file, text), errors: RefCell::default() };
     if text.len() > limits::FILE_BYTES {
-        // The caller may have read only the beginning of the file, so its size is unknown.
+        // Do not report the file's size, because the caller may have read only its beginning.
         let message = format!(
             "the file is too large; a configuration may have at most {} bytes",
             limits::FILE_BYTES
@@ -432,7 +432,7 @@ impl<'r, 'd> Table<'r, 'd> {
             if !matches!(&key.kind, Kind::OneOf([first, ..]) if first.parse::<u32>().is_ok()) {
                 return key.word(string(value)?);
             }
-            // A keyword that is a number needs no quotes.
+            // Accept an integer as well as a string, so that numeric keywords need no quotes.
             let word = match value {
                 DeValue::Integer(number) => {
                     key.word(&number.to_string()).map_err(|_| format!("cannot be {number}"))

@@ -85,7 +85,8 @@ fn entries<T: Settings>(settings: &T) -> Vec<(&'static Key, Value)> {
             || matches!(key.presence, Presence::Required)
             || !settings.same(&defaults, key.name);
         let is_inline = !key.is_nested() || key.name == "split";
-        // A redacted value may be invalid, but a rule without its condition would have another meaning.
+        // Write a redacted value even if the redaction made it invalid, because omitting a rule's condition would
+        // change the rule's meaning.
         let is_redacted =
             || settings.get(key.name).is_some_and(|v| key.kind.toml(&v).contains(REDACTED));
         wanted && is_inline && (settings.objection(key).is_none() || is_redacted())

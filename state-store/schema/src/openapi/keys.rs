@@ -108,7 +108,7 @@ fn settings<T: Keys + Serialize + DeserializeOwned>(
         let mut schema = value(&key.kind, generator);
         let mut text = key.description.to_owned();
         let is_nullable = accepts(key, Some(Value::Null));
-        // These fields differ from their keys in the cluster file.
+        // Adjust the fields whose JSON form differs from their key in the cluster file.
         match (&key.kind, field(key)) {
             (Kind::MillisOrNever(_), _) if is_nullable => text += " Null stands for `\"never\"`.",
             (Kind::MillisOrNever(_), _) => {
@@ -197,7 +197,7 @@ fn value(kind: &Kind, generator: &mut SchemaGenerator) -> Value {
 }
 
 fn integer(range: &RangeInclusive<u32>) -> Value {
-    // Without a format, client generators choose a signed 32-bit type.
+    // Set the format `int64` for large ranges, because client generators otherwise choose a signed 32-bit type.
     let mut schema = json!({ "type": "integer", "minimum": range.start(), "maximum": range.end() });
     if i32::try_from(*range.end()).is_err() {
         schema["format"] = "int64".into();

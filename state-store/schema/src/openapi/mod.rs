@@ -63,7 +63,7 @@ impl Operation {
         let in_path = segments.filter_map(|s| s.strip_prefix('{')?.strip_suffix('}')).map(|name| {
             let schema = match name {
                 "revision" => json!({ "type": "integer", "format": "uint64", "minimum": 1 }),
-                // The name of a discovered backend contains its address.
+                // The schema `Name` is too strict here, because the name of a discovered backend contains its address.
                 "name" if self.route == Route::Backend => {
                     json!({ "type": "string", "minLength": 1 })
                 }
@@ -124,7 +124,7 @@ impl Operation {
             (NotAllowed, route != Route::Identity),
             (NotFound, has_input),
             (RevisionConflict, changes_configuration),
-            // The history needs format 6.
+            // Reading the history can fail a precondition too, because the history needs format 6.
             (Precondition, writes || matches!(route, Route::History | Route::Revision)),
             (Invalid, writes),
             (Internal, true),
@@ -183,7 +183,7 @@ fn description() -> Value {
     })
 }
 
-/// Formats the description with one line for each field of a type, which keeps the file and its differences small.
+/// Formats the description with one line for each field of a type, which keeps the file and its diffs small.
 fn file_text(description: &Value) -> String {
     fn write(value: &Value, depth: usize) -> String {
         const DEEPEST_LINE: usize = 5;
@@ -218,7 +218,7 @@ fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// The text of a string. Any other value has the empty text.
+/// The text of a string, or an empty string for any other value.
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

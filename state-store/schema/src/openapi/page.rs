@@ -90,7 +90,7 @@ fn write_type(out: &mut String, name: &str, schema: &Value) {
             let _ = writeln!(out, "| `{word}` | {} |", prose(description));
         }
     }
-    // The page docs/configuration.md has the whole description of each key.
+    // Describe configuration keys only briefly, because docs/configuration.md describes them in full.
     let is_brief = text(&schema["description"]).ends_with("docs/configuration.md.");
     write_fields(out, schema, is_brief);
     for variant in items(&schema["oneOf"]) {

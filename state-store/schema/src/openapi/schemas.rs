@@ -114,13 +114,15 @@ fn simplify(schema: &mut Schema) {
         Some("uint32") => _ = object.entry("maximum").or_insert(u32::MAX.into()),
         _ => {}
     }
-    // Many tools, including schemathesis, do not support `prefixItems`. The descriptions give the order in a pair.
+    // Replace `prefixItems` with `items`, because many tools, including schemathesis, do not support it. The order
+    // within a pair then appears only in the description.
     if let Some(Value::Array(mut parts)) = object.remove("prefixItems") {
         parts.dedup();
         let any = if parts.len() == 1 { parts.remove(0) } else { json!({ "anyOf": parts }) };
         object.insert("items".into(), any);
     }
-    // Client generators turn `enum` into an enumeration, but `oneOf` into a union with a type for each keyword.
+    // Convert a `oneOf` of keywords to an `enum`, because client generators would otherwise create a union with a
+    // separate type for each keyword.
     let variants = object.get("oneOf").cloned().unwrap_or_default();
     if variants.is_array() && items(&variants).all(|variant| variant["const"].is_string()) {
         let words = items(&variants).map(|variant| variant["const"].clone());

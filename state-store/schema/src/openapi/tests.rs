@@ -61,9 +61,9 @@ fn every_ref_resolves_and_names_are_distinct() {
         assert!(key != "$ref" || description.pointer(&text(value)[1..]).is_some(), "{value}");
     });
     for (name, _) in entries(&description["components"]["schemas"]) {
-        // schemars appends a number to a name that two types have.
+        // A digit reveals a name clash, because schemars appends a number if two types have the same name.
         assert!(name.chars().all(|c| c.is_ascii_alphabetic()), "{name}");
-        // Topics and types are headings of the same page.
+        // A type must not have the name of a topic, because both become headings on the same page.
         assert!(items(&description["tags"]).all(|tag| tag["name"] != **name), "{name}");
     }
 }
@@ -148,7 +148,7 @@ fn check_object<T: Default + Serialize + DeserializeOwned>(name: &str, descripti
             let read: T = serde_json::from_value(object)
                 .unwrap_or_else(|error| panic!("{name}.{field} = {sample}: {error}"));
             let written = &json!(read)[field];
-            // A nested object is written with its defaults.
+            // Do not compare a nested object with its sample, because it is written with its defaults added.
             let is_nested = sample.is_object() || sample[0].is_object();
             assert!(
                 written.is_null() || is_nested || *written == sample,

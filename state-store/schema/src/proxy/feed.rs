@@ -137,8 +137,8 @@ pub struct ProxyReport {
     pub requests: BTreeMap<BackendId, u64>,
     /// The parts of the configuration that the proxy could not apply, one sentence each.
     pub errors: Vec<String>,
-    /// The backends for which all of the proxy's latest attempts have failed, in TCP, TLS or the protocol, each with
-    /// the cause as a short phrase. It has at most [`MAX_UNUSABLE_BACKENDS`] entries.
+    /// The backends for which all of the proxy's latest attempts have failed in TCP, TLS or the application protocol.
+    /// Each value gives the cause as a short phrase. There are at most [`MAX_UNUSABLE_BACKENDS`] entries.
     #[serde(with = "pairs")]
     pub unusable: BTreeMap<BackendId, String>,
     /// The names of the password files that are unreadable or have no user, so that no client can log in.

@@ -87,7 +87,7 @@ pub struct ProxyBackend {
     pub reserve: Option<Reserve>,
 }
 
-/// The rank and weight of a reserve backend, which receives a request only after it has failed in the serving tier.
+/// The rank and weight of a reserve backend, which receives only requests that have already failed in the serving tier.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Reserve {
     /// The position of the backend's tier in the order of retries, from 1.

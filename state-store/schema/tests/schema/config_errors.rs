@@ -474,7 +474,7 @@ fn oversized_configurations_are_refused() {
 
 #[test]
 fn truncated_file_is_reported_as_too_large() {
-    // A caller reads one byte more than the limit, which here is half of a character.
+    // Cut the file one byte after the limit, as a caller does. Here the cut falls in the middle of a character.
     let start = "\u{e9}".repeat(limits::FILE_BYTES).as_bytes()[..=limits::FILE_BYTES].to_vec();
     let errors = cluster_errors(&holdfast_schema::config::decode(start).unwrap());
     assert!(

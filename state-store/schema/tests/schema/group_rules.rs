@@ -9,7 +9,8 @@ const SOURCE: &str = "[[group.discovery]]\nhost = 'app.test'\nport = 80\nname = 
 
 #[test]
 fn invalid_keys_get_line_cause_and_remedy() {
-    // The keys of the listener, the group and its second backend. `#!` marks the line of the error.
+    // Each case has the keys of the listener, the group and its second backend, and then the expected cause. `#!` marks
+    // the line of the error.
     let cases: &[(&str, &str, &str, &str)] = &[
         ("", "", "priority = 65536 #!", "65535"),
         ("", "", "drain-deadline = '1s' #!", "without `drain`"),
@@ -47,7 +48,7 @@ fn invalid_keys_get_line_cause_and_remedy() {
         let [error] = &errors[..] else { panic!("{errors:?}") };
         let shown = error.to_string();
         assert!(shown.contains(&format!("c.toml:{line}:")) && shown.contains(cause), "{shown}");
-        // The message about a number names the valid range instead.
+        // The error about a number out of range needs no hint, because its message names the valid range.
         assert!(!error.hint.is_empty() || *cause == "65535", "{shown}");
     }
 }

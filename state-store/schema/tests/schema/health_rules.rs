@@ -167,7 +167,7 @@ fn steps_and_tracking_survive_file_api_and_encoding() {
     let combined = only_error(&text.replace("'db/a'", "'db/a', rise = 1"));
     assert!(combined.message.contains("has no effect with `track`"), "{combined:?}");
 
-    // The admin API does not use the file's parser.
+    // `validate` must find these errors too, because requests to the admin API bypass the file's parser.
     spec.groups[1].health.check.steps[0].expect_regex = Some("(".into());
     spec.groups[1].backends[0].health.insert("steps".into(), Value::List(vec![Value::Number(1)]));
     spec.groups[0].health.fall = 9;

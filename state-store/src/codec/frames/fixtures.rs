@@ -1,7 +1,8 @@
 //! Reads and writes the files `tests/frames/FORMAT/frames.txt`.
 //!
-//! A frame begins with the line `FORMAT/KIND/NAME:`. Each further line holds bytes in hex, or repeats bytes of an earlier
-//! frame as `START..END of FORMAT/KIND/NAME`. Many frames contain the cluster state, of which a format changes little.
+//! A frame begins with the line `FORMAT/KIND/NAME:`. Each further line holds bytes in hex, or repeats bytes of an
+//! earlier frame as `START..END of FORMAT/KIND/NAME`. These references keep the files small, because many frames
+//! contain the cluster state, which changes little between formats.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -65,7 +66,8 @@ impl<'a> Sources<'a> {
         }
     }
 
-    /// The length, frame and offset of the longest known beginning of `bytes`.
+    /// Finds the longest prefix of `bytes` that occurs in an earlier frame. Returns its length, the frame and the
+    /// offset.
     fn longest_match(&self, bytes: &[u8]) -> Option<(usize, &str, usize)> {
         let shared = |other: &[u8]| other.iter().zip(bytes).take_while(|(a, b)| a == b).count();
         let suffixes = self.0.get(bytes.get(..MIN_REPEATED_BYTES)?)?;

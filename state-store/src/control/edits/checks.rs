@@ -48,8 +48,8 @@ impl<'c> Scope<'c> {
     }
 }
 
-/// The adjusted backends with their group and its listeners. One further backend that accepts sessions stands for the
-/// rest of the group.
+/// Builds a configuration with only the adjusted backends, their group and its listeners. It also includes one other
+/// backend that accepts sessions, to represent the rest of the group.
 fn excerpt(
     cluster: &ClusterState,
     name: &str,
@@ -82,8 +82,8 @@ pub fn version(cluster: &ClusterState, settings: &impl bincode::Encode) -> Strin
     format!("{:032x}", u128::from_be_bytes(hash(cluster, settings)))
 }
 
-/// Hashes what the receiving director's checks of rights, sessions and `expected_version` depend on: the item's settings,
-/// the IDs that sessions refer to, and the settings of a backend's group.
+/// Hashes the item's settings, the IDs that sessions refer to, and the settings of a backend's group. The receiving
+/// director's checks of rights, sessions and `expected_version` depend on these values.
 pub fn basis(cluster: &ClusterState, edit: &Edit) -> [u8; 16] {
     let listener = |name: &str| {
         let id = cluster.listeners.get(name).map(|listener| listener.id);
@@ -111,7 +111,7 @@ pub fn basis(cluster: &ClusterState, edit: &Edit) -> [u8; 16] {
     }
 }
 
-/// Writes the revision against which the leader validates an edit into the command.
+/// Stamps an edit's command with the revision against which the leader validates it.
 ///
 /// An edit whose item has changed gets no revision, but is still proposed. It may be the retry of a request that has
 /// already been applied, and only the state machine can return that request's outcome.

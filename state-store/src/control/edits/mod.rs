@@ -146,7 +146,7 @@ fn adjust_declared(backend: &mut BackendSpec, change: &BackendAdjustment) {
     }
 }
 
-/// Derives one group and its IDs from the configuration again.
+/// Rebuilds one running group, including its IDs, from the configuration.
 fn derive_group(cluster: &mut ClusterState, name: &str) {
     match cluster.spec.groups.iter().find(|group| group.name == name).cloned() {
         Some(spec) => {

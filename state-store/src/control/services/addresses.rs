@@ -93,8 +93,8 @@ impl Allocator<'_> {
     fn choose(&self, is_ipv4: bool) -> Result<IpAddr, Refusal> {
         let services = &self.cluster.services;
         let of_family = |vips: &[IpAddr]| vips.iter().copied().find(|vip| vip.is_ipv4() == is_ipv4);
-        // Partners are an owner's services with the same sharing key. The service's own stored version is tried first,
-        // so its VIP never changes while it keeps its key.
+        // Reuse the VIP of a partner, which is a service with the same owner and sharing key. Try this service's own
+        // stored version first, so that its VIP never changes while it keeps its key.
         let own = services.get(self.name).map(|own| (self.name, own));
         let mut partners =
             own.into_iter().chain(services.live()).filter(|(n, s)| self.is_partner(n, &s.spec));
@@ -114,7 +114,8 @@ impl Allocator<'_> {
             let all = prefixes().flat_map(|prefix| prefix.addresses(SEARCHED_ADDRESSES));
             all.filter(|vip| !used.contains(vip) && !self.reserved.contains(vip))
         };
-        // Some equipment drops packets for addresses that look like those of a network or a broadcast.
+        // Prefer an address that does not look like a network or broadcast address, because some equipment drops
+        // packets for such addresses.
         let is_ordinary = |vip: &IpAddr| match vip {
             IpAddr::V4(vip) => !matches!(vip.octets()[3], 0 | 255),
             IpAddr::V6(vip) => vip.segments()[7] != 0,

@@ -1,4 +1,5 @@
-//! Implements the leader's checks of a service, and of a configuration beside the services. Replicas make none of them.
+//! Implements the leader's checks that a service is valid, and that a configuration is compatible with the services.
+//! Replicas do not run these checks.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -14,7 +15,7 @@ use crate::control::{discovery, refuse, validate::check_with_members};
 
 const MAX_ORIGIN_BYTES: usize = 256;
 
-/// Every director keeps every service in memory and in its snapshots.
+/// A service's size is limited because every director keeps every service in memory and in its snapshots.
 const MAX_SERVICE_BYTES: usize = 1 << 20;
 
 /// A configuration that consists of one service and the LIPs of `base`.
@@ -87,7 +88,8 @@ pub fn check_service(
     check_totals(cluster, &|item| item.starts_with(&prefix), &scope, &|group| {
         group.backends.len()
     })?;
-    // Departed backends have a limit of their own, so that a full cluster accepts replacements.
+    // Departed backends count towards a separate limit, so that backends can still be replaced when the cluster is at
+    // its backend limit.
     let departed: usize =
         cluster.groups.values().map(|g| g.backends.len() - g.counted_backends()).sum();
     if departed >= limits::BACKENDS {
@@ -101,8 +103,8 @@ pub fn check_service(
     Ok(())
 }
 
-/// Returns the reason why the leader refuses to propose a service. An outdated generation alone is no such reason,
-/// because the command may be the retry of a request that has been applied.
+/// Returns the reason why the leader refuses to propose a service. The leader does not refuse merely for an outdated
+/// generation, because the command may be the retry of a request that has been applied.
 pub(in crate::control) fn objection(
     cluster: &ClusterState,
     name: &ServiceName,

@@ -73,7 +73,8 @@ fn put(
     require_generation(cluster, name, change.expected_generation)?;
     let vips = addresses::allocate(cluster, grant(cluster, &name.owner)?, name, change)?;
     let new = Service { generation: 0, spec: change.spec.clone(), vips, deleted: false };
-    // A deleted service gives up its ports at once, so that an application can be installed again under another name.
+    // Discard any deleted service that still drains on the same VIP and port, so that an application can be reinstalled
+    // under another name without waiting.
     discard_deleted(cluster, |_, other, old| {
         let mut shared = new.vips.iter().filter(|vip| old.vips.contains(vip));
         other != name
@@ -95,7 +96,7 @@ fn store(cluster: &mut ClusterState, name: &ServiceName, mut service: Service) {
     let over_tcp = listeners.iter().filter(|l| l.protocol != ListenerProtocol::Udp);
     let over_tcp: BTreeSet<&String> = over_tcp.map(|listener| &listener.group).collect();
     let derive = |spec: GroupSpec| {
-        // A UDP flow does not end by itself, so it moves at once.
+        // Give a group without TCP listeners no time to drain, because UDP flows do not end by themselves.
         let deadline_ms = if over_tcp.contains(&spec.name) { deadline_ms } else { 0 };
         (spec.name.clone(), derive_group(cluster, spec, deadline_ms))
     };
@@ -129,7 +130,8 @@ fn derive_group(cluster: &mut ClusterState, spec: GroupSpec, deadline_ms: u32) -
     for (address, mut departed) in old {
         departed.spec.name = discovered_name(DEPARTED, address);
         (departed.spec.draining, departed.spec.drain_deadline_ms) = (true, Some(deadline_ms));
-        // If the backend returns, it must not count as healthy because of earlier or more lenient checks.
+        // Mark a departed backend unhealthy at its first failed check. If it returns, it must not count as healthy
+        // because of earlier or more lenient checks.
         departed.spec.health = [("fall".to_owned(), Value::Number(1))].into();
         backends.insert(departed.spec.name.clone(), departed);
     }

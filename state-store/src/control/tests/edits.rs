@@ -162,7 +162,7 @@ fn edit_is_refused_after_its_item_changed() {
         (put_backend("b3", 3), vec![group(5)]),
         (group(5), vec![put_backend("b3", 3)]),
         (listener("web", 81, "web"), vec![listener("web", 82, "web")]),
-        // The settings are the same again, but sessions refer to a new ID.
+        // Removing and re-adding b2 restores its settings but gives it a new ID, so the edit must still conflict.
         (remove_backend("b2"), vec![remove_backend("b2"), group(spec().groups[0].health.rise)]),
     ] {
         let mut cluster = configured();

@@ -47,8 +47,9 @@ const UNLINKED_MS: u64 = 8_000;
 /// The interval between the probes of a free address. It grows if there are more than a hundred addresses.
 const WATCH_MS: u64 = 5_000;
 
-/// The interval at which a director announces one of its own LIPs while another director is silent. That director may be
-/// running and hold the LIP too, but cannot forward the replies to this director's new sessions.
+/// The interval at which a director announces one of its own LIPs while another director is silent. The announcements
+/// win the LIP back in case the silent director is running and holds it too, because that director cannot forward the
+/// replies to this director's new sessions.
 const OWN_LIP_MS: u64 = 500;
 
 /// The maximum number of probes and announcements in one step.
@@ -73,7 +74,7 @@ pub struct Config {
     pub me: DirectorId,
     /// This director's boot count.
     pub incarnation: u64,
-    /// The different MAC addresses of this director's data interfaces, beginning with that of the first.
+    /// The distinct MAC addresses of this director's data interfaces, starting with the first interface's.
     pub macs: Vec<Mac>,
     /// The address at which this director's store listens.
     pub peer_address: Option<SocketAddr>,
@@ -192,7 +193,7 @@ impl Machine {
         Heartbeat::farewell(self.config.me, self.config.incarnation, self.term, self.macs())
     }
 
-    /// The MAC addresses for the current heartbeat, which has room for two. All but the first take turns.
+    /// The two MAC addresses that fit into a heartbeat: the first interface's, and one of the others in rotation.
     fn macs(&self) -> [Mac; 2] {
         let Some((first, others)) = self.config.macs.split_first() else {
             return Default::default();
@@ -224,7 +225,7 @@ impl Machine {
         if self.config.macs.contains(&message.mac) {
             return;
         }
-        // Only a reply shows that the link carries frames in both directions.
+        // Count only replies as proof of a working link, because a request does not show that this director can send.
         if message.target.is_none() && !self.peers.has_mac(message.mac) {
             match arrival {
                 Arrival::First => self.lan_ms = Some(now_ms),
@@ -280,7 +281,8 @@ impl Machine {
         // Announcements go first, so that the hosts have switched before the old holder releases an address.
         let mut out = Vec::new();
         if self.attachment == Attachment::Attached && now_ms >= self.addresses_due_ms {
-            // If this director has lost the LAN, an announcement would draw the hosts away from the new holder.
+            // Postpone announcements while a heartbeat is late and the LAN is silent. This director may have lost the
+            // LAN, and an announcement would then draw the hosts away from the new holder.
             match self.peers.any_unexplained(now_ms, self.lan_ms.unwrap_or(0)) {
                 true => self.addresses_due_ms = now_ms + 10,
                 false => self.poll_addresses(now_ms, &mut out),
@@ -434,7 +436,8 @@ impl Machine {
             };
             addresses.insert(*ip, view);
         }
-        // Another director may hold an address whose interface this director lacks.
+        // Add the addresses that only other directors report. They can hold an address on an interface that this
+        // director lacks.
         for (id, table) in &others {
             for (ip, Entry { kind, foreign, .. }) in table.iter().filter(|(_, entry)| entry.held) {
                 let (kind, holder, foreign) = (*kind, Some(*id), *foreign);

@@ -29,7 +29,7 @@ struct Director {
     segment: u8,
     deaf: bool,
     second_link_broken: bool,
-    /// The times of its ARP frames on the first interface.
+    /// The times at which this director sent ARP frames on the first interface.
     arp_frames: Vec<u64>,
     inbox: Vec<(u64, Frame)>,
     due_ms: u64,
@@ -430,7 +430,7 @@ fn new_mac_address_is_announced_at_once() {
 #[test]
 fn silent_second_link_moves_the_addresses_unless_all_are_silent() {
     let mut lan = Lan::settled(2, 2);
-    // The directors' connection to each other may use the second link, so it is lost too.
+    // Disconnect the directors' stores too, because their connection may use the second link.
     (0..2).for_each(|n| {
         lan.reconfigure(n, |config| (config.linked, config.has_quorum) = Default::default())
     });
@@ -523,7 +523,7 @@ fn holder_that_remains_after_a_pause_counts_a_reclaim() {
 fn director_that_can_only_send_loses_its_addresses_for_good() {
     for delay_ms in (0..3_000).step_by(100) {
         let mut lan = Lan::settled(2, 4);
-        // A new MAC address starts a series of announcements.
+        // Start a series of announcements, as a change of the MAC address would.
         lan.directors[0].machine.addresses.values_mut().for_each(Address::announce_now);
         lan.run(delay_ms);
         lan.directors[0].deaf = true;

@@ -168,7 +168,7 @@ fn sessions_of_dead_owner_are_summed_over_shards() {
     assert_eq!((all.by_director, all.missing), (vec![("d6".to_owned(), 12)], vec![]));
     assert_eq!(sum_counts(&names, vec![replica(1, 0, 0)]).missing, ["session group shard-1"]);
 
-    // Director 4 is no replica of the shard, and has not learnt that its copy was adopted.
+    // Director 4 is not a replica of the shard, so it has not learnt that another owner adopted the session.
     let outdated =
         || (DirectorId(4), HeldCount { lacking: vec![ShardId(0)], ..replica(4, 0, 1).1 });
     assert_eq!(sum_counts(&names, vec![replica(1, 0, 0), outdated()]).total, 0);
