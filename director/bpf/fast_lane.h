@@ -182,7 +182,7 @@ static __always_inline int is_plain_segment(const struct packet *p, const struct
 /* Whether a packet can get a new IP header here, which adds `added` bytes. */
 static __always_inline int can_push(struct context *ctx, const struct packet *p, const struct rewrite *r, int added)
 {
-	/* Only the worker removes bytes after the packet, sums a payload, and fragments. */
+	/* Pass the packet to the worker if it needs trailing bytes removed, a payload checksum, or fragmentation. */
 	if (frame_holds(ctx, (p->length > MAX_PADDED_LEN ? p->length : MAX_PADDED_LEN) + 1))
 		return 0;
 	/*

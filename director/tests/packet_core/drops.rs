@@ -159,15 +159,13 @@ fn full_table_refuses_new_sessions_and_keeps_existing_ones() {
     for port in 2..11 {
         open(&mut lab, &syn(port)); // At most half of the table's sessions may be half-open.
     }
+    let answer = Packet::tcp(backend, local, SYN | ACK, 5, 2);
+    lab.sent(&answer.bytes());
+    lab.sent(&Packet::tcp(at(CLIENT, 1), at(VIP, WEB), ACK, 2, 6).bytes());
     let mut refused = 0;
     for port in 1..20 {
         // Fill the table with UDP flows. Each gets a reply and a second datagram, so that it cannot be evicted.
         let (client, vip) = (at(CLIENT, port), at(VIP, DNS));
-        for (local, backend) in [local, backend].chunks(2).map(|_| (local, backend)) {
-            let answer = Packet::tcp(backend, local, SYN | ACK, 5, 2);
-            lab.sent(&answer.bytes());
-            lab.sent(&Packet::tcp(at(CLIENT, 1), at(VIP, WEB), ACK, 2, 6).bytes());
-        }
         match lab.process_one(&Packet::udp(client, vip).bytes()) {
             (Verdict::Transmit, out) => {
                 let (local, backend) = verified_endpoints(&out);

@@ -161,7 +161,7 @@ const HTTP: &[Explanation] = &[
         Class::LeftOut,
         HTTP_REASON,
     ),
-    // Directives that limit the size or the rate of requests equally for all clients.
+    // Directives for size, rate, syntax and TLS to gRPC servers, which apply equally to all clients.
     (
         "client_* large_client_header_buffers limit_req* limit_rate* proxy_limit_rate underscores_in_headers \
          ignore_invalid_headers merge_slashes grpc_ssl_*",

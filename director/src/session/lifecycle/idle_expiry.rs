@@ -327,7 +327,7 @@ impl Session<'_> {
         IdleVerdict::AwaitingPeer
     }
 
-    /// Restarts the idle timers of both directions after both ends have answered a probe.
+    /// Restarts the idle timers of both directions, for example after both ends have answered a probe.
     pub fn note_both_idle(&self, now_ms: u64) {
         for side in [Side::Client, Side::Backend] {
             let (end, ack) = self.seq_numbers(side).unwrap_or_default();
