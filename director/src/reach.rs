@@ -5,7 +5,8 @@
 //! forwards that SYN to the backend like a client's packet. The backend's reply returns to the LIP. Each running check
 //! occupies a slot in a fixed array, and the slot's index determines the SYN's source port.
 //!
-//! A router may deliver the reply to a nearer director, which keeps it until the sender requests it.
+//! A router may deliver the reply to a nearer director, which keeps the reply until the director that sent the SYN
+//! requests it.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};

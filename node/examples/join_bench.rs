@@ -3,8 +3,8 @@
 //! Two stores run in one process, with real session tables, RocksDB, and QUIC on the loopback interface. There are no
 //! workers and no sweep. In a cluster of two, the new director's share is all sessions.
 //!
-//! Pauses are measured with no-op entries. The sender's pause is the time to commit one in every shard. The recipient's
-//! pause is the further time to apply them in the shards that it already follows.
+//! Pauses are measured with no-op entries. The sender's pause is the time to commit a no-op entry in every shard. The
+//! recipient's pause is the additional time to apply those entries in the shards that it already follows.
 
 use std::net::UdpSocket;
 use std::path::Path;

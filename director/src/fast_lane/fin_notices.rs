@@ -13,9 +13,9 @@ use super::FastLane;
 /// The capacity of a ring. If it is full, the XDP program passes FINs to the worker, which also wakes the worker.
 pub(crate) const FIN_NOTICES: usize = 256;
 
-/// The time, in milliseconds, for which a ring accepts notices after the worker has last read it. It is only just
-/// longer than a worker's short sleep, because unread notices are lost if the daemon dies, and their sessions then stay
-/// until they expire.
+/// The time, in milliseconds, for which a ring accepts notices after the worker has last read it. If the daemon dies,
+/// unread notices are lost and their sessions stay until they expire. To limit that loss, this time is only just longer
+/// than a worker's short sleep.
 const ACCEPT_MS: u64 = 25;
 
 const NOTICE_WORDS: usize = 5;

@@ -1,10 +1,10 @@
 //! Counts the open sessions and the new sessions of the whole cluster, for each listener, backend and client.
 //! `least-connections` and the connection limits use these counts.
 //!
-//! Every director counts the replicated sessions in its own table. Only the owner of a young session
-//! counts it, and reports the count to the other directors a few times a second (`report`). The counts therefore stay
-//! right when a director dies, and lag only by one report. If a director lacks shards, those counts are only a lower
-//! bound, and the sum of all directors' shares applies (`share`).
+//! Every director counts the replicated sessions in its own table. Only the owner of a young session counts it, and
+//! reports the count to the other directors a few times a second (`report`). The counts therefore stay right when a
+//! director dies, and lag only by one report. If a director lacks shards, its counts are only a lower bound, so it uses
+//! the sum of the shares that all directors report (`share`).
 //!
 //! Listeners and backends have a *cell* each. Clients are too many for that, so they share the cells of a fixed array
 //! (a count-min sketch): a client is counted in two cells, and the lower of the two counts applies.

@@ -1,6 +1,6 @@
-//! Joins the two handshakes of a session that began with a [SYN cookie](crate::syn_cookie). The client takes the cookie
-//! for the backend's initial sequence number, and was given a fixed window scale. The backend chooses its own values,
-//! so sequence numbers and windows must be translated.
+//! Joins the two handshakes of a session that began with a [SYN cookie](crate::syn_cookie). The client treats the
+//! cookie as the backend's initial sequence number, and was given a fixed window scale. The backend chooses its own
+//! values, so sequence numbers and windows must be translated.
 
 use super::shift::edit_sack_edges;
 use crate::syn_cookie::Cookie;

@@ -160,7 +160,8 @@ impl SessionTable {
     #[cold]
     pub(super) fn pause_if_abandoned(&self, tables: &ForwardingTables, slot: Slot, now_ms: u64) {
         let is_abandoned = || self.session(slot).is_abandoned(tables, now_ms);
-        // The backend's last datagram may be recorded only in the flow entry, so collect its activity and check again.
+        // Collect the flow entry's activity and check again, because the backend's last datagram may be recorded only
+        // in the flow entry.
         if is_abandoned() {
             self.collect_slot_activity(slot);
             if is_abandoned() {

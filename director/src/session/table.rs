@@ -418,7 +418,7 @@ impl SessionTable {
         self.for_each_seen(now_ms, |record, acknowledged, _| visit(record, acknowledged));
     }
 
-    /// Like `for_each`, but reads only the sessions whose listener and backend `selects` accepts.
+    /// Like `for_each`, but reads a session only if `selects` accepts its listener and backend.
     pub fn for_each_of(
         &self,
         now_ms: u64,

@@ -1,4 +1,4 @@
-//! Detects a SYN flood on one listener by comparing its begun handshakes with its completed ones.
+//! Detects a SYN flood on one listener by comparing the numbers of begun and completed handshakes.
 //!
 //! With full NAT, a handshake begins with its SYN-ACK, because a SYN that no backend answers says nothing about its
 //! sender. In the other modes the SYN-ACK may bypass the director, so the SYN counts instead.
@@ -73,8 +73,8 @@ struct Review {
 pub struct FloodWatch {
     begun: AtomicU64,
     completed: AtomicU64,
-    /// Since the last review: the full-NAT SYNs that got no cookie, those of them that the rate limit refused, and the
-    /// unanswered SYN-ACKs that backends repeated.
+    /// Counts since the last review. `syns` counts the full-NAT SYNs that got no cookie, and `limited` counts how many
+    /// of those SYNs the rate limit refused. `repeated` counts the unanswered SYN-ACKs that backends retransmitted.
     syns: AtomicU64,
     limited: AtomicU64,
     repeated: AtomicU64,
@@ -252,8 +252,8 @@ impl FloodWatch {
 mod tests {
     use super::*;
 
-    /// Runs one second for each pair of SYNs and completed handshakes, and returns the state after each second: `.` for
-    /// calm, `d` for a defence, and `F` for a reported flood.
+    /// Simulates one second for each `(SYNs, completed handshakes)` item, and returns the state after each second: `.`
+    /// for calm, `d` for a defence, and `F` for a reported flood.
     fn states(seconds: &[(u32, u32)]) -> String {
         let watch = FloodWatch::default();
         watch.review(1_000);

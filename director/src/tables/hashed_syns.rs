@@ -1,5 +1,5 @@
-//! Decides which listeners without full NAT can forward SYNs without a session, and when a director must expect the
-//! later segments of such *hashed* handshakes.
+//! Decides which listeners without full NAT can forward SYNs without a session. A handshake that begins this way is
+//! called *hashed*. This module also decides when a director must expect the later segments of hashed handshakes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ struct Choice {
 
 impl Hashing {
     /// Whether all directors have had time to apply the current mapping, and to register the sessions that they opened
-    /// under an earlier mapping, so that a query finds them.
+    /// under an earlier mapping. A query can then find those sessions.
     pub(crate) fn is_agreed(&self, now_ms: u64) -> bool {
         let since_ms = self.choice.since_ms.load(Relaxed);
         self.is_possible && since_ms != 0 && now_ms >= since_ms + AGREEMENT_MS

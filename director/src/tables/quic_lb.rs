@@ -1,7 +1,7 @@
 //! Finds the backend whose server ID is encoded in a QUIC connection ID (draft-ietf-quic-load-balancers-21).
 //!
-//! Such an ID begins with a byte whose upper three bits are the configuration's ID. The server ID and a nonce follow,
-//! either plain or encrypted together.
+//! The connection ID begins with a byte whose upper three bits are the configuration's ID. The server ID and a nonce
+//! follow, either plain or encrypted together.
 
 use std::collections::BTreeMap;
 

@@ -41,7 +41,7 @@ pub(super) struct Channel {
 }
 
 impl Channel {
-    /// Opens a socket, and steers its queue's frames to it.
+    /// Opens a socket, and steers the queue's frames to that socket.
     pub(super) fn open(
         (interface, card): (&Interface, Option<u8>),
         queue: u32,

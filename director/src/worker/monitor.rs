@@ -1,5 +1,5 @@
-//! Runs the thread that monitors the interfaces. Only this thread makes requests about an interface, because they take
-//! a kernel lock that may be held for seconds while a card resets.
+//! Runs the thread that monitors the interfaces. Only this thread makes requests about an interface, because these
+//! requests take a kernel lock that may be held for seconds while a card resets.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -48,7 +48,7 @@ pub(super) struct InterfaceMonitor {
 }
 
 impl InterfaceMonitor {
-    /// Attaches to the interfaces. Fails if one of them is unusable, unless it is merely missing or down.
+    /// Attaches to the interfaces. An interface that is missing or down is tolerated, but any other fault is an error.
     pub(super) fn start(
         mut interfaces: Interfaces,
         mut ports: Vec<Port>,

@@ -19,11 +19,12 @@ use crate::fast_lane::FastLane;
 use crate::port;
 use crate::xdp::sys::{self, Ready};
 
-/// The maximum time that an idle worker sleeps. It then releases old tables and corrects its wall clock.
+/// The maximum time that an idle worker sleeps. The worker wakes this often to release old tables and to correct its
+/// wall clock.
 const LONG_WAIT_MS: i32 = 1_000;
 
-/// The maximum time that a worker sleeps while it is unsupervised or accepts FIN notices. FIN notices do not wake the
-/// worker, so it must poll for them.
+/// The maximum time that a worker sleeps while no thread calls `Pool::supervise`, or while the worker accepts FIN
+/// notices. FIN notices do not wake the worker, so it must poll for them.
 const SHORT_WAIT_MS: i32 = 5;
 
 /// The time for which a worker accepts FIN notices after a packet with a ticket.

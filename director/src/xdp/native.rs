@@ -41,8 +41,8 @@ impl NativeSupport {
             None => driver.is_none_or(|name| !WITHOUT_REDIRECT.contains(&name)),
         };
         if has_lower {
-            // The frames would not reach this interface's AF_XDP sockets, because a socket accepts only frames that
-            // arrive on the device to which it is bound.
+            // In native mode, the frames would not reach this interface's AF_XDP sockets, because a socket accepts only
+            // frames that arrive on the device to which it is bound.
             NativeSupport::Missing("its packets arrive on a lower interface")
         } else if !redirects {
             NativeSupport::Missing("the driver lacks XDP_REDIRECT, which AF_XDP requires")

@@ -1,5 +1,5 @@
 //! Creates the *private pair*, the veth pair between the tc hook and the workers' sockets. The kernel segments packets
-//! and finishes their checksums as they enter it.
+//! and finishes their checksums as the packets enter the pair.
 
 use std::hash::Hasher;
 use std::io;

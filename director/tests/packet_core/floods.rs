@@ -127,7 +127,7 @@ fn generated(lab: &mut Lab) -> Vec<((SocketAddrV4, SocketAddrV4), u8, u32)> {
 }
 
 /// A session that is half-open on this director may be established at the backend, because the client's ACK may have
-/// passed through another director.
+/// passed through another director. Evicting the session must not reset an established connection.
 #[test]
 fn eviction_resets_backend_only_if_still_half_open() {
     for is_established in [false, true] {

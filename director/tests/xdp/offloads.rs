@@ -74,8 +74,9 @@ fn segments_keep_their_order_and_are_counted_singly() {
     setsockopt(&client, sockopt::UdpGsoSegment, &100).unwrap();
     let data = Vec::from_iter((0..60u8).flat_map(|n| [n; 100]));
     for round in 0..200 {
-        // Install new next hops in every other round. The next GSO packet then goes to the worker, which reopens the
-        // fast lane as soon as it handles the packet's first segment.
+        // Install new next hops in every other round, so that the next GSO packet goes to the worker. The worker
+        // reopens the fast lane as soon as it handles the first segment, but later packets must not overtake the
+        // remaining segments.
         if round % 2 == 0 {
             director.install(tables()).unwrap();
         }

@@ -221,7 +221,7 @@ fn panic_of_worker_calls_the_hook() {
         return;
     }
     let (link, (sender, failures)) = (Link::new(1), mpsc::channel());
-    // The core panics at its first long sleep, because its channel has no receiver.
+    // Drop the channel's receiver, so that the core panics at its first long sleep.
     let core = |_, _| ReportingCore(mpsc::channel().0);
     let pool =
         link.director.run(|| Pool::start(&config(1, XdpMode::Native), [], [], core)).unwrap();

@@ -26,7 +26,7 @@ pub fn server_verifier(
 }
 
 /// Accepts every server. The handshake's signature is not verified either, because a signature by an unverified key
-/// proves nothing, and verifying it would reject the X.509 version 1 certificates that many self-signed servers have.
+/// proves nothing. Verifying it would also reject the X.509 version 1 certificates that many self-signed servers have.
 pub fn any_server() -> Arc<dyn ServerCertVerifier> {
     let check = |_: &CertificateDer<'_>, _: &[CertificateDer<'_>], _| Ok(());
     Arc::new(Verifier { check, verifies_signature: false })

@@ -51,7 +51,7 @@ pub(crate) const STREAM_WINDOW: u32 = 512 << 10;
 pub(crate) const REPLAY_BYTES: usize = 64 << 10;
 /// The number of backends that one request tries.
 pub(crate) const BACKENDS_TRIED: usize = 3;
-/// How often a request is retried because an HTTP/2 connection to its backend closed without processing it.
+/// The maximum number of retries for a request whose HTTP/2 backend connection closed without processing the request.
 pub(crate) const GOAWAYS_RETRIED: u32 = 8;
 /// The number of idle connections that a thread keeps to one backend.
 pub(crate) const IDLE_PER_BACKEND: usize = 256;

@@ -32,8 +32,8 @@ struct Shard {
 }
 
 impl Shard {
-    /// Returns the state of a key. A new key evicts the key with the least debt, so a flood of new keys cannot reset a
-    /// client that is being limited.
+    /// Returns the state of a key. A new key evicts the key whose allowance will be fully restored first. A flood of
+    /// new keys therefore cannot reset the state of a client that is being limited.
     fn slot(&mut self, key: u64, now: Duration) -> &mut Slot {
         self.sets.resize(SETS, Default::default());
         let set = self.sets[(key >> 32) as usize % SETS].iter_mut();

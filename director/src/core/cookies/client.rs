@@ -206,8 +206,9 @@ impl Core {
         self.open(ctx, frame, key, meta, &syn, listener, replaces)
     }
 
-    /// Like `accept_cookie`, for a client's segment whose key has a session. The SYN may have been
-    /// answered without a lookup, so that session may belong to an earlier connection or to an earlier copy of the SYN.
+    /// Like `accept_cookie`, for a client's segment whose key already has a session. A director may answer a SYN with a
+    /// cookie without looking for a session. The existing session may therefore belong to an earlier connection, or to
+    /// an earlier copy of the SYN.
     pub(in crate::core) fn accept_cookie_over(
         &mut self,
         ctx: &BatchContext<'_>,

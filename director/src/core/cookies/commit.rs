@@ -28,9 +28,9 @@ impl Core {
         let expected = session.seq_numbers(Side::Backend).map_or(ack, |(end, _)| end);
         let (first, own) = (incarnation.isn.wrapping_add(1), self.table.cookie_keys.own());
         // An acknowledgement beyond the SYN-ACK shows that the cookie is already committed to some session. If another
-        // director created this session, forward the segment: a director that wanted to take over the cookie would have
-        // found this copy of the session, and would not have opened a second session. The creator cannot conclude the
-        // same, because a lookup may have missed the creator's copy.
+        // director created this session, forward the segment, because the cookie cannot have a second session: a
+        // director that tried to take over the cookie would have found the copy that is stored here. This does not hold
+        // on the director that created the session, because a lookup may have missed the creator's copy.
         if ack != expected && incarnation.creator != self.table.me()
             || ctx.claim == Some(CookieOutcome::Committed(incarnation.stamp))
             || own.is_some_and(|keys| keys.verify(&key, first, expected).is_some())

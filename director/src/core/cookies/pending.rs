@@ -46,8 +46,8 @@ struct Handshake {
     macs: [[u8; 6]; 2],
     since_ms: u64,
     due_ms: u64,
-    /// Whether the client was reset. Its cookie is then still valid, but must not replace the session of a later
-    /// connection from the same port.
+    /// Whether the client was reset. The cookie remains valid after the reset, so this flag keeps it from replacing the
+    /// session of a later connection from the same port.
     has_failed: bool,
 }
 

@@ -29,8 +29,8 @@ pub(super) fn exceeded_len(cookie: Cookie, frame: &Frame<'_>, meta: &Meta) -> Op
 }
 
 impl Core {
-    /// If a released segment is too long, processes its beginning as a separate segment and removes those data from
-    /// `frame`. Returns `None` if the frame is unchanged.
+    /// Splits a segment that is too long when it leaves the waiting room. The leading data are processed as a separate
+    /// segment, and removed from `frame`. Returns `None` if the frame is unchanged.
     pub(in crate::core) fn release_leading(
         &mut self,
         ctx: &BatchContext<'_>,

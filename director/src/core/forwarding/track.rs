@@ -73,8 +73,8 @@ impl Core {
             self.counters.add(Count::SegmentsUnbelieved, 1);
             return Ok(());
         }
-        // A reset has already been validated. It may lack an acknowledgement number, in which case it skips the
-        // `continues_stream` check below.
+        // A reset without an acknowledgement number skips the `continues_stream` check below. This is safe because
+        // resets have already been validated.
         let reset = segment.flags.has(TcpFlags::RST);
         if reset && half_open && flags.has(SessionFlags::RESET.with(SessionFlags::SYN_COOKIE)) {
             // The client answers each probe with a reset. If these resets counted as activity, the session would never
@@ -89,8 +89,8 @@ impl Core {
             && !continues_stream(&session, segment)
         {
             // The segment does not match the recorded sequence numbers, so it is either forged or follows a failover.
-            // If this director saw the recorded numbers itself recently, it keeps them. A FIN that does not match never
-            // closes the session and is never recorded, because the network may duplicate that FIN.
+            // Keep the recorded numbers if this director recently saw them itself. Never record a mismatched FIN,
+            // because a duplicate of that FIN would then match and close the session.
             if segment.flags.has(TcpFlags::FIN)
                 || !self.is_remotely_learned(ctx.now_ms, (slot, side))
             {

@@ -4,9 +4,9 @@
 //! of the backends. Also, the reply goes straight back to the router that delivered the request. The reason is that the
 //! probe may come from this director itself, which has no next hop for its own address.
 //!
-//! The probes test whether the routers deliver packets for these addresses. The data consists of a magic number, a token of
-//! eight bytes and, since release 0.5.0, four zeros. The reply replaces those with the director's ID and its complement,
-//! which leaves the checksum unchanged.
+//! The probes test whether the routers deliver packets for these addresses. The data consists of a magic number, a
+//! token of eight bytes and, since release 0.5.0, four zeros. The reply replaces the zeros with the director's ID and
+//! the ID's complement, which leaves the checksum unchanged.
 
 use holdfast_schema::flow::Addr;
 

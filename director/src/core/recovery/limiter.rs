@@ -50,8 +50,8 @@ pub(in crate::core) struct Limiter {
     overloaded_until_ns: u64,
 }
 
-/// The index of a query's allowances. Kinds of packets and UDP listeners have separate allowances, so that a flood
-/// spends only the allowance of its own class.
+/// The index of a query's allowances. Each kind of packet and each UDP listener is a class with its own allowances, so
+/// that a flood spends only the allowance of its own class.
 fn class(ctx: &BatchContext<'_>, MissQuery { key, kind, .. }: &MissQuery) -> usize {
     match (kind, ctx.tables.listener(&key.dst, key.dst_port, key.protocol)) {
         (MissKind::Udp, Some(listener)) => 4 + listener.id.0 as usize % 252,
@@ -197,8 +197,8 @@ impl Limiter {
     }
 
     /// Records that a query has found nothing. An unanswered query suggests that the peers are overloaded, so it costs
-    /// extra tokens from the allowance for first packets. It does not count towards the two queries that its key's
-    /// retransmissions may cause.
+    /// extra tokens from the allowance for first packets. A key's retransmissions may cause only two queries, but an
+    /// unanswered query does not count towards that limit.
     pub(super) fn on_futile(&mut self, ctx: &BatchContext<'_>, flow: &Flow, is_unanswered: bool) {
         let allowance = &mut self.allowances[class(ctx, &flow.query)][0];
         if flow.is_on_credit {

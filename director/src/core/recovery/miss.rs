@@ -55,7 +55,7 @@ impl MissKind {
         matches!(self, MissKind::Syn(_) | MissKind::Claim(_) | MissKind::ReplyKey(_))
     }
 
-    /// Whether the packet opens a session if none is found. It then needs no authoritative denial.
+    /// Whether the packet opens a session if the query finds none. Such a packet does not need an authoritative denial.
     pub fn opens_session(self) -> bool {
         self == MissKind::Udp || self.is_placement()
     }

@@ -28,8 +28,8 @@ pub const REGISTRATION_NS: u64 = 10 * MS;
 /// because a message costs much more CPU time than each lookup in it.
 pub const BATCH_NS: u64 = MS;
 
-/// Like `BATCH_NS`, for lookups that will probably find nothing, and for claims whose arbiter has yet to reply. It is
-/// also the time after which a worker counts as overloaded if its receive rings have never been empty.
+/// Like `BATCH_NS`, for lookups that will probably find nothing, and for claims whose arbiter has yet to reply. A
+/// worker also counts as overloaded if it has not emptied its receive rings for this long.
 pub const BULK_NS: u64 = 25 * MS;
 
 /// A packet counts as a retransmission if it repeats a flow key after at least this time. Denials are cached for the

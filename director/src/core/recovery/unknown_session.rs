@@ -223,8 +223,8 @@ impl Core {
             return self.open_udp(ctx, frame, key, meta, listener);
         }
         // A datagram that gets no token from the allowance may fall back to an optional query below, but not during a
-        // flood. For a fetch, a flood counts only if the replicas are also overloaded, because a replicated flow cannot
-        // continue on this director without a fetch.
+        // flood. A fetch may fall back even during a flood, unless the replicas are overloaded. Without the fetch, a
+        // replicated flow could not continue on this director.
         let is_flood = match (is_fetch, self.table.has_flood_of_flows(listener.id)) {
             (true, flood) => {
                 self.limiter.is_overloaded(ctx.now_ns) && (flood || self.table.is_flooded())

@@ -35,8 +35,8 @@ pub(in crate::core) enum Outcome {
 pub(in crate::core) enum Placed {
     /// The other directors have answered, and any session or binding that they have is now known locally.
     Answered,
-    /// This backend was chosen before: by another director whose session could not be installed, or by this director
-    /// before it queried for the reply key.
+    /// The backend has already been chosen. Either another director chose it for a session that could not be installed
+    /// here, or this director chose it before querying for the reply key.
     On(BackendId),
     /// The query was inconclusive.
     Unanswered,

@@ -1,6 +1,6 @@
-//! Decides when a director that does not store a session's shard *holds* the session, which subscribes it to the
-//! session's changes, and when it releases the hold. A director that proposes a session's creation holds it
-//! automatically, so most sessions need only the release.
+//! Decides when a director *holds* a session and when it releases the hold. A hold subscribes a director that does not
+//! store the session's shard to the session's changes. Proposing a session's creation holds the session automatically,
+//! so most sessions need only the release.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::SessionChange;

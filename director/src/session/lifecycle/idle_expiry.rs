@@ -97,7 +97,7 @@ impl Probe {
         self.slot
     }
 
-    /// Whether the session has expired, so that it ends unless its endpoints reply.
+    /// Whether the session has expired. An expired session ends unless its endpoints reply.
     pub fn is_for_expiry(&self) -> bool {
         !self.is_unexpired
     }

@@ -8,8 +8,9 @@
 //!
 //! The backend of an evicted session is sent a reset. Without the reset, the backend would keep retransmitting its
 //! SYN-ACK to a local port that is soon reused. The client may have completed the handshake through another director,
-//! so the director first repeats the SYN. Only a half-open connection answers with a SYN-ACK, and is then reset. An
-//! established one answers with an ACK (RFC 5961 section 4.2), for which the director queries the session.
+//! so the director first repeats the SYN. If the connection is half-open, the backend answers with a SYN-ACK and is
+//! then reset. If it is established, the backend answers with an ACK (RFC 5961 section 4.2), which makes the director
+//! query its peers for the session.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::{FlowKey, Protocol};

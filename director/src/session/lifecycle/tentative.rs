@@ -138,8 +138,9 @@ impl SessionTable {
         is_first
     }
 
-    /// Whether a flush confirms the session with this state word. A burst of real flows looks like a flood, so a flush
-    /// confirms tentative sessions as long as all directors' tentative sessions would fit into half of the table.
+    /// Whether a flush confirms the session with this state word. Tentative sessions may be real, because a burst of
+    /// real flows looks like a flood. A flush therefore confirms them, provided that the table would be at most half
+    /// full after adding all directors' tentative sessions.
     pub(in crate::session) fn flush_confirms(&self, bits: u64) -> bool {
         let flags = SessionFlags(bits as u16);
         let exempt = state::NEVER_REPLICATE | state::DETACHED | state::EXPIRING;

@@ -172,16 +172,16 @@ impl SessionTable {
         wait: Wait,
     ) -> bool {
         let (flags, other_established) = (local.flags, other.flags.is_verified());
-        // A cookie session can be superseded although its client is verified. Its SYN may have been retried with
-        // another backend, or another director may have taken over its cookie.
+        // Let `other` supersede a cookie session even if the client is verified. The session's SYN may have been
+        // retried with another backend, or another director may have taken over its cookie.
         let has_moved = (flags.awaits_backend()
             || !flags.established() && other.flags.established())
             && other_established
             && supersedes((&other.incarnation, other.flags), (&local.incarnation, flags));
         if flags.is_verified() && !has_moved && !self.hides_replicated(local, other) {
             // Keep the local session. If both sessions are established, the store decides between them. If only the
-            // local session is, register it again. Do not re-register a half-open session, because each registration
-            // would find the same duplicate and trigger another registration.
+            // local session is established, register it again. Do not re-register a half-open session, because each
+            // registration would find the same duplicate and trigger another registration.
             if flags.established() && !other_established {
                 count(&self.duplicates.rejected);
                 self.queue_reregistration(local.slot);
@@ -198,8 +198,8 @@ impl SessionTable {
             || supersedes((&other.incarnation, other.flags), (&local.incarnation, flags));
         let lives_long_enough = !is_duplicate
             || other.idle_ms().saturating_add(MIN_REMAINING_MS) < other.idle_limit_ms();
-        // Do not yield to a duplicate whose backend is silent, because its SYN was lost or is being ignored. Yielding
-        // would also lose the list of backends that have been tried.
+        // Do not yield to a duplicate whose backend is silent, because the duplicate's SYN was lost or is being
+        // ignored. Yielding would also lose the list of backends that have been tried.
         let is_silent = is_duplicate
             && other.mode == ForwardingMode::FullNat
             && !other.flags.has(SessionFlags::BACKEND_ANSWERED)

@@ -31,8 +31,8 @@ impl AwaitedSessions {
 }
 
 impl SessionTable {
-    /// Whether a flush must wait for this session: the session is one that a flush replicates, and the store lacks
-    /// either the session or its current handshake state.
+    /// Whether a flush must wait for this session. This is true if the flush must replicate the session, and the store
+    /// lacks either the session or its current handshake state.
     fn delays_flush(&self, record: Record<'_>, flooded: bool) -> bool {
         let bits = record.get(word::STATE);
         !(flooded && state::is_unverified(bits))

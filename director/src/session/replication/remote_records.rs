@@ -364,8 +364,9 @@ impl SessionTable {
 /// Whether a record's backend side describes a real packet, as opposed to a placeholder with the creation time. The
 /// difference matters because the backend's sequence numbers decide which session a client's ACK belongs to.
 ///
-/// The store merges flags separately from sequence numbers, so its half-open record can have the flag of one director
-/// and the placeholder of another. Zeros are real sequence numbers only if the client's SYN ends at 0.
+/// The store merges flags separately from sequence numbers, so a half-open record can combine `BACKEND_ANSWERED` from
+/// one director with the placeholder from another. Sequence and acknowledgement numbers of zero therefore count as the
+/// placeholder, unless the client's SYN ends at 0 and a real SYN-ACK would acknowledge 0.
 fn backend_was_seen(remote: &SessionRecord) -> bool {
     let is_placeholder = remote.key.protocol == Protocol::Tcp
         && !remote.flags.is_verified()

@@ -48,8 +48,8 @@ impl SessionTable {
             flags.has(SessionFlags::SYN_COOKIE) && bits & exempt == 0 && !flags.closing();
         let is_owned = bits & state::OWNED != 0;
         let connects = is_cookie && (is_owned || record.last_local_packet() != 0);
-        // A tentative session is registered if another director may need it: for the client's ACK with TCP, or for the
-        // backend's reply with `dnat`.
+        // Register a tentative session if another director may need it to forward a TCP client's ACK or a `dnat`
+        // backend's reply.
         let is_tentative = bits & state::TENTATIVE != 0;
         let is_needed = is_tentative
             && bits & exempt == 0

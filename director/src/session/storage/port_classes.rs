@@ -70,9 +70,9 @@ impl ClassCounts {
         self.usable.store(ports, Ordering::Relaxed);
     }
 
-    /// Whether at least half of the ports available to new sessions are in use. Used ports that are not available to
-    /// new sessions are counted too. The result may then be true too early, which only causes closed sessions to be
-    /// freed earlier than necessary.
+    /// Whether at least half of the ports available to new sessions are in use. The count of used ports also includes
+    /// ports that new sessions may not use. The result may then be true too early, which only causes closed sessions to
+    /// be freed earlier than necessary.
     pub(in crate::session) fn is_half_used(&self, index: usize) -> bool {
         self.used(index) >= self.usable.load(Ordering::Relaxed) / 2
     }

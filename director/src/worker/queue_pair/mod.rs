@@ -53,8 +53,9 @@ pub(crate) struct QueuePair {
     rx: RxRing,
     tx: TxRing,
     free: Vec<Chunk>,
-    /// The number of free chunks that are kept for copies. A full receive ring and a full fill ring would otherwise have
-    /// all chunks, and every packet that leaves the waiting room would be dropped.
+    /// The number of free chunks that are reserved for copies of packets. Without this reserve, the receive ring and
+    /// the fill ring could hold all chunks. Every packet that leaves the waiting room would then be dropped for lack of
+    /// a chunk.
     reserve: usize,
     held: [Option<HeldFrame>; BATCH],
     reassembler: Reassembler,

@@ -3,7 +3,7 @@
 use super::director::*;
 use super::limits::{Limit, OPEN_LIMITS, fill, limited};
 
-/// A director with two open sessions, and its peer, which has received their count.
+/// Returns a director with two open sessions, and a peer to which the director has reported that count.
 fn full_pair(mode: ForwardingMode, limit: Limit) -> (Director, Director) {
     let mut one = limited((mode, Tcp), limit);
     let mut other = one.peer();

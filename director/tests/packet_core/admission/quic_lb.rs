@@ -15,8 +15,8 @@ const VECTORS: [(Option<&str>, u8, &str, u8, &str); 5] = [
     (KEY, 0, "ed793a51d49b8f5fab", 9, "125779c9cc86beb3a3a4a3ca96fce4bfe0cdbc"),
 ];
 
-/// For each vector, a director and the connection ID of its backend 2. That backend is draining, so only its ID leads
-/// to it.
+/// For each test vector, returns a director and a connection ID that encodes backend 2. That backend is draining, so a
+/// packet can reach it only through the connection ID.
 fn cases(mode: ForwardingMode) -> impl Iterator<Item = (Director, Vec<u8>)> {
     VECTORS.into_iter().map(move |(key, config_id, server_id, nonce_len, id)| {
         let mut director = Director::new((mode, Udp), &[1, 1], |o| {

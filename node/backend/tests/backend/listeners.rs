@@ -1,4 +1,4 @@
-//! Tests how a backend applies listeners: their VIPs, their `mss` and changes to them.
+//! Tests how a backend applies the listeners' VIPs and `mss`, and how it follows changes to listeners.
 
 use serde_json::{Value, json};
 

@@ -1,5 +1,5 @@
 //! Decides when an instance may write the Lease. The Lease's timestamps are never read, so clocks need not agree: a
-//! Lease has expired when this instance has seen it unchanged for its duration.
+//! Lease has expired when this instance has seen it unchanged for the lease duration.
 
 use std::time::{Duration, Instant};
 

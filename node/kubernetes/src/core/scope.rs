@@ -34,8 +34,8 @@ impl Scope {
         Scope { class: class.to_owned(), is_default, mark, finalizer, condition }
     }
 
-    /// Whether the Service should have a service. A Service without a class stays served once it has the finalizer, so
-    /// that a leader that lacks `--default-class` by mistake causes no outage.
+    /// Whether this Kubernetes Service should have a service in Holdfast. A Service without a class stays served once
+    /// it has the finalizer. This prevents an outage if a leader is started without `--default-class` by mistake.
     pub fn serves(&self, service: &Service) -> bool {
         service.spec.r#type == "LoadBalancer"
             && service.metadata.deletion_timestamp.is_none()

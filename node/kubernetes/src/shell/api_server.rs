@@ -113,8 +113,8 @@ impl ApiServer {
                 anyhow!("there is no service account ({error}); outside a pod, use --kubeconfig")
             })?,
         };
-        // Use a proxy only if the kubeconfig names it. kube also takes a proxy from $HTTPS_PROXY, but ignores
-        // $NO_PROXY.
+        // Use a proxy only if the kubeconfig names it. Discard a proxy that kube has taken from $HTTPS_PROXY, because
+        // kube ignores $NO_PROXY.
         config.proxy_url.take_if(|url| !proxies.contains(url));
         let agent = concat!("holdfast-kubernetes/", env!("CARGO_PKG_VERSION"));
         config.headers.push((USER_AGENT, HeaderValue::from_static(agent)));

@@ -17,7 +17,7 @@ use crate::core::objects::Kind;
 use crate::core::reconcile::Reconciler;
 use crate::core::reconcile::action::{Action, Change, Outcome, Write};
 
-/// A leader that cannot work for this time resigns. For example, its own director may have stopped.
+/// A leader resigns after it has been unable to work for this long, for example because its own director has stopped.
 pub const MAX_IMPAIRMENT: Duration = Duration::from_secs(10);
 
 const QUEUED_UPDATES: usize = 256;

@@ -36,7 +36,7 @@ struct Options {
     /// Another build of holdfast-proxy to measure in the same rounds.
     #[arg(long, value_name = "PROGRAM")]
     other: Option<PathBuf>,
-    /// Gives Holdfast this many rules, of which the last matches, and also measures it with only that rule.
+    /// Gives Holdfast this many rules, of which the last matches. Also measures Holdfast with only the matching rule.
     #[arg(long, conflicts_with = "other", value_parser = clap::value_parser!(u16).range(2..=1_000))]
     rules: Option<u16>,
 }

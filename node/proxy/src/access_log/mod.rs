@@ -1,7 +1,8 @@
 //! Writes a line for each request, to the journal or to hourly files.
 //!
 //! The thread that serves a request formats its line and appends it to the listener's queue. The files and the journal
-//! each have a writer thread that drains the queues, so a slow destination delays neither requests nor the other one.
+//! each have a writer thread that drains the queues, so a slow destination delays neither requests nor the other
+//! destination.
 
 mod files;
 mod format;

@@ -65,7 +65,8 @@ impl Scanner {
         }
     }
 
-    /// Records the start of a read. h2 reads only after it has processed all complete frames.
+    /// Records the start of a read. All streams opened so far then count as processed, because h2 reads only after it
+    /// has processed all complete frames.
     pub fn begin_read(&mut self) {
         if let Scanner::Http2(frames) = self {
             frames.processed = frames.opened;

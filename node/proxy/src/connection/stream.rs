@@ -113,7 +113,8 @@ async fn respond(
         None => return Box::pin(abandon(sender, &exchange)).await,
     };
     let reason = match failure {
-        // Send a gRPC status, because the client would report a reset as its own cancellation or an internal error.
+        // Send a gRPC status instead of resetting the stream, because the client would report a reset as its own
+        // cancellation or as an internal error.
         Some(None) if is_grpc => {
             let status = local_status(&exchange).unwrap_or_else(unavailable);
             sender.send_trailers(status).err().map(|_| Reason::CANCEL)

@@ -1,8 +1,9 @@
 //! Opens an HTTP/2 connection to a backend, and sends requests on it.
 //!
 //! Clients share the connection, so it must not fail because a counter has grown over its lifetime. h2 counts small
-//! frames, stream errors, empty frames and stream IDs. The limits on the first two are disabled, and empty frames are
-//! hidden from h2. When the stream IDs run out, the connection takes no new requests, but its open streams continue.
+//! frames, stream errors, empty frames and stream IDs. The limits on small frames and stream errors are disabled, and
+//! empty frames are hidden from h2. When the stream IDs run out, the connection takes no new requests, but its open
+//! streams continue.
 
 use std::cell::RefCell;
 use std::future::poll_fn;

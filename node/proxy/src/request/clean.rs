@@ -56,8 +56,8 @@ impl CleanRequest {
             let name = canonical(field);
             let is_forwarding = HttpOptions::is_forwarding_header(&name)
                 || address_header.is_some_and(|header| canonical(header) == name);
-            // Trust only the header's standard or configured spelling. A trusted proxy passes variants such as
-            // `X_Forwarded_For` on from its client unchecked.
+            // Trust only the header's standard or configured spelling, because a trusted proxy forwards variants such
+            // as `X_Forwarded_For` from its client without checking them.
             let is_relayed = is_forwarding
                 && is_trusted
                 && (name == field.as_str() || address_header == Some(field));

@@ -48,7 +48,8 @@ pub(super) async fn send(
     let idempotent = request.method.is_idempotent();
     let is_http2 = group.protocol == BackendProtocol::Http2;
     exchange.source.borrow_mut().direct(is_http2, &rule.request_edits);
-    // Buffer even a non-idempotent request for HTTP/2, because the backend can refuse it without processing it.
+    // With HTTP/2, buffer even a non-idempotent request. The backend can refuse a request without processing it, and a
+    // retry is then safe.
     if idempotent || is_http2 {
         exchange.source.borrow_mut().enable_replay();
     }

@@ -90,7 +90,8 @@ impl Edits {
         Ok(self)
     }
 
-    /// The edits of the headers for which the proxy has a value of its own. They also apply to logins and limits.
+    /// Returns the edits of the headers whose values the proxy sets itself. These edits also apply to logins and
+    /// limits.
     pub(super) fn of_owned_headers(&self) -> Edits {
         let set = self.0.iter().filter(|edit| matches!(edit, Edit::Set(..))).map(Edit::name);
         let set: Vec<_> =

@@ -45,7 +45,7 @@ pub(crate) struct ForwardAuth {
     pub target: Target,
     pub path: Uri,
     pub copied: Vec<HeaderName>,
-    /// Sets the headers for which the proxy has a value of its own.
+    /// The edits of the headers whose values the proxy sets itself.
     pub edits: Edits,
     pub login: Option<Redirect>,
 }

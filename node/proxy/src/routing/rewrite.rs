@@ -71,8 +71,9 @@ impl Rewrite {
         let prefix = variables.in_url(&self.internal);
         let path =
             self.internal_path(&variables.get(Variable::Path), variables).unwrap_or_default();
-        // With the public prefix `/wiki`, a request for `/wiki/wiki/a` can reach the backend as `/wiki/a`. A path below
-        // `/wiki` in the response is then an internal path, although it looks public.
+        // Detect a request whose internal path is itself below the public prefix. With the public prefix `/wiki`, a
+        // request for `/wiki/wiki/a` can reach the backend as `/wiki/a`. A path below `/wiki` in the response must then
+        // be treated as internal, although it looks public.
         let is_nested = below(&path, &self.public).is_some();
         let internal = Internal {
             may_be_public: self.public.len() > prefix.len() && !is_nested,

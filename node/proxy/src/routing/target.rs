@@ -84,8 +84,8 @@ impl Target {
         self.shares.iter().flat_map(|(group, _)| &group.backends)
     }
 
-    /// The backends that may receive a request. `hashed` is the client's address, if it is known and the scheduler
-    /// chooses by its hash.
+    /// The backends that may receive a request. `hashed` is the client's address, or `None` if the address is unknown
+    /// or the scheduler does not hash it.
     pub fn candidates(
         &self,
         listener: &Listener,
@@ -125,7 +125,8 @@ impl Target {
         })
     }
 
-    /// Finds the group that the cookie identifies, and the backend too if it still serves its existing clients.
+    /// Finds the group that the cookie identifies. Also returns the cookie's backend, if that backend still serves its
+    /// existing clients.
     fn named_by(&self, cookie: &Presented) -> Option<(&Arc<Group>, Option<&Arc<Backend>>)> {
         cookie.entries().iter().find_map(|entry| {
             let (group, _) = self.shares.iter().find(|(group, _)| group.tag == entry.group())?;

@@ -49,7 +49,7 @@ pub(super) fn after<'a>(text: &'a str, start: &str) -> Option<&'a str> {
     first.eq_ignore_ascii_case(start).then_some(rest)
 }
 
-/// Splits a reference without a host into its path, and its query and fragment.
+/// Splits a URL reference without a host into two parts: the path, and the remaining query and fragment.
 pub(super) fn split_path(text: &str) -> (&str, &str) {
     text.split_at(text.find(['?', '#']).unwrap_or(text.len()))
 }

@@ -25,7 +25,8 @@ pub(super) struct Certificate {
     period: Range<i64>,
     /// The period in which every certificate of the chain is valid.
     chain_period: Range<i64>,
-    /// The previous version, if this version arrived before its validity began. It is presented only until that time.
+    /// The previous version of the certificate, if this version was not yet valid when it arrived. The proxy presents
+    /// the previous version only until this version becomes valid.
     pub predecessor: Option<Arc<Certificate>>,
 }
 

@@ -1,6 +1,6 @@
 //! One deadline for each waiting flow, in a tournament tree: every node holds the earliest entry below it.
 
-/// A deadline and a flow's ID, whose low half is the index of its leaf.
+/// A deadline and a flow's ID. The low 32 bits of the ID are the index of the flow's leaf in the tree.
 type Entry = (u64, u64);
 
 /// The deadline of a stopped timer.

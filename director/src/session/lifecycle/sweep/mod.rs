@@ -107,7 +107,7 @@ pub struct Sweeper {
     share_budget: TokenBucket,
     /// Limits the confirmation of tentative sessions whose clients are silent.
     confirm_budget: TokenBucket,
-    /// The time of the last pass that probed sessions that have not expired. Only one pass per second probes them.
+    /// The time of the last pass that probed unexpired sessions. Only one pass per second sends these probes.
     last_probing_pass: u64,
     probing_passes: u32,
     is_probing_pass: bool,
@@ -420,9 +420,9 @@ impl Step<'_> {
             let close_stored = flags.closing() && stored.has(flags);
             match self.quorum_since(record) {
                 None => !open && (close_stored || self.table.blocks_new_sessions(record)),
-                // With a quorum, the store should have expired the session, so assume that it has lost a long-overdue
-                // session. This does not apply if all directors have departed, because the store then deliberately
-                // keeps its connections.
+                // With a quorum, the store should have expired the session. If the expiry is long overdue, assume that
+                // the store has lost the session, and end it locally. This does not apply if all directors have
+                // departed, because the store then deliberately keeps its connections.
                 Some(since) => {
                     self.now >= expires.max(since) + limit + LOST_BY_STORE_MS
                         && !(self.has_departed(self.table.me)

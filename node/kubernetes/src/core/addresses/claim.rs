@@ -1,4 +1,5 @@
-//! Reads what a Service demands of its addresses. The annotations of other load balancers keep their own meaning.
+//! Reads a Service's requirements for its addresses. Another load balancer's annotation has the same meaning here as in
+//! that load balancer.
 
 use std::net::IpAddr;
 

@@ -215,8 +215,9 @@ fn source_ranges(service: &Service) -> Result<Vec<Prefix>, String> {
     ranges.into_iter().map(|text| parse(text).ok_or_else(|| error(text))).collect()
 }
 
-/// Sets each key only in the items for which it has an effect, so that a Service with TCP and UDP ports can use a
-/// TCP-only key. An annotation that applies to no item is an error. `table` precedes the key in the annotation's name.
+/// Applies the annotations in `fields` to `items`. Each key is set only in the items on which it has an effect, so that
+/// a Service with TCP and UDP ports can use a TCP-only key. An annotation that applies to no item is an error. `table`
+/// is the part of the annotation's name between the prefix and the key.
 pub fn apply<T: Settings>(
     service: &Service,
     fields: &Fields,

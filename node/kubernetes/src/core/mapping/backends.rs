@@ -137,8 +137,8 @@ pub fn serving_nodes<'a>(inputs: &Inputs<'a>) -> BTreeSet<&'a str> {
         .collect()
 }
 
-/// The pods behind a listener. Each slice has its own number for a named target port, and a pod may be in several
-/// slices.
+/// The pods behind a listener. A named target port can have a different number in each EndpointSlice, and a pod may be
+/// in several slices.
 fn pods<'a>(inputs: &Inputs<'a>, listener: &ListenerSpec, family: Family) -> Pods<'a> {
     let (protocol, mut pods) = (listener.protocol.to_string().to_uppercase(), Pods::new());
     let mut ports = inputs.service.spec.ports.iter();

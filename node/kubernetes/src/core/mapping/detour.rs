@@ -5,8 +5,8 @@ use std::fmt;
 
 use holdfast_schema::admin::ServiceSpec;
 
-/// For each alternative, the word that represents it in `origin`, and its description. The index is its bit in
-/// `Detour`.
+/// For each alternative, the word that represents it in `origin`, and its description. An alternative's index in this
+/// array is its bit position in `Detour`.
 const ALTERNATIVES: [(&str, &str); 3] = [
     (
         " via=nodes",

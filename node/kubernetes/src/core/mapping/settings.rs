@@ -61,9 +61,9 @@ pub fn derive(
     spec
 }
 
-/// The checks to which the annotations apply. With `health.type`, they test the application instead of kube-proxy. If
-/// the type suits only the TCP ports or only the UDP ports of a Service with both, the other ports keep their default
-/// check, because they would fail the new check.
+/// Returns the health checks to which the annotations apply. If `health.type` is set, these checks test the application
+/// instead of kube-proxy. A Service may have both TCP and UDP ports although the type suits only one protocol. The
+/// other protocol's ports then keep their default check, because they would fail the new check.
 fn annotated_checks<'s>(
     spec: &'s mut ServiceSpec,
     given: &Annotations,

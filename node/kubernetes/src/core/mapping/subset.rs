@@ -18,8 +18,8 @@ pub fn quota(inputs: &Inputs<'_>) -> usize {
     (room * 9 / 10 / inputs.grant.max_listeners.max(1) as usize).max(MIN_NODES)
 }
 
-/// Returns the nodes in use, and adds others if they are too few. A node in use is removed only to make room, because
-/// removing it ends its connections.
+/// Returns the nodes that are already in use (`chosen`), and adds nodes from `others` if too few are in use. A node in
+/// use is removed only to make room, because removing it ends its connections.
 pub fn choose<'n>(
     inputs: &Inputs<'_>,
     mut chosen: Vec<&'n Node>,

@@ -52,7 +52,7 @@ pub struct Reconciler {
     nodes: BTreeMap<String, Node>,
     /// The kinds that are listed completely and are being watched.
     current: BTreeSet<Kind>,
-    /// The owner without its services, and the time at which it was requested.
+    /// The owner's document without its services, and the time at which the controller requested that document.
     grant: Option<(OwnerDocument, Instant)>,
     wants_listing: bool,
     /// The time at which Holdfast last accepted a change.

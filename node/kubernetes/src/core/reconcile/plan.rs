@@ -139,8 +139,9 @@ impl Situation<'_> {
         let (mut next, has_pods) =
             (self.next_spec(inputs, &mut plan), !backends::serving_nodes(&inputs).is_empty());
         if let Some(running) = &entry.running {
-            // Nodes accept a VIP's packets only with `ipMode: VIP`. Build the status from both the running and the
-            // upcoming service, so that it has this mode from before direct server return begins until after it ends.
+            // Nodes accept a VIP's packets only with `ipMode: VIP`, so the status must have that mode from before
+            // direct server return begins until after it ends. Build the status from both the running and the upcoming
+            // service to ensure this.
             let upcoming =
                 next.as_ref().filter(|_| entry.refusal.is_none()).unwrap_or(&running.spec);
             let status = ingress(service, &running.vips, &[&running.spec, upcoming]);

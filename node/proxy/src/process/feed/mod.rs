@@ -72,7 +72,8 @@ impl Feed {
         self.peers.values().all(|peer| peer.works.is_some())
     }
 
-    /// Replaces the report for all directors. If only the load has changed, it is sent with the next periodic report.
+    /// Replaces the report that is sent to all directors. If only the load has changed, the update waits for the next
+    /// periodic report.
     pub fn report(&mut self, report: ProxyReport) {
         let next = Outgoing { report, source: self.view.source() };
         self.outgoing.send_if_modified(|outgoing| {

@@ -61,7 +61,7 @@ pub struct Stream {
     pub has_trailers: bool,
     /// How the received message has ended.
     pub ending: Option<Ending>,
-    /// Why the stream has ended before its own message was sent.
+    /// Why the stream ended, if it ended before this endpoint had sent its whole message.
     pub aborted: Option<Ending>,
 }
 
