@@ -228,7 +228,7 @@ pub struct LabOptions {
     /// guard-timeout of the directors, in milliseconds [default: Holdfast's default]
     #[arg(long)]
     pub guard_timeout: Option<u32>,
-    /// The distribution whose network settings the directors, clients and backends have
+    /// The Linux distribution whose network sysctls are applied to the directors, clients and backends
     #[arg(long, value_enum, default_value_t)]
     pub sysctls: Sysctls,
     /// The hooks at which the directors handle packets [default: mixed in a demo, otherwise tc]
@@ -259,7 +259,7 @@ pub struct LabOptions {
     /// Build a plain LAN without BGP: one bridge and subnet, a gateway, and one more client behind the gateway
     #[arg(long, conflicts_with = "bridge")]
     pub lan: bool,
-    /// The network of routers [default: one-router; two-routers for a demo's default steps]
+    /// The router topology [default: one-router; two-routers for a demo's default steps]
     #[arg(long, value_enum, conflicts_with_all = ["bridge", "lan"])]
     pub topology: Option<Topology>,
     /// MTU of all links
@@ -390,7 +390,7 @@ pub struct Chaos {
     /// Run only these faults
     #[arg(long, value_enum, value_delimiter = ',')]
     pub faults: Vec<StepName>,
-    /// Run the faults in the given order in one lab, which saves the time to create the others
+    /// Run all faults in one lab, in the given order, to save the time of creating several labs
     #[arg(long, requires = "faults")]
     pub one_lab: bool,
     /// Run the matrix with each seed from 1 to N
@@ -423,7 +423,8 @@ pub struct Chaos {
     /// Run the matrix on a plain LAN without BGP
     #[arg(long)]
     pub lan: bool,
-    /// The network of routers; with several, one lab runs the faults that depend on the network [default: one-router]
+    /// The router topology. With more than one router, the matrix has a single lab, which runs only the faults that
+    /// depend on the network [default: one-router]
     #[arg(long, value_enum, conflicts_with = "lan")]
     pub topology: Option<Topology>,
     /// The address families that the labs' traffic uses

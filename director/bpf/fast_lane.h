@@ -244,8 +244,9 @@ static __always_inline void count_packets(struct cpu_stats *cpu_stats, __u32 slo
 }
 
 /*
- * Forwards a packet by its flow entry, whose first word was `word`, or returns -1. `is_nat` is set if the entry
- * translates within one family. It is a constant, so that the compiler omits the other cases from that common path.
+ * Forwards a packet using its flow entry. Returns -1 if the fast lane cannot forward the packet. `word` is the entry's
+ * first word as the caller read it. `is_nat` is set for the common case, translation within one address family. It is
+ * a compile-time constant, so that the compiler omits the other cases from that path.
  */
 static __always_inline int forward_by(struct context *ctx, struct pass_info *pass, struct group *group,
 				      struct flow_entry *entry, __u64 word, struct link_fields *link,

@@ -10,7 +10,7 @@ char license_text[] SEC("license") = "Dual BSD/GPL";
 /* The number of sessions in the fast lane. Set before the program is loaded. */
 const volatile __u32 sessions = 1;
 
-/* The number of bytes that the sessions' rewrite adds. Such sessions have only the client's direction. */
+/* The number of bytes that the rewrite adds to a packet. If nonzero, only client packets are generated. */
 const volatile __u32 pushed = 0;
 
 static __u64 random = 0x1234567;

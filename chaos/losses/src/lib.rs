@@ -47,8 +47,8 @@ pub struct Row {
 }
 
 impl Cause {
-    /// Returns `condition` unchanged. Exemptions that do not count their losses wrap their condition in this call, so
-    /// that every exemption refers to a row of the table.
+    /// Returns `condition` unchanged. If a check permits a loss without counting it, wrap the check's condition in this
+    /// call. The call ties the exemption to a row of the table of permitted losses.
     pub const fn applies_if(self, condition: bool) -> bool {
         condition
     }

@@ -173,7 +173,7 @@ pub struct Plan {
     pub backends: u8,
     /// The number of clients, without the one behind the gateway of a LAN.
     pub clients: u8,
-    /// The directors' `guard-timeout` setting, in milliseconds, unless it has the default.
+    /// The directors' `guard-timeout` setting, in milliseconds. `None` keeps the default.
     pub guard_timeout_ms: Option<u32>,
     /// The network settings of the directors, clients and backends.
     #[serde(default)]
@@ -201,7 +201,7 @@ pub struct Plan {
     pub mtu: u16,
     /// The `replicate-after` setting of the lab's listeners.
     pub replicate_after: String,
-    /// The cluster's `session-copies` setting, unless it has the default.
+    /// The cluster's `session-copies` setting. `None` keeps the default.
     pub session_copies: Option<String>,
     /// The directory that contains `holdfastd`, `holdfast-guard` and `holdfast`.
     pub bin_dir: PathBuf,

@@ -200,7 +200,8 @@ pub struct Monitor {
 
 /// Starts `ip monitor`.
 fn spawn_monitor(netns: &str, object: &str) -> Result<Child> {
-    // `ip` timestamps a change when it reads it. Real-time priority keeps scheduling delays out of the timestamps.
+    // Run `ip` at real-time priority. It timestamps each change only on reading it, so scheduling delays would distort
+    // the timestamps.
     let real_time = "chrt -f -p 50 $$ 2>/dev/null; exec ip \"$@\"";
     command(&in_netns(netns, &["sh", "-c", real_time, "ip", "-ts", "-o", "monitor", object]))
         .stdin(Stdio::null())

@@ -267,8 +267,8 @@ impl LossRule {
 }
 
 impl PermittedLoss {
-    /// The permitted loss that the table of losses defines for `cause`. It applies only to the affected directors, and
-    /// permits no resets.
+    /// The permitted loss that the table of losses defines for `cause`. Its limit is a share of the connections that
+    /// the fault may have hit, and it permits no resets.
     fn of(cause: Cause) -> PermittedLoss {
         let row = cause.row();
         PermittedLoss { reason: row.reason, all: false, reset: false, one_in: row.one_in }

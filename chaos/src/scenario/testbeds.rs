@@ -19,7 +19,7 @@ pub(super) struct Testbed {
 
 impl Testbed {
     /// The number of directors at the start, if the labs are enlarged to `size`. A lab whose steps add directors
-    /// reaches `size` when half of them have been added.
+    /// reaches `size` when half of the new directors have been added.
     fn initial_directors(&self, size: Option<u8>) -> u8 {
         let added: u8 = self.faults.iter().map(|fault| fault.added_directors() as u8).sum();
         self.directors.max(size.unwrap_or(0).saturating_sub(added / 2))
@@ -99,7 +99,7 @@ const FLOODS: Testbed = Testbed {
     ..THREE
 };
 
-/// The lab of a topology with several routers. It has the faults whose outcome depends on the network.
+/// The lab for topologies with several routers. It runs only the faults whose outcome depends on the network.
 const FABRIC: Testbed = Testbed {
     name: "fabric",
     faults: &[

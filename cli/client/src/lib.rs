@@ -76,7 +76,8 @@ impl Client {
         Client { target, headers: HeaderMap::new() }.with_token(&token.encode(), None)
     }
 
-    /// Creates a client whose requests fail, so that a damaged context affects only the commands that need a director.
+    /// Creates a client whose requests all fail with `failure`. Deferring the error lets commands that need no director
+    /// run despite a damaged context.
     pub fn unusable(failure: Failure) -> Client {
         Client { target: Target::Unusable(failure), headers: HeaderMap::new() }
     }

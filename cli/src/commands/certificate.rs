@@ -34,8 +34,8 @@ pub enum CertificateCommand {
     List,
     /// Store a certificate and its key, store a CA, or obtain a certificate with ACME
     Add(CertificateArgs),
-    /// Replace a certificate; the old one stays in force if the new one is refused or not issued yet, and losing
-    /// names in use needs --force
+    /// Replace a certificate; the old one stays in use until the new one is issued and accepted. Needs --force if the
+    /// new certificate lacks a name that is in use
     Replace {
         #[command(flatten)]
         args: CertificateArgs,

@@ -1,4 +1,4 @@
-//! Holds the browsers' logins, and the one-time code of the link.
+//! Holds the browsers' logins, and the one-time code in the login link that the console prints.
 //!
 //! A login has two secrets, and a request needs both. Scripts cannot read the *cookie*, but the browser sends it to
 //! every port of the host. The *key* is in the browser's local storage, which only pages from the console's own port

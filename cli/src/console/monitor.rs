@@ -156,8 +156,8 @@ impl Monitor {
     }
 
     async fn poll_status(self: &Rc<Self>) {
-        // `usual` is the shorter of the last two response times, so that one slow response does not delay the warning
-        // about the next late response.
+        // A response counts as late after `PATIENCE + usual`. `usual` is the shorter of the last two response times, so
+        // that a single slow response does not raise this threshold.
         let (mut usual, mut previous) = (PATIENCE / 2, PATIENCE / 2);
         // Also stop when all logins have ended, which leaves this task with the only reference to the monitor.
         while self.wanted_until.get() > Some(Instant::now()) && Rc::strong_count(self) > 1 {

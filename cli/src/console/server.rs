@@ -87,7 +87,7 @@ fn make_room(open: &mut Vec<Connection>, peer: IpAddr, limits: Limits) {
     }
 }
 
-/// Serves one connection. Its errors are ignored, because they concern only its browser.
+/// Serves one connection. Errors are ignored, because they affect only the browser on that connection.
 async fn connection(
     stream: TcpStream,
     peer: IpAddr,

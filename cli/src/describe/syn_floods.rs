@@ -26,7 +26,8 @@ pub fn table(heading: &str, rows: &[(&String, &SynStatus)]) -> Option<String> {
     rows.iter().any(|(_, syns)| syns.is_notable()).then(|| table.print())
 }
 
-/// The state of a listener that is flooded, or whose clients fail after their cookie.
+/// The state to display for a listener: "refusing" if clients fail after accepting a SYN cookie, otherwise "SYN flood"
+/// if the listener is flooded.
 pub fn state(listener: &ListenerStatus) -> Option<&'static str> {
     let syns = listener.syns.as_ref()?;
     syns.failure.as_ref().map(|_| "refusing").or(syns.flood_rate.map(|_| "SYN flood"))

@@ -1,5 +1,5 @@
-//! Describes the differences between two cluster configurations. A difference is complete: it omits only the
-//! order of listeners, groups and owners, which has no effect.
+//! Describes the differences between two cluster configurations. The description covers every change except the order
+//! of listeners, groups and owners, which has no effect.
 
 #[cfg(test)]
 mod completeness;

@@ -35,8 +35,8 @@ pub fn key_change(key: &Key, old: Option<Value>, new: Option<Value>) -> String {
     format!("{name}: {} -> {}", shown(key, old), shown(key, new))
 }
 
-/// Lists the added and the removed items. An ordered list is also shown in full, unless the remaining items keep their
-/// order and the added items come last.
+/// Lists the added and the removed items. For an ordered list, also shows the whole list if items were reordered, or
+/// were added anywhere but at the end.
 pub fn list_change(old: &[String], new: &[String], is_ordered: bool) -> Vec<String> {
     let [before, after] = [old, new].map(|list| list.iter().collect::<HashSet<_>>());
     let added = new.iter().filter(|item| !before.contains(item));

@@ -16,8 +16,8 @@ const MAX_MTU: u32 = 9_216;
 /// The lowest source port of BFD packets (RFC 5881).
 const FIRST_BFD_PORT: u16 = 49_152;
 
-/// The offloads whose merged packets cannot be forwarded: their names in `ethtool -k`, in `ethtool -K` and in messages.
-/// Only the first one matters with native XDP.
+/// The offloads that merge packets in a way that prevents forwarding. Each entry has the offload's name in `ethtool
+/// -k`, in `ethtool -K` and in messages. With native XDP, only LRO matters.
 const MERGING: [(&str, &str, &str); 2] =
     [("large-receive-offload", "lro", "LRO"), ("rx-gro-list", "rx-gro-list", "list GRO")];
 

@@ -21,8 +21,8 @@ pub struct Rates {
 }
 
 impl Rates {
-    /// Each director's rates are measured on its own clock, so a restart or a missing response affects only that
-    /// director's share.
+    /// Computes the rates between two samples of the directors' counters. Each director is measured separately, on its
+    /// own clock, so a restart or a missing response affects only that director's share.
     pub fn between(before: &BTreeMap<String, Traffic>, now: &BTreeMap<String, Traffic>) -> Rates {
         let (mut rates, mut samples) = (Rates::default(), Vec::new());
         for (name, now) in now {

@@ -136,7 +136,8 @@ fn row_with_headings(cells: &[&str], columns: &[Column]) -> Result<Server, Strin
     Ok(server)
 }
 
-/// Reads a list of servers, or one server with its name. Numbers after a server are its port, and then its weight.
+/// Parses a row that holds either a list of servers or one named server. The first number after a server is its port,
+/// and the second is its weight.
 fn row(cells: &[&str], is_list: bool) -> Result<Vec<Server>, String> {
     // Read the cells as name, address, port and weight if the name is a number, or if a weight follows an empty port.
     // In both cases, only the number's position shows what it means.

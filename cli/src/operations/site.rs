@@ -67,8 +67,8 @@ impl Site {
             certificates.extend(self.certificate.clone().filter(|new| !certificates.contains(new)));
             return Ok(shared.name.clone());
         }
-        // Add a rule for the site's host names even on its own listener, so that a site that later shares the listener
-        // cannot take these names.
+        // Add a rule for the site's host names, although the site has the listener to itself. The rule prevents a site
+        // that is added to the listener later from taking these names.
         own.options.http.rules.extend((!self.hosts.is_empty()).then_some(forward));
         own.options.http.certificates.extend(self.certificate.clone());
         if own.protocol == ListenerProtocol::Https && self.certificate.is_none() {

@@ -34,8 +34,8 @@ pub struct RouterConfigArgs {
     /// router in BIRD's configuration]
     #[arg(long, value_name = "ADDRESS", value_parser = unicast_address)]
     router: Option<IpAddr>,
-    /// The router, by its name among the directors' declared peers; if none declares it yet, the value of
-    /// `holdfast setup --peer` [default: the only one]
+    /// The name under which the directors declare the router as a peer. If no director declares it yet, give the same
+    /// value as for `holdfast setup --peer` [default: the only one]
     #[arg(long, value_name = "NAME", conflicts_with_all = ["router", "router_as", "local_as", "bird_config"])]
     peer: Option<String>,
     /// With declared peers: send the directors a default route even if the router has none from BGP

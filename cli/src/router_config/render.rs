@@ -27,7 +27,7 @@ pub struct Cluster {
     pub password: Option<String>,
     /// Whether the router passes its default routes to the directors.
     pub sends_default: bool,
-    /// Whether it sends default routes even if it has none from BGP.
+    /// Whether the router sends default routes even if it has learned none from BGP.
     pub originates: bool,
     pub director_as: u32,
 }

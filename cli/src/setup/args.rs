@@ -19,10 +19,11 @@ pub struct SetupArgs {
     #[arg(long = "router", value_name = "ADDRESS", value_parser = unicast_address)]
     pub routers: Vec<IpAddr>,
     /// Declare a BGP peer and learn the default route from it, such as `name=r1,address=192.0.2.1,as=65001` or
-    /// `interface=eth0,as=65001`; further keys are `password-file`, `bfd` and `multihop`, which learns no route; repeatable
+    /// `interface=eth0,as=65001`; further keys are `password-file`, `bfd` and `multihop` (no route is learned from a
+    /// multihop peer); repeatable
     #[arg(long = "peer", value_name = "KEYS", value_parser = PeerSpec::from_flag, conflicts_with_all = ["routers", "router_as"])]
     pub peers: Vec<PeerSpec>,
-    /// Give addresses communities, or limit them to some declared peers, such as
+    /// Attach BGP communities to addresses, or announce addresses to only some declared peers, such as
     /// `prefixes=203.0.113.0/28,communities=65000:1+no-export,peers=r1`; repeatable [default: the node file's policies]
     #[arg(long = "policy", value_name = "KEYS", value_parser = PolicySpec::from_flag)]
     pub policies: Vec<PolicySpec>,

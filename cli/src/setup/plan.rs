@@ -121,14 +121,14 @@ pub fn plan(
             plan.steps.insert(start, Step::AwaitRoute(*director));
         }
     }
-    // Without systemd, setup cannot start or restart the daemon. A daemon that already runs counts only if no file
-    // changes and no join is pending, because it reads its files and the token only at startup.
+    // Without systemd, setup cannot start or restart the daemon. The daemon reads its files and the join token only at
+    // startup. Use a running daemon, therefore, only if the plan changes no file and joins no cluster.
     let is_current = plan.steps.is_empty() && goal != Some(Goal::Join);
     plan.daemon_runs = host.has_systemd || host.daemon_runs && is_current;
     match token {
         _ if !plan.daemon_runs => {}
-        // Add this step for a member whose daemon is stopped too. Its cluster ID is unknown until the daemon starts, so
-        // only this step can check that the token is for the same cluster.
+        // Add the join step even if the machine is already a member but its daemon is stopped. The member's cluster ID
+        // is unknown until the daemon starts, so only this step can check that the token is for the same cluster.
         Some(token) if host.cluster_id.is_none() => {
             plan.steps.push(Step::JoinCluster(token::cluster_id(token)))
         }
@@ -276,7 +276,8 @@ fn system_files(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<(),
             let mut lines = text.lines().filter(|line| !line.starts_with('#'));
             lines.all(|line| old.lines().any(|old| old.trim() == line))
         };
-        // The daemon's drop-in depends on the settings, so an edited copy is kept only if it has every generated line.
+        // Keep a file that the operator has edited. Keep the daemon's systemd drop-in only if it still has every
+        // generated line, because those lines depend on the settings.
         let is_kept = |old: &str| {
             !files::is_unedited(old) && (path != DAEMON_DROP_IN || has_all_settings(old))
         };

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! A packet socket sends small UDP packets from N clients. An XDP program, the sink, counts and drops the packets that
-//! return. Each measurement is paired with one of the bare XDP program, which only swaps the MAC addresses. A setup's
-//! rounds continue until the range of that ratio is narrow.
+//! return. Each measurement is paired with a measurement of the bare XDP program, which only swaps the MAC addresses.
+//! A setup is measured repeatedly until the ratio between the two measurements varies little.
 //!
 //! With `--syns`, the packets are SYNs, which Holdfast and the kernel's SYNPROXY answer with cookies.
 //!

@@ -69,9 +69,11 @@ impl World {
         }
     }
 
-    /// May permit the loss of a handshake if director `id` cannot verify the cookie in the client's first segment. That
-    /// happens if the issuer had to use its own keys, or if the cluster's keys were lost or replaced together with the
-    /// ledgers.
+    /// Checks whether director `id` can verify the cookie in the client's first segment. If not, `permit_unarbitrated`
+    /// decides whether the handshake may be lost.
+    ///
+    /// Verification fails if the cookie's issuer had to use its own keys. It also fails if the cluster's keys were lost
+    /// or replaced together with the ledgers.
     pub(super) fn note_unverified(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
         let Fingerprint::Segment(seq, ack, ..) = fingerprint(packet) else { return };
         let issued = self.cookies.issued.get(&(flow, ack.wrapping_sub(1)));
@@ -163,8 +165,8 @@ impl World {
         }
     }
 
-    /// Permits the loss of the connections whose cookies director `id` has claimed, and whose sessions no other director
-    /// has. Call this when the director dies or freezes.
+    /// Permits the loss of each connection whose cookie director `id` has claimed, unless another director has the
+    /// session. Call this when director `id` dies or freezes.
     pub(super) fn permit_unregistered(&mut self, id: u32) {
         let open: BTreeSet<_> =
             self.hosts.sockets().into_iter().map(forwarding::encode_socket).collect();

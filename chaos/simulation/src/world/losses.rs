@@ -204,8 +204,9 @@ impl LossTracker {
         // connection continues.
         let min_us = if loss == Loss::Reset { idle_us } else { 0 };
         let unserved = since_us.filter(|since| *since < min_us + 2 * RETRY_US);
-        // Dropped packets cannot justify a reset once a backend has completed the handshake. Before then, the half-open
-        // session may have been evicted, so the witnesses may rightly report that it does not exist.
+        // Do not let dropped packets justify a reset once the backend has completed the handshake. An earlier reset can
+        // be correct: the half-open session may have been evicted, and the witnesses then report that it does not
+        // exist.
         let is_wrong_reset = loss == Loss::Reset && self.accepted.contains(&flow);
         let recent = |(at, _): &&(u64, Cause)| now_us - at < 2 * RETRY_US && !is_wrong_reset;
         let unanswered = self.unanswered.get(&flow).filter(recent);

@@ -11,7 +11,8 @@ use crate::director::Director;
 pub enum Rule {
     /// Rule 1: a session's packets go to the backend that it began with.
     OneBackend,
-    /// A client receives only the data that a backend sent for it. No loss is permitted to break this rule.
+    /// A client receives only the data that a backend sent for it. This rule holds even for a connection whose loss is
+    /// permitted.
     OwnData,
     /// Backends complete at most one handshake for each connection of a client.
     OneConnection,
@@ -48,7 +49,7 @@ pub enum Rule {
     OneHolder,
     /// When all faults have healed, the shards are spread evenly, and each Raft group consists of its shard's directors.
     Placement,
-    /// A replicated session is on all replicas of its shard, and otherwise only on directors that need it.
+    /// All replicas of a shard have its replicated sessions. Any other director has only the sessions that it needs.
     Copies,
     /// Rule 4: a director never panics. A panic would break all other rules too.
     NoPanic,

@@ -216,8 +216,8 @@ fn without_prolonging_a_client_with_a_long_connection_is_moved() {
     });
 }
 
-/// Three of five directors share a rack, which loses power. Unless the placement respects the racks, the first shard has
-/// all its copies there.
+/// Three of five directors share a rack, which loses power. If the placement ignores racks, all copies of the first
+/// shard are in that rack.
 #[test]
 fn without_failure_domains_a_rack_takes_a_whole_shard_with_it() {
     control(Without::FailureDomains, 75, &[Rule::Acknowledged], |seed| {
@@ -231,8 +231,8 @@ fn without_failure_domains_a_rack_takes_a_whole_shard_with_it() {
 /// unaware of the older sessions on that LIP that the other directors still forward.
 #[test]
 fn without_port_ledger_clients_receive_foreign_data() {
-    // Only one of the runs without the ledger has to break `OwnData`, because a run can fail earlier, when an older
-    // connection is reset.
+    // Require only one run without the ledger to break `OwnData`. The other runs may fail before they break that rule,
+    // because an older connection is reset.
     let plan = |seed| {
         let plan = Plan::scheduled(seed, 3, 900, 6_000..28_000)
             .during(12_000..28_000, Fault::CutLink(2, 3))

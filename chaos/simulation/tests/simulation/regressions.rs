@@ -457,7 +457,7 @@ fn take_over_supersedes_the_revision_of_the_isolated_voter() {
     .reach(&[CoveragePoint::RevisionSuperseded]);
 }
 
-/// The drained directors expired the sessions of the only serving director while it was down.
+/// While the only serving director was down, the drained directors wrongly expired its sessions.
 #[test]
 fn sessions_outlast_the_outage_of_the_only_serving_director() {
     let passed = schedule(|seed| {
@@ -507,8 +507,9 @@ fn replica_may_evict_a_half_open_session() {
         .reach(&[CoveragePoint::HalfOpenEvicted]);
 }
 
-/// A flood evicted a handshake whose ACK was lost, and its client was reset half a minute later. A flow was half-open during
-/// a flooded director's flush, and established just afterwards. The simulation wrongly reported both.
+/// The simulation wrongly reported two cases as violations. In the first, a flood evicted a half-open session whose ACK
+/// was lost, and the client was reset half a minute later. In the second, a flow was half-open during a flooded
+/// director's flush, and became established just afterwards.
 #[test]
 fn half_open_session_is_not_protected_during_a_flood() {
     schedule(|seed| {

@@ -17,8 +17,9 @@ use crate::scenario::clients::Clients;
 use crate::scenario::table::aligned;
 use crate::workload::record::Record;
 
-/// The limit on Holdfast's stalls, beyond an injected pause. A silent second link causes the longest outage: 400 ms until
-/// it is detected, and 100 ms each to cut the link and to move the addresses.
+/// The longest stall that Holdfast may cause, not counting an injected pause. The limit is derived from the longest
+/// outage, in which the second link goes silent. Detection then takes 400 ms, cutting the link 100 ms, and moving the
+/// addresses another 100 ms.
 const LIMIT_MS: u64 = stall_after(600);
 
 /// The minimum duration of a failure. It exceeds the limit, so that a repair cannot hide a missing failover.

@@ -31,7 +31,7 @@ pub struct Site {
 
 impl Site {
     /// Replaces the runner's lab and starts the balancer. If `interfaces` is set, each machine gets that many data
-    /// interfaces and its own disk, so that their failures can be injected.
+    /// interfaces and its own disk, so that interface and disk failures can be injected.
     pub(super) async fn create(
         runner: &Runner,
         bin_dir: Option<PathBuf>,

@@ -88,9 +88,9 @@ pub fn eligible(
     }
 }
 
-/// Whether to treat a replicated session like a young one, because its traffic may move to a director that can reach no
-/// copy of it. This affects only UDP, where that director cannot tell an existing flow from a new flow. A TCP client
-/// just retransmits.
+/// Whether a connection may move to a director that cannot reach any copy of its replicated session. The verdict then
+/// treats the connection as young. Only UDP is affected, because the director cannot tell an existing UDP flow from a
+/// new flow. A TCP client just retransmits.
 pub fn may_lack_copy(record: &Record, facts: &StepFacts, params: &RunParams) -> bool {
     let is_cut_off = params.is_placed && facts.name == StepName::BlockedLinks;
     Cause::UdpWithoutCopy.applies_if(is_cut_off && record.transport == Transport::Udp)

@@ -121,8 +121,8 @@ pub(super) fn of_pool(
     Ok((group, is_closed))
 }
 
-/// Writes a note if a server with a host name has a different check than its group, because such a server cannot
-/// override the group's check. Returns whether the group's check may pass where the server's own check fails.
+/// Writes a note if `server` loses its own health check: a server with a host name must use its group's check,
+/// `shared`. Returns whether the group's check could pass while the server's own check would fail.
 fn loses_check(context: &mut Context<'_>, server: &Server, shared: &HealthSpec) -> bool {
     if server.tracks.is_some() {
         context
@@ -174,8 +174,8 @@ fn fit_ports(context: &mut Context<'_>, server: &mut Server, listeners: &[&Liste
             return false;
         }
     }
-    // Omit the check's port if it equals the server's port, except for a TCP check of a UDP service, for which the
-    // cluster file must state the port.
+    // Omit the check's port if it equals the server's port. Keep it for a TCP check of a UDP service, because the
+    // cluster file requires an explicit port in that case.
     let is_udp = listeners.iter().all(|listener| listener.transport() == Protocol::Udp);
     let is_explicit = is_udp && !matches!(check.kind, CheckType::Udp | CheckType::Program);
     check.port = checked_port.filter(|port| *port != server.port || is_explicit);
@@ -205,8 +205,8 @@ fn fit_check(context: &mut Context<'_>, server: &mut Server) {
     health.reset_ineffective(&|_| false);
 }
 
-/// Merges the servers that have the same address. Servers with the same role (primary, backup or drained) add their
-/// weights. Otherwise only the server whose role receives clients first is kept.
+/// Merges the servers that have the same address. If they have the same role (primary, backup or drained), their
+/// weights are summed. Otherwise only the server whose role is preferred for new clients is kept.
 fn without_duplicates(context: &mut Context<'_>, servers: Vec<Server>) -> Vec<Server> {
     let (mut unique, mut positions) = (Vec::<Server>::new(), HashMap::new());
     for server in servers {

@@ -51,8 +51,8 @@ pub(super) fn check(context: &mut Context<'_>, origin: &Origin, listener: &mut L
             !is_removed(&name)
         });
         if closure.headers != rule.headers {
-            // A rule with a name is a review rule. Drop it, because the next rule, which it closes, has the same
-            // conditions and therefore gets a wider review rule in the next iteration.
+            // Drop an existing review rule (only review rules have names), because it is about to be replaced. The next
+            // rule has the same conditions, so the next iteration puts a wider review rule before it.
             if rule.name.is_some() {
                 continue;
             }

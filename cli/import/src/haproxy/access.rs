@@ -311,7 +311,8 @@ pub fn accept_proxy(context: &mut Context<'_>, bind: &Statement, service: &mut S
     }
 }
 
-/// Translates `http-request set-src hdr(NAME) [if { src ... }]` if no rule precedes it, and returns its place.
+/// Translates `http-request set-src hdr(NAME) [if { src ... }]`, provided that it is the first rule. Returns the
+/// position of the translated rule in the source file.
 pub fn set_source(
     context: &mut Context<'_>,
     sections: &[&Statement],

@@ -30,7 +30,8 @@ pub struct Bind<'s> {
     pub has_proxy_header: bool,
 }
 
-/// Returns a section's statements with valid addresses, each with the index of its address list and its fronts.
+/// Returns a section's statements that have valid addresses. Each entry holds the statement, the index of the word that
+/// lists the addresses, and the fronts parsed from that word.
 fn addresses<'s>(
     context: &Context<'_>,
     section: &'s Statement,

@@ -75,7 +75,8 @@ pub fn find<'s>(
     })
 }
 
-/// Translates a limit on a sample such as `sc_http_req_rate(0)`, if its counter tracks every request by address.
+/// Translates a rate limit on a sample such as `sc_http_req_rate(0)`. Returns `None` unless the sample's counter tracks
+/// every request by the client's address.
 fn rate<'s>(
     sections: &[&'s Statement],
     tables: &HashMap<&str, &'s Statement>,

@@ -168,8 +168,8 @@ fn set_header(http: &mut HttpOptions, name: &str, value: &str) -> bool {
         && !name.contains(':')
         && accepts(HttpOptions { set_request_headers: vec![line.clone()], ..Default::default() })
     {
-        // Delete this header from all removal lists. haproxy adds the header after running its rules, so a removal
-        // there affects only the value that the client sent.
+        // Delete this header from all removal lists. haproxy adds the header after running its rules, so a haproxy rule
+        // that removes the header affects only the value that the client sent.
         let of_rules = http.rules.iter_mut().map(|rule| &mut rule.remove_request_headers);
         of_rules
             .chain([&mut http.remove_request_headers])

@@ -43,7 +43,8 @@ pub struct Proxy<'s> {
     pub check: Option<&'s Statement>,
     /// The `tcp-check`, `http-check` and `external-check` statements.
     pub check_steps: Vec<&'s Statement>,
-    /// The inherited `default-server` options. Those of the section itself apply only to the servers after them.
+    /// The inherited `default-server` options. The section's own `default-server` lines are not included, because they
+    /// apply only to the servers that follow them.
     pub server_options: ServerOptions,
 }
 
@@ -74,8 +75,8 @@ impl<'s> Proxy<'s> {
             has_sample(rule)
                 || rule.words_from(3).any(|word| names.contains(word.trim_start_matches('!')))
         };
-        // A rule that waits for content counts only if no `accept` rule precedes it, because that `accept` could end
-        // the inspection first.
+        // Ignore a rule that waits for content if an `accept` rule precedes it, because the `accept` could end the
+        // inspection before the content arrives.
         let first = rules()
             .find(|rule| rule.word(1) == "content" && (waits(rule) || rule.word(2) == "accept"));
         rules().any(|rule| rule.word(1) == "inspect-delay") && first.is_some_and(waits)

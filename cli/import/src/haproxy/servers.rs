@@ -139,7 +139,8 @@ impl ServerOptions {
                 };
                 context.note_closure(&statement.quote(|at, _| at == index), cause);
                 self.is_closed = true;
-                // Skip the next word, which may be this option's value, unless it is a known option.
+                // Skip the next word too, because it may be this option's value. Do not skip it if it names a known
+                // option.
                 let next = statement.word(index + 1);
                 index +=
                     if is_one_of(next, "check backup disabled weight port inter") { 1 } else { 2 };

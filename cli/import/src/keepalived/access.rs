@@ -29,7 +29,8 @@ const LISTS: [(&str, &str, bool); 2] = [
     ("waddr_group_name", "allow_address_group", true),
 ];
 
-/// A list's block and its addresses, if all of its entries are addresses or ranges.
+/// The block that defines a list, and the list's addresses. The addresses are `None` if the list cannot be translated,
+/// for example because an entry is neither an address nor a range.
 type List<'s> = (&'s Statement, Option<Rc<[Prefix]>>);
 
 /// The address lists of a file, by keyword and name.

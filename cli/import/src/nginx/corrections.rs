@@ -19,8 +19,8 @@ pub fn read(
 ) {
     let redirects = levels.all("proxy_redirect");
     let has_default = redirects.is_empty() || redirects.iter().any(|s| s.word(1) == "default");
-    // `proxy_redirect default` undoes only the path change that `proxy_pass` itself makes, and only if `proxy_pass` has
-    // no variables.
+    // Translate `proxy_redirect default` only for the path change that `proxy_pass` itself makes, because nginx undoes
+    // no other change. If `proxy_pass` has variables, nginx does not undo that change either.
     for rewrite in rewrites.iter_mut().filter(|rewrite| std::ptr::eq(rewrite.statement, pass)) {
         rewrite
             .corrects

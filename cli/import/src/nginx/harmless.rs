@@ -168,7 +168,7 @@ const HTTP: &[Explanation] = &[
         Class::LeftOut,
         HTTP_REASON,
     ),
-    // Directives that restrict nothing unless another directive uses them.
+    // These directives are harmless, because they restrict nothing unless another directive uses them.
     (
         "satisfy break auth_basic_user_file auth_request_set auth_delay auth_pam_* auth_ldap_* ldap_server auth_jwt_key_* \
          auth_digest_* modsecurity_rules* valid_referers referer_hash_* secure_link secure_link_md5",

@@ -313,8 +313,9 @@ impl<'s> Reader<'_, 's> {
             return Ok(());
         };
         location.closed_by.extend(block.last("try_files"));
-        // Decide whether `proxy_pass` leaves the request path unchanged. If its URL has a variable, the URL's path
-        // replaces the whole request path, so it is not enough that it equals the location's prefix.
+        // Decide whether `proxy_pass` leaves the request path unchanged. If the URL has a variable, nginx replaces the
+        // whole request path with the URL's path. The request path can then change even if the URL's path equals the
+        // location's prefix.
         let is_same = match keeps_target {
             true => path == "/",
             false => resolved.is_none() && path == location.path,
@@ -389,8 +390,9 @@ impl<'s> Reader<'_, 's> {
             &location.settings.request,
             &mut location.closed_by,
         );
-        // Keeping the client's `Host` stands in for nginx's default correction of redirects. Do not keep it if
-        // `proxy_pass` has variables, because nginx then makes no such correction.
+        // By default, nginx corrects the host in a backend's redirects. The translation gets the same effect by keeping
+        // the client's `Host`. Do not keep `Host` if `proxy_pass` has variables, because nginx then corrects no
+        // redirects.
         let mut rewrites = location.scripts.iter().flat_map(|script| &script.rewrite);
         location.keeps_named_hosts = resolved.is_none()
             && (location.rewrite.is_none() || rewrites.next().is_some())

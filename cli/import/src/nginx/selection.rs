@@ -145,8 +145,9 @@ enum Choice<'l, 's> {
     Nothing,
 }
 
-/// Returns the choice for a cell, and whether it is final. An exact path comes first, then the first regular
-/// expression, and then the longest prefix.
+/// Selects the location for a cell. An exact path takes precedence, then the first matching regular expression, and
+/// then the longest prefix. Also returns whether the choice is final, which means that the regular expressions of
+/// enclosing blocks cannot override it.
 fn select<'l, 's>(
     locations: &'l [Location<'s>],
     cell: &Cell<'_>,

@@ -101,8 +101,8 @@ fn file(
     Ok(())
 }
 
-/// Parses the files that an `include` names. Returns false if directives may be missing. The statement then stays in
-/// the tree, where it counts as a restriction.
+/// Parses the files that an `include` names. Returns false if directives may be missing. In that case the `include`
+/// stays in the tree, where it counts as a restriction.
 fn include(
     context: &mut Context<'_>,
     tree: &mut Tree,

@@ -48,7 +48,7 @@ struct Entry<'c> {
     is_exact: bool,
     /// The cell's branches. Set only if `rules` are also correct for every more specific cell with the same branches.
     branches: Option<Vec<Branch<'c>>>,
-    /// The rules, without their hosts, and the counters of their rates.
+    /// The rules without their host conditions. Each is paired with the counter of its rate limit, if it has one.
     rules: Vec<(RuleSpec, Option<Counter>)>,
 }
 

@@ -38,8 +38,8 @@ impl<'s> Rewrite<'s> {
         })
     }
 
-    /// Translates a substitution such as that of `^/a/(.*)` by `/b/$1`, and returns it with the test for its paths.
-    /// `marker` precedes the number of a group.
+    /// Translates a regex substitution, such as `^/a/(.*)` to `/b/$1`. Returns a test for the paths that `pattern`
+    /// matches, and the rewrite. `marker` is the character that refers to a capture group in `target`, such as `$`.
     pub fn of_pattern(
         statement: &'s Statement,
         pattern: &str,

@@ -41,8 +41,8 @@ fn assert_open(input: &str, result: &Outcome) {
     assert!(is_open, "{input}\n{}{}", result.text, report(&result.notes));
 }
 
-/// Each backend of the first group as `p` for a primary, `b` for a backup or `d` if it is drained, with its
-/// priority unless that is 0.
+/// Describes each backend of the first group with a letter: `p` (primary), `b` (backup) or `d` (drained). A nonzero
+/// priority is shown too.
 fn roles(result: &Outcome) -> String {
     let role = |b: &BackendSpec| {
         if b.draining {

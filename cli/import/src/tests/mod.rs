@@ -73,8 +73,9 @@ impl Outcome {
         self
     }
 
-    /// Describes how the listener on a port treats a request for `HOST/PATH`: by its group, status, redirect, rewrite
-    /// and password file, or as `review`. A method, a client and fields as `NAME=VALUE` may follow the path.
+    /// Describes how the listener on `port` treats a request. The result is `review`, or lists the group, status,
+    /// redirect, rewrite and password file. `request` is `HOST/PATH`, optionally followed by a method, a client address
+    /// and `NAME=VALUE` fields.
     fn route(&self, port: u16, request: &str) -> String {
         let listener = self.spec.listeners.iter().find(|l| l.port == port).expect(&self.text);
         let words = Vec::from_iter(request.split(' '));

@@ -14,7 +14,8 @@ use crate::failure::Failure;
 
 #[derive(Args, Debug)]
 pub struct ExplainArgs {
-    /// The client's address as the directors see it; without a port, all its recent connections are shown. Or the URL of an HTTP request
+    /// The client's address as the directors see it, or the URL of an HTTP request. An address without a port shows all
+    /// of the client's recent connections
     #[arg(value_name = "CLIENT[:PORT]", value_parser = subject)]
     client: Subject,
     /// The address and port that the client connects to; may be omitted if only one listener fits

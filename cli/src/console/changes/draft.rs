@@ -121,7 +121,8 @@ impl Draft {
     }
 }
 
-/// Whether the director is newer than release 0.3.0. It is queried each time, because it may have been upgraded.
+/// Whether the director is newer than release 0.3.0. The answer is not cached, because the director may have been
+/// upgraded.
 async fn has_item_routes(visit: &Visit) -> Result<bool, Problem> {
     Ok(identify(&visit.login.client).await?.is_some())
 }
@@ -155,7 +156,8 @@ async fn check(visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
     Ok(plan)
 }
 
-/// Like [`check`], for a director that reports the sessions only in the text of its refusal.
+/// Like [`check`], for a director that returns no count of the sessions that the change would end. Such a director
+/// mentions the sessions only in its error message.
 async fn check_without_count(visit: &Visit, mut plan: Plan, path: &str) -> Result<Plan, Problem> {
     let mut body = plan.body.clone();
     if path == plan.path {

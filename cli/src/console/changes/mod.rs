@@ -59,7 +59,7 @@ pub struct Plan {
     force: Force,
     /// Whether the request creates a revision, which can have a message.
     has_message: bool,
-    /// The page that follows the change. Without it, the browser stays on its page.
+    /// The page to open after the change. If `None`, the browser stays on the current page.
     next: Option<String>,
     /// The effect on new connections, if the director predicts it.
     forecast: Option<Forecast>,

@@ -1,4 +1,5 @@
-//! Renders the review of a plan: its difference, the sessions that it would end, and its command.
+//! Renders the review of a plan: the configuration diff, the sessions that the change would end, and the equivalent
+//! command.
 
 use std::rc::Rc;
 

@@ -18,7 +18,7 @@ use super::problem::Problem;
 use super::visit::Parameters;
 use crate::flags::{self, FlagSet};
 
-/// The start of the field names for an item's own keys, and for the keys of its health check.
+/// The prefixes of form field names: one for an item's own keys, and one for the keys of its health check.
 pub const OWN_PREFIX: &str = "key.";
 pub const HEALTH_PREFIX: &str = "health.";
 
@@ -32,7 +32,7 @@ pub trait Table: Settings {
         !key.is_nested()
     }
 
-    /// The protocols for which a key applies, if its declaration does not state them.
+    /// The protocols to which a key applies. This covers restrictions that the key's declaration does not state.
     fn protocols(_: &Key) -> Option<Vec<&'static str>> {
         None
     }

@@ -96,7 +96,8 @@ pub fn link_button(label: &str, url: &str, denial: &Denial) -> Markup {
     }
 }
 
-/// A titled box. Its ID derives from the title, so that the box keeps its state when others appear before it.
+/// A titled box. Its ID derives from the title, so that the box keeps its state when other boxes are inserted before
+/// it.
 pub fn card(title: &str, actions: Markup, body: Markup) -> Markup {
     html! {
         section.card id=(title.to_lowercase().replace(' ', "-")) {

@@ -121,8 +121,9 @@ fn problems(view: &View, cluster: &ClusterStatus) -> Markup {
         @if rows.is_empty() { (empty("No problems", "All directors, listeners and backends are in order.")) }
         ul.entries {
             @for (tone, text) in rows.iter().take(MAX_PROBLEMS) {
-                // Look the outage up to separate its message from its remedy. Do not search the text for a remedy,
-                // because the text of other problems may quote a backend's response.
+                // If the problem is an outage, take the message and the remedy from the outage's fields. Do not parse
+                // them out of `text`, because other problems may quote a backend's response, which could look like a
+                // remedy.
                 @let outage = cluster.outages.iter().flatten().find(|outage| outage.to_string() == *text);
                 li {
                     (badge((*tone, if *tone == Tone::Bad { "problem" } else { "warning" })))

@@ -9,7 +9,8 @@ use crate::console::visit::{Visit, child};
 use crate::describe::number_text;
 use crate::operations::rates;
 
-/// The table of the items that `is_shown` selects by their kind, and by the name of their listener or group.
+/// Renders the table of HTTP request statistics. `is_shown` filters the rows: it receives an item's kind and the name
+/// of the item's listener or group.
 pub fn section(visit: &Visit, is_shown: impl Fn(&str, &str) -> bool) -> Markup {
     let Some(traffic) = visit.view.cluster().and_then(|cluster| cluster.http.as_ref()) else {
         return html! {};

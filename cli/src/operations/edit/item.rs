@@ -139,7 +139,8 @@ impl Item<'_> {
         }
     }
 
-    /// The item in a changed excerpt, unless the change has removed it.
+    /// Extracts this item from `spec`, an edited excerpt of the configuration. Returns `None` if the edit removed the
+    /// item.
     fn within(self, spec: &ClusterSpec) -> Option<Value> {
         match self {
             Item::Listener(_) => spec.listeners.first().map(|listener| json!(listener)),

@@ -1,4 +1,4 @@
-//! Decides how the backend for a new session is chosen, where the other directors must make the same choice.
+//! Coordinates the choice of a new session's backend with the other directors, in the cases in which they must agree.
 //!
 //! Three cases need a round trip to other directors, during which the packet waits:
 //!
@@ -10,7 +10,7 @@
 //! - **A `dnat` flow of a shard that this director does not store.** The client may use the same port for another VIP
 //!   with the same backend, and the backend could not distinguish the two flows.
 //!
-//! If no query is possible or no answer arrives, a hash decides, so that directors in that state still agree.
+//! If no query is possible or no answer arrives, a hash decides, so that the directors still agree.
 //!
 //! Without full NAT, a SYN that replaces a replicated session keeps that session's backend after the query,
 //! because other directors may still forward the SYN or later segments by the old record.
@@ -108,8 +108,8 @@ impl Core {
             fixed_reply_key(listener.mode, key, (backend.addr, port))
         };
         // Skip the query if a backend's reply can belong to only one VIP and port, because reply keys then cannot
-        // collide. Any backend will do for that test. Pick the backend by hash, because the scheduler would advance its
-        // round-robin position.
+        // collide. This test can use any backend. Pick the backend by hash, because calling the scheduler would advance
+        // the round-robin position.
         let sample = self.hashed_backend(ctx, listener, key).and_then(reply_key);
         if sample.is_some_and(|reply| tables.dnat_request(&reply).is_some())
             || !self.may_query(ctx, key)
@@ -128,8 +128,9 @@ impl Core {
         Ok(Method::Bound(backend.id, hash(tables, listener, key)))
     }
 
-    /// Installs a replicated session that a query has found for another connection, if this director does not store the
-    /// session's shard. The waiting packet is then handled as it would be on a replica of that shard.
+    /// Installs `record` if its session is replicated in a shard that this director does not store. The record is the
+    /// result of a query, and belongs to a different connection than the waiting packet. With the record installed,
+    /// this director handles the packet as a replica of the shard would.
     fn learn_if_replicated(&self, ctx: &BatchContext<'_>, record: &SessionRecord) {
         let listener = ctx.tables.listener_by_id(record.listener);
         if !self.stores_shard_of(ctx, &record.key)

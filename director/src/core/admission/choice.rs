@@ -188,8 +188,8 @@ impl<'t> Chooser<'t, '_> {
         }
     }
 
-    /// The backend with the fewest sessions for its weight. `backends` begins with the backend whose turn it is, which
-    /// wins a tie. Any other tie is decided by weight.
+    /// The backend with the fewest sessions relative to its weight. The first of `backends` is next in round-robin
+    /// order, and wins any tie. A weighted draw decides a tie between other backends.
     fn least_loaded<'e>(
         &self,
         backends: impl Iterator<Item = &'e (BackendId, u16)>,

@@ -68,8 +68,8 @@ impl Core {
             .then(|| self.open_hashed(ctx, frame, candidate, backend))
     }
 
-    /// Like `accept_hashed`, for a key whose session is half-open, ending or idle. A SYN and its ACK can be forged, so
-    /// they replace only a session that a SYN alone would replace.
+    /// Like `accept_hashed`, for a key whose session is half-open, ending or idle. The new connection replaces that
+    /// session only if a SYN alone could replace it, because the ACK can be forged like the SYN.
     pub(in crate::core) fn accept_hashed_over(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -330,9 +330,9 @@ impl Core {
         }
         let rejects =
             reason == DropReason::NoBackend && listener.options.no_backend == NoBackend::Reject;
-        // A client that has acknowledged a cookie considers itself connected, and does not retransmit its SYN. Drop its
-        // segment only while the cookie is in `pending`, because probes then make the client try again. Otherwise reset
-        // the client.
+        // A client that has acknowledged a cookie considers itself connected, and does not retransmit its SYN. While
+        // the cookie is in `pending`, the director's probes make the client try again, so the segment can be dropped.
+        // Otherwise reset the client.
         if let Some(CookieOutcome::Granted(cookie)) = ctx.claim {
             let id = (*key, cookie.delta);
             if !rejects && self.pending.granted(&id).is_some() {

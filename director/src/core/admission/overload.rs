@@ -21,9 +21,10 @@ impl Core {
         self.backlog_since_ns.is_some_and(|since_ns| now_ns >= since_ns + BULK_NS)
     }
 
-    /// Whether a connection's new segments may use the fast lane and overtake its segments in the receive ring.
-    /// Preserving the order would send each new segment through the ring too, which prolongs the overload. A new
-    /// connection keeps its order, because the last ACK of its handshake may not have left yet.
+    /// Whether a connection's new segments may use the fast lane, and so overtake earlier segments that are still in
+    /// the receive ring. This is allowed during an overload, because sending every segment through the ring would
+    /// prolong the overload. New connections are excluded, because the last ACK of the handshake may not have been
+    /// forwarded yet.
     pub(in crate::core) fn sheds_order(&self, ctx: &BatchContext<'_>, slot: Slot) -> bool {
         let session = self.table.session(slot);
         self.is_overloaded(ctx.now_ns)

@@ -39,8 +39,8 @@ const SYN_INTERVAL_NS: (u64, u64) = (250_000_000, 2_000_000_000);
 /// the client's request again.
 const SYN_TIMEOUT_MS: u64 = 15_000;
 
-/// The time for which a director other than the session's creator waits for a record with the backend's answer, before
-/// it resets the client. The creator resets the client after `SYN_TIMEOUT_MS`.
+/// How long a director waits for a record with the backend's answer, if another director created the session. After
+/// this time, it resets the client. The session's creator uses `SYN_TIMEOUT_MS` instead.
 const TAKEOVER_TIMEOUT_MS: u64 = 40_000;
 
 /// While the waiting room is half full, segments wait only this long, so that a silent backend cannot block others.
@@ -311,8 +311,8 @@ impl Core {
         let timeout_ms = match session.flags().awaits_backend() {
             true if session.incarnation().creator == self.table.me() => SYN_TIMEOUT_MS,
             true => TAKEOVER_TIMEOUT_MS,
-            // A cookie session that waits at a connection limit cannot be evicted, so it times out sooner while the
-            // pool of half-open sessions is crowded.
+            // Use the shorter timeout while the pool of half-open sessions is crowded, because a cookie session that
+            // waits at a connection limit cannot be evicted to make room.
             false if self.table.is_pool_crowded() => SYN_TIMEOUT_MS,
             false => CONNECT_TIMEOUT_MS,
         };

@@ -61,7 +61,7 @@ impl Cookies {
     }
 }
 
-/// A director's summary, unless it is stale.
+/// The last summary of director `id`, or `None` if the summary is missing or stale.
 fn recent(
     summaries: &BTreeMap<DirectorId, (u64, Arc<Summary>)>,
     id: DirectorId,

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::{DriverKind, SimStore};
 
-/// A lookup with its sender, and whether it has arrived in a batch.
+/// The sender of a lookup, the lookup, and whether the lookup arrived in a batch.
 type Received = (DirectorId, Lookup, bool);
 
 /// A lookup that waits for a quorum to confirm this director's leadership.

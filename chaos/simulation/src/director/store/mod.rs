@@ -335,7 +335,8 @@ impl SimStore {
         if let Err(reason) = polled {
             self.failed.get_or_insert((kind, reason));
         }
-        // A replica can lose completed writes only if its disk was reverted to a snapshot.
+        // Fail the store if a replica has lost completed writes. Assert that its disk was reverted to a snapshot,
+        // because nothing else may cause that loss.
         if let Some(replica) = self.states.iter().find(|state| state.has_lost_entries()) {
             let (mut identity, reason) =
                 (self.disks.identity.borrow_mut(), replica.halted().unwrap_or_default());

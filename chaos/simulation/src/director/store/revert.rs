@@ -13,7 +13,7 @@ impl SimStore {
         self.commands.hint.map(|(id, _)| id).filter(|id| id.0 >= self.cluster.next.director)
     }
 
-    /// The state of the control log, unless its driver is blocked.
+    /// The state of the control group's log, or `None` while the group's driver is blocked.
     pub fn control_log(&mut self, now_us: u64) -> Option<LogState> {
         let (reply, mut answer) = oneshot::channel();
         self.handle_input(DriverKind::Control, Input::LogEnd(Address::CONTROL, reply), now_us);
