@@ -34,7 +34,8 @@ pub struct Transitions {
     /// The backend that the leader has selected for each group with `single-active`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub active: BTreeMap<GroupId, BackendId>,
-    /// The groups that keep their stored choice after a restart, although its backends have not passed a check yet.
+    /// The groups that keep their stored tier or active backend after a restart, although the chosen backends have not
+    /// passed a health check yet.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub resuming: BTreeSet<GroupId>,
 }

@@ -284,8 +284,8 @@ impl SessionRecord {
                 _ => new.age_ms < existing.age_ms,
             };
         self.flags = self.flags.with(other.flags);
-        // The backend's SYN-ACK changes both fields and sets the highest bit of `cookie_options`, so the record with
-        // the greater value is the newer one.
+        // Take `isn_delta` and `cookie_options` from the newer record. The backend's SYN-ACK changes both fields and
+        // sets the highest bit of `cookie_options`, so the newer record has the greater `cookie_options`.
         if other.cookie_options > self.cookie_options {
             (self.isn_delta, self.cookie_options) = (other.isn_delta, other.cookie_options);
         }

@@ -67,7 +67,8 @@ pub struct Poll {
     pub generation: u32,
     /// The highest term that the sender knows.
     pub term: u64,
-    /// The sender's replica ID if it still has a log. The leader replies only after it has removed that replica.
+    /// The sender's replica ID, if the sender still has a log. The leader then replies only after it has removed that
+    /// replica from the group.
     pub replica: Option<u64>,
     /// A number that changes with every reply that the sender accepts, and with every entry that it acknowledges.
     pub nonce: u32,

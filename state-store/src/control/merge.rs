@@ -167,8 +167,9 @@ fn subject(command: &ControlCommand) -> Option<(&'static [&'static str], String)
 /// Stamps the items that an applied command has changed.
 pub(super) fn stamp(cluster: &mut ClusterState, command: &ControlCommand) {
     let subject = subject(command).filter(|_| cluster.is_bare_pair());
-    // Advance `agreed` only on an item's change or on `EndPlanned`, because it must not advance before the merge. A
-    // returning director is already declared up before the merge, but its planned change ends only afterwards.
+    // `agreed` must not advance until a returning director's changes have been merged. It is not enough that all
+    // members are up, because that director is declared up before the merge. So also require a change of an item, or
+    // `EndPlanned`, which follows the merge.
     let is_shared = subject.is_some() || matches!(command, ControlCommand::EndPlanned { .. });
     if let Some((kinds, name)) = subject {
         let stamp = cluster.extensions.merging.clock + 1;

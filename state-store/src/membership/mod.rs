@@ -85,9 +85,9 @@ pub fn plan(
         return Some(step);
     }
     let mut changes = changes(&members, conf, voters);
-    // Remove a replica that is no longer placed only after the live placed replicas have caught up. Remove only
-    // learners: a voter is demoted first, so that the other voters know of the demotion before it discards its log and
-    // stops voting.
+    // Remove the replicas that have left the placement, but only after all live replicas in the placement have caught
+    // up. Remove only learners. A removed replica discards its log and stops voting, so the other voters must first
+    // know that it has been demoted.
     if changes.is_empty() && members.iter().all(|m| !m.placed || !m.live || caught_up(m.replica)) {
         let old = members.iter().filter(|m| !m.placed && conf.learners.contains(&m.replica));
         changes.extend(old.map(|m| (m.replica, Role::Removed)));

@@ -20,8 +20,8 @@ pub fn authority_fingerprint(certificate_pem: &str) -> Result<[u8; 32], PkiError
     Ok(fingerprint(&der(certificate_pem)?))
 }
 
-/// The TLS configuration for connections to `address`. The chain includes the CA's certificate, because a token holds
-/// only its fingerprint.
+/// The TLS configuration for connections to `address`. The chain includes the CA's certificate, because a client's
+/// token holds only the CA's fingerprint.
 pub fn server(
     authority: &Authority,
     address: IpAddr,

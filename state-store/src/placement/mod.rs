@@ -105,8 +105,8 @@ impl<'c> Draft<'c> {
     fn plan(mut self, progress: &[ShardProgress]) -> Vec<Vec<DirectorId>> {
         let shards = 0..self.replicas.len();
         // An empty placement means that every director stores every shard. Return it only after the last replica has
-        // been copied, because queries wait for a replica that already has the shard only while the placement is
-        // explicit.
+        // been copied. While the placement lists replicas, a query can wait for a replica that already has the shard.
+        // An empty placement disables that wait.
         let is_copying = self.cluster.is_placed() && progress.contains(&ShardProgress::Moving);
         if self.cluster.members.len() <= self.copies
             && !is_copying
@@ -184,8 +184,9 @@ impl<'c> Draft<'c> {
         directors: impl Iterator<Item = DirectorId>,
         from: Option<DirectorId>,
     ) -> Option<DirectorId> {
-        // A hash breaks ties, so that shards get different sets of directors. If the same directors always shared their
-        // shards, none of them could take a replica from another that has failed: each would have that shard already.
+        // Break ties with a hash, so that shards get different sets of directors. Otherwise a fixed set of directors
+        // could all store the same shards. If one of them failed, the others could not take over its replicas, because
+        // they would already have those shards.
         let hash = |d: &DirectorId| crate::raft::mix(shard as u64, d.0.into());
         directors.min_by_key(|d| (self.is_down(*d), self.cost(shard, *d, from), hash(d)))
     }

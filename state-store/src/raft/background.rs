@@ -102,9 +102,9 @@ impl<M: Machine> Group<M> {
     }
 }
 
-/// Returns the writes that replace a group's records. For a new replica, this function writes most records itself,
-/// which is safe because they are ignored until the replica has a checkpoint. An existing replica needs its old records
-/// after a crash, so all its writes are returned as one atomic batch.
+/// Returns the writes that replace a group's records. For a new replica, this function writes most records directly to
+/// the database. That is safe, because records are ignored until the replica has a checkpoint. For an existing replica,
+/// all writes are returned as one atomic batch, so that a crash cannot leave its records half replaced.
 fn replace_records(
     db: &Database,
     group: u16,

@@ -191,7 +191,7 @@ impl<M: Machine> Driver<M> {
         self.groups.iter().map(|g| g.state().clone()).collect()
     }
 
-    /// The deadline for the next poll. It is `Duration::MAX` while only an input can cause work.
+    /// The deadline for the next poll, or `Duration::MAX` if the driver has nothing to do until its next input.
     pub fn next_deadline(&self) -> Duration {
         if self.has_slow_work() {
             return Duration::ZERO;

@@ -138,8 +138,9 @@ impl<M: Machine> Driver<M> {
                 (replica_key.group, replica_key.generation, ready.number());
             job.items.push(WriteItem::Ready { group, generation, number });
         } else if self.config.sync_entries && ready.hs().is_some() {
-            // The control group is the exception: a director that restarts without a leader must serve the last
-            // committed configuration, also after a power failure. Nothing waits for this write.
+            // In the control group, sync the hard state even if only the commit index has changed. A director that
+            // restarts without a leader must serve the last committed configuration, even after a power failure.
+            // Nothing waits for this write.
             log.put_hard_state(&mut job.batch);
             job.sync = true;
         }

@@ -21,8 +21,8 @@ impl<M: Machine> Driver<M> {
             || self.groups.iter().any(|g| !g.is_halted() && g.raw.store().needs_snapshot())
     }
 
-    /// Whether the next group can send its state to the sink. It must wait while it loads a snapshot, because its old
-    /// state would overwrite the snapshot's sessions in the sink.
+    /// Whether the next group can send its state to the sink. A group must wait while it loads a snapshot, because its
+    /// old state would overwrite the snapshot's sessions in the sink.
     fn can_sync_sink(&self) -> bool {
         self.groups.get(self.next_unsynced).is_some_and(|group| group.loading.is_none())
     }

@@ -34,8 +34,8 @@ pub const MAX_CLOCK_STEP_MS: u32 = 2_000;
 /// If a shard with sessions has had no log entry for this long, the leader proposes an entry to advance the clock.
 const CLOCK_PERIOD_MS: u64 = 1_000;
 
-/// A step of the walk ends when it has found this many idle sessions, which limits the size of its log entry. A step
-/// may also always read at least this many sessions.
+/// A step of the walk ends when it has found this many idle sessions, which limits the size of its log entry. This is
+/// also the minimum for a step's budget of sessions to read.
 const STEP_SESSIONS: usize = 4_096;
 
 /// The number of steps in which all sessions of a large shard can be read. A leader takes ten steps a second.
@@ -70,8 +70,8 @@ pub struct Expiry {
     /// Each director's status, and the time on the shard's clock when that status was first observed. A new leader has
     /// no earlier observations, so these times are never earlier than the leader's election.
     owners: BTreeMap<DirectorId, (OwnerStatus, u64)>,
-    /// For each director in `owners`, its status and its recorded time at the start of the last walk. If they have
-    /// changed, the next walk reads all sessions.
+    /// The values of `owners` at the start of the last walk. If they have changed since, the next walk reads all
+    /// sessions.
     walked_owners: Option<Vec<(OwnerStatus, u64)>>,
     /// Whether this walk ignores the table's deadlines, because they may be out of date.
     reads_all: bool,

@@ -146,8 +146,8 @@ impl Shard {
         let (mut records, mut holds) = (Vec::new(), Vec::new());
         for session in sessions {
             let record = &session.record;
-            // A subscriber that only owns the session still needs a `Hold`, because it would leave the audience if
-            // another director adopted the session.
+            // Leave the owner out of `lasting`, because an owner leaves the audience when another director adopts the
+            // session. A subscriber that is in the audience only as the owner therefore still needs a `Hold`.
             let lasting = session.watchers.0 | Watchers::bit(record.incarnation.creator);
             if lasting & bit == 0 && is_on_own_lip(record) {
                 let key = record.key;

@@ -116,8 +116,8 @@ impl Store {
         self.recreate_control_group(&member, archiving(member.me, lost)).await
     }
 
-    /// Records that this director is stopping. Once it is down, the other director of the pair may then change active
-    /// backends alone.
+    /// Records that this director is stopping. The record permits the other director of the pair to change active
+    /// backends alone, once this director is down.
     pub(super) async fn record_stop(&self, member: &Member, view: &View) {
         let other = super::stale::compared_partner(&view.cluster, member.me);
         if other.is_some_and(|other| is_running(member, other, None)) && member.failure().is_none()
@@ -139,8 +139,8 @@ impl Store {
         tokio::time::timeout(CONTACT_TIMEOUT, contact).await.is_ok()
     }
 
-    /// Lets a starting director of a pair learn of a take-over, so that it does not record its start in a generation
-    /// that has ended.
+    /// Contacts the other director of a pair at startup, to learn whether it has taken over. Otherwise this director
+    /// could record its start in a generation of the control group that has ended.
     pub(super) async fn meet_partner(&self, member: &Member) {
         let view = self.shared.published.view();
         let Some(other) = view.and_then(|view| Some(partner(&view.cluster, member.me)?.id)) else {
@@ -148,8 +148,9 @@ impl Store {
         };
         if self.responds(member, other).await {
             let mut unverified = member.unverified.subscribe();
-            // Wait until the control logs have been compared. If this director is the voter and its disk has reverted,
-            // the other director must take over first, which it does only after its leader has timed out.
+            // Wait until the control logs have been compared. If this director is the voter and its disk was reverted,
+            // the other director must take over before this director continues. That take-over happens only after the
+            // other director has timed out waiting for a leader.
             let _ =
                 tokio::time::timeout(HAND_OVER_TIMEOUT, unverified.wait_for(|count| *count == 0))
                     .await

@@ -169,8 +169,9 @@ impl Store {
     /// Answers from the local state. `as_leader` states whether a quorum has confirmed this director's leadership.
     fn current_answer(&self, member: &Member, lookup: &Lookup, as_leader: bool) -> Answer {
         let Some(view) = self.shared.published.view() else { return Answer::Unknown };
-        // If the placement lists this director as a replica, the requester treats its denial as valid for the whole
-        // shard. A listed director that is still only a subscriber must therefore not answer as if it had all sessions.
+        // A requester assumes that every director in the shard's placement has all of the shard's sessions, and trusts
+        // its denials. If this director is in the placement but is still only a subscriber, it must therefore treat its
+        // sessions as incomplete.
         let is_listed = || {
             view.cluster.replicas(ShardId(lookup.shard)).is_none_or(|all| all.contains(&member.me))
         };

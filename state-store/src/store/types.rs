@@ -38,9 +38,9 @@ pub struct StoreConfig {
     pub on_driver_thread: fn(),
     /// The reason why the data directory cannot be written. A member's store then only reports its identity.
     pub unwritable: Option<String>,
-    /// A file outside the data directory that lasts until the machine restarts. It records a write failure if the data
-    /// disk cannot record that failure. The next start then discards the sessions, because a remounted file system has
-    /// lost its unsynced writes.
+    /// A file that records a write failure when the data disk cannot record it. The file is outside the data directory,
+    /// and lasts until the machine restarts. After such a failure, the next start discards the stored sessions, because
+    /// a remounted file system has lost its unsynced writes.
     pub failure_marker: Option<PathBuf>,
 }
 

@@ -300,9 +300,9 @@ fn makes_redundant(local_session: &SessionRecord, record: &SessionRecord) -> boo
         && u64::from(idle_ms) + RETENTION_MS <= local_session.idle_limit_ms().into()
 }
 
-/// Whether `record` is a handshake with the same key as a different, established connection, `local_session`. The
-/// handshake's SYN may be forged. The director that registered it may be outside the shard and unaware of the
-/// established connection, so it must be sent `local_session`.
+/// Whether `record` is a handshake with the same key as a different, established connection, `local_session`. If so,
+/// the director that registered `record` must be sent `local_session`: the handshake's SYN may be forged, and a
+/// director outside the shard may not know of the established connection.
 fn is_hidden_by(local_session: &SessionRecord, record: &SessionRecord) -> bool {
     local_session.flags.established()
         && !local_session.flags.closing()

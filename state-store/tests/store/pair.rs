@@ -8,7 +8,7 @@ use holdfast_state_store::history::superseded::last_archived;
 
 use crate::lab::{Lab, Node, TIMEOUT};
 
-/// Creates a revision whose message and `lips-per-director` identify it.
+/// Creates a revision that carries `mark` in its message and in `lips-per-director`, so that tests can recognise it.
 pub async fn change(store: &Store, mark: u8) {
     let cluster = store.cluster().borrow().clone().unwrap();
     let mut spec = cluster.spec.clone();

@@ -10,7 +10,7 @@ fn unusable_backend_fails_the_service_check_until_repaired() -> Result<()> {
     cluster.extend_configuration(&proxies::https_listener("site", vip, &[backend]))?;
     cluster.wait_until_applied(&[])?;
 
-    // Enabling TLS makes the backend unusable for the proxies, because it speaks only plain HTTP.
+    // The backend speaks only plain HTTP, so enabling `backend-tls` makes it unusable for the proxies.
     cluster.holdfast("group set site --backend-tls true")?;
     let problem = "cannot use any backend of group site; backend site/b1: ";
     eventually("the check fails", TIMEOUT, || {

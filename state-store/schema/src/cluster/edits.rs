@@ -54,8 +54,8 @@ pub enum Edit {
 pub struct NewEdit {
     /// The change.
     pub edit: Edit,
-    /// A hash of the item as the receiving director checked it. If it is set, the leader validates the edit only while
-    /// the item still has this hash.
+    /// A hash of the item at the time when the receiving director checked the edit. If the hash is set, the leader
+    /// accepts the edit only while the item still has this hash.
     pub basis: Option<[u8; 16]>,
     /// The revision against which the leader validated the edit. The leader overwrites the sender's value, and replicas
     /// refuse the edit at any other revision.

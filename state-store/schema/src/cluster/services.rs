@@ -32,7 +32,7 @@ pub struct Services {
 pub struct ServiceName {
     /// The owner's name.
     pub owner: String,
-    /// The service's name among those of its owner.
+    /// The service's name, which is unique among its owner's services.
     pub name: String,
 }
 

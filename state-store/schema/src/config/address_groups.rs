@@ -19,7 +19,8 @@ pub struct AddressGroup {
     pub return_after_ms: u32,
 }
 
-/// The name that a listener shares with those whose VIPs move with its own, and whether it is an `address-group`.
+/// The listener's `address-group` with `true`, or else its backend group with `false`. The VIPs of listeners with the
+/// same result move together.
 fn bond(listener: &ListenerSpec) -> Option<(&str, bool)> {
     let by_default = (!listener.group.is_empty()).then_some((listener.group.as_str(), false));
     listener.options.address_group.as_deref().map(|name| (name, true)).or(by_default)

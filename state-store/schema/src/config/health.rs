@@ -257,7 +257,7 @@ impl Settings for HealthSpec {
 nested_table!(HealthSpec);
 
 impl HealthCheck {
-    /// The maximum number of `track` keys that lead from a backend to a check.
+    /// The maximum length of a chain of backends that `track` each other, counted in `track` keys.
     pub const MAX_TRACK_DEPTH: usize = 8;
 
     /// A check of this type, with defaults for all other settings.
@@ -287,7 +287,8 @@ impl HealthCheck {
         bytes_of(&self.expect, &self.expect_hex)
     }
 
-    /// The step that the check's own keys form. It precedes `steps`, and may be empty.
+    /// The step formed by the check's top-level keys, such as `send` and `expect`. It precedes `steps`, and may be
+    /// empty.
     pub fn own_step(&self) -> CheckStep {
         let field = |key: &str| Some((key.to_owned(), self.get(key)?));
         CheckStep::from_fields(STEP.keys().filter_map(|key| field(key.name)).collect())

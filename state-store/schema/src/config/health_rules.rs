@@ -40,7 +40,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks patterns and steps where they are written, so that an inherited pattern is compiled only once.
+    /// Checks patterns and steps only on the group or backend that sets them, so that a group's pattern is not compiled
+    /// again for each backend that inherits it.
     pub(super) fn check_patterns_and_steps(&mut self) {
         for (index, group) in self.spec.groups.iter().enumerate() {
             let name = &group.name;
@@ -191,7 +192,7 @@ impl Validator<'_> {
 }
 
 impl GroupSpec {
-    /// The backend, as `GROUP/BACKEND`, whose check one of this group's backends follows.
+    /// The backend, as `GROUP/BACKEND`, that `backend` tracks instead of running its own check.
     pub fn tracked_by<'s>(&'s self, backend: &'s BackendSpec) -> Option<&'s str> {
         match backend.health.get("track") {
             Some(track) => track.as_text(),

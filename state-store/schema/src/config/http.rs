@@ -301,7 +301,7 @@ impl RuleSpec {
 
 nested_table!(RuleSpec);
 
-/// The value of `rewrite-corrects`. Unlike other lists, it is set even if it is empty.
+/// The value of `rewrite-corrects`. Unlike with other lists, an empty list differs from an absent key.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Corrections(Vec<String>);

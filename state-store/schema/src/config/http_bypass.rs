@@ -1,4 +1,5 @@
-//! Finds the rules that forward requests for which a later rule demands a login or an address.
+//! Finds the rules that bypass a restriction. Such a rule forwards requests that a later rule would admit only after a
+//! login or only from certain addresses.
 
 use std::collections::HashSet;
 
@@ -10,7 +11,8 @@ fn is_restricted(rule: &RuleSpec) -> bool {
     has_login || !rule.allow.is_empty() || !rule.deny.is_empty()
 }
 
-/// Whether a rule forwards without a restriction. A rule for one path or for certain clients is an intended exception.
+/// Whether a rule forwards without a restriction. Returns false for a rule that is `public`, or is limited to one path
+/// or to certain clients, because such a rule is an intended exception.
 fn is_open(rule: &RuleSpec) -> bool {
     let is_exception = rule.public || rule.path.is_some() || !rule.clients.is_empty();
     rule.redirect.is_none() && rule.status.is_none() && !is_exception && !is_restricted(rule)
@@ -38,7 +40,8 @@ impl<'r> Scope<'r> {
         self.hosts.is_empty() || !self.hosts.is_disjoint(&other.patterns)
     }
 
-    /// A regular expression is not analysed, so it includes no other rule's paths.
+    /// Whether this rule matches every path that `other` matches. Returns false if this rule has a `path-regex`,
+    /// because regular expressions are not analysed.
     fn includes_the_paths_of(&self, other: &Scope<'_>) -> bool {
         self.rule.path_regex.is_none()
             && Paths::of(other.rule).supersets().any(|paths| match (Paths::of(self.rule), paths) {
@@ -57,7 +60,7 @@ impl<'r> Scope<'r> {
     }
 }
 
-/// Returns the index of each such rule, with that of the first rule whose restriction it bypasses.
+/// Returns pairs of indexes: an unrestricted rule, and the first later rule whose restriction it bypasses.
 pub fn bypassed_rules(rules: &[RuleSpec]) -> Vec<(usize, usize)> {
     // A restricted rule without a host or a path is a catch-all for the requests that earlier rules do not match, so
     // those rules do not count as bypassing it.

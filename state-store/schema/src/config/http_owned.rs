@@ -1,4 +1,5 @@
-//! Decides which request headers the proxy owns. It removes a client's values of them when a request arrives.
+//! Decides which request headers the proxy owns. The proxy removes these headers from each request that arrives from a
+//! client.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +39,8 @@ impl HttpOptions {
             )
     }
 
-    /// Whether HTTP defines this header as the client's own statement. Setting it changes only the backend's request.
+    /// Whether this is a standard header that clients are expected to send. Listing it in `set-request-headers` changes
+    /// the request to the backend, but does not make the proxy own the header.
     pub fn is_client_header(name: &str) -> bool {
         ["accept-", "content-", "if-", "sec-"].iter().any(|start| name.starts_with(start))
             || matches!(
@@ -57,7 +59,7 @@ impl HttpOptions {
     }
 }
 
-/// The canonical names and the values in `set-request-headers`, without the client's own headers.
+/// The canonical names and the values in `set-request-headers`, except for headers that match `is_client_header`.
 pub(super) fn assignments(lines: &[String]) -> impl Iterator<Item = (String, &str)> {
     let pairs = lines.iter().filter_map(|line| split_header(line));
     pairs
@@ -74,8 +76,9 @@ fn describes_client(value: &str) -> bool {
 impl ListenerSpec {
     /// The canonical names of the headers that this listener's settings reserve for the proxy, in all its requests.
     ///
-    /// A header that only a rule sets is among them if it vouches for the client. Otherwise the other rules, which may
-    /// serve unrelated sites, still pass the client's value.
+    /// A header that only a rule sets is included if a backend could trust it as a fact about the client, for example
+    /// that the client passed the rule's restriction. Any other header of a rule is left out, so that the other rules,
+    /// which may serve unrelated sites, still forward the client's value.
     pub fn owned_headers(&self) -> BTreeSet<String> {
         let http = &self.options.http;
         let mut uses = BTreeMap::from([(self.group.as_str(), 1)]);

@@ -99,7 +99,7 @@ impl Template {
     }
 }
 
-/// Splits a text that begins with a name and `end` into the name and the rest.
+/// If `text` begins with a name followed by `end`, returns the name and the text after `end`.
 fn name_before<'a>(text: &'a str, end: &str) -> Option<(&'a str, &'a str)> {
     let in_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
     let (name, rest) = text.split_at(text.bytes().take_while(in_name).count());

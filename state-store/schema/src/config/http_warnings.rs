@@ -27,7 +27,8 @@ impl<'r> Paths<'r> {
         }
     }
 
-    /// The conditions that match at least these paths, without the shorter values of `path-start`.
+    /// The path conditions that match every path that `self` matches. Omits the `path-start` conditions whose text is
+    /// shorter than this path.
     pub(super) fn supersets(self) -> impl Iterator<Item = Paths<'r>> {
         let (Paths::Exact(path) | Paths::Below(path) | Paths::Start(path)) = self;
         let parents = path.match_indices('/').map(move |(at, _)| Paths::Below(&path[..at]));
@@ -63,7 +64,7 @@ pub fn shadowed_rules(rules: &[RuleSpec]) -> Vec<(usize, usize)> {
     shadowed
 }
 
-/// Whether a header that the listener sets has a variable that is not replaced.
+/// Whether a header line contains text that looks like a variable but would be sent literally.
 fn has_literal_variable(line: &str, replaces: bool) -> bool {
     let begins_name = |rest: &str| rest.starts_with(|c: char| c.is_ascii_lowercase() || c == '{');
     line.split('$').skip(1).any(begins_name)

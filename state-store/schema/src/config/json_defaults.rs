@@ -7,12 +7,14 @@ use serde_json::{Value, json};
 use super::keys::{Key, Presence};
 use super::{BackendSpec, DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, Settings};
 
-/// Newer keys are optional anyway. A group needs `backends`, because their omission would remove them.
+/// Whether this module adds the key's default. Keys after level 1 need none, because their fields are already optional.
+/// `backends` gets none, because a request that omitted the field would then remove all backends.
 pub(crate) fn has_default(key: &Key) -> bool {
     key.since == 1 && key.name != "backend" && !matches!(key.presence, Presence::Required)
 }
 
-/// A key's name in JSON. The field of the key `type` has another name only in Rust, where `type` is a keyword.
+/// A key's name in JSON, which is the name of its Rust field. The exception is `type`: JSON uses that name, but the
+/// Rust field cannot, because it is a keyword.
 pub(crate) fn field(key: &Key) -> &'static str {
     if key.name == "type" { key.name } else { key.field }
 }

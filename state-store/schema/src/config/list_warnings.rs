@@ -6,7 +6,8 @@ use crate::session::ForwardingMode;
 
 const FTP_PORT: u16 = 21;
 
-/// Whether the listener is set up for passive FTP behind full NAT. A listener on all ports is not meant for FTP.
+/// Whether the listener is set up for passive FTP behind full NAT. A listener on all ports does not count, although its
+/// ports include the FTP port.
 fn translates_ftp(listener: &ListenerSpec) -> bool {
     let ports = listener.ports();
     listener.protocol == ListenerProtocol::Tcp

@@ -83,7 +83,7 @@ impl NodeSpec {
             .map(String::as_str)
     }
 
-    /// The number of interfaces, from the first on, without which the director does not become ready.
+    /// How many interfaces the director needs to become ready. The required interfaces are the first in its list.
     pub fn required_interfaces(&self) -> usize {
         1 + usize::from(self.second_interface.is_some())
     }

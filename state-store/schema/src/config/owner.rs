@@ -43,7 +43,8 @@ settings! {
     }
 }
 
-/// Parses an item of a list of prefixes. Only `vip-pool` accepts ranges, which could multiply the size of an access list.
+/// Parses an item of a list of prefixes. Only `vip-pool` accepts ranges, because one range can expand to many prefixes
+/// and could multiply the size of an access list.
 pub(super) fn parse_prefixes(key: &str, text: &str) -> Result<Vec<Prefix>, PrefixError> {
     if key == "vip-pool" { parse_range(text) } else { Ok(vec![text.parse()?]) }
 }
@@ -121,7 +122,7 @@ impl Validator<'_> {
     }
 }
 
-/// The reason why a prefix cannot be in a pool, as the predicate of a sentence.
+/// The reason why a prefix cannot be in a pool, as a phrase without a subject, such as "is not a unicast prefix".
 fn pool_problem(
     spec: &ClusterSpec,
     prefix: &Prefix,

@@ -57,7 +57,8 @@ impl ClusterSpec {
             let (http, item) =
                 (&listener.options.http, || format!("listener \"{}\"", listener.name));
             collect_above(listener, level, item, &mut used);
-            // Some values of these keys need a higher key level than the keys themselves.
+            // Check these two keys by value as well, because some of their values were introduced at a higher key level
+            // than the key itself.
             let decrypts =
                 listener.protocol == super::ListenerProtocol::Tls && !http.certificates.is_empty();
             for (key, since) in [

@@ -22,8 +22,8 @@ impl TextError {
     }
 }
 
-/// Decodes the bytes of a file as UTF-8. The beginning of a file that is too large may end within a character, and is
-/// accepted so that the parser reports the size.
+/// Decodes the bytes of a file as UTF-8. An oversized file is decoded lossily, because the caller may have truncated it
+/// within a character. The parser then reports that the file is too large.
 pub fn decode(bytes: Vec<u8>) -> Result<String, TextError> {
     if bytes.len() > super::limits::FILE_BYTES {
         return Ok(String::from_utf8_lossy(&bytes).into_owned());

@@ -192,7 +192,8 @@ impl Setting for Fields {
         }
     }
 
-    /// The only field of this type holds a backend's overrides of its group's health check.
+    /// The highest key level among the map's keys. They are looked up as health keys, because this type is used only
+    /// for a backend's overrides of its group's health check.
     fn since(&self) -> u16 {
         let keys = self.keys().filter_map(|name| super::keys::HEALTH.key(name));
         keys.map(|key| key.since).max().unwrap_or(1)

@@ -81,7 +81,7 @@ pub enum ProxyMessage {
     Enrol(Enrolment),
     /// The proxy's current state. The first report starts the feed.
     Report(ProxyReport),
-    /// The recent requests. It is sent with a report, if it has changed.
+    /// Statistics of recent requests. The proxy sends them together with a report, but only if they have changed.
     Traffic(crate::admin::HttpTraffic),
     /// This proxy's latest charges.
     Charges(Charges),

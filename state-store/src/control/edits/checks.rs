@@ -36,8 +36,8 @@ impl<'c> Scope<'c> {
         Ok(Scope { old, new })
     }
 
-    /// The errors or warnings that the edit introduces. Findings from before the edit are omitted: an excerpt causes
-    /// false findings, because it refers to items that it does not contain.
+    /// The errors or warnings that the edit introduces. The checked configuration may be an excerpt, whose references
+    /// to omitted items cause false findings. Findings that also occur before the edit are therefore left out.
     pub fn introduced(&self, check: fn(&ClusterSpec) -> Vec<SpecError>) -> Vec<SpecError> {
         let mut found = check(&self.new);
         if !found.is_empty() {
@@ -113,8 +113,9 @@ pub fn basis(cluster: &ClusterState, edit: &Edit) -> [u8; 16] {
 
 /// Stamps an edit's command with the revision against which the leader validates it.
 ///
-/// An edit whose item has changed gets no revision, but is still proposed. It may be the retry of a request that has
-/// already been applied, and only the state machine can return that request's outcome.
+/// If the item has changed since the receiving director checked the edit, the command gets no revision, but is still
+/// proposed. It may be the retry of a request that has already been applied, and only the state machine can return that
+/// request's outcome.
 pub fn stamp(cluster: &ClusterState, command: &mut ControlCommand) {
     if let ControlCommand::Revision(RevisionCommand::Edit(new)) = command {
         let is_current = new.basis.is_none_or(|checked| checked == basis(cluster, &new.edit));

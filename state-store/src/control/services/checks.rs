@@ -136,7 +136,8 @@ fn shape_problem(name: &ServiceName, spec: &ServiceSpec) -> Option<String> {
     reserved.map(|key| format!("an owner's service cannot use `{key}`"))
 }
 
-/// A key that would give an owner access to the directors' files, or to anything but its own backends.
+/// Returns the first key that the group sets although owners may not use it. Such keys would give an owner access to
+/// the directors' files, or to anything other than the owner's backends.
 fn reserved_key(group: &GroupSpec) -> Option<&'static str> {
     let first = |keys: &[(&'static str, bool)]| keys.iter().find(|key| key.1).map(|key| key.0);
     let of_check = |check: &HealthCheck| {

@@ -130,8 +130,8 @@ fn derive_group(cluster: &mut ClusterState, spec: GroupSpec, deadline_ms: u32) -
     for (address, mut departed) in old {
         departed.spec.name = discovered_name(DEPARTED, address);
         (departed.spec.draining, departed.spec.drain_deadline_ms) = (true, Some(deadline_ms));
-        // Mark a departed backend unhealthy at its first failed check. If it returns, it must not count as healthy
-        // because of earlier or more lenient checks.
+        // Mark a departed backend unhealthy at its first failed check. If the service lists the backend again, the
+        // backend must not count as healthy on the basis of earlier or more lenient checks.
         departed.spec.health = [("fall".to_owned(), Value::Number(1))].into();
         backends.insert(departed.spec.name.clone(), departed);
     }

@@ -29,8 +29,9 @@ const WALK_QUEUE_LIMIT: usize = MAX_BATCH * 3 / 4;
 /// The time between two batches to the same witness, in milliseconds.
 pub const INTERVAL_MS: u64 = 2;
 
-/// The rate limit for batches that contain only [deferrable](is_deferrable) records: their average interval in
-/// milliseconds, and the burst size. They are limited because a batch costs much more CPU time than a record in it.
+/// The average interval in milliseconds, and the burst size, of batches that contain only [deferrable](is_deferrable)
+/// records. Such batches are rate-limited because sending another batch costs much more CPU time than adding a record
+/// to a batch.
 const DEFERRED_INTERVAL_MS: u64 = 10;
 const DEFERRED_BURST: u64 = 50;
 

@@ -449,8 +449,8 @@ impl YoungTable {
         false
     }
 
-    /// Evicts the oldest half-open session of the protocol that has more half-open sessions. The oldest record is the
-    /// least useful, because a real handshake needs its record for only one round trip.
+    /// Evicts the oldest half-open session of TCP or UDP, whichever has more half-open sessions. The oldest record is
+    /// the least useful, because a real handshake needs its record for only one round trip.
     fn evict_half_open(&mut self, now_ms: u64) -> bool {
         let longest = self.half_open.iter().max_by_key(|queue| queue.len());
         let Some(&key) = longest.and_then(|queue| queue.values().next()) else { return false };

@@ -100,8 +100,8 @@ fn wait_until_blocked(lab: &Lab, clients: u32) -> Result<()> {
     })
 }
 
-/// Cuts the leader off from the other directors. The router gets static copies of its routes, so that it keeps sending
-/// traffic to the leader.
+/// Cuts the leader off from the other directors. First copies the router's BGP routes to static routes, so that the
+/// router keeps sending traffic to the leader.
 fn isolate_leader(lab: &Lab, cluster: &Cluster) -> Result<Director> {
     lab.settle()?;
     let ip = |command: &str| run_in(lab.router(), &format!("ip {command}"));

@@ -118,7 +118,7 @@ async fn serve(mut stream: tokio::net::TcpStream, pool: usize, arrivals: Arrival
     }
 }
 
-/// Decodes the path of a request's target, merges its slashes and resolves its dots.
+/// Decodes the path of a request's target, merges repeated slashes, and resolves `.` and `..` segments.
 fn normalize(target: &str) -> String {
     let path = target.split('?').next().unwrap_or_default();
     let decoded = percent_encoding::percent_decode_str(path).decode_utf8_lossy();

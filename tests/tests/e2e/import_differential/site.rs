@@ -22,8 +22,8 @@ use super::Program;
 use super::probes::{self, CLIENTS, Endpoint, Probe, Reply};
 use super::servers::{self, Servers};
 
-/// The time after which the program's silence counts as a refusal. Mistaking a slow reply for a refusal cannot hide an
-/// import that is too open, because Holdfast may admit only the probes that the program was seen to admit.
+/// How long to wait for the original load balancer's reply before a probe counts as refused. A slow reply cannot hide
+/// an import that is too permissive, because the test then requires Holdfast to refuse that probe too.
 const ORIGINAL_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The addresses that a generated file may use.
@@ -57,8 +57,8 @@ impl Site {
             backend: lab.backends[0].addr,
             dir: lab.dir().to_owned(),
         };
-        // Write the password file twice: beside the generated file for the program, and in the parent of the machines'
-        // folders, where the lab's proxies look for it.
+        // Write the password file twice. The original load balancer reads it beside the generated file, and the lab's
+        // proxies read it in the parent of the machines' folders.
         for dir in [&addresses.dir, &lab.proxies[0].state_dir.join("../..")] {
             fs::write(dir.join("staff"), probes::USERS)?;
             fs::set_permissions(dir.join("staff"), PermissionsExt::from_mode(0o644))?;

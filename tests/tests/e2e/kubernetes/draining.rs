@@ -141,7 +141,8 @@ pub fn cordoned_and_excluded_nodes_drain(bed: &Testbed) -> Result<()> {
 /// Waits until the connections of a Service with the policy `Cluster` enter at exactly the first `count` nodes.
 pub fn wait_for_nodes(bed: &Testbed, service: &Service, count: u8) -> Result<()> {
     let to = service.address()?;
-    // A node masquerades with one of its addresses, all of which have its number in the third byte.
+    // Identify the entry node by the source address that the pod sees. A node masquerades with one of its own
+    // addresses, and the third byte of each is the node's number.
     let node = |_| match service.probe(&bed.client, Tcp, to)?.peer {
         IpAddr::V4(peer) => Ok(peer.octets()[2]),
         peer => bail!("{peer} is not an IPv4 address"),

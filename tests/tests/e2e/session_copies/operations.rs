@@ -92,7 +92,8 @@ impl Traffic {
     }
 }
 
-/// Requests a director's removal as soon as its traffic has left, when its replicas may still be moving.
+/// Drains a director and requests its removal as soon as its traffic has left. Its replicas may still be moving at that
+/// time.
 fn drain_and_remove(cluster: &Cluster, name: &str) -> Result<()> {
     let ensure_moved = |command: &str| -> Result<()> {
         for shard in &cluster.status()?.groups[1..] {

@@ -109,7 +109,8 @@ pub fn each_segment_may_reach_another_director(bed: &Testbed<'_>) -> Result<()> 
 pub fn lost_segments_are_repeated(bed: &Testbed<'_>) -> Result<()> {
     let service = bed.add(IPV4, &format!("{ALWAYS}client-address = \"proxy-v2\""))?;
     let (listener, port) = (bed.listen(&service)?, service.vip.port());
-    // Keep the connections open, so that a later filter does not drop their closing segments instead of its target.
+    // Keep the connections open. Otherwise the next case's filter could drop their closing segments instead of the
+    // segment that it is meant to drop.
     let mut open = Vec::new();
     let (syn, other) = ("tcp flags & syn != 0", "tcp flags & syn == 0");
     for (lost, netns, (end, flags), count, request) in [

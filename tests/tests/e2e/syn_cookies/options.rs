@@ -1,4 +1,5 @@
-//! Checks the TCP options, which a director negotiates with the client before it knows those of the backend.
+//! Checks the TCP options. With SYN cookies, a director negotiates them with the client before it knows which options
+//! the backend supports.
 
 use std::net::TcpStream;
 
