@@ -45,8 +45,8 @@ fn states(api: &Api) -> States {
             vips.map(|(vip, view)| ((Subject::Address, vip.to_string()), view.holder == Some(me))),
         );
     }
-    // Skip a peer that has sent no heartbeat since this daemon started, because its state is unknown, unless the
-    // cluster has declared it down.
+    // Include only peers whose state is known: either they have sent a heartbeat since this daemon started, or the
+    // cluster has declared them down.
     let is_down = |id| cluster.members.get(&id).is_some_and(|member| member.down);
     let peers = api
         .node
@@ -78,8 +78,9 @@ fn backend_states(cluster: &ClusterState, health: &HealthVersion) -> States {
         .collect()
 }
 
-/// The changes between two observations. A new director or backend is reported only if it is down or unhealthy. An
-/// address's first state is always reported, because a daemon that crashed could not report the address's release.
+/// Returns the changes between two observations. A new director or backend is reported only if it is down or unhealthy.
+/// An address's first state is always reported, because the previous daemon may have crashed without reporting that it
+/// no longer holds the address.
 fn events(old: &States, new: &States, director: &str, time_s: u64) -> Vec<Event> {
     let removed = old
         .keys()
@@ -179,8 +180,8 @@ async fn observe(api: &Api) {
         if let Some(cluster) = api.node.cluster() {
             let (mut new, health) =
                 (update(&mut others, states(api)), api.health.view_for(!api.node.has_leader()));
-            // Also recompute the states while some backends of the health version are missing from `backends`, because
-            // a health version can arrive before the configuration that adds its backends.
+            // A health version can list backends before the configuration that adds them has arrived. Keep recomputing
+            // the states until `backends` has caught up, even if the version is unchanged.
             if !Arc::ptr_eq(&health, &last_health) || backends.len() < health.healthy.len() {
                 new.extend(update(&mut backends, backend_states(&cluster, &health)));
                 last_health = health;

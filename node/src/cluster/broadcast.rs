@@ -28,9 +28,9 @@ fn encode(message: &impl Serialize) -> Vec<u8> {
 
 /// Calls `turn`, which broadcasts one topic, after every [change](Node::changes) and at least once a second.
 ///
-/// The argument of `turn` is true if the content must be sent even if unchanged, because a second has passed or a
-/// director has become reachable. Workers change some content without an event, so `turn` can poll it by returning the
-/// interval until its next call.
+/// `turn` receives true when a second has passed or a director has become reachable. It must then send its content even
+/// if that content is unchanged. `turn` may return the interval until its next call, in order to poll content that
+/// workers change without an event.
 pub async fn run(node: &Node, mut turn: impl FnMut(bool) -> Option<Duration>) {
     let (mut changes, mut second, mut reachable) = (node.changes(), 0, Vec::new());
     loop {

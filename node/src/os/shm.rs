@@ -54,8 +54,8 @@ pub struct SharedPage {
     /// The number of releases by all guards of this daemon.
     pub releases: AtomicU64,
     farewell: [AtomicU64; FAREWELL_BYTES / 8],
-    /// Until this time of the monotonic clock, no other director is known to serve, and the guard keeps the routes even
-    /// if a heartbeat stops. Releases before 0.5.0 have padding here.
+    /// Until this monotonic time, the guard keeps the routes even if a heartbeat stops. The daemon extends the time
+    /// while it knows of no other serving director. Releases before 0.5.0 have padding here.
     pub last_until_ns: AtomicU64,
     slots: [Slot; SLOTS],
 }

@@ -1,7 +1,8 @@
-//! Chooses the addresses that test the *standby routes*, with which a director announces the LIPs of the others.
+//! Chooses the addresses that test the *standby routes*, with which a director announces other directors' LIPs.
 //!
-//! Routers use such a route only after the LIP's owner has left, so a filter that rejects it would go unnoticed until
-//! then. All directors therefore announce an address without an owner in the same way, and probe it.
+//! Routers use a standby route only after the LIP's owner has left, so a filter that rejects the route would go
+//! unnoticed until then. All directors therefore announce a standby route for an unused address of the LIP pool, and
+//! probe that address.
 
 use std::net::IpAddr;
 

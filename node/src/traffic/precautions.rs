@@ -1,5 +1,5 @@
-//! Makes this director query the others about an unknown UDP flow before it creates a session for the flow, for a while
-//! after a change in the cluster or its configuration.
+//! Takes a precaution for a while after the cluster or its configuration has changed: this director queries the other
+//! directors before it creates a session for an unknown UDP flow.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -281,8 +281,8 @@ fn last_serving_director_keeps_routes_for_a_limited_time() {
     assert!(from.elapsed() >= Duration::from_secs(1), "{:?}", from.elapsed());
 }
 
-/// The guard must still support this command, because a running daemon of release 0.4.0 sends it and may start the new
-/// guard after a package upgrade.
+/// The guard must still support `release-stalled`. After a package upgrade, a daemon of release 0.4.0 that is still
+/// running may start the new guard and send it this command.
 #[test]
 fn withdrawal_after_stall_is_reported_as_stalled() {
     if !root() {

@@ -56,8 +56,8 @@ async fn start() -> Receiver<Arc<Network>> {
     watch::start(Netlink::open().unwrap(), interfaces, false, Default::default()).await.unwrap()
 }
 
-/// Returns the commands for a random change. A link in `down` gets no IPv4 route through an IPv6 gateway, because the
-/// kernel overlooks the missing carrier when it adds such a route, and would use a link that directors avoid.
+/// Returns the commands for a random change. They never add an IPv4 route with an IPv6 gateway on a link in `down`. The
+/// kernel would use such a route despite the missing carrier, whereas directors avoid the link.
 fn change(random: &mut StdRng, down: &mut BTreeSet<u8>) -> String {
     let (family, link) = (random.random_range(0..2), random.random_range(0..2));
     let prefix = PREFIXES[family].choose(random).unwrap().0;

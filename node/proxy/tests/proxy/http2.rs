@@ -279,8 +279,8 @@ async fn paused_streams_of_small_frames_do_not_affect_other_clients() {
         let mut down = respond.send_response(Response::new(()), false).unwrap();
         paused.push((soon(response).await.unwrap(), send_small_frames(&mut down, 10_000), down));
     }
-    // Send one more frame than on the paused streams. The backend serves its streams in turn, so this stream ends after
-    // it has sent all their frames.
+    // Send one more frame than on the paused streams. The backend serves its streams in turn, so the end of this stream
+    // shows that the backend has sent all frames of the paused streams.
     let (response, _) = other.open("GET", "http://a/", &[], true).await;
     let (_, mut respond) = soon(calls.recv()).await.unwrap();
     let sent =

@@ -119,7 +119,7 @@ impl Caller {
         ))
     }
 
-    /// Fails unless the caller may use a route, with the owner or the group that its path names.
+    /// Fails unless the caller may use `route` and may act on the owner or group named in the path's `parameters`.
     pub fn permit<'p>(
         &self,
         route: Route,

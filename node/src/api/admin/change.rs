@@ -25,8 +25,8 @@ pub struct Made {
     pub forecast: Option<Forecast>,
 }
 
-/// Checks the state that a command would produce from `cluster` against the caller's rights. Unless the request is a
-/// dry run, it then proposes the command, and waits until this director has applied it.
+/// Checks that the caller may make the change that `command` would make to `cluster`. Unless the request is a dry run,
+/// this function then proposes the command and waits until this director has applied it.
 pub async fn make(
     api: &Api,
     caller: &Caller,
@@ -50,7 +50,7 @@ pub async fn make(
                 caller.require(Role::Admin, &change)?;
             }
         }
-        // Compute the forecast only after the caller's rights are verified, because it runs the new health checks.
+        // Verify the caller's rights before computing the forecast, because the forecast runs the new health checks.
         if caller.keep_serving || caller.dry_run && !matches!(command, ControlCommand::Service(_)) {
             forecast = Some(forecast::of(api, cluster, &new).await);
         }

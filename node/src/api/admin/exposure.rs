@@ -64,7 +64,7 @@ fn file_key(check: &HealthCheck) -> Option<&'static str> {
     password.or(check.program.as_ref().map(|_| "program"))
 }
 
-/// Returns a copy of a source in which the settings that only affect scheduling have their defaults.
+/// Returns a copy of `source` with its scheduling settings reset to their defaults.
 fn origin(source: &DiscoverySpec) -> DiscoverySpec {
     let DiscoverySpec {
         weight,

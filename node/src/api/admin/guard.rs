@@ -224,8 +224,8 @@ async fn run(
     .await
 }
 
-/// Limits a token to the rights of a viewer while this director has no contact with the cluster, because the director
-/// would not learn of the token's removal. Returns whether this limit applies.
+/// Limits a token to the rights of a viewer while this director has no contact with the cluster. The token may have
+/// been revoked without this director's knowledge. Returns whether this limit applies.
 async fn limit_if_stale(
     api: &Api,
     route: Option<Route>,

@@ -23,7 +23,7 @@ pub(super) const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The time limit for a proposal.
 pub(super) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time without a leader after which a director follows its own sources. It is longer than an election.
+/// After this long without a leader, a director uses its own discovery results. An election takes less time.
 const LEADERLESS: Duration = Duration::from_millis(2_500);
 
 /// The state of one term as leader, or of one period without a leader.

@@ -65,8 +65,9 @@ pub(super) fn vanished(cluster: &ClusterState) -> BTreeSet<BackendId> {
     ids
 }
 
-/// Whether a session may still carry data. With direct server return, a session counts as closed after the client's
-/// FIN, although the backend may still be sending. After the drain's deadline, only connections that await their reset count.
+/// Whether a session may still carry data. With direct server return, this includes a closing session that was not
+/// reset, because the backend may keep sending after the client's FIN. After the drain's deadline (`is_overdue`), it
+/// includes only established connections that have yet to be reset.
 fn needs_backend(mode: ForwardingMode, flags: SessionFlags, is_overdue: bool) -> bool {
     match is_overdue {
         true => flags.established() && !flags.ending(),

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use holdfast_schema::availability::Transitions;
 use holdfast_schema::cluster::{BackendId, Group};
 
-/// Selects the next active backend. A change ends all connections, so `current` stays active unless it is known to be
-/// unavailable or an available backend is in a better tier.
+/// Selects the next active backend. A change ends all connections, so `current` is replaced in only two cases: it is
+/// known to be unavailable, or a backend in a better tier is available.
 pub fn select(
     group: &Group,
     current: Option<BackendId>,

@@ -39,8 +39,9 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long health changes are collected before they are reported. A failing rack can cause thousands of changes.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
-/// For this time after the daemon starts, a leader selects no backend for a group without an active backend, so that it
-/// can first learn the active backends from the other directors' claims. From format 10 on, they are stored instead.
+/// The time that a newly started leader takes to learn the active backends from the other directors' claims. Until
+/// then, it makes no selection for a group that has no known active backend. From format 10 on, the cluster state
+/// stores the active backends, so the leader does not wait.
 const LEARN_ACTIVE_MS: u64 = 3_000;
 
 /// The key level from which directors apply the ranks of SRV targets.
@@ -159,9 +160,8 @@ impl Health {
         self.version.load_full()
     }
 
-    /// Returns the current version, for building the forwarding tables. While there is
-    /// no leader, or the version is empty as after a start, this director's own results are used for backends that the
-    /// current version does not list.
+    /// Returns the current health version, for building the forwarding tables. This director's own results fill in the
+    /// missing backends if there is no leader, or if the version is still empty after a start.
     pub fn view(&self, leaderless: bool) -> Arc<HealthVersion> {
         let mut version = self.current();
         if leaderless || version.healthy.is_empty() {
@@ -178,8 +178,8 @@ impl Health {
         version
     }
 
-    /// Like [`Health::view`]. Without a leader, this director's own results also replace those of the
-    /// version, because a cluster of two has no leader for as long as its voter is down.
+    /// Like [`Health::view`], but without a leader this director's own results override the health version. The version
+    /// could otherwise stay stale indefinitely, because a cluster of two has no leader while its voter is down.
     pub fn view_for(&self, leaderless: bool) -> Arc<HealthVersion> {
         let mut version = self.view(leaderless);
         if leaderless && !self.may_be_cut_off() {
@@ -188,8 +188,8 @@ impl Health {
         version
     }
 
-    /// Whether this director's checks may be failing because it has lost its network. Acting on them would end the
-    /// sessions of healthy backends when the network returns.
+    /// Whether this director may have lost its network, which would make its checks fail. If it acted on those
+    /// failures, it would end the sessions of healthy backends when the network returns.
     fn may_be_cut_off(&self) -> bool {
         if let Some(lan) = &self.lan {
             return lan.was_detached();
@@ -375,9 +375,9 @@ impl Health {
         if new_leader {
             *timers = Timers::default();
         }
-        // Aggregate only when needed, because it takes milliseconds with thousands of backends. A leader that has lost
-        // the LAN does not aggregate, because the other directors would receive the resulting version when the LAN
-        // returns.
+        // Aggregate only when needed, because it takes milliseconds with thousands of backends. Also skip the
+        // aggregation if this leader has lost the LAN. Its checks then fail even for healthy backends, and the other
+        // directors would receive those results when the LAN returns.
         let detached = self.lan.as_ref().is_some_and(|lan| lan.was_detached());
         let aggregates = new_leader || (!detached && self.aggregator.lock().due(mono_ms()));
         let (before, srv_ranks) = (&current.transitions, self.next_srv_ranks(state, &current));

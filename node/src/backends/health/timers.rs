@@ -14,7 +14,7 @@ use super::aggregate::HealthVersion;
 /// The timers that are running. Times are in milliseconds.
 #[derive(Default)]
 pub struct Timers {
-    /// For each group that waits to fail back, the tier to which it will return, and the time of its recovery.
+    /// For each group that waits to fail back: the tier to which the group will return, and when that tier recovered.
     recovered: BTreeMap<GroupId, (Tier, u64)>,
     /// For each backend in slow start, a time and the step that the backend had at that time.
     ramping: BTreeMap<BackendId, (u64, u8)>,

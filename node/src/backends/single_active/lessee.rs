@@ -53,8 +53,8 @@ pub(super) struct Lessee {
 impl Lessee {
     /// Advances the claims after any change, or after time has passed.
     pub fn step(&mut self, view: &View, now_ms: u64) {
-        // Cap the end of all grants once a majority no longer needs every director, so that an unlimited lease gets a
-        // time limit when a third director joins.
+        // Grants may be unlimited only while a majority requires every director. Otherwise cap them at `LEASE_MS` from
+        // now, so that an unlimited lease gets a time limit when a third director joins.
         let latest_ms = if view.is_unanimous() { u64::MAX } else { now_ms + LEASE_MS };
         self.claims.retain(|group, claim| {
             claim.grants.retain(|director, _| view.members.contains(director));
@@ -114,8 +114,8 @@ impl Lessee {
         (request, sent_ms): (&Claims, u64),
         granted: &BTreeSet<GroupId>,
     ) {
-        // Treat the grants as unlimited only if this request is newer than the last request for limited grants, because
-        // that request may have replaced an unlimited grant with a limited grant.
+        // A request for time-limited grants may replace earlier unlimited grants. Therefore treat these grants as
+        // unlimited only if `request` is newer than the last time-limited request.
         let is_unlimited = request.serial > self.last_limited;
         let until_ms = if is_unlimited { u64::MAX } else { sent_ms + LEASE_MS };
         for (group, claim) in &mut self.claims {

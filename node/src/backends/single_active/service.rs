@@ -173,8 +173,8 @@ impl SingleActive {
     }
 
     /// Builds the view from the cluster state. A group keeps its previous selection until a new leader has selected a
-    /// backend. From format 10 on, only a stored selection counts, and a restarted director must catch up first,
-    /// because its own disk may still name a former backend.
+    /// backend. From format 10 on, the selections come from the cluster state. A restarted director uses them only
+    /// after it has caught up (`is_current`), because its own disk may still name a former backend.
     fn next_view(&self, cluster: &ClusterState, is_current: bool, old: &View) -> View {
         let version = self.health.current();
         let active = match cluster.format >= Format::TENTH {
@@ -195,7 +195,8 @@ impl SingleActive {
         let members = cluster
             .control_members()
             .filter(|m| !cluster.has_stopped(m) || me.is_none_or(|me| me.id == m.id));
-        // A sole director ignores the tie-breaker, which it does not need and whose failure would block its leases.
+        // Leave out the tie-breaker if the cluster has only one director. That director needs no other grant, and a
+        // failure of the tie-breaker would otherwise block its leases.
         let members =
             members.filter(|m| cluster.members.len() > 1 || cluster.members.contains_key(&m.id));
         View { members: members.map(|m| m.id).collect(), selected: selected.collect() }

@@ -69,9 +69,9 @@ pub fn unsupported_key(spec: &ClusterSpec, level: u16) -> Option<UsedKey> {
     part.keys_above(level).into_iter().min_by_key(|key| std::cmp::Reverse(key.since))
 }
 
-/// Copies a listener without its access lists, which directors apply and which can be larger than the rest of the
-/// configuration. A listener with `trusted-proxies` keeps them, because only the proxy sees the clients behind those
-/// proxies.
+/// Copies a listener without its access lists. Directors enforce those lists, which can be larger than the rest of the
+/// configuration. A listener with `trusted-proxies` keeps its lists, because directors cannot see the addresses of
+/// clients behind a trusted proxy.
 fn without_access_lists(listener: &ListenerSpec) -> ListenerSpec {
     let mut listener = listener.clone();
     // Reset `syn_cookies`, because only directors apply this key and a proxy of an older release would refuse it.

@@ -33,9 +33,9 @@ impl Watch {
         Watch { timeout_ns, checked_ns: now_ns, slots: [SlotState::default(); SLOTS] }
     }
 
-    /// The time from the last check to the next. A pause of the whole machine can go unnoticed during a long sleep. The
-    /// guard therefore sleeps only briefly in the last two fifths of a timeout, which leaves the daemon that much time
-    /// to write a heartbeat after such a pause.
+    /// The time from the last check to the next. The guard can miss a pause of the whole machine during a long sleep,
+    /// and would count that pause against the daemon. It therefore sleeps only briefly in the last two fifths of the
+    /// timeout, so the daemon still has that long to write a heartbeat after a missed pause.
     pub fn sleep_ns(&self) -> u64 {
         let oldest_ns = self.slots.iter().map(|slot| slot.age_ns).max().unwrap_or(0);
         (self.timeout_ns * 3 / 5).saturating_sub(oldest_ns).clamp(POLL_NS, MAX_SLEEP_NS)

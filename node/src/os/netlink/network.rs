@@ -116,7 +116,7 @@ impl Network {
             .any(|g| g.lengths[family] == Some(0) && g.condition == Condition::Working)
     }
 
-    /// Whether an interface that has lost its link is an uplink whose traffic another uplink has taken over.
+    /// Whether this interface is an uplink that has lost its carrier, and another uplink has taken over its traffic.
     pub fn is_replaced(&self, name: &str, link: &Link) -> bool {
         let mut families = (0..2).filter(|family| self.uplinks[*family].contains(name)).peekable();
         !link.carrier

@@ -88,8 +88,9 @@ impl DesiredLevels {
     }
 }
 
-/// Gives the standby routes, those for other directors' LIPs, the lowest preference. This is for a director that is cut
-/// off: it cannot look up the others' sessions, but a router might still prefer it to a more distant LIP owner.
+/// Gives the lowest preference to the standby routes, which are the routes for other directors' LIPs. A director does
+/// this when it is cut off, because it cannot look up the others' sessions. A router might otherwise prefer this
+/// director to a LIP's more distant owner.
 pub fn demote_standby(routes: &mut DesiredRoutes) {
     routes
         .values_mut()

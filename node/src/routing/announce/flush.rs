@@ -76,7 +76,7 @@ impl Flush {
         self.done
     }
 
-    /// Describes what the flush in progress waits for, unless it is between two attempts.
+    /// Describes what the current flush is waiting for. Returns `None` between two attempts.
     pub fn obstacle(&self) -> Option<String> {
         let ids = |ids: &BTreeSet<DirectorId>| Vec::from_iter(ids.iter().map(|id| id.0));
         match &self.step {
@@ -150,8 +150,8 @@ impl Flush {
                 self.step = Step::Committing { until_ms: now_ms + APPLY_TIMEOUT_MS };
                 return true;
             }
-            // Query only the directors that have not reported their flush yet. A busy cluster might never deliver all
-            // reports within a single round.
+            // Keep the reports of earlier rounds and query only the remaining directors, because in a busy cluster the
+            // directors might never all report a completed flush in the same round.
             Step::Querying { waits_for, flushed, until_ms } if now_ms >= *until_ms => {
                 *waits_for =
                     inputs.others.iter().copied().filter(|id| !flushed.contains(id)).collect();

@@ -209,8 +209,8 @@ impl Shell {
         let out = self.machine.step(&inputs);
         self.may_stop = out.may_stop;
         if let Some(guard) = &self.shared.guard {
-            // Make the guard ignore missing heartbeats while no other director serves. The exemption lasts only as long
-            // as a summary is valid, because a hung daemon could not revoke it when another director begins to serve.
+            // Make the guard ignore missing heartbeats while no other director serves. Let this exemption expire after
+            // `SUMMARY_LIFETIME_MS`, because a hung daemon could not revoke it when another director begins to serve.
             guard.set_last_for(if inputs.others_serve.is_err() { SUMMARY_LIFETIME_MS } else { 0 });
         }
         // The state machine does not request a guard in two cases where a guard is still needed. The first is after a
@@ -325,8 +325,8 @@ impl Shell {
         let me = node.me().filter(is_current_member);
         let mut local_problems = self.readiness.local_problems();
         local_problems.extend(self.guard_error.clone());
-        // Ignore an unexported address if a policy limits it to some of the BGP sessions, so that the other addresses
-        // do not have to wait for those sessions.
+        // A policy can limit an address to some of the BGP sessions. Ignore such an address while BIRD does not export
+        // it, so that the other addresses do not have to wait for those sessions.
         let is_limited = |ip| node.spec.announce.as_ref().is_some_and(|a| a.excluded_peers(ip) > 0);
         let levels = match (&self.shared.bird, cluster, node.me()) {
             (Some(bird), Some(cluster), Some(me)) => match &*bird.latest() {

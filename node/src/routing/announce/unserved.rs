@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// A VIP counts as unserved once this director's own checks have found no healthy backend for it for this many
-/// milliseconds.
+/// How long this director's own checks must find no healthy backend for a VIP before the VIP counts as unserved.
 const UNSERVED_MS: u64 = 3_000;
 
 /// For each VIP without a healthy backend, the time since which it has had none.

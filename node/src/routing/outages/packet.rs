@@ -139,8 +139,8 @@ pub fn redirect(frame: &[u8]) -> Option<Redirect> {
     Some(Redirect { to_mac: *frame.first_chunk()?, destination })
 }
 
-/// Returns the token in a received frame, whether the frame's ICMP message is an echo reply, and the ID of the
-/// director that sent it. Other hosts and older releases leave that ID 0.
+/// Parses a received probe. Returns its token, whether it is an echo reply, and the sending director's ID. The ID is 0
+/// if the sender is not a director or runs an older release.
 pub fn token(frame: &[u8]) -> Option<(u64, bool, u16)> {
     // Check only the offsets that apply to the frame's address family. An ICMPv4 error quotes the probe at the same
     // offset at which an IPv6 fragment carries it, and such an error must not be mistaken for a reply to the probe.

@@ -59,9 +59,9 @@ pub struct Rule {
     /// The number of rounds to wait before the pair is reported, so that the health check can detect a dead backend
     /// first.
     pub grace_rounds: u32,
-    /// Whether to treat a reset as no answer. This exposes refusals that would otherwise be hidden: a Kubernetes node
-    /// passes its check even if its pods refuse all clients, and with SYN cookies clients connect even if the backend
-    /// refuses them.
+    /// Whether to treat a reset as no answer. This reveals refused connections in two cases that would otherwise go
+    /// unnoticed. A Kubernetes node passes its check even if its pods refuse all clients. With SYN cookies, clients
+    /// complete their handshake even if the backend refuses them.
     pub ignores_resets: bool,
 }
 

@@ -368,7 +368,8 @@ impl Watch {
             let applies = context.serving
                 && listener.transport() == Protocol::Tcp
                 && !listener.mode.is_direct()
-                // Skip the stateless defence, because it opens a session only after the backend has answered.
+                // Skip a listener under the stateless SYN defence. That defence opens a session only after the backend
+                // has answered, so unanswered attempts are not counted.
                 && defence != Some(SynDefence::Stateless)
                 && !healthy.contains(&Some(false))
                 && (!shared || stable && !context.mixed_releases);

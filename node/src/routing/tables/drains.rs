@@ -12,8 +12,8 @@ use crate::cluster::confirmation::timer::record_interval_ms;
 use crate::os::clock::{TICK, mono_ms};
 use crate::traffic::forward::ForwarderCell;
 
-/// A follower stores the remaining times only if the update is overdue by this long. The leader normally stores them
-/// first, but can be late after its own restart.
+/// How overdue an update of the drains' remaining times must be before a follower stores it. The leader normally stores
+/// the update, but can be late after a restart.
 const FOLLOWER_DELAY_MS: u64 = 2_000;
 
 fn running(tables: &ForwardingTables) -> impl Iterator<Item = (Drain, u64)> {

@@ -35,8 +35,9 @@ pub struct Kernel {
     reconcile_ms: u64,
 }
 
-/// Makes a strict reverse-path filter loose. A packet from a VIP or LIP can arrive on the local link and on the LAN,
-/// because every director sends from these addresses, but the route back uses only one of the two.
+/// Changes a strict reverse-path filter to loose. Every director sends from the VIPs and LIPs, so packets from these
+/// addresses can arrive on both the local link and the LAN. A strict filter would accept them only on the interface
+/// that the route back uses.
 fn loosen_filter(interface: &str) -> io::Result<()> {
     let path = |name: &str| format!("/proc/sys/net/ipv4/conf/{name}/rp_filter");
     let read = |name| std::fs::read_to_string(path(name)).unwrap_or_default();

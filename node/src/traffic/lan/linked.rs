@@ -13,7 +13,8 @@ const LINKED_MS: u64 = 2_000;
 pub struct Linked(BTreeMap<DirectorId, u64>);
 
 impl Linked {
-    /// Records the directors that the store reaches now, and returns those that it has reached for long enough.
+    /// Records the directors that the store can reach now (`up`). Returns the directors that have been reachable for at
+    /// least `LINKED_MS`.
     pub fn observe(
         &mut self,
         up: impl Iterator<Item = DirectorId>,

@@ -17,8 +17,8 @@ pub fn read(path: &Path, incarnation: u64) -> Option<Blocks> {
     let word = |word: &str| u64::from_str_radix(word, 16).ok().filter(|_| word.len() == 16);
     match text.split_whitespace().map(word).collect::<Vec<_>>()[..] {
         _ if incarnation == 1 => Some([0; 2]),
-        // The file is valid only if this start or the previous one wrote it. Otherwise a release that does not maintain
-        // the file may have run in between.
+        // Trust the file only if the current or the previous run of the daemon wrote it. An older file may be out of
+        // date, because a release that does not maintain the file may have run since.
         [Some(writer), Some(tcp), Some(udp)] if writer >= incarnation - 1 => Some([tcp, udp]),
         _ => None,
     }

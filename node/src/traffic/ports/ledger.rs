@@ -53,8 +53,9 @@ pub struct Record {
 }
 
 impl Record {
-    /// Splits a set into single blocks, in the order in which to take them. If the record is not durable, later starts
-    /// may not learn which blocks were taken, so begin with the blocks that they would take last.
+    /// Splits a set into single blocks, in allocation order. If the record is not durable, a later run of the daemon
+    /// may not learn which blocks this run used. The order is then reversed, so that this run uses the blocks that a
+    /// later run would allocate last.
     fn in_order(self, blocks: PortBlocks) -> impl Iterator<Item = PortBlocks> {
         let nth = move |n: u32| 1_u64 << if self.is_durable { n } else { PortBlocks::BITS - 1 - n };
         (0..PortBlocks::BITS).map(nth).filter(move |block| blocks & block != 0)

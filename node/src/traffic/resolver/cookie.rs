@@ -70,8 +70,9 @@ impl Tally {
         }
         let votes: Vec<Vote> = arbiters.iter().filter_map(|id| self.vote(id)).collect();
         let first = votes.iter().filter(|vote| vote.is_first()).count();
-        // The regular arbiters are those chosen when no member is down. Only their `First` votes are reliable, because
-        // a stand-in or an arbiter that has just started may not know of an earlier claim.
+        // The *regular* arbiters are the directors that would vote if no member were down. Count only their `First`
+        // votes as reliable. A substitute arbiter may not know of an earlier claim, and neither may an arbiter that has
+        // just started, which votes `FirstSinceStart`.
         let regular = WitnessTable::ranking(bucket, cluster.members.keys().copied());
         let reliable = regular.iter().filter(|id| self.vote(id) == Some(Vote::First)).count();
         // Count the regular arbiters whose ledgers could show an earlier grant. Such a grant is in the ledgers of two

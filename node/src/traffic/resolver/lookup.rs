@@ -84,7 +84,7 @@ impl Lookup {
         };
         let MissQuery { known, ack, .. } = self.query;
         *state = match answer {
-            // This director's own copy is the record that is being revalidated, so it cannot confirm itself.
+            // Do not count this director's own copy as a confirmation, because it is the record being revalidated.
             Answer::Found(record) if from == me && known == Some(record.incarnation) => {
                 State::Unknown
             }
@@ -123,9 +123,9 @@ impl Lookup {
         })
     }
 
-    /// Whether an answer from a replica of the shard is still needed. A witness outside the shard does not count,
-    /// because it is not notified when its copy is replaced. Nor does a replica that answers `Unknown`, because it may
-    /// still be receiving the shard.
+    /// Whether the lookup must still wait for a replica of the shard. An answer from a witness outside the shard is not
+    /// enough, because that witness does not learn when its copy becomes obsolete. A replica's `Unknown` is not enough
+    /// either, because that replica may still be receiving the shard.
     fn lacks_replica(&self) -> bool {
         let mut replicas =
             self.states.iter().filter(|(id, _)| self.recipients.replicas.contains(id));
@@ -188,9 +188,9 @@ impl Lookup {
                 && !witnesses.is_empty()
                 && all(|s| *s == State::Absent(true))
         };
-        // A challenge can be denied once all members have answered without the wanted record. A session that has its
-        // backend's SYN-ACK is registered before its cookie is committed, so its record outlives the director that
-        // received the SYN-ACK and would have been found.
+        // Deny a challenge if all members have answered and none has the wanted record. This is safe because a director
+        // that receives the backend's SYN-ACK registers the session before it commits the cookie. A witness would
+        // therefore have returned the record even if that director had failed since.
         let has_all_answers =
             || is_complete && commits(cluster) && live(cluster).count() == cluster.members.len();
         match &self.best {

@@ -53,7 +53,7 @@ pub trait View {
 pub enum Request {
     /// Lookups in one message.
     Lookups(Vec<wire::Lookup>),
-    /// A lookup on a stream of its own. It never goes to this director.
+    /// A lookup that is sent on a separate stream. A director never sends this request to itself.
     Lookup(wire::Lookup),
     /// Claims of cookies. Before format 10, a request carries only one claim.
     Cookies(Vec<CookieClaim>),
@@ -197,8 +197,8 @@ impl Resolver {
                 if lookup.record(from, answer, self.me) {
                     self.peers.measure(now_ns, from, age_ns);
                 }
-                // Pass a record that arrives after the result on to the worker, unless the packet has opened its own
-                // session by now.
+                // If a new record arrives after the query was resolved, still pass it to the worker. Placement queries
+                // are the exception, because their packet has opened its own session by now.
                 if query.is_resolved
                     && !query.miss.kind.is_placement()
                     && let Some(record) =

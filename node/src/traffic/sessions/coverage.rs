@@ -26,8 +26,8 @@ pub fn uncovered<'r>(
     cluster: Option<&ClusterState>,
     lacking: impl IntoIterator<Item = &'r Vec<ShardId>>,
 ) -> Option<String> {
-    // Also check a cluster whose shards are no longer placed on selected directors, because directors may still be
-    // copying the shards that they lacked.
+    // Check every cluster that has ever had a placement. Even if all directors are meant to store every shard again,
+    // they may still be copying the shards that they lacked.
     let count = cluster.filter(|c| c.is_placed() || c.placement.version > 0)?.shard_count;
     let mut shards: Vec<ShardId> = (0..count).map(ShardId).collect();
     lacking.into_iter().for_each(|lacking| shards.retain(|shard| lacking.contains(shard)));

@@ -49,8 +49,8 @@ pub enum LedgerCopy {
 struct Recovery {
     /// The time by which the cookies of all missing claims will have expired.
     until_ms: Option<u64>,
-    /// Whether this director may have lost claims. False at its first start, when it merely lacks the claims made
-    /// before it ran.
+    /// Whether this director may have lost claims that it once recorded. This is false at its first start, although its
+    /// ledger then lacks the cluster's earlier claims.
     has_lost_claims: bool,
     copied: BTreeSet<DirectorId>,
     was_refused: bool,
@@ -120,8 +120,9 @@ impl Ledger {
             _ => Use::Spent(by.map(|(by, _)| by)),
         };
         let mut entry = self.current.get_mut(&cookie).or_else(|| self.previous.get_mut(&cookie));
-        // A claim from before format 10 names no claimant, and may win a tie. It replaces the entry, so that the
-        // earlier claimant's withdrawal cannot erase the only record of the cookie.
+        // A claim from before format 10 names no claimant, and may be granted even if the vote is tied. Overwrite the
+        // earlier claimant's entry, because that claimant could otherwise withdraw its claim and erase the only record
+        // of the cookie.
         if let (Some((_, old @ (Use::Spent(_) | Use::Reserved(_)))), None) = (&mut entry, by) {
             *old = new;
         }
@@ -138,8 +139,8 @@ impl Ledger {
             // Vote `Contested` instead of `Spent`, because the rival claim in this ledger may have won only a minority
             // of the arbiters.
             (Some(_), Use::Committed(_)) => return Vote::Contested,
-            // A time in the future marks an entry that was just copied from another ledger. Do not treat it as a rival,
-            // because it may stem from this same claim.
+            // An entry with a time in the future was just copied from another ledger. Do not treat that entry as a
+            // rival, because the other ledger may have recorded the same claim that is being voted on here.
             (Some((at_ms, old)), _) if now_ms < at_ms => (Vote::FirstSinceStart, old),
             (Some((at_ms, _)), _) if now_ms < at_ms + DECIDED_MS => return Vote::Contested,
             // This director made the reservation and is still running, so no other director may take it over.

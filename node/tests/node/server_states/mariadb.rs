@@ -93,8 +93,9 @@ async fn passwords_and_tls(site: &Site) {
 
 async fn host_is_not_blocked(site: &Site) {
     sql(site, "CREATE USER curve IDENTIFIED VIA ed25519 USING PASSWORD('x')");
-    // These checks must not get the host blocked. With ed25519, the server counts an empty reply as an incomplete
-    // handshake, and any other reply as a wrong password, which blocks only the account.
+    // These checks must not get the host blocked. With ed25519, an empty authentication reply counts as an incomplete
+    // handshake, which leads to that block. The check must send a non-empty reply, which counts as a wrong password and
+    // blocks only the account.
     for _ in 0..4 {
         let target = site.target("user = 'curve'");
         assert_reason(&repeat(&mut Checker::new(&target, &site.settings), 6).await, "error 1045");
@@ -102,7 +103,7 @@ async fn host_is_not_blocked(site: &Site) {
     }
     site.expect("user = 'curve', password-file = 'right'", "does not support the account's").await;
 
-    // The host must not get blocked either if the server refuses its PROXY headers, as it does for this address.
+    // The server refuses PROXY headers from this address. Checks that send them must not get the host blocked either.
     for (keys, expected) in [("user = 'probe'", "MySQL error 1045"), ("", "")] {
         site.expect(LOGIN, "").await;
         let target = Target { header: HeaderPolicy::Expected(Version::V2), ..site.target(keys) };

@@ -27,8 +27,8 @@ pub struct CertificateReplaceRequest {
     /// The new certificate.
     #[serde(flatten)]
     pub source: CertificateSource,
-    /// The operator's reason for proceeding although names in use lose their certificate. The reason is logged.
-    /// Without it, such a request fails with `precondition`. See docs/how-to/certificates.md#names-in-use.
+    /// The operator's reason for forcing a change that leaves names in use without a certificate. The reason is logged.
+    /// Without a reason, such a change fails with `precondition`. See docs/how-to/certificates.md#names-in-use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<String>,
 }

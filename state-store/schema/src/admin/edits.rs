@@ -48,7 +48,8 @@ pub struct EditOptions {
 pub struct ItemChange<T> {
     /// The item's new settings. Their `name` must equal the name in the path.
     pub spec: T,
-    /// The client's key level. If it is given, an absent key of at most that level is reset to its default.
+    /// The client's key level, which identifies the configuration keys that the client knows. If this field is set, any
+    /// of those keys that the request omits is reset to its default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_level: Option<u16>,
     /// The options.
@@ -65,7 +66,7 @@ pub struct BackendAdjustment {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schemars(range(max = *crate::config::limits::WEIGHT.end())))]
     pub weight: Option<u16>,
-    /// Whether the backend is drained. If this field is present, it also resets an absent `drain_deadline_ms`.
+    /// Whether the backend is drained. Sending this field without `drain_deadline_ms` resets the backend's deadline.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<bool>,
     /// The time after which a draining backend's sessions are ended. It requires that `draining` is true.
@@ -98,11 +99,11 @@ pub struct EditResponse {
     /// Whether the configuration already had the requested content, so that no revision was created.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unchanged: bool,
-    /// The live sessions that the change would end. Only a dry run that removes listeners or backends reports them, and
-    /// it needs `force` if there are any.
+    /// The live sessions that the change would end. This field is set only in the dry run of a change that removes
+    /// listeners or backends. If the change would end sessions, even its dry run is refused without `force`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_sessions: Option<SessionCount>,
-    /// Warnings about settings that the change of a single item introduces, and that are probably unintended.
+    /// Warnings about new settings that are probably unintended. They are reported for a change of a single item.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// The effect on new connections. Only a dry run, or a change with `keep_serving`, reports it.
@@ -149,9 +150,10 @@ pub struct Forecast {
     pub listeners: Vec<ListenerForecast>,
     /// The reasons why new, changed or undrained backends have just failed their check, by `GROUP/NAME`.
     pub failed_checks: BTreeMap<String, String>,
-    /// The number of such backends that have passed their check.
+    /// The number of new, changed or undrained backends that have passed their check.
     pub passed_checks: u32,
-    /// The number of such backends that were not checked, because there are too many or the check took too long.
+    /// The number of new, changed or undrained backends that were not checked, because there are too many or the check
+    /// took too long.
     pub skipped_checks: u32,
 }
 

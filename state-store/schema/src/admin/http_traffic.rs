@@ -44,7 +44,8 @@ impl HttpCounts {
         }
     }
 
-    /// Describes the server errors, if there are several and their share is that of the alert `HoldfastHttpErrors`.
+    /// Describes the server errors if there are at least five and they exceed 5% of the requests, which is the
+    /// threshold of the alert `HoldfastHttpErrors`.
     pub fn errors(&self) -> Option<String> {
         let (failed, total, seconds) = (self.classes[4], self.total(), HttpTraffic::WINDOW_S);
         (failed >= 5 && failed > total / 20).then(|| {

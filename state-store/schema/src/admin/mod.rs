@@ -250,7 +250,8 @@ pub struct ConfigChange {
     pub expected_revision: u64,
     /// The whole new configuration.
     pub spec: ClusterSpec,
-    /// The client's key level. If it is given, an absent key of at most that level is reset to its default.
+    /// The client's key level, which identifies the configuration keys that the client knows. If this field is set, any
+    /// of those keys that the request omits is reset to its default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_level: Option<u16>,
     /// The operator's reason for forcing the change even if it removes listeners or backends with live sessions. The

@@ -33,10 +33,10 @@ pub struct ServiceSpec {
 pub struct ServiceChange {
     /// The whole service.
     pub spec: ServiceSpec,
-    /// If set, the change is refused unless the service has this generation. 0 requires that it does not exist.
+    /// If set, the change is refused unless the service has this generation. With 0, the service must not exist yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expected_generation: Option<u64>,
-    /// Addresses to allocate if the service has no VIP of their family yet, and if they are free.
+    /// The preferred VIPs. An address is allocated only if it is free and the service has no VIP of that family yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub preferred_vips: Vec<IpAddr>,
 }
@@ -63,8 +63,8 @@ pub struct ServiceDocument {
     pub vips: Vec<IpAddr>,
     /// The service as its owner sent it.
     pub spec: ServiceSpec,
-    /// Why new connections fail. Only the listing of one owner and a dry run report it. A dry run checks up to three
-    /// backends of each group.
+    /// Why new connections fail. This field is set only when a single owner is requested, and in a dry run. A dry run
+    /// checks up to three backends of each group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<ServiceProblem>,
 }

@@ -1,5 +1,6 @@
-//! Lists the admin API's routes, each with the lowest role that may use it and its treatment of `dry_run`. The daemon
-//! builds its router from this table, so it cannot serve a route without them. docs/openapi.json is generated from it.
+//! Lists the admin API's routes. Each route states the lowest role that may use it and how it treats `dry_run`. The
+//! daemon builds its router from this table, so no route can lack these two properties. docs/openapi.json is also
+//! generated from this table.
 
 use super::Role;
 #[cfg(test)]
@@ -97,7 +98,7 @@ macro_rules! routes {
 }
 
 impl Route {
-    /// The routes that the role `owner` may use, with its own name.
+    /// The routes that the role `owner` may use. A token of that role may act only on the owner that it names.
     pub const OF_OWNERS: [Route; 5] =
         [Route::Identity, Route::Owners, Route::Owner, Route::PutService, Route::RemoveService];
 }
@@ -252,7 +253,7 @@ routes! {
     "Cluster":
     /// Creates a cluster on this director.
     Init: POST "/v1/cluster/init", Admin, Refused, body(InitRequest) -> 200 ChangeResponse;
-    /// Makes this director hold the cluster at its current format, or release it.
+    /// Sets or clears this director's hold, which keeps the cluster at its current format.
     HoldFormat: PUT "/v1/cluster/format", Admin, Refused, body(HoldRequest) -> 200 ChangeResponse;
     /// Replaces the cluster's CA, and removes all tokens.
     RotateCa: POST "/v1/cluster/authority", Admin, Refused, -> 200 ChangeResponse;

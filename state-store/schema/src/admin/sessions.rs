@@ -36,9 +36,9 @@ pub struct SessionEntry {
     pub holders: Vec<String>,
 }
 
-/// Session counts. A count whose only parameter is `backend` includes the requests and tunnels that proxies have in
-/// flight to that backend. They have the state `proxied`, and each proxy appears as `proxy NAME` in `by_director` or
-/// `missing`. A list of sessions does not include them.
+/// Session counts. If `backend` is the query's only parameter, the counts include the requests and tunnels that proxies
+/// have in flight to that backend, under the state `proxied`. Each proxy then appears as `proxy NAME` in `by_director`
+/// or `missing`. Session lists never include these requests and tunnels.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SessionCount {

@@ -187,7 +187,7 @@ pub struct PlacementStatus {
     pub moving: u32,
     /// The number of session groups with too few copies. It is 0 if every director stores every group.
     pub lacking_copies: u32,
-    /// For each failure domain that has the majority of any Raft group, the number of such groups.
+    /// The number of Raft groups in which each failure domain holds the majority. Domains without any are omitted.
     pub majorities: BTreeMap<String, u32>,
 }
 
@@ -322,7 +322,8 @@ pub struct BackendStatus {
     /// The backend's priority, unless it is 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority: Option<u16>,
-    /// In a group with `single-active`, and for an owner's spare backend, whether the responding director forwards to this backend.
+    /// Whether the responding director forwards to this backend. This field is set only in a group with
+    /// `single-active`, and for an owner's spare backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub active: Option<bool>,
     /// The backend's weight.
@@ -366,7 +367,8 @@ pub struct ListenerStatus {
     /// reject all certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// The sum over the active directors, if the listener is under a SYN flood or has used a defence.
+    /// The SYN statistics, summed over the active directors. They are present only if the listener is under a SYN flood
+    /// or has used a defence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub syns: Option<SynStatus>,
 }

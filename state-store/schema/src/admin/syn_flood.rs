@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// A listener's current defence against forged SYNs.
-// If directors differ, the last variant among theirs is reported.
+// If the directors use different defences, the status reports whichever of those defences is declared last here.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -75,9 +75,10 @@ pub struct SynStatus {
     pub sent: u64,
     /// The number of these handshakes that clients have completed.
     pub accepted: u64,
-    /// The number of segments without a session or a valid cookie that arrived while cookies were sent.
+    /// The number of segments that had neither a session nor a valid cookie, counted while cookies were being sent.
     pub rejected: u64,
-    /// If most connections fail after their cookie was accepted, the main reason, such as `limit`.
+    /// The main reason why connections fail after their cookie was accepted, such as `limit`. It is set only if most of
+    /// those connections fail.
     pub failure: Option<String>,
 }
 

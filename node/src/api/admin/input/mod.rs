@@ -141,8 +141,8 @@ fn take_switch(
     }
 }
 
-/// The position of a value in a request. `Query` holds the body's shape and `Body` holds the query's shape, so that a
-/// name in the wrong part of the request can be recognised.
+/// The position of a value in a request. `Query` and `Body` each hold the shape of the other part of the request. This
+/// lets the check recognise a body field that was sent in the query, and vice versa.
 #[derive(Clone, Copy)]
 enum Place<'p> {
     Query(&'p Shape),

@@ -45,8 +45,9 @@ pub async fn submit(
         }
         let ended_sessions = check(api, caller, &cluster, (&edit, &scope), options).await?;
         let mut notes = notes(&cluster, &scope, message.is_some());
-        // An edit's `basis` makes the edit fail if its item has changed concurrently. An adjustment is valid for any
-        // state of its backends, so it needs a basis only with `expected_version` or `keep_serving`.
+        // An edit with a `basis` fails if its item has changed concurrently. An adjustment (a drain, undrain or new
+        // weight) is valid in any state of the backends, so it needs a basis only if the request sets
+        // `expected_version` or `keep_serving`.
         let is_based =
             !is_adjustment(&edit) || options.expected_version.is_some() || caller.keep_serving;
         let adjusted =
@@ -163,8 +164,9 @@ fn command(
     new: NewEdit,
     keep_serving: bool,
 ) -> Result<ControlCommand, ApiError> {
-    // With `keep_serving`, the forecast depends on other items too, so the command replaces the whole configuration and
-    // conflicts with any concurrent change. An adjustment is exempt, because its basis covers its whole group.
+    // `keep_serving` relies on a forecast, which a concurrent change of another item could invalidate. In that case,
+    // replace the whole configuration, so that the command conflicts with any concurrent change. A backend adjustment
+    // does not need this, because its `basis` covers the whole group.
     if cluster.format >= Format::SEVENTH && (!keep_serving || is_adjustment(&new.edit)) {
         return Ok(ControlCommand::Revision(RevisionCommand::Edit(Box::new(new))));
     }

@@ -111,8 +111,8 @@ impl<'t> Checker<'t> {
     pub async fn check(&mut self) -> CheckOutcome {
         let outcome = self.check_backend().await;
         let Some(fault) = self.password_fault.clone() else { return outcome };
-        // If a gRPC server was reached and failed the call in time, report only the fault of the password file, because
-        // the missing token may be the only cause.
+        // Without the password file, a gRPC check sends no token, which may be the only reason why the call failed. Do
+        // not blame the backend in that case, unless the check could not connect or timed out.
         let may_lack_token = self.target.health.check.kind == CheckType::Grpc
             && self.last.as_ref().is_some_and(|l| !l.timed_out && l.progress.lock().connected);
         match outcome.result {
@@ -237,9 +237,9 @@ impl<'t> Checker<'t> {
             self.header.confirm(send);
             return first;
         }
-        // Do not try the other form if no connection was established or if the server understood the check, because the
-        // form then cannot have caused the failure. MySQL counts each attempt in the wrong form towards blocking the
-        // director.
+        // Retry with the PROXY header added or removed only if the header could have caused the failure. It is not the
+        // cause if the connection failed or the server understood the check. Needless retries do harm, because MySQL
+        // counts each malformed attempt towards blocking the director.
         let Progress { connected, understood, .. } = *first.progress.lock();
         if !connected || understood || !self.header.retries(first.timed_out) {
             return first;

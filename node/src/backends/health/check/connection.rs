@@ -229,9 +229,9 @@ impl Connection {
             }
             self.discard_rest().await;
         };
-        // Stop waiting after the timeout, because a server has sent all its data by then. Keep waiting only for a
-        // database: it is delaying a failed login, which occupies a connection slot until the database closes the
-        // connection.
+        // Stop waiting after the timeout, because a server has sent all its data by then. Databases are the exception:
+        // a database that has not closed yet is delaying a failed login. That login occupies a connection slot, so wait
+        // until the database closes the connection.
         let is_open = tokio::time::timeout(target.timeout(), orderly).await.is_err();
         if is_open && matches!(target.health.check.kind, CheckType::Mysql | CheckType::Postgresql) {
             let _ = self.shutdown().await;

@@ -59,8 +59,8 @@ async fn exchange(
     }
 }
 
-/// Whether servers of this type have a limited number of connection slots, and do not notice that a client has
-/// disconnected while they delay a reply. Their checks continue after the timeout.
+/// Whether an abandoned check would still occupy one of the server's limited connection slots. Servers of these types
+/// do not notice a disconnect while they delay a reply, so their checks continue after the timeout.
 fn keeps_abandoned_slots(kind: CheckType) -> bool {
     matches!(kind, CheckType::Mysql | CheckType::Postgresql)
 }

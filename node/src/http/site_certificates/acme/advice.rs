@@ -40,8 +40,9 @@ struct Query {
 }
 
 impl Queries {
-    /// The certificate to query now. Only certificates that wait for their regular renewal are candidates. This ensures
-    /// that the configured CA has issued the certificate, and that the CA's advice cannot postpone a retry.
+    /// Returns the certificate for which to request the CA's renewal advice now. Only certificates that are waiting for
+    /// their regular renewal qualify. Any other certificate may not be from the configured CA, or may be waiting for a
+    /// retry that the advice must not postpone.
     fn due<'c>(&self, stored: &'c Certificates, now_s: i64) -> Option<&'c str> {
         let due = stored.items.iter().filter_map(|(name, item)| {
             let acme = item.content.acme()?;

@@ -449,7 +449,8 @@ impl Machine {
         let desired = DesiredLevels { vips: Level::Normal, lips: Level::Normal };
         self.not_ready_reasons = vec!["waiting until the VIPs are announced".to_owned()];
         // Begin at `Level::Yielding`, so that the spine routers keep using other racks for now. This rack's leaf router
-        // may advertise the route before it has installed it, and would until then send the packets back to the spine.
+        // may advertise the route before installing it. Until the route is installed, the leaf would send the packets
+        // back to the spine.
         let may_yield =
             self.is_routed && self.base.vips < Level::Normal && inputs.others_serve.is_ok();
         if may_yield && inputs.now_ms < self.since_ms + QUIET_MS {

@@ -47,9 +47,9 @@ const UNLINKED_MS: u64 = 8_000;
 /// The interval between the probes of a free address. It grows if there are more than a hundred addresses.
 const WATCH_MS: u64 = 5_000;
 
-/// The interval at which a director announces one of its own LIPs while another director is silent. The announcements
-/// win the LIP back in case the silent director is running and holds it too, because that director cannot forward the
-/// replies to this director's new sessions.
+/// The interval at which a director announces one of its own LIPs while another director is silent. The silent director
+/// may still be running and hold the LIP too. It would then receive replies for this director's new sessions, which it
+/// cannot forward. The announcements win the LIP back.
 const OWN_LIP_MS: u64 = 500;
 
 /// The maximum number of probes and announcements in one step.
