@@ -17,9 +17,9 @@ const PROBE_WAIT_MS: u64 = 300;
 /// The pause between a foreign host's reply and the next probe.
 const CONFLICT_PAUSE_MS: u64 = 1_000;
 
-/// The pauses between the announcements after a failover. The early repeats replace lost frames. The later repeats
-/// reach hosts that ignore updates for a second after a change (`locktime`).
-const ANNOUNCE_PAUSES_MS: [u64; 6] = [30, 70, 200, 800, 1_100, 3_000];
+/// The times at which an announcement is repeated, counted from the first announcement. The early repeats replace lost
+/// frames. The later repeats reach hosts that ignore updates for a second after a change (`locktime`).
+const REPEATS_MS: [u64; 6] = [30, 100, 300, 1_100, 2_200, 5_200];
 
 /// The minimum time between two announcements that answer a foreign host's claim (RFC 5227, section 2.4).
 const DEFEND_INTERVAL_MS: u64 = 10_000;
@@ -38,6 +38,8 @@ pub struct Address {
     unanswered: u8,
     probe_ms: u64,
     announced: usize,
+    /// The time of the first announcement, while it is repeated according to `REPEATS_MS`.
+    first_ms: Option<u64>,
     /// Whether the next announcement is urgent, because hosts send to another MAC address until they receive it.
     urgent: bool,
     /// Whether a director has held the address since the last reset.
@@ -104,6 +106,14 @@ impl Address {
     pub fn announce_now(&mut self) {
         self.urgent = true;
         self.restart_announcements();
+    }
+
+    /// Replaces the pending repeats by one announcement at `at_ms`. An urgent announcement is not delayed.
+    pub fn announce_once_at(&mut self, at_ms: u64) {
+        if !self.urgent {
+            (self.announced, self.first_ms, self.announce_ms) =
+                (self.announced.max(1), None, at_ms);
+        }
     }
 
     /// Handles an announcement by a director that counts as dead. That director can still announce if only one of its
@@ -208,10 +218,12 @@ impl Address {
             return None;
         }
         let form = if self.announced.is_multiple_of(2) { Form::Request } else { Form::Reply };
-        self.announce_ms = now_ms
-            + ANNOUNCE_PAUSES_MS
-                .get(self.announced)
-                .map_or(refresh_ms, |pause_ms| refresh_ms.min(*pause_ms));
+        if self.announced == 0 {
+            self.first_ms = Some(now_ms);
+        }
+        // A repeat that the rate limit has delayed replaces the other overdue repeats, and does not delay the later ones.
+        let repeats = self.first_ms.into_iter().flat_map(|first| REPEATS_MS.map(|ms| first + ms));
+        self.announce_ms = repeats.filter(|ms| *ms > now_ms).fold(now_ms + refresh_ms, u64::min);
         (self.announced, self.urgent) = (self.announced.saturating_add(1), false);
         Some(form)
     }

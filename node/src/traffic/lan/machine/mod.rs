@@ -52,6 +52,11 @@ const WATCH_MS: u64 = 5_000;
 /// cannot forward. The announcements win the LIP back.
 const OWN_LIP_MS: u64 = 500;
 
+/// The delay between the announcement of another address and that of the own LIPs, while another director is silent. Two
+/// separated directors announce each other's LIPs on the same schedule, which they start up to a heartbeat apart. This
+/// delay lets each LIP's own director announce last.
+const OWN_LIP_DELAY_MS: u64 = HEARTBEAT_MS + 20;
+
 /// The maximum number of probes and announcements in one step.
 const BURST: usize = 128;
 
@@ -477,7 +482,10 @@ impl Machine {
             .is_none();
         let (own_lips, any_silent) =
             (&self.config.own_lips, self.peers.alive().count() < self.config.others.len());
-        let longest_pause_ms = |ip: &IpAddr| match any_silent && own_lips.contains(ip) {
+        let is_defended = |ip: &IpAddr| any_silent && own_lips.contains(ip);
+        let reserved =
+            own_lips.iter().filter(|ip| any_silent && ip.is_ipv4()).take(ARP_RATE / 4).count();
+        let longest_pause_ms = |ip: &IpAddr| match is_defended(ip) {
             true => OWN_LIP_MS * own_lips.len() as u64,
             false => 6 * watch_ms,
         };
@@ -491,7 +499,9 @@ impl Machine {
                 if out.len() >= BURST || !(probes || repeats || address.is_urgent()) {
                     continue;
                 }
-                if (probes || repeats) && counts && frames.len() >= ARP_RATE {
+                // A repeat for another address must leave room for the own LIPs, whose announcements follow it.
+                let needed = if repeats && !is_defended(ip) { reserved } else { 0 };
+                if (probes || repeats) && counts && frames.len() + needed >= ARP_RATE {
                     postponed = true;
                     continue;
                 }
@@ -505,6 +515,13 @@ impl Machine {
                 frames.extend(output.as_ref().filter(|_| counts).map(|_| now_ms));
                 out.extend(output);
                 self.dirty |= before != (address.is_usable(), address.foreign());
+            }
+            if any_silent
+                && out.iter().any(|o| matches!(o, Output::Announce(ip, _) if !is_defended(ip)))
+            {
+                for (_, lip) in self.addresses.iter_mut().filter(|(ip, _)| is_defended(ip)) {
+                    lip.announce_once_at(now_ms + OWN_LIP_DELAY_MS);
+                }
             }
         }
         let due_ms = self.addresses.values().map(Address::due_ms).min().unwrap_or(u64::MAX);

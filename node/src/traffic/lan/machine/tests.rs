@@ -47,6 +47,8 @@ struct Lan {
     foreign: Option<IpAddr>,
     /// The director that last announced each address, which is where the hosts send.
     caches: BTreeMap<IpAddr, usize>,
+    /// Whether the hosts receive the frames of all segments, as with port isolation.
+    hosts_reach_all: bool,
     announcements: usize,
 }
 
@@ -60,6 +62,7 @@ impl Lan {
             loss: 0.0,
             foreign: None,
             caches: BTreeMap::new(),
+            hosts_reach_all: false,
             announcements: 0,
         };
         (0..directors).for_each(|n| lan.restart(n));
@@ -140,7 +143,7 @@ impl Lan {
             Output::Announce(address, _) => {
                 self.broadcast(from, || claim(mac(from), address));
                 self.announcements += 1;
-                if self.directors[from].segment == 0 {
+                if self.hosts_reach_all || self.directors[from].segment == 0 {
                     self.caches.insert(address, from);
                 }
             }
@@ -555,6 +558,38 @@ fn owner_regains_its_lip_from_a_director_that_it_cannot_reach() {
     lan.caches = [(vip(0), 1), (vip(1), 1)].into();
     lan.run(OWN_LIP_MS + URGENT_MS);
     assert_eq!(lan.caches, [(vip(0), 0), (vip(1), 1)].into());
+}
+
+#[test]
+fn isolated_directors_lose_their_lips_only_briefly() {
+    for seed in 0..20 {
+        let mut lan = Lan::new(2, 5, seed);
+        let lips = [(vip(1), 0), (vip(2), 0), (vip(3), 1), (vip(4), 1)];
+        lan.run(seed * 37);
+        lan.restart(1);
+        for (lip, n) in lips {
+            lan.reconfigure(n, |config| _ = config.own_lips.insert(lip));
+        }
+        for n in 0..2 {
+            let metrics = lips.map(|(lip, owner)| (lip, if owner == n { 100 } else { 200 }));
+            lan.directors[n]
+                .machine
+                .offer(0, &metrics.into_iter().chain([(vip(0), 100)]).collect());
+        }
+        lan.run(15_000 + seed * 263);
+        (lan.hosts_reach_all, lan.directors[1].segment) = (true, 1);
+        let mut lost_ms = [0; 4];
+        for _ in 0..30_000 {
+            lan.run(1);
+            for (ms, (lip, owner)) in lost_ms.iter_mut().zip(lips) {
+                *ms += u64::from(lan.caches[&lip] != owner);
+            }
+        }
+        assert!(lost_ms.iter().all(|ms| *ms < 3_000), "seed {seed}: {lost_ms:?}");
+        for director in &lan.directors {
+            assert!(director.arp_frames.windows(16).all(|times| times[15] >= times[0] + 1_000));
+        }
+    }
 }
 
 #[test]
