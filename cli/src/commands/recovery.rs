@@ -124,16 +124,16 @@ pub async fn restore(
     })?;
     context.output.result(&response.json, || {
         let RestoreResponse { cluster_id, revision, director, removed } = response.value;
-        let others: Vec<&String> = removed.iter().filter(|name| **name != director).collect();
+        let others: Vec<String> = removed.into_iter().filter(|name| *name != director).collect();
         let mut text = format!(
             "cluster {cluster_id} was restored on director {director}, at configuration revision \
-             {revision}\nno longer members: {}",
-            removed.join(", ")
+             {revision}"
         );
         if !others.is_empty() {
+            text += &format!("\nno longer members: {}", others.join(", "));
             text += "\nTo add the other directors again, empty their data directories and let them join:";
             others.iter().for_each(|name| text += &format!("\n  holdfast node add {name}"));
         }
-        text
+        text + "\nProxies and a tie-breaker must join again, and tokens must be created again."
     })
 }

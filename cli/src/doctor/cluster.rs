@@ -64,12 +64,13 @@ const MESSAGES: &[(&str, Check, &str)] = &[
         Check::Routes,
         "reach clients and backends by plain routes in the main table",
     ),
-    ("the router (", Check::Routes, "check the gateway's address, the VLAN and the cabling"),
     (
         "ICMP redirects",
         Check::Routes,
         "apply `holdfast router-config linux`, or its equivalent, on the router",
     ),
+    // The warning about redirects contains this text too, so that entry must come first.
+    ("the router (", Check::Routes, "check the gateway's address, the VLAN and the cabling"),
     ("is not verified", Check::Routes, "allow ICMP echo from the directors to the VIPs and LIPs"),
     (
         "control socket",

@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use holdfast_schema::admin::{NodeAdded, Status};
+use holdfast_schema::config::PeerSpec;
 use serde_json::{Value, json};
 
 use super::files::{self, DAEMON_DROP_IN, ENVIRONMENT};
@@ -176,10 +177,12 @@ pub fn conclusion(settings: &Settings, status: &Status, added: Option<&NodeAdded
     if settings.declared().is_some_and(|peering| peering.peers[0].is_local()) {
         next.push("Connect this machine's FRR, and give further directors the AS of their own FRR in --peer (docs/how-to/topologies.md):\n  holdfast router-config frr >holdfast.frr && vtysh -f holdfast.frr && vtysh -w".to_owned());
     } else if let Some(peering) = settings.declared() {
+        let command =
+            |peer: &PeerSpec| format!("\n  holdfast router-config frr --peer {}", peer.label());
         next.push(format!(
             "Configure each router before further directors join, and adapt their --peer options to their own links \
-             (docs/how-to/topologies.md):\n  holdfast router-config frr --peer {}",
-            peering.peers[0].label()
+             (docs/how-to/topologies.md):{}",
+            String::from_iter(peering.peers.iter().map(command))
         ));
     }
     if let Some(added) = added {

@@ -97,7 +97,7 @@ fn restore_explains_how_other_directors_rejoin() {
     let fake = FakeDirector::always(move || ok(&restored()));
     let args = ["cluster", "init", "--from", &file, "--passphrase-file", &secret];
     let out = fake.run(&args).ok();
-    assert!(out.contains("no longer members: d1, d2") && out.contains("\n  holdfast node add d2"));
+    assert!(out.contains("no longer members: d2\n") && out.contains("\n  holdfast node add d2"));
     assert!(!out.contains("node add d1"), "{out}");
     assert_eq!(fake.request_lines(), ["POST /v1/cluster/restore"]);
     assert_eq!(fake.requests()[0].body, json!({ "file": "AQID", "passphrase": "correct horse" }));
