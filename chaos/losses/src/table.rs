@@ -70,7 +70,7 @@ table! {
          cannot query the directors that have the sessions", one_in: 10;
     ShardUnreachable: Inherent("With fewer copies than directors, a partition can separate a director from all of them."),
         "Connections that time out at a director outside their shard", "the director can reach no copy of the session";
-    SplitSyn: Inherent("Directors that cannot communicate agree only on a function of the packet, which turns and loads are not."),
+    SplitSyn: Inherent("Directors that cannot communicate can agree on a backend only by hashing the packet."),
         "Handshakes without full NAT and without a hash scheduler, whose SYN reaches both sides of a new partition",
         "one director has used the scheduler, and the other cannot learn its choice";
     ReusedPort: Inherent("A new connection looks like one that has advanced, and neither the backend nor a peer can report which it is."),

@@ -200,7 +200,8 @@ pub(super) fn started(
     member.unclean = start.unclean;
     member.connected = start.connected.to_vec();
     member.down = false;
-    // Stop treating either director as stopped, because the other director may have started and taken over while this
+    // In a pair, clear both directors' `stopped` marks. The partner's mark may be stale, because the partner may have
+    // started and taken over while this
     // director was off.
     cluster.extensions.stopped.clear();
     cluster.membership_epoch += 1;

@@ -1,4 +1,4 @@
-//! Measures the latency of a takeover. When a session moves to another director, this is the time that the session's
+//! Measures the latency of a failover. When a session moves to another director, this is the time that the session's
 //! first packet takes through the new director.
 //!
 //! ```text

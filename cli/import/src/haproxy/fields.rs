@@ -54,8 +54,8 @@ pub fn test(fetch: &str, name: &str, patterns: &Patterns<'_>) -> Option<Test> {
         "method" if matches!(patterns.method, "" | "str") && !patterns.any_case => {
             Some(Field::Methods(patterns.texts.clone()).test())
         }
-        // Do not translate tests of `X-Forwarded-*` headers. An earlier haproxy rule may set the header, and such rules
-        // are not translated, because Holdfast's proxies set these headers themselves.
+        // Do not translate tests of `X-Forwarded-*` headers. The test could see a different value in Holdfast. Its
+        // proxies set these headers themselves, so the importer leaves out haproxy rules that set them.
         _ if name.to_ascii_lowercase().starts_with("x-forwarded-") => None,
         "fhdr" => named(Field::Header, "^", "$"),
         // `hdr` tests each item of a comma-separated list, whereas the translation tests the whole header. Give up if a

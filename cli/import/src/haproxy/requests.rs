@@ -441,7 +441,8 @@ fn edit(
         Some(None) => None,
         value => Edit::new(in_response, name, value.flatten().as_deref()),
     };
-    // Close the rule if its change of `Host` has no exact translation, because `Host` selects the server's virtual host
+    // If a change of `Host` has no exact translation, block the requests that the rule matches. Ignoring the change is
+    // unsafe, because `Host` selects the server's virtual host
     // and later rules may test it.
     if exact.is_none() && !in_response && name.eq_ignore_ascii_case("host") {
         context.explain(rule, Class::LeftOut, HEADER_REASON);

@@ -77,8 +77,8 @@ impl Core {
         // resets have already been validated.
         let reset = segment.flags.has(TcpFlags::RST);
         if reset && half_open && flags.has(SessionFlags::RESET.with(SessionFlags::SYN_COOKIE)) {
-            // The client answers each probe with a reset. If these resets counted as activity, the session would never
-            // expire.
+            // The client has abandoned this handshake, so it answers each of the director's probes with another reset.
+            // If these resets counted as activity, the session would never expire.
             return Ok(());
         }
         let is_bare_reset = reset && !segment.flags.has(TcpFlags::ACK);

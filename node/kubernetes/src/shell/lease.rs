@@ -24,7 +24,7 @@ pub struct Lease {
     election: Election,
     collection: String,
     name: String,
-    /// Whether this instance may be the holder.
+    /// Whether this instance might hold the Lease.
     is_claimed: bool,
 }
 

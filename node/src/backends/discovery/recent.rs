@@ -77,8 +77,8 @@ impl Recent {
             let lookup = (Family::of(address.ip()), address.port());
             !present.contains(address) && !answer.failed_lookups.contains(&lookup)
         };
-        // Treat an answer with one address per family as complete, and forget the missing addresses at once. A server
-        // that shortens an answer leaves more than one record in it.
+        // Treat an answer with one address per family as complete, and forget the missing addresses at once. This
+        // assumes that a server that returns only some of a name's addresses still returns at least two.
         let families: HashSet<bool> = present.iter().map(SocketAddr::is_ipv4).collect();
         if families.len() == present.len() {
             self.known.retain(|address, _| !is_missing(address));

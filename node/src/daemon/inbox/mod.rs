@@ -72,8 +72,8 @@ impl PeerCalls for Inbox {
         })
     }
 
-    /// Answers claims of SYN cookies at once, without waiting for a busy runtime. The delay matters because a crash
-    /// loses the connections whose claims are still pending.
+    /// Answers claims of SYN cookies at once, without waiting for a busy runtime. A quick answer matters: if the
+    /// claiming director crashes, it loses the connections whose claims are unanswered.
     fn try_call(&self, from: DirectorId, request: &[u8]) -> Option<Vec<u8>> {
         encode(self.0.get()?.api.syn_cookies.try_arbitrate(from, &from_slice(request).ok()?)?).ok()
     }
