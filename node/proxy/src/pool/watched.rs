@@ -20,10 +20,33 @@ use crate::timer::Timer;
 /// The time between two checks of a connection with unacknowledged data, and between two keep-alive probes.
 const INTERVAL: Duration = Duration::from_secs(2);
 
+/// The last evidence that the backend's machine receives packets. A retransmission by the backend is no such evidence.
+#[derive(Clone, Copy)]
+struct Answer {
+    at: Instant,
+    /// The received segments without data, the received bytes, and the acknowledged bytes.
+    progress: (u32, u64, u64),
+    /// The number of segments that the proxy had retransmitted when it noticed the answer.
+    retransmitted: u32,
+}
+
+impl Answer {
+    fn latest(known: Option<Answer>, info: &libc::tcp_info) -> Answer {
+        let acks = info.tcpi_segs_in.wrapping_sub(info.tcpi_data_segs_in);
+        let progress = (acks, info.tcpi_bytes_received, info.tcpi_bytes_acked);
+        known.filter(|known| known.progress == progress).unwrap_or_else(|| Answer {
+            at: Instant::now() - Duration::from_millis(info.tcpi_last_ack_recv.into()),
+            progress,
+            retransmitted: info.tcpi_total_retrans,
+        })
+    }
+}
+
 pub(crate) struct Watched {
     stream: TcpStream,
     /// While data is unacknowledged: the time of the first such write, and the time of the next check.
     sending: Option<(Instant, Instant)>,
+    answer: Option<Answer>,
     timer: Timer,
     /// The error of the first write to a connection that the backend has reset.
     write_error: Option<ErrorKind>,
@@ -43,6 +66,7 @@ impl Watched {
         Ok(Watched {
             stream,
             sending: None,
+            answer: None,
             timer: Timer::default(),
             write_error: None,
             has_read_all: false,
@@ -54,12 +78,13 @@ impl Watched {
         while let Some((since, check)) = self.sending {
             ready!(self.timer.poll_until(cx, check));
             let info = tcp_info(&self.stream)?;
+            let answer = *self.answer.insert(Answer::latest(self.answer, &info));
             // Require an unanswered window probe or retransmission. A live backend with a full buffer also accepts no
             // data, but it answers both.
             let is_unanswered = info.tcpi_probes > 1
+                || info.tcpi_total_retrans != answer.retransmitted
                 || info.tcpi_retransmits > 0 && info.tcpi_last_data_sent < info.tcpi_last_ack_recv;
-            let silence =
-                Duration::from_millis(info.tcpi_last_ack_recv.into()).min(since.elapsed());
+            let silence = answer.at.max(since).elapsed();
             if is_unanswered && silence >= SILENCE_TIME {
                 // Discard the unsent data, because the kernel would otherwise deliver it if the machine came back.
                 SockRef::from(&self.stream).set_linger(Some(Duration::ZERO))?;

@@ -137,6 +137,26 @@ async fn unreachable_backend_times_out_but_paused_backend_does_not() {
 }
 
 #[tokio::test]
+async fn backend_that_sends_but_receives_nothing_times_out() {
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
+    let mut client = proxy.connect().await;
+    client.send_get("/", &[]).await;
+    let stream = backend.accept_stream().await;
+    stream.readable().await.unwrap();
+    // The backend never receives the acknowledgement of its response, and keeps retransmitting the response.
+    drop_segments(&stream, 0);
+    let mut server = Wire::new(stream);
+    server.head().await;
+    server.respond(&[], "").await;
+    client.message().await;
+    let start = Instant::now();
+    assert_eq!(client.ask(POST).await.status(), 504);
+    // The pauses between the backend's retransmissions first exceed the proxy's time limit after 20 s.
+    assert!(start.elapsed() < Duration::from_secs(20));
+}
+
+#[tokio::test]
 async fn backend_unreachable_before_its_response_times_out() {
     let backend = Scripted::start().await;
     let proxy = Proxy::start(config([backend.spec()]));
