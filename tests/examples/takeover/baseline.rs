@@ -29,7 +29,8 @@ pub struct BareForwarder {
 impl BareForwarder {
     pub fn start(lab: &Lab, router: &str) -> Result<BareForwarder> {
         let (name, netns) = (lab.clients[0].name.clone(), lab.client().to_owned());
-        let mut command = command_in(&netns, binary("examples/bare_forwarder"));
+        let mut command =
+            command_in(&netns, std::env::current_exe()?.with_file_name("bare_forwarder"));
         let mut forwarder =
             Background::start(command.args(["data0", &REFLECTED.ip().to_string()]))?;
         forwarder.wait_for_line(TIMEOUT, |line| line.starts_with("queue 0").then_some(()))?;

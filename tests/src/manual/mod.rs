@@ -1,6 +1,8 @@
 //! Reads the manual's Markdown pages, so that tests can check their links and run their commands.
 
 #[cfg(test)]
+mod chart;
+#[cfg(test)]
 mod tests;
 
 use std::path::{Path, PathBuf};
