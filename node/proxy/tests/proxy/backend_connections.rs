@@ -143,7 +143,7 @@ async fn backend_that_sends_but_receives_nothing_times_out() {
     let mut client = proxy.connect().await;
     client.send_get("/", &[]).await;
     let stream = backend.accept_stream().await;
-    stream.readable().await.unwrap();
+    stream.peek(&mut [0]).await.unwrap();
     // The backend never receives the acknowledgement of its response, and keeps retransmitting the response.
     drop_segments(&stream, 0);
     let mut server = Wire::new(stream);
@@ -163,7 +163,7 @@ async fn backend_unreachable_before_its_response_times_out() {
     let mut client = proxy.connect().await;
     client.send(POST).await;
     let stream = backend.accept_stream().await;
-    stream.readable().await.unwrap();
+    stream.peek(&mut [0]).await.unwrap();
     // Acknowledge the request at once. The proxy then has no data in flight, so only keep-alive probes can detect the
     // failure.
     SockRef::from(&stream).set_tcp_quickack(true).unwrap();
