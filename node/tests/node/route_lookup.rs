@@ -114,7 +114,14 @@ fn kernel_lookups(first_port: u16) -> Lookups {
         let mtu = after("mtu").map_or(1500, |mtu| mtu.parse().unwrap());
         Some(after("via").and_then(digit).map_or((ip, 0, 0, 0), |host| (ip, port, host, mtu)))
     };
-    batch(&flows.collect::<String>()).lines().filter_map(parse).collect()
+    // IPv6 routes that share a nexthop object also share its cached lookup result. If the route that filled the cache is
+    // deleted, `route get` fails for the others. Writing a route of another table clears that cache, and does not make the
+    // watcher reread any routes.
+    let clear_cache = "route replace blackhole 100::/64 table 9";
+    batch(&format!("{clear_cache}\n{}", flows.collect::<String>()))
+        .lines()
+        .filter_map(parse)
+        .collect()
 }
 
 fn own_lookups(network: &Network) -> Lookups {
@@ -150,7 +157,7 @@ fn next_hops_agree_with_the_kernel() {
                     assert!(
                         started.elapsed() < Duration::from_secs(20),
                         "seed {seed}, step {step}: {commands}\nkernel: {kernel:?}\nown: {own:?}\n{}",
-                        batch("route show table all type unicast")
+                        batch("route show table all")
                     );
                 }
             }
