@@ -38,14 +38,16 @@ fn ssh_curl_and_iperf3_survive_director_crash() -> Result<()> {
     let lab = Lab::serving(3, 2, 1, &["--sysctls=rhel"])?;
     let (client, vip, dir) = (lab.client(), lab.spare_vips[0], lab.dir().display());
     let file = holdfast_tests::download::random_file(&lab, 256)?;
-    let _servers = [
-        sshd(&lab)?,
-        start_in(lab.backend(), "iperf3 -s -p 5201")?,
-        web::nginx(&lab, lab.backend(), lab.dir(), "8081", "limit_rate 16m;")?,
-    ];
-    for (name, front, back) in [("ssh", 22, 2222), ("iperf", 5201, 5201), ("files", 8081, 8081)] {
+    let mut iperf_server = start_in(lab.backend(), "iperf3 -s -p 5201 --forceflush")?;
+    iperf_server.wait_for_text(TIMEOUT, "Server listening")?;
+    let _servers =
+        [sshd(&lab)?, web::nginx(&lab, lab.backend(), lab.dir(), "8081", "limit_rate 16m;")?];
+    for (name, front, back) in [("ssh", 22, 2222), ("files", 8081, 8081)] {
         lab.listen(name, lab.front(front), lab.server(0, back), "")?;
     }
+    // iperf3 reopens its listening socket after a TCP check, which resets a client that connects at that moment.
+    lab.add_group("iperf", "--health none", &[lab.server(0, 5201)])?;
+    lab.add_listener("iperf", lab.front(5201), "")?;
     let mut cluster = Cluster::of(&lab);
     cluster.wait_until_served()?;
     // Wait until planned changes have ended, so that sessions are replicated by age and not at once.
@@ -65,7 +67,9 @@ fn ssh_curl_and_iperf3_survive_director_crash() -> Result<()> {
     let connections = |port| net::connections(client, lab.front(port));
     // iperf3 opens three connections: a control connection, and a data connection for each direction.
     for (name, port, count) in [("files", 8081, 1), ("iperf", 5201, 3)] {
-        until("the client connects", TIMEOUT, || Ok(connections(port)?.len() == count))?;
+        until(&format!("the client of {name} connects"), TIMEOUT, || {
+            Ok(connections(port)?.len() == count)
+        })?;
         cluster.wait_until_replicated(name)?;
     }
     let from = connections(22)?[0];
