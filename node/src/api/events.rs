@@ -20,7 +20,8 @@ const MAX_SEPARATE: usize = 10;
 /// The minimum time between two comparisons of the states.
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// For each kind of subject and each name, whether it is held, up or healthy.
+/// The state of each subject, by kind and name. True means that an address is held, a director is up, or a backend is
+/// healthy.
 type States = BTreeMap<(Subject, String), bool>;
 
 holdfast_schema::labels! {
@@ -180,8 +181,8 @@ async fn observe(api: &Api) {
         if let Some(cluster) = api.node.cluster() {
             let (mut new, health) =
                 (update(&mut others, states(api)), api.health.view_for(!api.node.has_leader()));
-            // A health version can list backends before the configuration that adds them has arrived. Keep recomputing
-            // the states until `backends` has caught up, even if the version is unchanged.
+            // Health results for new backends can arrive before the configuration that adds those backends. Therefore
+            // recompute the states even if `health` is unchanged, until `backends` has as many entries as `health`.
             if !Arc::ptr_eq(&health, &last_health) || backends.len() < health.healthy.len() {
                 new.extend(update(&mut backends, backend_states(&cluster, &health)));
                 last_health = health;

@@ -29,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_ATTEMPTS: u32 = 8;
 const MAX_PAUSE_S: u64 = 300;
 
-/// The body of a request. A program receives the same values.
+/// The JSON body that is posted to `notify-url`. `notify-program` receives the same values.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(super) struct Event {
     pub subject: &'static str,
@@ -99,8 +99,8 @@ async fn execute_all(api: Api, program: String, mut queue: mpsc::Receiver<Event>
     }
 }
 
-/// Posts the queued events to `url`. Several events share a request only after the receiver has answered 429, because
-/// other receivers may expect one event per request.
+/// Posts the queued events to `url`. Events are sent one per request, because a receiver may expect that. They are
+/// batched only after the receiver has answered 429.
 async fn post_all(url: &str, mut queue: mpsc::Receiver<Event>, results: &[AtomicU64; 3]) {
     while let Some(event) = queue.recv().await {
         let (mut events, mut has_failed) = (vec![event], true);

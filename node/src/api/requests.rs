@@ -79,7 +79,8 @@ pub(crate) struct LineBudget {
 }
 
 impl LineBudget {
-    /// Returns the number of lines that were omitted before this line, or `None` if this line is omitted too.
+    /// Returns `None` if a log line must be omitted. Otherwise returns how many lines were omitted since the last
+    /// logged line.
     pub fn admit(&mut self, now_ms: u64) -> Option<u64> {
         if now_ms / 1_000 != self.second {
             (self.second, self.lines) = (now_ms / 1_000, 0);

@@ -77,7 +77,8 @@ impl Registry {
         has_room
     }
 
-    /// Records a proxy's recent requests. Returns whether they, or the previous ones, include server errors.
+    /// Records a proxy's report of its recent requests. Returns whether this report or the previous report counts any
+    /// 5xx responses.
     pub fn record_traffic(&self, connection: u64, traffic: HttpTraffic) -> bool {
         let has_errors =
             |traffic: &HttpTraffic| traffic.listeners.values().any(|counts| counts.classes[4] > 0);

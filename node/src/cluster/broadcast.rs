@@ -42,7 +42,8 @@ pub async fn run(node: &Node, mut turn: impl FnMut(bool) -> Option<Duration>) {
     }
 }
 
-/// Broadcasts the value that `current` returns, if any. `current` receives the argument of a [turn](run).
+/// Broadcasts the value that `current` returns, if any. Like `turn` in `run`, `current` receives true when even an
+/// unchanged value must be sent.
 pub async fn publish<T: PartialEq, M: Serialize>(
     node: &Node,
     mut current: impl FnMut(bool) -> Option<Arc<T>>,

@@ -160,9 +160,9 @@ impl Node {
         (control.leader.is_some() && control.leader == self.me()).then_some(control.term)
     }
 
-    /// Whether the control group has a leader, which updates the configuration and the backends' health. If each shard
-    /// is stored on only some directors, the shards are ignored, because a shard can then lose its majority without
-    /// affecting those updates.
+    /// Whether the control group has a leader, which updates the configuration and the backends' health. Every shard
+    /// must have a leader too, with one exception. If each shard is stored on only some directors, only the control
+    /// group is checked, because a shard can then lose its majority without affecting those updates.
     pub fn has_leader(&self) -> bool {
         self.store.has_quorum()
             || self.cluster().is_some_and(|cluster| cluster.is_placed())

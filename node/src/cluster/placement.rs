@@ -28,7 +28,8 @@ pub fn leaving(cluster: &ClusterState, groups: &[GroupStatus], member: &Member) 
     (reassigned.count() + if drains { must_move(cluster, member.id) } else { 0 }) as u32
 }
 
-/// The failure domain that has a majority of a group's voters. A sole voter cannot be spread, so it is ignored.
+/// The failure domain that contains a majority of a group's voters. Returns `None` for a group with a single voter,
+/// because that group cannot be spread over domains.
 fn majority_domain<'c>(cluster: &'c ClusterState, voters: &[DirectorId]) -> Option<&'c String> {
     let domains = || voters.iter().filter_map(|id| cluster.placement.domains.get(id));
     domains().find(|domain| domains().filter(|d| d == domain).count() > (voters.len() / 2).max(1))

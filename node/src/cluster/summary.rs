@@ -160,8 +160,9 @@ impl Summaries {
         (mono_ms() < at_ms + SUMMARY_LIFETIME_MS).then(|| summary.clone())
     }
 
-    /// Whether no other director can have taken over during a stall. Each director that was running at `since_ms` must
-    /// have reported since then that it stalled for at least `length_ms`, or that it announces no routes.
+    /// Returns true if it is certain that no other director took over traffic while this director was stalled. For
+    /// that, each director that was running at `since_ms` must since have reported either a stall of at least
+    /// `length_ms` or that it announces no routes.
     pub fn all_stalled(&self, since_ms: u64, length_ms: u64) -> bool {
         let received = self.received.lock();
         let mut running =

@@ -1,4 +1,5 @@
-//! Passes the changes that a take-over has superseded to the director that took over, which merges them.
+//! A take-over in a pair can discard changes that only the other director had committed. This module sends those
+//! changes to the director that took over, which merges them.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -58,7 +58,8 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
             .await
             .context("LAN mode needs the kernel module veth")?;
     }
-    // Assume several uplinks if the peer address is on the loopback interface, where a multihomed director keeps it.
+    // Assume several uplinks if the peer address is on the loopback interface, because multihomed directors are
+    // configured that way.
     let is_multihomed =
         crate::api::admin::machines::addresses("lo").contains(&spec.peer_address.ip());
     let peers = spec.announce.as_ref().filter(|_| is_multihomed).map_or(0, |announce| {
@@ -120,8 +121,8 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
     let format_hold = Arc::new(FormatHold::read(&spec.data_dir));
     let node = Arc::new(Node::new(spec, store, network, saved_cluster));
     if node.me().is_some() {
-        // Record this start in the file of local ports now, in case the daemon fails before it forwards. A later start
-        // distrusts the file if an incarnation is missing from it.
+        // Record this start in the file of local ports now, in case the daemon fails before it forwards. The next run
+        // trusts that file only if no start is missing from it.
         ports::recorded(&node);
     }
     let forwarder = ForwarderCell::default();

@@ -86,7 +86,8 @@ pub(super) async fn forward(
         return Box::pin(async move {
             let _link = link;
             let backend = timeout(rule.connect_timeout, upgraded).await.ok().and_then(Result::ok);
-            // Fail if the request body is incomplete, because its remainder would arrive in the new protocol.
+            // Fail if the request body is incomplete, because the rest of it would be mistaken for data of the new
+            // protocol.
             let backend = backend.filter(|_| exchange.has_whole_request());
             exchange.set_tunnel(backend.ok_or(Failure::BackendFailed)?);
             Ok(Response::from_parts(head, Download::fixed(Bytes::new(), exchange.clone())))
@@ -107,7 +108,7 @@ pub(super) async fn forward(
     Ok(Response::from_parts(head, body))
 }
 
-/// Translates the URLs in a WebDAV request's header, if the rule corrects them.
+/// Rewrites the URLs in a WebDAV request's header fields, if the rule's rewrite has `corrects_destination` set.
 #[inline]
 pub(super) fn destinations(
     listener: &Listener,

@@ -62,7 +62,8 @@ impl Source {
         self.end_at_length();
     }
 
-    /// Ends the body at `Content-Length` for an HTTP/1 backend. An HTTP/2 client may send END_STREAM in a later frame.
+    /// For an HTTP/1 backend, ends the body as soon as `Content-Length` bytes have arrived. It does not wait for
+    /// END_STREAM, which an HTTP/2 client may send in a later frame.
     fn end_at_length(&mut self) {
         if !self.to_http2 && self.length == Some(self.received) {
             self.body = None;

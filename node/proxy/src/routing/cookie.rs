@@ -92,8 +92,8 @@ impl Cookie {
         Ok(Cookie { mode, name, lifetime_seconds, attributes, key })
     }
 
-    /// Removes the proxy's cookie, or its prefix on the application's cookie, from a request, and returns the content.
-    /// The request must have at most one `Cookie` field.
+    /// Removes the persistence data from a request and returns that data. The data is either the proxy's own cookie or
+    /// a prefix on the application's cookie. The request must have at most one `Cookie` field.
     pub fn take(&self, headers: &mut HeaderMap) -> Presented {
         let mut presented = Presented::default();
         let Some(field) = headers.get(COOKIE) else { return presented };

@@ -60,7 +60,8 @@ impl Destinations {
         Some(Destinations(fields))
     }
 
-    /// Replaces the fields in the backend's request. Servers reject a URL whose scheme or host is not the request's.
+    /// Writes the fields into the backend's request. The URLs get that request's scheme and host, because servers
+    /// reject any other scheme or host.
     pub fn write(self, headers: &mut HeaderMap, is_tls: bool) {
         for (name, _) in &self.0 {
             headers.remove(name);

@@ -90,8 +90,8 @@ impl Edits {
         Ok(self)
     }
 
-    /// Returns the edits of the headers whose values the proxy sets itself. These edits also apply to logins and
-    /// limits.
+    /// Returns the edits of the headers whose values the proxy sets itself. The rule's `Restrictions` apply these edits
+    /// too.
     pub(super) fn of_owned_headers(&self) -> Edits {
         let set = self.0.iter().filter(|edit| matches!(edit, Edit::Set(..))).map(Edit::name);
         let set: Vec<_> =

@@ -23,7 +23,7 @@ pub(crate) struct Group {
     pub(super) tag: [u8; 6],
     pub protocol: BackendProtocol,
     pub tls: Option<Arc<BackendTls>>,
-    /// Whether the request's host is the server name in TLS handshakes.
+    /// Whether TLS handshakes with the backends send the request's host as the server name (SNI).
     pub sends_host: bool,
     pub keep_alive: Option<Duration>,
     /// Identifies the group's pooled connections. It changes with the protocol and the TLS settings.

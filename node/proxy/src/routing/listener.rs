@@ -26,7 +26,7 @@ pub(crate) struct Listener {
     pub(super) rules: Vec<Rule>,
     pub(super) matcher: Arc<Matcher>,
     pub trust: Option<Trust>,
-    /// The canonical names of the headers that no peer may send.
+    /// The canonical names of the headers that only the proxy may set. They are removed from incoming requests.
     pub owned_headers: BTreeSet<String>,
     /// Applies to the requests that match no rule.
     pub default: Rule,
@@ -72,7 +72,8 @@ pub(crate) enum Action {
     NotFound,
 }
 
-/// The metrics and access log of a rule. A long request holds only this, so an old configuration can be freed.
+/// The metrics and access log of a rule. A long-running request holds only this struct, so it does not keep the rest of
+/// an old configuration in memory.
 pub(crate) struct Report {
     pub rule: String,
     pub listener: Arc<ListenerMetrics>,
@@ -95,9 +96,9 @@ impl Listener {
 
     /// Finds the rule for a request or a connection.
     ///
-    /// Returns `None` if different interpretations of the path lead to different treatment, because the request could
-    /// then evade a rule. If all matching rules forward it identically, the last rule applies, so that
-    /// `/static/../account` does not receive the response headers of `/static`.
+    /// A path such as `/static/../account` has several interpretations, which can match different rules. Returns `None`
+    /// if those rules forward the request differently, because the request could then evade a rule. Otherwise the last
+    /// of those rules applies, so that this path does not receive the response headers of `/static`.
     pub fn find_rule(&self, subject: &Subject) -> Option<RuleIndex> {
         if self.rules.is_empty() {
             return Some(RuleIndex::DEFAULT);

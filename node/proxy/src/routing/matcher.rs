@@ -14,7 +14,7 @@ use regex::bytes::{RegexSet, RegexSetBuilder};
 use super::conditions::{Conditions, Place, Subject};
 use super::path::PathCondition;
 
-/// Up to this many rules are tested in turn, which is faster than the index.
+/// With at most this many rules, the matcher tests them one by one, which is faster than using the index.
 const FEW_RULES: usize = 8;
 /// The memory for the combined expressions, and for each thread's cache of their states.
 const REGEX_SET_BYTES: usize = 32 << 20;
@@ -46,7 +46,7 @@ impl Hash {
     }
 }
 
-/// A part of a request whose hash is looked up. The numbers are lengths.
+/// A part of a request whose hash is looked up. A variant's number is the length of the suffix or prefix to hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Probe {
     Host,
@@ -67,7 +67,8 @@ pub(super) struct Matcher {
     unindexed: Vec<usize>,
 }
 
-/// The ways to index a rule. A matching request has at least one of the hashes in each list.
+/// Returns the alternative ways to index a rule: one list of hashes per indexable condition. A request that matches the
+/// rule has at least one hash from every list, so any one list is enough to find the rule.
 fn index_choices(rule: &Conditions) -> Vec<Vec<(Probe, Hash)>> {
     let hosts = rule.hosts.iter().map(|host| match host.strip_prefix('*') {
         Some(suffix) => (Probe::HostSuffix(suffix.len()), Hash::of_host(suffix.as_bytes())),

@@ -22,7 +22,7 @@ pub(crate) struct Restrictions {
     pub max_body: Option<u64>,
     pub basic: Option<BasicAuth>,
     pub forward: Option<ForwardAuth>,
-    /// The rule's own settings, by which two rules of a listener are compared.
+    /// The rule's own settings. They are kept to check whether two rules of a listener have equal restrictions.
     source: (RequestOptions, PrefixList, PrefixList, bool),
 }
 
@@ -157,7 +157,7 @@ impl PartialEq for Restrictions {
 }
 
 impl Rate {
-    /// Identifies the allowance from which a request is taken.
+    /// Returns the key under which the rate limit counts this request.
     pub fn key(&self, client: IpAddr, headers: &HeaderMap) -> u64 {
         let mut hasher = SipHasher13::new_with_key(&self.hash_key);
         let mut values = self.header.iter().flat_map(|name| headers.get_all(name));

@@ -9,7 +9,7 @@ use super::url::{self, Url, below};
 use super::variables::{Variables, template};
 
 pub(crate) struct Rewrite {
-    /// The prefix that clients use, without a final slash, or else the rule's exact path.
+    /// The rule's exact path if `is_exact` is set. Otherwise, the prefix that clients use, without a final slash.
     public: String,
     is_exact: bool,
     internal: Template,
@@ -66,7 +66,8 @@ impl Rewrite {
         (!has_parent_segment(&path)).then_some(path)
     }
 
-    /// Corrects a response. `backend` has the authorities by which the backend may refer to itself.
+    /// Changes the internal paths in a response's header back to public paths. `backend` lists the `HOST[:PORT]` values
+    /// by which the backend may refer to itself.
     pub fn restore(&self, headers: &mut HeaderMap, variables: Variables, backend: &[&str]) {
         let prefix = variables.in_url(&self.internal);
         let path =

@@ -37,7 +37,7 @@ impl Trust {
         self.header.is_none() && self.trusts(peer)
     }
 
-    /// The header in which backends could also look for the client's plain address.
+    /// The configured header that names the client, unless it is `Forwarded` or `X-Forwarded-For`.
     pub fn address_header(&self) -> Option<&HeaderName> {
         self.header.as_ref().filter(|name| *name != FORWARDED && *name != "x-forwarded-for")
     }

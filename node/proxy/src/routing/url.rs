@@ -15,7 +15,7 @@ pub(super) struct Url<'a> {
 }
 
 impl Url<'_> {
-    /// `is_secure` applies to a URL without a scheme.
+    /// Parses a URL that has a host. If the URL begins with `//`, `is_secure` decides whether it counts as HTTPS.
     pub fn parse(text: &str, is_secure: bool) -> Option<Url<'_>> {
         let mut starts = [("http://", false), ("https://", true), ("//", is_secure)].into_iter();
         let (text, is_secure) =
@@ -83,7 +83,8 @@ pub(super) fn resolve(base: &str, reference: &str) -> Option<String> {
     Some(format!("/{}{tail}", segments.join("/")))
 }
 
-/// The positions of the URLs in a field that has some. Returns `None` if the value is malformed.
+/// Returns the byte ranges of the URLs in a field's value, or `None` if the value is malformed. Call this only for
+/// fields that carry URLs.
 pub(super) fn positions(name: &HeaderName, value: &str) -> Option<Vec<Range<usize>>> {
     let only = match name.as_str() {
         "link" => return in_angle_brackets(value, true),
@@ -109,8 +110,8 @@ fn in_refresh(value: &str) -> Range<usize> {
     }
 }
 
-/// Finds the targets in `Link` (RFC 8288), or the resource tags in `If` (RFC 4918 section 10.4). The latter has lock
-/// tokens in parentheses, and its entity tags have no escapes.
+/// Finds the targets in `Link` (RFC 8288), or the resource tags in `If` (RFC 4918 section 10.4). In `If`, a URL inside
+/// parentheses is a lock token and is skipped, and a backslash does not escape a quotation mark.
 fn in_angle_brackets(value: &str, is_link: bool) -> Option<Vec<Range<usize>>> {
     let (mut bytes, mut found, mut in_list) = (value.bytes().enumerate(), Vec::new(), false);
     while let Some((at, byte)) = bytes.next() {

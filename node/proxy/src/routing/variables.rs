@@ -1,4 +1,4 @@
-//! Gives the variables in headers, redirects and rewrites their values.
+//! Expands the variables in headers, redirects and rewrites.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;

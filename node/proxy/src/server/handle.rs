@@ -1,4 +1,5 @@
-//! Gives the links to the directors direct access to the server, for messages that do not change the configuration.
+//! Lets the tasks that talk to the directors call the server directly. They use this for messages that do not change
+//! the configuration.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -82,7 +82,8 @@ impl Shared {
         self.connections.iter().map(|count| count.load(Relaxed)).sum()
     }
 
-    /// Assigns a new connection to the least loaded worker. Returns `None` if even the excess connections are used up.
+    /// Assigns a new connection to the least loaded worker. Returns `None` if `max_connections` is already exceeded by
+    /// `EXCESS_CONNECTIONS`.
     pub fn admit(self: &Arc<Shared>) -> Option<Slot> {
         let open = self.connections();
         if open >= self.limits.max_connections.saturating_add(EXCESS_CONNECTIONS) {

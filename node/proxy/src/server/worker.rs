@@ -35,7 +35,7 @@ pub(crate) struct Worker {
     pub index: usize,
     pub shared: Arc<Shared>,
     pub pool: Rc<Pool>,
-    /// Counts the responses that are being compressed, each of which holds a clone.
+    /// Each response that is being compressed holds a clone of this `Rc`, so its reference count tracks their number.
     pub compressors: Rc<()>,
     connections: RefCell<BTreeMap<u64, Waker>>,
     next_connection: Cell<u64>,

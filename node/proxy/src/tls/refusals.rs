@@ -11,7 +11,8 @@ use rustls::{AlertDescription, CertificateError, Error};
 /// The time between two warnings about one cause on one listener.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Logs a listener's failed handshakes. Each cause has its own limit, so that scanners cannot hide a rare cause.
+/// Logs a listener's failed handshakes. Each cause has its own rate limit, so that frequent failures from scanners
+/// cannot suppress the warning about a rare cause.
 pub(super) struct RefusalLog {
     listener: String,
     last_warnings: Mutex<BTreeMap<&'static str, Instant>>,
@@ -71,7 +72,7 @@ fn explain(error: &Error) -> Option<(&'static str, &'static str)> {
     })
 }
 
-/// Whether the verifier has reported the error with this name, for which rustls has no variant.
+/// Whether `error` is the verifier's error called `name`. Use this for errors that have no variant in rustls.
 fn is_other(error: &CertificateError, name: &str) -> bool {
     matches!(error, CertificateError::Other(other) if other.to_string() == name)
 }

@@ -24,7 +24,8 @@ pub(super) struct Selection {
     wildcard: HashMap<String, Vec<Arc<Certificate>>>,
     /// The first certificate, and the others that have the same names.
     default: Vec<Arc<Certificate>>,
-    /// The other certificates that cover names of the first certificate, in descending order of names covered.
+    /// The certificates that share names with the listener's first certificate. Those that cover more of its names come
+    /// first.
     substitutes: Vec<Arc<Certificate>>,
     clock: Arc<dyn TimeProvider>,
 }

@@ -5,7 +5,8 @@ use tokio::task::JoinHandle;
 
 use crate::support::*;
 
-/// Serves as a Windows server does: after a challenge and its answer on one connection, that connection is alice's.
+/// Imitates NTLM on a Windows server. Once the client has answered a challenge, all further requests on that connection
+/// are authenticated as the user `alice`.
 fn windows_server(backend: Scripted) -> JoinHandle<()> {
     tokio::spawn(async move {
         loop {

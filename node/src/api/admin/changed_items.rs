@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::error::ApiError;
 
-/// Fails if a change writes a redacted value back.
+/// Fails if a changed listener or group contains the placeholder that responses show in place of a secret.
 pub fn require_unredacted(old: &ClusterSpec, new: &ClusterSpec) -> Result<(), ApiError> {
     for (old, new) in changed(&old.listeners, &new.listeners, |listener| &listener.name) {
         refuse_redacted("listener", &new.name, old, new)?;

@@ -168,7 +168,7 @@ pub(super) async fn replace(
     Ok(EditResponse { forecast: made.forecast, ..response(caller, made.revision, ended_sessions) })
 }
 
-/// The command that replaces the whole configuration in the cluster's format.
+/// Builds the command that replaces the whole configuration. The kind of command depends on the cluster's format.
 pub(super) fn whole_command(cluster: &ClusterState, new: NewRevision) -> ControlCommand {
     if cluster.format >= Format::SIXTH {
         return ControlCommand::Revision(RevisionCommand::Create(Box::new(new)));
@@ -185,7 +185,7 @@ pub(super) fn require_valid(errors: &[SpecError]) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorCode::Invalid, text.join("\n"), errors[0].hint.clone()))
 }
 
-/// Validates a new configuration. Returns the sessions that a dry run would end.
+/// Validates a new configuration. For a dry run, returns the sessions that the change would end.
 pub(super) async fn validate_change(
     api: &Api,
     cluster: &ClusterState,

@@ -51,7 +51,7 @@ pub async fn explain(
     Ok(Json(with_director_lists(explanation, listener, source)))
 }
 
-/// Adds the effect of the lists that directors apply before a connection reaches a proxy.
+/// Adds the effect of the `allow` and `deny` lists, which directors apply before a connection reaches a proxy.
 fn with_director_lists(
     mut explanation: RequestExplanation,
     listener: &ListenerSpec,

@@ -132,13 +132,15 @@ fn servers_of(source: &DiscoverySpec) -> impl Iterator<Item = IpAddr> {
     resolvers.chain(etcd)
 }
 
-/// The addresses, ports and groups on which the checks that use the directors' files depend.
+/// The addresses and groups that determine where *secret checks* are sent. A secret check is a health check that uses a
+/// file on the director.
 #[derive(Default)]
 struct Recipients<'s> {
-    /// The addresses of the servers that receive these checks or select their backends, each with the check's group. A
-    /// listener with one of these addresses as its VIP could intercept the server's traffic.
+    /// Maps a server's address to the group with the secret check. The server either receives that check or supplies
+    /// discovered backends. A listener with this address as its VIP could intercept the server's traffic.
     addresses: BTreeMap<IpAddr, &'s str>,
-    /// The groups of the listeners that already have one of these addresses, each with the check's group.
+    /// The groups behind the listeners whose VIP is already in `addresses`. Each maps to the group with the secret
+    /// check.
     serving: HashMap<&'s str, &'s str>,
     /// The groups whose checks take their port from the group's listeners.
     implied_ports: Vec<&'s str>,
@@ -236,8 +238,9 @@ impl<'s> Recipients<'s> {
         Some(format!("a pool with {ip}, on which {CHECK} {group} depends,"))
     }
 
-    /// Describes an allocation of a VIP from a pool in which one of `self.addresses` is free. Checking only the
-    /// predicted VIP is not enough: if a concurrent request takes that VIP first, the service gets another address.
+    /// Describes a new VIP allocation that could yield one of `self.addresses`, because that address is free in the
+    /// pool. Checking only the predicted VIP is not enough: if a concurrent request takes that VIP first, the service
+    /// gets another address.
     fn allocatable(&self, old: &ClusterState, new: &ClusterState) -> Option<String> {
         new.services.live().find_map(|(name, service)| {
             let is_kept = old.services.get(name).is_some_and(|old| old.vips == service.vips);

@@ -30,7 +30,7 @@ use crate::os::clock::unix_ms;
 /// The time limit for one request.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The time for which a request waits for contact with the cluster. It covers an election.
+/// How long a request waits for contact with the cluster. The wait is long enough for a Raft election to finish.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum size of a request body. A configuration with ten thousand backends fits easily.

@@ -47,8 +47,9 @@ impl Completer {
         }
     }
 
-    /// Keeps the current rules if they use keys that the client is too old to know. Rules have no names or IDs, so
-    /// those keys cannot be copied into a list that the client has changed.
+    /// Preserves the rule keys that the client is too old to know. If the client has changed nothing else in the rules,
+    /// the current rules are kept. Otherwise, a request that would lose such keys is refused, because rules have no
+    /// names or IDs by which to match the old and the new list.
     fn complete_rules(
         &self,
         new: &mut ListenerSpec,
@@ -126,7 +127,8 @@ pub fn read_bytes(request: Result<Bytes, BytesRejection>) -> Result<Bytes, ApiEr
     request.map_err(|rejection| ApiError::new(ErrorCode::BadRequest, rejection.body_text(), ""))
 }
 
-/// Parses a body again, to find the keys that are present. That is unnecessary if the client names its key level.
+/// Parses a body again, to find the keys that are present. This is skipped if the client sent `key_level`, which
+/// already identifies the keys that the client knows.
 fn present_keys(bytes: &[u8], key_level: Option<u16>) -> Result<Value, ApiError> {
     if key_level.is_some() { Ok(Value::Null) } else { body(Json::from_bytes(bytes)) }
 }

@@ -172,7 +172,7 @@ pub(super) fn require_grants(cluster: &ClusterState, spec: &ClusterSpec) -> Resu
     Err(ApiError::new(ErrorCode::Precondition, format!("after this change, {problem}"), hint))
 }
 
-/// Warns of services that their owners cannot keep up to date.
+/// Warns if a service is outside its owner's grant, or if an owner's last token has expired or will expire soon.
 pub(super) fn warnings(cluster: &ClusterState, now_s: u64) -> Vec<String> {
     let ungranted = first_of(checks::outside_grants(cluster, &cluster.spec));
     let ungranted = ungranted.map(|problem| {

@@ -13,7 +13,8 @@ use crate::backends::health::target::Listeners;
 /// The number of each group's backends that a dry run checks.
 const SAMPLE: usize = 3;
 
-/// Each listener's name, its running group, and the backends that would serve if they were healthy, with the best tier first.
+/// For each listener of a service, returns its name, its group, and the backends that would serve if they were healthy.
+/// The backends are sorted with the preferred tier first.
 fn candidates<'c>(
     cluster: &'c ClusterState,
     name: &'c ServiceName,

@@ -29,7 +29,7 @@ use crate::cluster::endpoint::EndpointTls;
 /// presented no valid token, so that idle clients cannot block others.
 pub const MAX_CONNECTIONS: usize = 256;
 
-/// The time limit for the handshake, and again for the request's head.
+/// The time limit for the TLS handshake. Reading the request's head then gets the same amount of time.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time for which a connection may stay open beyond its request's time limit.

@@ -35,8 +35,8 @@ struct Known {
     misses: u32,
     /// The probability that random samples would have lacked the address that often.
     chance: f64,
-    /// Whether the address is added to answers that lack it. Once false, this stays false until an answer contains the
-    /// address.
+    /// Whether the address is still added to answers that lack it. Once the address is dropped, only an answer that
+    /// contains it sets this flag again.
     is_kept: bool,
 }
 

@@ -1,7 +1,7 @@
-//! Decides whether a discovered address can be a backend of a group. The rules are those for declared backends, but
-//! they reject one address instead of the whole configuration.
+//! Decides whether a discovered address can be a backend of a group. The same rules apply as for declared backends, but
+//! a violation rejects only that address instead of the whole configuration.
 //!
-//! With direct server return (DSR), packets reach the backend as the client sent them.
+//! Some rules apply only to direct server return (DSR), in which packets reach the backend as the client sent them.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};

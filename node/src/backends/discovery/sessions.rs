@@ -65,9 +65,9 @@ pub(super) fn vanished(cluster: &ClusterState) -> BTreeSet<BackendId> {
     ids
 }
 
-/// Whether a session may still carry data. With direct server return, this includes a closing session that was not
-/// reset, because the backend may keep sending after the client's FIN. After the drain's deadline (`is_overdue`), it
-/// includes only established connections that have yet to be reset.
+/// Whether a session may still carry data. With direct server return, even a closing session counts unless it was
+/// reset, because the backend may keep sending after the client's FIN. After the drain's deadline (`is_overdue`), only
+/// established connections that have not been reset yet count.
 fn needs_backend(mode: ForwardingMode, flags: SessionFlags, is_overdue: bool) -> bool {
     match is_overdue {
         true => flags.established() && !flags.ending(),

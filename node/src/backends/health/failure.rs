@@ -29,7 +29,8 @@ pub enum Failure {
     Local(String),
     /// This director cannot run the check until an operator intervenes, for example by installing a program.
     Setup(String),
-    /// This director lacks the check's password, and the backend failed the part of the check that needs none.
+    /// This director lacks the check's password, and the backend also failed the part of the check that needs no
+    /// password.
     SetupAndBackend(String),
     /// The backend failed an earlier reachability check, and that check cannot be repeated now. A reachability check
     /// tests the backend along the path that clients' packets take.

@@ -7,11 +7,11 @@ use tokio::time::Instant;
 
 use super::failure::Failure;
 
-/// The first and the longest time for which an unfinished check is awaited.
+/// The initial and the maximum time to wait for an unfinished check.
 const FIRST_PATIENCE: Duration = Duration::from_secs(2 * 60);
 const MAX_PATIENCE: Duration = Duration::from_secs(64 * 60);
 
-/// The first and the longest pause after a rejected login.
+/// The initial and the maximum length of the pause after a rejected login.
 const FIRST_PAUSE: Duration = Duration::from_secs(60);
 const MAX_PAUSE: Duration = Duration::from_secs(16 * 60);
 
@@ -79,8 +79,8 @@ impl LoginPause {
 mod tests {
     use super::*;
 
-    /// Checks a server every two seconds for a week. The server delays each login as MySQL's connection control does
-    /// with the values of the CIS benchmark.
+    /// Checks a server every two seconds for a week. The server delays each login like MySQL's connection control
+    /// plugin, configured as the CIS benchmark recommends.
     #[test]
     fn delayed_logins_hold_at_most_two_slots() {
         let (mut patience, mut slots) = (Patience::default(), Vec::new());

@@ -70,7 +70,8 @@ pub struct Health {
     served: Mutex<Option<ServedVips>>,
     /// The ranks in this leader's latest SRV answers.
     srv_ranks: Mutex<BTreeMap<BackendId, u16>>,
-    /// The active backends that a director has claimed last. A leader that has restarted continues with them.
+    /// For each group, the backend that any director has most recently claimed as active. A restarted leader keeps
+    /// these backends active.
     pub(in crate::backends) claimed: Mutex<BTreeMap<GroupId, BackendId>>,
     started_ms: u64,
 }
@@ -257,7 +258,8 @@ impl Health {
         );
     }
 
-    /// Proposes the leader's choices. The leader's next step repeats them until they are stored.
+    /// Proposes the leader's choices of active backends and held tiers to the control group. If a proposal fails, the
+    /// leader's next step sends the choices again.
     async fn store_choices(&self, mut unstored: watch::Receiver<Option<Choices>>) {
         while unstored.changed().await.is_ok() {
             let Some(choices) = unstored.borrow_and_update().clone() else { continue };
@@ -269,8 +271,8 @@ impl Health {
         }
     }
 
-    /// The choices in the current health version, if that version is from `term` and they differ from the stored
-    /// choices. `state` is the cluster state from which the version was derived.
+    /// Returns the current health version's choices if they still need to be stored. Returns `None` if that version is
+    /// not from `term`. `state` is the cluster state from which the version was derived.
     fn unstored_choices(&self, term: u64, state: &ClusterState) -> Option<Choices> {
         let (current, stored) = (self.current(), &state.extensions.choices);
         let may_store = state.format >= Format::TENTH && current.version >> 32 == term;
@@ -346,8 +348,8 @@ impl Health {
             let active = stored.or(current.transitions.active.get(&group.id)).copied().or(claimed);
             let stays = match active {
                 Some(_) if transitions.resuming.contains(&group.id) => true,
-                // Keep the active backend while a pair is split, because a director can then keep its lease but cannot
-                // obtain a lease for another backend.
+                // Keep the active backend while the two directors of a pair cannot reach each other. Each can then keep
+                // its lease, but cannot obtain a lease for another backend.
                 Some(_) => self.is_split_pair(state),
                 None if state.format >= Format::TENTH => false,
                 None => state.members.len() > 1 && mono_ms() < self.started_ms + LEARN_ACTIVE_MS,

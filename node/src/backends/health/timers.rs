@@ -18,8 +18,8 @@ pub struct Timers {
     recovered: BTreeMap<GroupId, (Tier, u64)>,
     /// For each backend in slow start, a time and the step that the backend had at that time.
     ramping: BTreeMap<BackendId, (u64, u8)>,
-    /// For each group that waits for its previously chosen backends after a restart, the time since which another
-    /// backend could serve instead.
+    /// The groups that are waiting for their previously chosen backends after a restart. The value is the time at which
+    /// another backend of the group first became able to serve.
     resuming: BTreeMap<GroupId, u64>,
 }
 
@@ -75,8 +75,8 @@ impl Timers {
     }
 
     /// Whether a group still keeps its stored choice of backends after a restart. The first check results arrive in any
-    /// order, and take effect regardless of `fall`. Once another backend has passed, the chosen backends therefore get
-    /// the duration of `fall` checks to pass too.
+    /// order and take effect at once, so one late or failed check could otherwise switch the group to another backend.
+    /// Once another backend has passed, the chosen backends get `fall` intervals plus one timeout to pass too.
     fn is_resuming(
         &mut self,
         before: &Timers,

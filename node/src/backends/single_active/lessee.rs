@@ -107,7 +107,8 @@ impl Lessee {
         Claims { serial: self.serial, backends, unlimited: view.is_unanimous() }
     }
 
-    /// Records the response to a request. The grants count from `sent_ms`, so a delay never extends them.
+    /// Records the response to a request. The grants' lifetime starts at `sent_ms`, so a delayed response cannot extend
+    /// a lease.
     pub fn record(
         &mut self,
         from: DirectorId,
@@ -134,7 +135,7 @@ impl Lessee {
         held.collect()
     }
 
-    /// The time at which the first lease expires that the fast lane may still be using.
+    /// The earliest expiry time among the leases that the fast lane may still be using.
     pub fn fast_lane_limit_ms(&self) -> u64 {
         let in_use = self
             .claims

@@ -90,7 +90,7 @@ impl World {
         self.directors.iter().map(backend).collect()
     }
 
-    /// Lets time pass, and asserts that two backends are never in use.
+    /// Advances the time, and asserts that two different backends are never in use at once.
     fn run(&mut self, duration_ms: u64) -> Vec<u32> {
         for _ in 0..duration_ms / STEP_MS {
             self.now_ms += STEP_MS;

@@ -1,4 +1,4 @@
-//! Grants the directors' claims on a tie-breaker, which claims nothing itself.
+//! Lets a tie-breaker grant the directors' claims. The tie-breaker makes no claims of its own.
 
 use std::collections::BTreeSet;
 

@@ -31,13 +31,13 @@ pub struct Cell<'a> {
     certificates: &'a Certificates,
     front: SocketAddr,
     listener: Option<TcpListener>,
-    /// The fault with which the backend treats new connections.
+    /// The fault that the backend injects into every new connection.
     unavailable: Option<Fault>,
     handshakes: Vec<LocalBoxFuture<'a, Option<Connection>>>,
     /// The connections of the client and of the backend.
     connections: [Vec<Connection>; 2],
     needs_connection: bool,
-    /// The position of the certificate that the client has accepted, or why it has none.
+    /// The position of the certificate that the client accepted, or the reason why the client accepted no certificate.
     certificate: Option<Result<usize, &'static str>>,
     pub exchanges: usize,
     selected: usize,
@@ -209,8 +209,8 @@ impl<'a> Cell<'a> {
         endpoint::drop_packets(&SockRef::from(self.listener.as_ref().unwrap()));
     }
 
-    /// Whether a side has received the message up to `stage`. After an aborted attempt, the backend keeps waiting for a
-    /// retry or for the end of the client's exchange.
+    /// Whether a side has received the message up to `stage`. An aborted attempt does not count for the backend: the
+    /// result stays false until a retry reaches `stage` or the client's exchange ends.
     fn has_reached(&self, side: Side, stage: Stage) -> bool {
         let has_ended =
             |side| self.stream(side, self.selected).is_some_and(|stream| stream.ending.is_some());

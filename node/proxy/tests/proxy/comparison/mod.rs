@@ -112,7 +112,7 @@ async fn run_row(
     spawn_blocking(move || drop(running)).await.unwrap();
 }
 
-/// What both peers deliver to each side, if they agree on it.
+/// The recorded outcomes for the client and for the backend. A side has `None` if nginx and haproxy disagree on it.
 fn consensus<'r>(peers: &'r Record, row: &Row, route: Route) -> [Option<BTreeSet<&'r String>>; 2] {
     [0, 1].map(|side| {
         let [first, second] = PEERS.map(|peer| {

@@ -12,7 +12,8 @@ pub struct Outcome(pub [String; 2]);
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Entry {
     pub route: Route,
-    /// The name of a proxy or of an exception, or `choice`.
+    /// The name of a proxy or of an exception. The label `choice` marks Holdfast's outcome where nginx and haproxy
+    /// disagree.
     pub label: String,
     pub outcome: Outcome,
 }
@@ -109,7 +110,7 @@ fn names(list: &str, protocol: Protocol) -> bool {
         .any(|item| item.strip_suffix('*').map_or(item == name, |prefix| name.starts_with(prefix)))
 }
 
-/// Names a set of protocols as briefly as the row's routes permit.
+/// Formats a set of protocols. It uses a wildcard if that wildcard matches no other protocol in the row's routes.
 fn list(row: &Row, side: Side, protocols: &BTreeSet<Protocol>) -> String {
     let mut items: Vec<String> = Vec::new();
     for &protocol in protocols {

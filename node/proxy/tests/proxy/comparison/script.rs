@@ -180,7 +180,8 @@ pub struct Row {
     pub name: String,
     pub steps: Vec<Step>,
     pub routes: Vec<Route>,
-    /// Whether the proxy's timeouts are short. Otherwise they outlast the row, so that they cannot hide a missed event.
+    /// Whether the proxy's timeouts are short. Otherwise they are longer than the row runs, so that a proxy that misses
+    /// an event hangs instead of being rescued by a timeout.
     pub times_out: bool,
     /// The fields whose values are part of the outcome.
     pub shown: &'static [&'static str],
@@ -189,7 +190,7 @@ pub struct Row {
 }
 
 impl Row {
-    /// A row that runs along every route that can express its steps.
+    /// Creates a row that runs along every route whose protocols support all of its steps.
     pub fn new(name: impl Into<String>, steps: &[&[Step]]) -> Row {
         let steps = steps.concat();
         let times_out = steps.iter().any(|step| {

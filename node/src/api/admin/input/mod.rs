@@ -23,8 +23,8 @@ use shapes::Shape;
 /// The maximum number of different unknown fields in a request. It bounds the search for similar names.
 const MAX_UNKNOWN: usize = 100;
 
-/// Pairs of a switch and a spelling. The switch is suggested for an unknown name that resembles the spelling. The last
-/// two spellings come from other products' APIs.
+/// Each pair is a switch and a word. If an unknown name resembles the word, that switch is suggested to the client. The
+/// last two words are what other products' APIs call a dry run.
 const SWITCHES: [(&str, &str); 5] = [
     ("strict", "strict"),
     ("keep_serving", "keepserving"),

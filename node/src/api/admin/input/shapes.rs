@@ -44,7 +44,7 @@ pub fn of(route: Route) -> &'static Shapes {
     &ALL[route as usize]
 }
 
-/// A name in lower case, without its separators and its unit.
+/// Normalizes a name for comparison: converts it to lower case, and removes separators and the suffix `_ms` or `_s`.
 pub fn spelling(name: &str) -> String {
     let name = name.strip_suffix("_ms").or(name.strip_suffix("_s")).unwrap_or(name);
     name.chars().filter(|c| c.is_alphanumeric()).take(64).flat_map(char::to_lowercase).collect()

@@ -58,7 +58,8 @@ impl Servers {
         Ok(Servers { routes, preferred: AtomicUsize::new(0), head_start })
     }
 
-    /// Returns the first answer from any route. The next route is tried when a route fails or has had its head start.
+    /// Returns the first answer from any route. The next route is tried when the current route fails or has not
+    /// answered within `head_start`.
     pub(super) async fn lookup(&self, name: &Name, kind: RecordType) -> Lookup {
         let first = self.preferred.load(Ordering::Relaxed);
         let mut untried = (first..self.routes.len()).chain(0..first);

@@ -34,9 +34,9 @@ fn srv(priority: u16, weight: u16, port: u16, target: &str) -> (&'static str, u1
 /// How a name server behaves.
 #[derive(Clone, Copy, PartialEq)]
 enum Manner {
-    /// It sets the truncation flag if an answer does not fit.
+    /// The server sets the truncation flag if an answer does not fit.
     Standard,
-    /// It returns only three records over UDP, without the truncation flag.
+    /// The server returns only three records over UDP, without the truncation flag.
     Trimming,
     /// It responds with this error code.
     Failing(u8),

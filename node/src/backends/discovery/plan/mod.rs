@@ -83,8 +83,8 @@ pub fn updates(inputs: &Inputs<'_>) -> Vec<SourceUpdate> {
     updates
 }
 
-/// Maps each backup SRV target to the offset that is added to its priority. A source's first backups get 0, so that
-/// they serve together with the declared backups that have the source's priority.
+/// Maps each backup SRV target to the offset that is added to its priority. A source's most preferred backups get
+/// offset 0. They therefore share a tier with any declared backups whose priority equals the source's.
 pub fn srv_ranks(cluster: &ClusterState, answers: &Answers) -> BTreeMap<BackendId, u16> {
     let mut ranks = BTreeMap::new();
     for ((group, source), answer) in answers {

@@ -166,7 +166,8 @@ impl<'t> Checker<'t> {
         self.last.as_ref().is_some_and(|last| last.rest.is_some())
     }
 
-    /// Returns the outcome of the last check if that check must still be awaited, and otherwise ends it.
+    /// Returns the last check's outcome if that check is unfinished and must delay the next check. Otherwise returns
+    /// `None`, after dropping the last check or, for MySQL, leaving it to finish in `background`.
     fn await_last(&mut self) -> Option<CheckOutcome> {
         let last = self.last.as_mut()?;
         let (age, in_login) = (last.started.elapsed(), last.progress.lock().in_login);

@@ -25,7 +25,7 @@ const MAX_REPLY_BYTES: usize = 16 * 1024;
 /// The maximum number of bytes that are read and discarded in order to close the connection cleanly.
 const MAX_DISCARDED_BYTES: u64 = 256 * 1024;
 
-/// The interval of the keepalive probes on a connection that may be awaited after its timeout.
+/// The interval of the keepalive probes on a connection that may stay open after the check has timed out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A connection with keepalive probes ends once the server's machine has been silent for the check's timeout plus this
@@ -37,9 +37,10 @@ const MAX_EXTRA_SILENCE: Duration = Duration::from_secs(2);
 pub(super) struct Progress {
     /// Whether the TCP handshake succeeded.
     pub(super) connected: bool,
-    /// Whether the server's replies show that a PROXY header, or its absence, did not disturb the exchange.
+    /// Whether the server's replies show that it understood the check. If so, a failure is not due to an unexpected or
+    /// missing PROXY header.
     pub(super) understood: bool,
-    /// Whether the backend passes if the rest of the exchange exceeds the timeout.
+    /// Whether the backend has answered enough to pass, even if the rest of the exchange times out.
     pub(super) passes_if_late: bool,
     /// The quoted beginning of an incomplete reply.
     pub(super) unparsed: Option<String>,
@@ -229,9 +230,8 @@ impl Connection {
             }
             self.discard_rest().await;
         };
-        // Stop waiting after the timeout, because a server has sent all its data by then. Databases are the exception:
-        // a database that has not closed yet is delaying a failed login. That login occupies a connection slot, so wait
-        // until the database closes the connection.
+        // Wait for the server to close, but only until the timeout. For a database, keep waiting after that: a database
+        // that has not closed yet is delaying a failed login, which occupies one of its connection slots.
         let is_open = tokio::time::timeout(target.timeout(), orderly).await.is_err();
         if is_open && matches!(target.health.check.kind, CheckType::Mysql | CheckType::Postgresql) {
             let _ = self.shutdown().await;

@@ -30,7 +30,8 @@ impl Dialogue {
 /// A request, which may be empty, and the conditions of all steps up to the next request.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
-    /// The position in `steps` of the step that begins the exchange, from 1. The check's own keys have position 0.
+    /// The 1-based position in `steps` of the step that begins the exchange. It is 0 for the exchange that the check
+    /// configures outside `steps`.
     pub(super) step: usize,
     pub(super) request: Vec<u8>,
     expected: Vec<Pattern>,

@@ -8,10 +8,12 @@ use crate::backends::health::failure::Failure;
 /// A command that the server treats as a write, but that changes nothing, whether or not the key exists.
 const EMPTY_WRITE: [&str; 4] = ["SETRANGE", "holdfast:check", "0", ""];
 
-/// The replies with which a server refuses a client before it examines its own state.
+/// The replies that refuse an unauthorised client. Redis sends them even while it is loading, so they reveal nothing
+/// about its health.
 const UNAUTHORISED: [&[u8]; 2] = [b"-NOAUTH", b"-NOPERM"];
 
-/// The beginnings of the errors that are shown after the password was sent. Other errors may repeat the password.
+/// The error prefixes that are safe to show after the password was sent. Other errors are hidden, because they may
+/// repeat the password.
 const KNOWN_ERRORS: [&str; 15] = [
     "-BUSY",
     "-CLUSTERDOWN",

@@ -36,7 +36,7 @@ use crate::cluster::Node;
 use crate::os::clock::mono_ms;
 use crate::traffic::forward::ForwarderCell;
 
-/// For this time, the failing check of an owner's new backend is repeated at [`STARTING_INTERVAL_MS`].
+/// For this long after an owner adds a backend, a failed check is repeated every [`STARTING_INTERVAL_MS`].
 const STARTING_TIME: Duration = Duration::from_secs(3);
 const STARTING_INTERVAL_MS: u32 = 200;
 
@@ -120,7 +120,8 @@ impl Runner {
         })
     }
 
-    /// Enables the node's check programs and passwords, and the reachability checks, which its packet forwarder sends.
+    /// Enables check programs and passwords with the settings of `node`. Also enables the reachability checks, which
+    /// are sent through `forwarder`.
     pub fn attach(&self, node: Arc<Node>, forwarder: ForwarderCell) {
         let passwords = node.spec.check_passwords.clone();
         self.set_settings(LocalSettings { programs: Programs::of_daemon(&node.spec), passwords });

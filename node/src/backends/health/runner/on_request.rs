@@ -33,7 +33,8 @@ impl Runner {
     /// no result within `TIME_LIMIT`.
     pub async fn try_check(&self, target: &Target) -> Option<Result<(), String>> {
         let mut checker = Checker::new(target, self.settings.get()?);
-        // A program uses the permits for unhealthy backends, so that it cannot crowd out the checks of healthy ones.
+        // Run a check program with a permit from the pool for unhealthy backends, so that it cannot delay the regular
+        // checks of healthy backends.
         let is_program = target.health.check.kind == CheckType::Program;
         let permits = if is_program { &self.unhealthy_program_permits } else { &self.permits };
         let (_permit, outcome) =

@@ -71,7 +71,8 @@ pub(super) struct BackendState {
 }
 
 impl BackendState {
-    /// The initial state for another backend that takes over running this backend's shared check.
+    /// When another backend takes over this backend's shared check, it starts from the state that this function
+    /// returns.
     pub(super) fn successor(&self) -> BackendState {
         BackendState { tracker: self.tracker.clone(), ..BackendState::default() }
     }
@@ -146,8 +147,8 @@ impl BackendState {
         before != (self.healthy(), self.uncheckable)
     }
 
-    /// Handles the promotion of another backend of the group. The promotion confirms this backend's failure, so a
-    /// single failed check makes this backend unhealthy.
+    /// Called when a standby in the group has become writable. That promotion is evidence that this backend has failed,
+    /// so a single failed check now makes this backend unhealthy.
     pub(super) fn on_promotion(&mut self) {
         self.is_replaced = true;
         if self.tracker.is_falling() {

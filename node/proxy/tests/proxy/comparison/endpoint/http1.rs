@@ -36,7 +36,7 @@ pub struct Http1 {
     output: Vec<u8>,
     /// The framing of the message that is being sent.
     framing: Body,
-    /// Whether the end of the connection follows `output`.
+    /// Whether to close the connection after `output` has been written.
     closes: bool,
     /// The exchanges whose method is HEAD.
     head_requests: Vec<usize>,
@@ -158,7 +158,8 @@ impl Http1 {
         }
     }
 
-    /// Parses one element. Returns whether it was there, or `None` if the input is malformed.
+    /// Parses the next element of a message. Returns false if more input is needed, or `None` if the input is
+    /// malformed.
     fn parse(&mut self, streams: &mut Vec<Stream>) -> Option<bool> {
         if self.input.is_empty() {
             return Some(false);

@@ -22,7 +22,7 @@ enum Role {
     Backend(server::Connection<Io, Bytes>),
 }
 
-/// The handles of the stream with the same index.
+/// The h2 handles of one stream. They are stored at the same index as their `Stream`.
 #[derive(Default)]
 struct Handles {
     response: Option<client::ResponseFuture>,

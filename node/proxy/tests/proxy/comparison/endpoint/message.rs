@@ -6,7 +6,8 @@ use std::sync::LazyLock;
 
 use crate::comparison::script::{Body, Fields};
 
-/// The bytes of every body repeat after this distance. It is a prime, so that a lost or repeated buffer shows.
+/// The pattern that fills every body repeats after this many bytes. The number is prime, so that a lost or repeated
+/// buffer shifts the pattern and is detected.
 const PERIOD: usize = 65_521;
 
 /// Returns the bytes that belong at an offset of a body.

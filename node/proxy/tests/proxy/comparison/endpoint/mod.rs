@@ -62,14 +62,14 @@ pub struct Connection {
     pub is_stalled: bool,
     /// `None` after the connection has ended.
     open: Option<Open>,
-    /// Keeps the socket of a vanished machine, because closing it would send a packet.
+    /// Keeps the socket open while this endpoint simulates a vanished machine, because closing it would send a packet.
     vanished: Option<Open>,
 }
 
 struct Open {
     io: Io,
     codec: Codec,
-    /// A second descriptor for options, because TLS owns the first.
+    /// A duplicate descriptor for setting socket options, because the TLS stream owns the original.
     socket: Socket,
 }
 

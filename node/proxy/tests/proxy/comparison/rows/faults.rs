@@ -20,12 +20,12 @@ const FAULTS: [(&str, Fault); 7] = [
     ("cancels with NO_ERROR", Cancel(Reason::NO_ERROR)),
 ];
 
-/// Ends when the backend has received the first half of a request's body.
+/// The steps of an upload, up to the point where the backend has received the first half of the body.
 fn upload(body: Body) -> Vec<Step> {
     vec![Request("POST", body, &[]), Data(Client, 5), Await(Backend, Bytes(5))]
 }
 
-/// Ends when the client has received the first half of a response's body.
+/// The steps of a download, up to the point where the client has received the first half of the body.
 fn download(body: Body) -> Vec<Step> {
     [GET, ARRIVAL, &[Respond(200, body, &[]), Data(Backend, 5), Await(Client, Bytes(5))]].concat()
 }

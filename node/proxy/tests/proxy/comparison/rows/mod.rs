@@ -16,7 +16,8 @@ const LARGE: usize = 4 << 20;
 const GET: &[Step] = &[Request("GET", Absent, &[])];
 const POST: &[Step] = &[Request("POST", Sized(10), &[]), Data(Client, 10), End(Client)];
 const ARRIVAL: &[Step] = &[Await(Backend, Whole)];
-/// The backend waits for the whole request, and the client for the whole response.
+/// The steps of a successful response: the backend reads the whole request and answers 200, and the client reads the
+/// whole response.
 const OK: &[Step] = &[
     Await(Backend, Whole),
     Respond(200, Sized(10), &[]),

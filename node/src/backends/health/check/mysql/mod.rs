@@ -115,8 +115,8 @@ async fn query(connection: &mut Connection, statement: &str) -> Result<(), Failu
     send(connection, 0, &[&[QUERY], statement.as_bytes()].concat()).await
 }
 
-/// Receives a result, and returns its last row, which is empty if there is none. An EOF packet follows the columns, and
-/// another one follows the rows.
+/// Receives a result set and returns its last row, or an empty vector if it has no rows. The server sends one EOF
+/// packet after the columns and a second after the rows.
 async fn receive_row(connection: &mut Connection) -> Result<Vec<u8>, Failure> {
     let (mut previous, mut has_columns) = (Vec::new(), false);
     for _ in 0..MAX_REPLY_PACKETS {

@@ -20,7 +20,7 @@ pub(super) async fn send(
     connection.send(&[&[low, middle, high, sequence], payload].concat()).await
 }
 
-/// Receives a packet, and returns the sequence number for the reply and the payload.
+/// Receives a packet. Returns the sequence number to use in the reply, and the packet's payload.
 pub(super) async fn receive(connection: &mut Connection) -> Result<(u8, Vec<u8>), Failure> {
     match connection.receive(packet_length).await?.as_slice() {
         [_, _, 0, sequence, payload @ ..] => Ok((sequence.wrapping_add(1), payload.to_vec())),
@@ -28,8 +28,8 @@ pub(super) async fn receive(connection: &mut Connection) -> Result<(u8, Vec<u8>)
     }
 }
 
-/// The length of the first packet. If the bytes cannot begin a packet that a check expects, returns their total length,
-/// so that the caller does not wait for more.
+/// The length of the first packet. No check expects a packet of 64 KiB or more, so if the header announces that much,
+/// this returns `bytes.len()` and the caller does not wait for more data.
 fn packet_length(bytes: &[u8]) -> Option<usize> {
     match *bytes.first_chunk::<HEADER_LEN>()? {
         [low, middle, 0, _] => Some(HEADER_LEN + usize::from(u16::from_le_bytes([low, middle]))),

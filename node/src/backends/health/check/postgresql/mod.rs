@@ -34,7 +34,7 @@ const FAULT_CLASSES: [&str; 4] = ["53", "57", "58", "XX"];
 /// The class of the codes for a refused login.
 const DENIED_CLASS: &str = "28";
 
-/// The beginning of the reason for a client that no rule in `pg_hba.conf` admits.
+/// The prefix of the failure message when no rule in `pg_hba.conf` admits the client.
 const NOT_ADMITTED: &str = "PostgreSQL error 28000";
 
 /// The code for a message that the server cannot parse.

@@ -1,4 +1,4 @@
-//! Tests the MySQL check against the replies that MariaDB does not send.
+//! Tests the MySQL check with scripted replies, which cover cases that a real MariaDB server does not produce.
 
 use super::*;
 use crate::backends::health::check::drive;
