@@ -24,12 +24,13 @@ pub trait Transport: Send + Sync {
     fn send_periodic(&self, to: DirectorId, message: Bytes) {
         self.send(to, TrafficClass::Control, message);
     }
-    /// Like [`Transport::send_periodic`], but the message also waits on an idle connection.
+    /// Like [`Transport::send_periodic`], but delays the message until the next heartbeat even if the connection is
+    /// idle.
     fn send_with_next_heartbeat(&self, to: DirectorId, message: Bytes) {
         self.send_periodic(to, message);
     }
-    /// Sends messages of the class `Control` at once, in the same packets as this director's heartbeat if that is nearly
-    /// due.
+    /// Sends messages of the class `Control` at once. If this director's heartbeat is nearly due, it is sent early in
+    /// the same packets.
     fn send_with_heartbeat(&self, messages: Vec<(DirectorId, Bytes)>) {
         messages
             .into_iter()
@@ -63,7 +64,7 @@ pub trait Transport: Send + Sync {
     ) -> BoxFuture<'static, Result<(), String>>;
     /// Sets the members. All other directors are disconnected.
     fn set_members(&self, members: &[PeerInfo]);
-    /// Dials a member at another address than the recorded one, until an attempt fails.
+    /// Uses the given address instead of the recorded address to connect to a member, until a connection attempt fails.
     fn suggest_address(&self, _director: DirectorId, _address: std::net::SocketAddr) {}
     /// Sets the next director ID to be allocated. A peer that has a lower ID but is not a member must have been
     /// removed, so the transport notifies that peer of its removal. The value 0 disables the notification.
@@ -100,7 +101,8 @@ pub trait Receiver: Send + Sync {
     fn try_message(&self, _from: DirectorId, _message: &Bytes) -> bool {
         false
     }
-    /// Receives [`crate::liveness::Liveness::is_steady`] with every heartbeat, on the thread that sends heartbeats.
+    /// Called at every heartbeat with the value of [`crate::liveness::Liveness::is_steady`], on the thread that sends
+    /// heartbeats.
     fn steady(&self, steady: bool);
     /// Handles a request. The future yields the reply.
     fn request(&self, from: DirectorId, body: Bytes) -> BoxFuture<'static, Bytes>;

@@ -37,7 +37,8 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser on the lab's first client. It accepts only the key of the lab's certificate.
+    /// Starts a browser on the lab's first client. The browser ignores certificate errors only for the lab's
+    /// certificate, which it recognises by the public key.
     pub fn start(lab: &Lab) -> Result<Browser> {
         let key = KeyPair::from_pem(&std::fs::read_to_string(&lab.certificate().key)?)?;
         let pin = BASE64_STANDARD.encode(Sha256::digest(key.subject_public_key_info()));

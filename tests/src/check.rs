@@ -43,8 +43,8 @@ pub fn wait_for_text<T: Display>(
     eventually("the text appears", deadline, || ensure_contains(read()?, parts))
 }
 
-/// Fails unless `text` contains all `parts`. Any run of white space counts as one space, and a number does not match a
-/// part of a longer number.
+/// Fails unless `text` contains all `parts`. Any run of white space counts as one space. Numbers must match in full, so
+/// `12` is not found in `123`.
 pub fn ensure_contains(text: impl Display, parts: &[&str]) -> Result<()> {
     let joined = Vec::from_iter(text.to_string().split_whitespace()).join(" ");
     let is_digit = |c: char| c.is_ascii_digit();

@@ -17,7 +17,7 @@ pub struct Console {
 }
 
 impl Console {
-    /// Opens the lab's link in a browser in the router's namespace.
+    /// Opens the console's login link in a browser that runs in the router's namespace.
     pub fn open(lab: &Lab) -> Result<Console> {
         let mut chromium = command_in(lab.router(), "chromium");
         chromium.arg("--window-size=1280,900");

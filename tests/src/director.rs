@@ -15,7 +15,7 @@ use holdfast_schema::admin::{
 
 use crate::prelude::*;
 
-/// A director of a lab. It dereferences to its description.
+/// A director of a lab. This type dereferences to `DirectorDescription`.
 #[derive(Debug, Clone)]
 pub struct Director {
     description: DirectorDescription,
@@ -47,7 +47,7 @@ impl Director {
         Ok(std::fs::read_to_string(self.file("holdfastd.log"))?)
     }
 
-    /// Builds a command that runs `holdfast` with the [`words`] of a line, and with human-readable output.
+    /// Builds a `holdfast` command with human-readable output. [`words`] splits `line` into the arguments.
     pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new(binary("holdfast"));
         command.args(["--socket", &self.admin_socket]).args(words(line));
@@ -126,7 +126,8 @@ impl Director {
         eventually("the cluster settles", deadline, || Readiness::Settled.check(&self.cluster()?))
     }
 
-    /// Waits until the director reports that the cluster has settled, apart from planned changes.
+    /// Waits until the director reports that the cluster has settled, except that a planned change may still be in
+    /// progress.
     pub fn wait_until_serving(&self) -> Result<()> {
         eventually("the cluster serves", 2 * TIMEOUT, || Readiness::Serving.check(&self.cluster()?))
     }

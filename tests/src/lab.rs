@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::prelude::*;
 
-/// Parts of the warnings that daemons print at every start.
+/// Substrings that identify the warnings that daemons print at every start.
 const ROUTINE_WARNINGS: [&str; 3] =
     ["cannot connect to peer", "refused a connection", "locked-memory"];
 
@@ -151,8 +151,9 @@ impl Lab {
         Ok(net::udp(&self.clients[index].netns, self.front(9), TIMEOUT)?.local_addr()?.ip())
     }
 
-    /// A name, a spare VIP and an address of the first backend for each combination of address families. In the first
-    /// two entries, the VIP and the backend have the same family.
+    /// Returns one entry for each combination of the VIP's and the backend's address family. An entry has a name, a
+    /// spare VIP and the first backend's address. In the first two entries, the VIP and the backend have the same
+    /// family.
     pub fn families(&self, port: u16) -> [(&'static str, SocketAddr, SocketAddr); 4] {
         let (four, six) = (self.backends[0].addr, self.backends[0].addr6);
         let all = [

@@ -17,7 +17,7 @@ pub fn connect(netns: &str, to: SocketAddr, timeout: Duration) -> Result<TcpStre
     Ok(stream)
 }
 
-/// Like [`connect`], and waits for the echo of one byte.
+/// Like [`connect`], but also sends one byte and waits for its echo.
 pub fn connect_echo(netns: &str, to: SocketAddr, timeout: Duration) -> Result<TcpStream> {
     let stream = connect(netns, to, timeout)?;
     echo(&stream, b'?').map(|()| stream)
@@ -87,7 +87,7 @@ pub fn kernel_counter(netns: &str, name: &str) -> Result<u64> {
     text.split_whitespace().find_map(|word| word.parse().ok()).context("nstat has no count")
 }
 
-/// The option of `ip` for the family of an address.
+/// Returns the option `-4` or `-6` of the `ip` command, to match the address.
 pub fn family(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "-4" } else { "-6" }
 }

@@ -1,5 +1,6 @@
 //! Decides whether a pause of the machine overlapped a test's failure. If so, the test's name is appended to the file
-//! in `HOLDFAST_PAUSED`, and `run.sh` repeats the test. The file can also name tests that have passed.
+//! in `HOLDFAST_PAUSED`, and `run.sh` repeats the test. The check runs at the end of every test, so the file can also
+//! name tests that have passed.
 //!
 //! A *step* lasts from the start of a command or wait until the start of the next command or wait. Only a pause during
 //! a test's last step counts, because that is the step in which the test failed.
@@ -57,7 +58,7 @@ impl Drop for Step {
     }
 }
 
-/// Begins a step, unless the caller is part of a wait.
+/// Begins a step. A command or wait that is nested in another wait belongs to the outer wait's step instead.
 pub(crate) fn step() -> Step {
     TEST.with_borrow_mut(|test| {
         if test.depth == 0 && !std::thread::panicking() {

@@ -60,7 +60,8 @@ impl Reads {
         self.begin_with(replica, waiters, is_catch_up, now)
     }
 
-    /// Begins a round for one waiter. On a follower, it completes once the leader's commit index has been applied.
+    /// Begins a round for one waiter, and returns the round's ID. On a follower, the round completes once the follower
+    /// has applied its log up to the leader's commit index.
     pub fn begin_for(
         &mut self,
         replica: u64,

@@ -69,8 +69,9 @@ impl<M: Machine> Driver<M> {
         let group = self.groups.remove(at);
         let replica_key = ReplicaKey { generation, ..group.replica_key };
         let (db, state) = (group.db.clone(), group.state.clone());
-        // Use at least the generation number as the term. Versions of backend health are ordered by term, so the new
-        // term must also exceed the terms of a rival generation.
+        // Use at least the generation number as the term. If both directors of a pair take over, each creates a
+        // generation. The higher generation must then have the higher term, because versions of backend health are
+        // ordered by term.
         let term = (group.raw.raft.term + 1).max(generation.into());
         let mut machine = group.into_machine();
         tracing::warn!(
@@ -127,7 +128,7 @@ impl<M: Machine> Group<M> {
         Ok(entries.into_iter().filter(normal).map(|e| e.data.to_vec()).collect())
     }
 
-    /// Applies the committed entries of a replica that will not run.
+    /// Applies the committed entries to the state machine, without starting the replica.
     pub fn replay(mut self) -> Result<(), String> {
         let committed = self.raw.raft.raft_log.committed;
         let entries = self.unapplied_entries(committed)?;

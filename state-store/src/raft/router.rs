@@ -6,8 +6,9 @@ use super::driver::{Input, Routes};
 use super::shell::Handle;
 use crate::codec::subscription::Subscriptions;
 
-/// The index of the driver that runs a group. Each driver has consecutive groups, because those have different leaders.
-/// The last driver receives, and rejects, the inputs for unknown groups.
+/// The index of the driver that runs a group. Each driver runs a range of consecutive groups. Consecutive groups have
+/// different leaders, so the groups that this director leads are spread over its drivers. The last driver receives, and
+/// rejects, the inputs for unknown groups.
 pub fn driver_of(group: u16, groups: usize, drivers: usize) -> usize {
     (usize::from(group) * drivers / groups.max(1)).min(drivers - 1)
 }

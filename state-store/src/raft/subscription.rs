@@ -30,8 +30,8 @@ const SEARCH_TICKS: usize = 6;
 /// heartbeats.
 const RETIRED_PER_TICK: usize = 4;
 
-/// Limits the listings that are installed between two ticks, by the total number of sessions in their shards. A
-/// *listing* is the full list of a subscriber's sessions in one shard. The sink scans its whole table for each listing,
+/// Limits how many listings are installed between two ticks. A *listing* is the full list of a subscriber's sessions in
+/// one shard, and all sessions of that shard count towards this limit. The sink scans its whole table for each listing,
 /// which delays heartbeats in a cluster with many sessions.
 pub(super) const LISTED_PER_TICK: u64 = 16_384;
 
@@ -43,8 +43,8 @@ pub(super) struct Subscription {
     position: Position,
     /// The sessions from the listing's pages so far, and the leader's applied index when it sent the first page.
     listing: (Vec<SessionRecord>, u64),
-    /// The latest log index at which this director was known to be outside the group. A snapshot up to this index is a
-    /// delayed message for the discarded replica.
+    /// The latest log index at which this director was known to be outside the group. A snapshot at or below this index
+    /// is ignored, because it was meant for the replica that has since been discarded.
     outside_at: u64,
 }
 
@@ -233,7 +233,8 @@ impl<M: Machine> Driver<M> {
     }
 
     /// Sends a batch on the connection that carries Raft's acknowledgements, so that a replica's poll cannot overtake
-    /// them. An [idle](Subscriptions::is_idle) batch shares the packets of the heartbeats instead.
+    /// that replica's acknowledgements. An [idle](Subscriptions::is_idle) batch uses the heartbeats' connection
+    /// instead, where it can share a packet with a heartbeat.
     fn send_subscriptions(&self, to: DirectorId, batch: &Subscriptions, is_periodic: bool) {
         let class = if batch.is_idle() { TrafficClass::Control } else { TrafficClass::Log };
         // Dropping a batch under congestion is safe, because the next poll requests the same changes again.
@@ -279,16 +280,17 @@ impl<M: Machine> Driver<M> {
         Ok(())
     }
 
-    /// Discards the log and the sessions of a removed replica. Returns false if that has to wait. Also returns false if
-    /// the replica has acknowledged an entry since its poll, because the group may then have added the replica again.
+    /// Discards the log and the sessions of a removed replica. Returns false if the disk is stalled or this tick's
+    /// limit has been reached. Also returns false if the replica has acknowledged an entry since its poll, because the
+    /// group may then have added the replica again.
     fn retire(&mut self, at: usize, reply: &Reply, now: Duration) -> Result<bool, String> {
         let (_, stalled_checks) = self.disk_checks;
         if self.retired >= RETIRED_PER_TICK || stalled_checks > 0 {
             return Ok(false);
         }
         self.retired += 1;
-        // Finish the old log's writes, so that their reports cannot reach the new log. Wait twice, because handling a
-        // report can start another write.
+        // Wait for the old log's writes, so that their completion reports are not applied to the new log. Wait twice,
+        // because handling a report can start another write.
         self.disk.wait_idle()?;
         self.handle_reports(now)?;
         self.disk.wait_idle()?;

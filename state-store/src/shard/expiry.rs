@@ -14,9 +14,10 @@
 //! A death is detected after a delay. An open session therefore expires only when enough time has passed for its
 //! owner's last report to arrive, or for the owner's death to be detected.
 //!
-//! The table keeps the earliest deadline of each chunk, so a walk reads only the changed sessions and the chunks that
-//! are due. Deadlines depend on the directors' status. After an election or a change of status, one walk therefore
-//! reads all sessions.
+//! The leader finds idle sessions in a periodic scan of the table, called a *walk*. The table stores the earliest
+//! deadline of each chunk of sessions, so a walk reads only the changed sessions and the chunks whose deadline has
+//! passed. Deadlines depend on the directors' status. After an election or a change of status, one walk therefore reads
+//! all sessions.
 
 use std::collections::BTreeMap;
 
@@ -34,8 +35,8 @@ pub const MAX_CLOCK_STEP_MS: u32 = 2_000;
 /// If a shard with sessions has had no log entry for this long, the leader proposes an entry to advance the clock.
 const CLOCK_PERIOD_MS: u64 = 1_000;
 
-/// A step of the walk ends when it has found this many idle sessions, which limits the size of its log entry. This is
-/// also the minimum for a step's budget of sessions to read.
+/// A step of the walk ends when it has found this many idle sessions, which limits the size of its log entry. A step
+/// may also read at least this many sessions, however small the shard is.
 const STEP_SESSIONS: usize = 4_096;
 
 /// The number of steps in which all sessions of a large shard can be read. A leader takes ten steps a second.
@@ -75,7 +76,8 @@ pub struct Expiry {
     walked_owners: Option<Vec<(OwnerStatus, u64)>>,
     /// Whether this walk ignores the table's deadlines, because they may be out of date.
     reads_all: bool,
-    /// The last time on the shard's clock at which only unreachable directors could have been serving.
+    /// The last time, on the shard's clock, at which every serving director was declared down. An established session
+    /// counts as idle from this time at the earliest.
     unobserved_ms: u64,
     /// The next chunk of the table.
     cursor: usize,

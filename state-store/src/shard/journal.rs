@@ -14,7 +14,8 @@ use super::{Shard, to_record};
 use crate::codec::disk::StoredSession;
 use crate::codec::subscription::{Content, Event, Position, Watchers};
 
-/// The maximum number of events in a journal. A subscriber that lags further lists its sessions again.
+/// The maximum number of events in a journal. A subscriber that falls further behind must fetch the full list of its
+/// sessions again.
 const MAX_EVENTS: usize = 32_768;
 
 /// The time for which an event is kept, on the shard's clock. It covers several elections.
@@ -72,7 +73,8 @@ impl Journal {
         let mut old = before.as_ref().map_or(0, audience);
         let Some(after) = after else {
             return match change {
-                // The refusal goes to all subscribers, because the log does not name the proposer. Refusals are rare.
+                // Send the refusal to all subscribers, because the log does not record which director proposed the
+                // session. This costs little, because refusals are rare.
                 SessionChange::Create(r) => push(u64::MAX, Event::Refused(r.key, r.incarnation)),
                 SessionChange::Expire { key, incarnation, .. } => {
                     push(old, Event::Expired(key, incarnation));

@@ -57,7 +57,7 @@ pub(super) struct Packed {
     watchers: Watchers,
 }
 
-// docs/concepts/sizing.md states this size.
+// If this size changes, update docs/concepts/sizing.md.
 const _: () = assert!(size_of::<Option<Packed>>() <= 152);
 
 impl Packed {

@@ -17,7 +17,8 @@ const MEMTABLE_BYTES: usize = 8 << 20;
 /// The maximum number of memtables. More than two exist only while flushes lag behind the writes.
 const MAX_MEMTABLES: i32 = 12;
 
-/// The size of the block cache. A block is rarely read twice, and the default of 32 MiB would take hours to fill.
+/// The size of the block cache. It is small because a block is rarely read twice. With the default of 32 MiB, the
+/// daemon's memory would grow for hours without benefit.
 const CACHE_BYTES: usize = 1 << 20;
 
 /// An open database.

@@ -352,8 +352,9 @@ impl Machine for ShardMachine {
 
     fn sync_sink(&mut self) -> bool {
         self.sink();
-        // Do not report a placed shard as empty before its content has arrived, because the sink would free the
-        // sessions that it has restored from the previous process. A listing or a snapshot syncs the sink later.
+        // If shards are placed, a blank shard may still be waiting for its content. Do not send it to the sink, which
+        // would then free the sessions restored from the previous process. The sink is synced later, when a listing or
+        // a snapshot arrives.
         let is_blank = self.shard.is_empty() && self.shard.clock_ms() == 0;
         if !is_blank || !self.context.published.view().is_some_and(|v| v.cluster.is_placed()) {
             self.load_sink();

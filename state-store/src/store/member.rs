@@ -88,9 +88,10 @@ pub struct Member {
     /// The number of connections that the other director of a pair has opened since the two control logs were last
     /// compared. While this is above 0, that director's Raft messages are dropped.
     pub unverified: tokio::sync::watch::Sender<u64>,
-    /// A peer's member list, if it was newer than the local one.
+    /// The member list that a peer reported, if that list includes a director that joined after this director's state
+    /// was last updated.
     pub reported_members: tokio::sync::watch::Sender<Vec<PeerInfo>>,
-    /// The generation of the local control replica when this start was recorded.
+    /// The control group's generation at the time when the group recorded this director's current start.
     announced_in: AtomicU32,
     restart_reason: OnceLock<&'static str>,
     identity: Mutex<Identity>,
@@ -446,7 +447,7 @@ impl Member {
         self.deps.published.notify();
     }
 
-    /// Whether this start was recorded in a generation of the control group before the given one.
+    /// Whether the control group recorded this director's current start in a generation older than `generation`.
     pub fn was_announced_before(&self, generation: u32) -> bool {
         self.is_announced() && self.announced_in.load(Ordering::Relaxed) < generation
     }
@@ -462,9 +463,9 @@ impl Member {
         self.deps.published.notify();
     }
 
-    /// Requests a restart after the disk has returned to an older state. The next start uses a boot count above
-    /// `recorded`, and discards the replicas, which may have forgotten their votes. The directors of a pair have
-    /// already compared their control logs at this point.
+    /// Requests a restart because the disk has been reverted to an older state. The next start uses a boot count above
+    /// `recorded`. It also discards the replicas, because they may have forgotten their votes. In a pair, this is
+    /// called only after the two directors have compared their control logs.
     pub fn restart_after_revert(&self, recorded: u64) {
         const REASON: &str = "the data directory has returned to an older state; restarting to fetch the current one";
         {

@@ -63,9 +63,9 @@ impl Backend for Offline {
 }
 
 impl Store {
-    /// Reads the last committed state from the database of a store that is not running. The database reserves space for
-    /// its log, so it still commits changes on a full disk. It can therefore be newer than a copy of the state in
-    /// another file.
+    /// Reads the last committed state from the database of a store that is not running. This state can be newer than a
+    /// copy that was saved in a separate file. The reason is that the database reserves space for its log, and so keeps
+    /// committing changes after the disk has filled up.
     pub fn offline_cluster(&self) -> Result<Option<Arc<ClusterState>>, StoreError> {
         let Some(offline) = &self.shared.offline else { return Ok(None) };
         let db = Database::open_read_only(&self.shared.config.data_dir.join(damage::CONTROL))?;

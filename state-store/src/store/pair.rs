@@ -20,7 +20,7 @@ use crate::error::StoreError;
 use crate::history::superseded::{self, Superseded};
 use crate::raft::{Input, Rebuild};
 
-/// How long a director tries to reach the other director at its start or before a take-over.
+/// How long a director tries to reach the other director, both at startup and before a take-over.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// How long to wait for the leader's heartbeat after the first contact with the other director.
@@ -83,8 +83,8 @@ impl Store {
         }
         self.recreate_control_group(&member, taking_over(member.me)).await?;
         if view.cluster.format >= Format::TENTH {
-            // Recording this director's start clears the set of stopped directors, so wait for that before recording
-            // the other director as stopped.
+            // Wait until this director's start has been recorded, because recording it clears the set of stopped
+            // directors. Only then record the other director as stopped.
             if !member.wait_until(START_TIMEOUT, || member.is_announced()).await {
                 return Err(control_error(
                     "this director's start is not recorded yet; repeat the take-over",
@@ -149,8 +149,8 @@ impl Store {
         if self.responds(member, other).await {
             let mut unverified = member.unverified.subscribe();
             // Wait until the control logs have been compared. If this director is the voter and its disk was reverted,
-            // the other director must take over before this director continues. That take-over happens only after the
-            // other director has timed out waiting for a leader.
+            // the other director must take over before this director continues. The wait can be long, because the other
+            // director first has to time out waiting for a leader.
             let _ =
                 tokio::time::timeout(HAND_OVER_TIMEOUT, unverified.wait_for(|count| *count == 0))
                     .await
@@ -193,7 +193,8 @@ impl Member {
         }
     }
 
-    /// Handles the first state of a generation that another director began.
+    /// Handles a take-over by the other director. `old` is the last view before the take-over, and `new` is the first
+    /// view of the new generation.
     pub(super) fn follow_take_over(&self, old: &View, new: &View) {
         self.change_superseded(|all| {
             all.extend(superseded::superseded(&old.history, &new.history));

@@ -1,4 +1,5 @@
-//! Records this director's failure domain, and runs the placement's planner while it leads the control group.
+//! Records this director's failure domain. While this director leads the control group, also runs the planner that
+//! places shards on directors.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant};

@@ -107,8 +107,8 @@ impl Published {
         let cluster = view.cluster.clone();
         let older = |current_view: &Arc<View>| {
             let current_cluster = &current_view.cluster;
-            // Compare the generations first, because a generation that a take-over has ended may have higher versions
-            // than its successor.
+            // Compare the generations first, because the epoch and the revision can decrease when a take-over starts a
+            // new generation.
             if cluster.control.generation != current_cluster.control.generation {
                 return cluster.control.generation < current_cluster.control.generation;
             }

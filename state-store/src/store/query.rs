@@ -24,7 +24,8 @@ pub(super) type AnswerSink = Box<dyn Fn(DirectorId, Vec<(u64, Answer)>) + Send +
 /// For this long after a membership change, a "no such session" answer is not authoritative.
 const SETTLING_TIME: Duration = Duration::from_secs(10);
 
-/// Sends a batch unless the link is congested, because a full queue would drop Raft's messages.
+/// Sends a batch, or drops it if the link is congested. Batches share their queue with Raft's messages, which would be
+/// dropped if the queue filled up.
 fn send_batch(member: &Member, to: DirectorId, batch: &impl Framed) {
     if !member.transport.is_congested(to, TrafficClass::Control) {
         member.transport.send(to, TrafficClass::Control, codec::encode(batch).into());
@@ -140,7 +141,7 @@ impl Store {
         if !replies.is_empty() {
             self.reply(member, from, replies);
         }
-        // The driver's queue and the timeout of its rounds limit the number of these tasks.
+        // These tasks cannot pile up, because the driver's input queue is bounded and each confirmation has a timeout.
         for (shard, lookups) in unconfirmed {
             let (store, member) = (self.clone(), member.clone());
             tokio::spawn(async move {

@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two comparisons of a pair's logs.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The other director, if its log must be compared after each new connection.
+/// Returns the other director of a pair, if the two must compare their control logs after each new connection.
 pub(super) fn compared_partner(cluster: &ClusterState, me: DirectorId) -> Option<DirectorId> {
     partner(cluster, me)
         .filter(|_| cluster.is_bare_pair() && cluster.format >= Format::TENTH)
@@ -103,8 +103,9 @@ pub(super) async fn audit(
 }
 
 impl Store {
-    /// Returns whether a peer's control log diverges from the local log, and requests a restart if a majority's logs
-    /// do. Also connects to members whose join this director has missed, because they may include the control leader.
+    /// Returns whether a peer's control log diverges from the local log. If the logs of a majority diverge from the
+    /// local log, requests a restart. Also connects to members whose join this director has missed, because they may
+    /// include the control leader.
     async fn audit_with(&self, member: &Member, peer: DirectorId) -> Option<bool> {
         let fetch = async |peer| match self.request(member, peer, &Request::Log, TIMEOUT).await {
             Ok(Response::Log { log, members, .. }) => Some((log, members)),
@@ -133,8 +134,8 @@ impl Store {
         Some(true)
     }
 
-    /// Compares the control logs of a pair, and takes over if the other director has lost committed entries. That
-    /// director then follows the take-over like any returning director.
+    /// Compares the control logs of a pair, and takes over if the other director has lost committed entries. The other
+    /// director then joins the new generation, as it would after any take-over.
     async fn compare_logs(&self, member: &Member) -> Option<Continuity> {
         let (me, view) = (member.me, self.shared.published.view()?);
         let Some(other) = compared_partner(&view.cluster, me) else {

@@ -62,7 +62,8 @@ impl Store {
         }
     }
 
-    /// Dials a member at this address until an attempt fails. The member must still present its pinned key.
+    /// Uses `address` instead of the recorded address to connect to a member, until a connection attempt fails. The
+    /// member must still present its pinned key.
     pub fn suggest_address(&self, director: DirectorId, address: std::net::SocketAddr) {
         if let Some(member) = self.shared.member() {
             member.transport.suggest_address(director, address);

@@ -162,9 +162,9 @@ fn has_lost_majority(
     form: &ReplicaConfig,
     reports: &[(DirectorId, &ReplicaConfig)],
 ) -> bool {
-    // With a tie-breaker, count a voter that is down as lost. The tie-breaker stores no sessions, so the shard has only
-    // one voter, but the tie-breaker confirms that this voter is down. The voter proposes its sessions again when it
-    // returns.
+    // With a tie-breaker, count a voter that is down as lost. In such a cluster each shard has only one voter, because
+    // the tie-breaker stores no sessions. Replacing that voter is safe, because the tie-breaker confirms that it is
+    // down. The voter proposes its sessions again when it returns.
     let may_vote = |down: bool| !down || cluster.extensions.tie_breaker.is_none();
     let member = |r: u64| cluster.members.values().find(|m| m.replica.0 == r && may_vote(m.down));
     let lost = |half: &[u64]| {

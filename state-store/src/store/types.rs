@@ -44,8 +44,8 @@ pub struct StoreConfig {
     pub failure_marker: Option<PathBuf>,
 }
 
-/// One driver for every four cores, up to four. Each driver batches only its own messages and writes, so further
-/// drivers cost CPU time.
+/// Returns one driver for every four cores, and at most four drivers. More drivers would cost CPU time, because
+/// messages and writes are batched only within one driver.
 fn default_session_drivers() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 4).clamp(1, 4))
 }

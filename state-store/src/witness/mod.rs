@@ -1,4 +1,4 @@
-//! Implements witnesses. A young session survives the failure of its owner.
+//! Implements witnesses, which keep copies of young sessions so that those sessions survive the failure of their owner.
 //!
 //! The types in this module perform no I/O. They take records, times and messages, and return answers and messages.
 //!

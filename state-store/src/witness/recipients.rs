@@ -18,7 +18,8 @@ pub struct Recipients {
     /// Other directors that may have the session. These are the witnesses from before a membership change and, for a
     /// packet from a backend, the owner of the LIP.
     pub others: Vec<DirectorId>,
-    /// The shard's replicas, or an empty list if every director has the shard. They are not additional recipients.
+    /// The shard's replicas, or an empty list if every director has the shard. This list only identifies which
+    /// recipients are replicas; it does not add any recipients.
     pub replicas: Vec<DirectorId>,
     /// Whether the cluster has been unchanged for ten seconds. Only then can a denial be authoritative.
     pub settled: bool,

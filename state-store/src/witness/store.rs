@@ -289,8 +289,9 @@ impl WitnessStore {
     }
 }
 
-/// Whether the witness can do without `record`, because `local_session` in the session table will answer queries for at
-/// least as long. An open session in that table is either replicated or will be proposed by this director.
+/// Whether the witness need not store `record`. That is the case if the session table has the same session,
+/// `local_session`, and will keep it at least as long as the witness would. The session is not at risk, because an open
+/// session in the table is either replicated or will be proposed by this director.
 fn makes_redundant(local_session: &SessionRecord, record: &SessionRecord) -> bool {
     let (flags, idle_ms) = (local_session.flags, local_session.idle_ms());
     local_session.incarnation == record.incarnation
@@ -301,8 +302,8 @@ fn makes_redundant(local_session: &SessionRecord, record: &SessionRecord) -> boo
 }
 
 /// Whether `record` is a handshake with the same key as a different, established connection, `local_session`. If so,
-/// the director that registered `record` must be sent `local_session`: the handshake's SYN may be forged, and a
-/// director outside the shard may not know of the established connection.
+/// the director that registered `record` must be sent `local_session`. That director may be outside the shard, and may
+/// have accepted a forged SYN because it does not know of the established connection.
 fn is_hidden_by(local_session: &SessionRecord, record: &SessionRecord) -> bool {
     local_session.flags.established()
         && !local_session.flags.closing()

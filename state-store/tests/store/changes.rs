@@ -44,8 +44,8 @@ async fn lost_and_regained_peers_and_quorum_are_reported() {
 async fn sessions_cause_no_notification() {
     let lab = Lab::new(1).await;
     let mut changes = lab.nodes[0].store.changes();
-    // One round without a notification suffices, because late notifications from the startup may arrive during the
-    // first rounds.
+    // Late notifications from the startup may arrive during the first rounds. The test therefore passes as soon as one
+    // round causes no notification.
     for round in 0..10 {
         changes.mark_unchanged();
         lab.create_all(0, round * 10..round * 10 + 10, usize::from(round) * 10 + 10).await;

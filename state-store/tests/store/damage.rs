@@ -1,8 +1,8 @@
 //! Tests that a director with a damaged data directory either recovers by itself or tells the operator what to do.
 //!
 //! The control log is the log of the Raft group that stores membership and configuration. A director whose control log
-//! is damaged gives up its vote and rejoins that group as a new replica. Its seat is a number that is 0 for its first
-//! replica and differs for later replicas.
+//! is damaged gives up its vote and rejoins that group as a new replica. A number called the seat distinguishes a
+//! director's successive replicas; the first replica has seat 0.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;

@@ -22,7 +22,8 @@ pub fn command(edit: Edit) -> ControlCommand {
 async fn concurrent_edits_keep_the_configuration_valid() {
     let lab = Lab::with(3, |_| {}).await;
     lab.control(command(Edit::PutGroup(Box::new(GroupSpec::new("web"))))).await;
-    // Each address is requested by all three directors, under different names.
+    // All three directors add a backend with the same address, each under a different name. Only one of the three edits
+    // may succeed for each address.
     let mut requests = tokio::task::JoinSet::new();
     for (node, port) in lab.nodes.iter().flat_map(|node| (1..=5).map(move |port| (node, port))) {
         let (store, name) = (node.store.clone(), format!("{}-{port}", node.config.name));

@@ -16,7 +16,7 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 #[derive(PartialEq, Debug)]
 pub enum Verdict {
     Found(Box<SessionRecord>),
-    /// The witnesses and the leader deny the session with authority.
+    /// The witnesses and the leader answer authoritatively that the session does not exist.
     Denied,
     NotFound,
     Unknown,

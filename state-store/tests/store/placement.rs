@@ -13,8 +13,8 @@ async fn set_copies(lab: &Lab, expected: u64, session_copies: SessionCopies) {
     lab.control(ControlCommand::Configure { expected, spec, force: None }).await;
 }
 
-/// Waits until each director has exactly the sessions of its shards. The last director created all sessions, and so
-/// must have them all.
+/// Waits until each director has exactly the sessions of its shards. The exception is the last director, which must
+/// have all sessions because it created them.
 async fn until_stored(lab: &Lab, copies: usize, is_creator_drained: bool) {
     let creator = lab.nodes.last().unwrap().id();
     lab.until("the sessions follow the placement", || {

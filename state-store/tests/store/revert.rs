@@ -36,9 +36,9 @@ async fn isolate(lab: &Lab, node: &Node) {
     lab.until("silence", || node.store.peers().iter().all(|peer| !peer.up)).await;
 }
 
-/// Copies a director's data directory, changes the configuration, and restores the copy. The reverted director then
-/// makes `apart` changes while it is isolated. In a pair, `votes[0]` is whether this director is the voter when the
-/// copy is made, and `votes[1]` whether it is the voter when the copy is restored.
+/// Copies a director's data directory, changes the configuration, and restores the copy. `apart` is the number of
+/// changes that the reverted director then makes while it is isolated. In a pair, `votes[0]` is whether this director
+/// is the voter when the copy is made, and `votes[1]` whether it is the voter when the copy is restored.
 async fn revert(directors: u16, votes: [bool; 2], apart: u8) -> Lab {
     let mut lab = Lab::new(directors).await;
     let (copy, at) = snapshot(&mut lab, votes[0]).await;

@@ -13,7 +13,7 @@ pub const ROUND_TRIP: Duration = Duration::from_millis(200);
 
 /// The resolution of the delay.
 const TICK: Duration = Duration::from_millis(2);
-/// The number of frames that each direction holds.
+/// The maximum number of frames that are queued in each direction.
 const MAX_FRAMES: usize = 4_096;
 
 /// A client's slow link. Dropping this value removes the link.

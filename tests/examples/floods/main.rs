@@ -6,7 +6,7 @@
 //! ```
 //!
 //! By default, one thread sends as fast as it can. The floods alternate between `syn-cookies = "auto"` and `"always"`.
-//! Each has a new listener, so that `auto` must detect it first.
+//! Each flood targets a new listener, so that `auto` must detect every flood from scratch.
 
 mod distant;
 
@@ -19,13 +19,13 @@ use distant::{DistantClient, ROUND_TRIP};
 use holdfast_tests::prelude::*;
 use holdfast_tests::rounds::{Rounds, Summary, print_row};
 
-/// The values of `syn-cookies`, each with its target for the forged SYNs at the backend.
+/// The values of `syn-cookies`, each with the target for the share of forged SYNs that reach the backend.
 const SETTINGS: [(&str, &str); 2] = [("auto", "under 1"), ("always", "0")];
 /// The time limit for connecting and receiving the echo of one byte.
 const LIMIT: Duration = Duration::from_secs(1);
 /// The time between two connections of a client.
 const INTERVAL: Duration = Duration::from_millis(20);
-/// Of the SYNs at the backend, only the forged ones have this MSS.
+/// The MSS that identifies forged SYNs at the backend. No real client's SYN arrives with this MSS.
 const FORGED_MSS: u16 = 1_440;
 
 struct Arguments {

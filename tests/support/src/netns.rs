@@ -11,12 +11,12 @@ use nix::sched::{CloneFlags, setns, unshare};
 /// A network namespace.
 pub struct Namespace {
     file: File,
-    /// The name that is removed when this value is dropped.
+    /// The namespace's name, if it has one. A named namespace is deleted when this value is dropped.
     name: Option<String>,
 }
 
 impl Namespace {
-    /// Creates a namespace without a name. The kernel removes it with its last user, even if the test is killed.
+    /// Creates a namespace without a name. The kernel removes it once nothing uses it, even if the test is killed.
     pub fn unnamed() -> Namespace {
         let file = on_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET).expect("creating a network namespace needs root");

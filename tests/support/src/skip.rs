@@ -7,7 +7,8 @@ use std::io::Write;
 
 /// Reports a skipped check on the terminal, and adds it to the list that `make test` prints at the end.
 pub fn skipped(check: &str) {
-    // A single write keeps the lines of concurrent tests apart. Unlike `eprint!`, it bypasses libtest's output capture.
+    // Write the line with a single call, so that the lines of concurrent tests do not interleave. Avoid `eprint!`,
+    // because libtest would capture its output.
     let line = format!("skipped: {check}\n");
     std::io::stderr().write_all(line.as_bytes()).unwrap();
     if let Some(list) = env::var_os("HOLDFAST_SKIPPED") {

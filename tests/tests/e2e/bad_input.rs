@@ -101,8 +101,8 @@ fn invalid_configurations_are_refused(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Builds the command of a second daemon, `d9`, in the namespace of `d2`. The node file has `key` in place of the key
-/// name `interface`, so that a test can misspell it.
+/// Builds the command of a second daemon, `d9`, in the namespace of `d2`. `key` is the spelling to use for the node
+/// file's `interface` key, so that a test can pass a misspelling.
 fn daemon(lab: &Lab, key: &str, options: &str) -> Result<Command> {
     let (host, dir) = (&lab.directors[1], lab.dir().display());
     let text = format!(

@@ -50,7 +50,8 @@ fn pauses_never_leave_the_router_without_a_route() -> Result<()> {
         pause(format!("kill -STOP {daemon}; sleep 0.4; kill -CONT {daemon}"))?;
         logged(0, "stalled for less than guard-timeout")?;
 
-        // Resume the directors at different times, so that neither receives a report of an equal stall from the other.
+        // Resume the directors at different times, so that both must rejoin. A director skips the rejoin if its peer
+        // promptly reports an equally long stall.
         pause(format!(
             "kill -STOP {d1} {d2}; sleep 0.8; kill -CONT {d1}; sleep 0.7; kill -CONT {d2}"
         ))?;

@@ -45,7 +45,7 @@ fn create_listener(console: &mut Console, vip: IpAddr) -> Result<()> {
 fn change_weights(console: &mut Console) -> Result<()> {
     console.follow("/groups/app", "app")?;
     console.fill("weight.b1", "30")?;
-    // The first weight must survive a search that hides its row.
+    // Search for `b2`, which hides the row that was just edited. The weight entered in that row must not be lost.
     console.fill("q", "b2")?;
     console.wait_for(".pager", "1 backend")?;
     console.fill("weight.b2", "70")?;

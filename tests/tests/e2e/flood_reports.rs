@@ -1,4 +1,5 @@
-//! Tests that every director reports a SYN flood, its defence, and clients that fail behind SYN cookies.
+//! Tests that every director reports a SYN flood, the defence against the flood, and connections that fail while SYN
+//! cookies are in use.
 
 use holdfast_tests::prelude::*;
 

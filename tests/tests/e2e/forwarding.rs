@@ -14,7 +14,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Listener options that replicate sessions immediately, so that even a new session survives the failure of its
 /// director.
 const REPLICATE_IMMEDIATELY: &str = "--replicate-after 0";
-/// Dual-stack backends with a strict reverse-path filter, which must not drop the packets of any mode.
+/// Gives the backends both address families and a strict reverse-path filter. Every forwarding mode must work with that
+/// filter.
 const LAB_OPTIONS: [&str; 2] = ["--families=both", "--sysctls=rhel"];
 
 const PORT: u16 = 9000;
@@ -29,7 +30,7 @@ struct Flows<'a> {
     failover: Failover<'a>,
     /// The name, the protocol and the address of each listener that has no connection yet.
     listeners: Vec<(String, &'static str, SocketAddr)>,
-    /// Each exchange has the name of its listener and group.
+    /// The exchanges, each with the name that its listener and its group share.
     exchanges: Vec<(String, Exchange)>,
     downloads: Vec<Download>,
     file: Vec<u8>,

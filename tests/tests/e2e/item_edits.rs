@@ -15,7 +15,7 @@ fn items_change_concurrently_through_all_directors() -> Result<()> {
     let directors = &lab.directors;
     let (vip, server) = (lab.spare_vips[0], lab.backends[0].addr);
     directors[0].holdfast("group add g --health none")?;
-    // Runs nine commands at the same time, each through the next director. Returns their exit codes.
+    // Runs nine commands at the same time, spread evenly over the directors. Returns their exit codes.
     let each = |command: &dyn Fn(u16) -> String| {
         let commands = (0..9).map(command).zip(directors.iter().cycle());
         concurrently(commands, |(line, director)| Ok(director.attempt(&line)?.code))

@@ -11,7 +11,8 @@ use holdfast_tests::{binary, run};
 
 use crate::scenario::expect;
 
-/// The order and the seed spread the crashes over the directors, because repeated crashes must be a minute apart.
+/// The faults to inject. Their order and the test's seed are chosen so that successive crashes hit different directors.
+/// This saves time, because the lab waits up to a minute before it crashes the same director again.
 const FAULTS: [StepName; 9] = [
     Reconfigure,
     UpgradeProxies,
@@ -40,7 +41,8 @@ fn connections_survive_faults_within_bounds() -> Result<()> {
     Ok(())
 }
 
-/// Only full NAT is flooded. `make chaos` floods four modes beside the proxies' traffic, which needs an idle machine.
+/// This test floods only the full-NAT listener. `make chaos` floods four forwarding modes while the proxies also carry
+/// traffic, but that load needs an otherwise idle machine.
 #[test]
 fn connections_survive_crash_in_syn_flood() -> Result<()> {
     let report =

@@ -11,7 +11,9 @@ use holdfast_tests::{Background, Lab, binary, eventually, run, script, temp_dir}
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs the test `$2` of the program `$0` with the binaries in `$1`, which may be below /tmp. The shell reaps orphans.
+/// A script that runs the test named `$2` from the test program `$0`, with the binaries in `$1`. It first mounts both
+/// paths under /run, because they may be below /tmp, which it hides. The shell remains as PID 1 to reap orphaned
+/// processes.
 const ISOLATED: &str = r#"
 while mountpoint -q /run/netns; do umount --lazy /run/netns; done
 mount -t tmpfs tmpfs /run

@@ -9,7 +9,7 @@ use holdfast_tests::prelude::*;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 const CONNECTIONS: usize = 20;
-/// The parts of the message for a rejected director.
+/// Substrings of the message that a removed director shows when the cluster rejects it.
 const NOTICE: [&str; 2] = ["was removed from the cluster", "empty its data directory"];
 
 fn start_with_empty_disk(director: &Director, token: Option<&str>) -> Result<Background> {

@@ -128,7 +128,8 @@ fn deployment_fails_no_request(laptop: &Laptop, cluster: &Cluster, token: &str) 
     let block = page.blocks.iter().find(|block| block.text.starts_with("#!/bin/sh"));
     let folder = laptop.lab.dir();
     script(&folder.join("deploy"), &block.context("the manual has no script")?.text)?;
-    // This stand-in for `ssh` returns at once. The release then starts after 3 s, unless it is named `broken`.
+    // This stand-in for `ssh` returns at once. The server begins to serve the new release 3 s later, or never if the
+    // release is named `broken`.
     let install = "#!/bin/sh\nrm www-$1/version\n\
                    (sleep 3; [ $RELEASE = broken ] || printf $RELEASE >www-$1/version) >/dev/null 2>&1 &\n";
     script(&folder.join("ssh"), install)?;
@@ -316,7 +317,8 @@ fn contexts_skip_failed_directors(
     laptop.expect("", &format!("stat -c %a {}", file.display()), 0, "600")?;
     laptop.expect("", &holdfast("doctor || true"), 0, "context prod is remote")?;
 
-    // Isolate the director that issued the token, because the token lists that director first.
+    // Isolate the director that issued the token. The token lists that director first, so the CLI tries it before the
+    // others.
     let first = cluster.live()[0].clone();
     net::filter(&first.netns, "input", "udp dport 7400 drop")?;
     net::filter(&first.netns, "output", "udp sport 7400 drop")?;

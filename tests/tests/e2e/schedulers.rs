@@ -16,8 +16,9 @@ const MODES: [(&str, &str, u16); 3] = [
 /// Each director rotates by itself, so each can be one connection away from a backend's exact share.
 const ROTATION_ERROR: usize = 3;
 
-/// At most one in this many connections of a sample may be placed by the fallback hash. A sample with more fallbacks is
-/// repeated, because it could pass even if the scheduler split the connections evenly.
+/// Limits the share of a sample that directors may place by the fallback hash instead of the scheduler: one connection
+/// in this many. A sample with more fallbacks is repeated, because its tolerance would be so wide that a scheduler that
+/// ignores the weights could pass.
 const CONNECTIONS_PER_FALLBACK: usize = 10;
 
 /// A listener and its group, which has the same name.

@@ -13,7 +13,7 @@ fn upgrade_and_downgrade_lose_no_connection() -> Result<()> {
     check_steps(&older_release()?, "upgrade,downgrade", &[])
 }
 
-/// The old proxies serve with new directors, and the new proxies with old directors.
+/// The steps cover both mixes of releases: old proxies with new directors, and new proxies with old directors.
 #[test]
 fn previous_release_with_all_modes_loses_no_connection() -> Result<()> {
     let options = ["--modes", "--proxies", "--families", "both"];

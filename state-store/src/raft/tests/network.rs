@@ -16,7 +16,7 @@ use crate::peer::TrafficClass;
 use crate::raft::Peers;
 
 pub enum Outgoing {
-    /// The last field is the time that the sender's poll had taken so far.
+    /// The `Duration` is the time from the start of the sender's `poll` call until it sent the message.
     Message(DirectorId, TrafficClass, Bytes, Duration),
     Snapshot(DirectorId, Address, Bytes, Bytes),
 }

@@ -316,7 +316,7 @@ impl World {
         driver.poll(self.now).unwrap();
         for group in &driver.groups {
             assert_eq!(group.state.halted(), None, "replica {}", director.replica);
-            // The simulated clock must not run ahead of the threads that handle large snapshots.
+            // Wait for the threads that build or load large snapshots, so that no simulated time passes while they run.
             while group.building.as_ref().is_some_and(|(_, task)| !task.is_finished())
                 || group.loading.as_ref().is_some_and(|task| !task.is_finished())
             {

@@ -1,4 +1,4 @@
-//! Tests that deadlines save the expiry walk's work and do not change its results.
+//! Tests that cached deadlines let the expiry walk read fewer sessions without changing its results.
 
 use std::cell::Cell;
 
@@ -11,8 +11,8 @@ fn filled(sessions: u16) -> (Shard, Expiry) {
     (shard, expiry)
 }
 
-/// Takes the ten steps of one second. Returns the numbers of expiries and of status lookups. There is one lookup for the
-/// walk, and one for each open session that is read.
+/// Runs the expiry walk for one second, which is ten steps. Returns the number of expired sessions and the number of
+/// lookups of an owner's status. The walk makes one lookup at its start, and one for each open session that it reads.
 fn walk(expiry: &mut Expiry, shard: &Shard, second: u64) -> (usize, usize) {
     let lookups = Cell::new(0);
     let status = |_| {

@@ -113,7 +113,8 @@ fn unnoticed_restart_wakes_the_group() {
     });
 }
 
-/// Only the follower with the shorter log notices the loss of the leader, and it cannot win an election.
+/// Only the follower with the shorter log notices the loss of the leader. That follower cannot win an election, so it
+/// must wake the other follower.
 #[test]
 fn lagging_candidate_wakes_the_follower_that_can_win() {
     with_quiescent_group(|world, [leader, lagging, current]| {
@@ -165,7 +166,7 @@ fn lost_offer_or_acceptance_is_repeated() {
     });
 }
 
-/// A driver that never learns that the cluster is steady behaves like an older release.
+/// Imitates an older release without quiescence, by reporting to one driver that the cluster is not steady.
 #[test]
 fn replica_without_quiescence_keeps_getting_heartbeats() {
     with_quiescent_group(|world, [leader, follower, _]| {

@@ -29,9 +29,9 @@ const WALK_QUEUE_LIMIT: usize = MAX_BATCH * 3 / 4;
 /// The time between two batches to the same witness, in milliseconds.
 pub const INTERVAL_MS: u64 = 2;
 
-/// The average interval in milliseconds, and the burst size, of batches that contain only [deferrable](is_deferrable)
-/// records. Such batches are rate-limited because sending another batch costs much more CPU time than adding a record
-/// to a batch.
+/// The rate limit for batches that contain only [deferrable](is_deferrable) records: the average interval in
+/// milliseconds, and the burst size. The limit saves CPU time, because sending another batch costs much more than
+/// adding a record to a batch.
 const DEFERRED_INTERVAL_MS: u64 = 10;
 const DEFERRED_BURST: u64 = 50;
 
@@ -131,9 +131,9 @@ struct Queue {
     is_urgent: bool,
 }
 
-/// Whether a record's registration may be delayed under load. Most UDP records may, because a crash at worst gives the
-/// flow a new session. Records of TCP handshakes and of `dnat` UDP flows are delayed only during a flood, because
-/// packets at other directors wait for those records.
+/// Whether a record's registration may be delayed under load. Most UDP records may be delayed: if the director crashes
+/// before registering them, their flows at worst get new sessions. Records of TCP handshakes and of `dnat` UDP flows
+/// are delayed only during a flood, because packets at other directors wait for those records.
 fn is_deferrable(record: &SessionRecord, is_flooded: bool) -> bool {
     match record.key.protocol {
         Protocol::Udp => is_flooded || record.mode != ForwardingMode::Dnat,

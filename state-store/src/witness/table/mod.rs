@@ -113,8 +113,8 @@ pub struct YoungTable {
     /// The keys of all entries, least recently registered first. A plain queue would accumulate stale entries, and
     /// would need an occasional scan of its whole length.
     order: BTreeMap<Position, FlowKey>,
-    /// The half-open sessions of each protocol, least recently registered first. Cookie sessions are not included,
-    /// because they cannot be forged.
+    /// The half-open sessions of each protocol, least recently registered first. These are the candidates for eviction.
+    /// Sessions that began with a SYN cookie are not included, because they cannot be forged.
     half_open: [BTreeMap<Position, FlowKey>; 2],
     /// The orphans, ordered by the time of their next handover to the shard. Each orphan appears only once.
     orphans: BTreeMap<HandoverKey, FlowKey>,

@@ -13,7 +13,7 @@ use super::{NO_CHECKS, apply, backends, front, service};
 const UNMODIFIED: u16 = 4433;
 const WITH_IDS: u16 = 4434;
 
-/// Generates plain connection IDs with this server ID.
+/// Generates connection IDs that contain this server ID unencrypted.
 struct ServerId(u8);
 
 impl ConnectionIdGenerator for ServerId {

@@ -1,5 +1,6 @@
-//! Changes the writer among three Redis servers. All of them accept writes throughout, so only the directors keep
-//! clients away from a former writer. Each write stores the time of its execution, and the servers share one clock.
+//! Switches the active backend, called the writer, among three Redis servers. All three accept writes at all times, so
+//! nothing but the directors stops clients from writing to a former writer. Each write stores the time of its
+//! execution, and the servers share one clock.
 
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::TcpStream;
@@ -181,7 +182,8 @@ fn pair_keeps_its_writer_without_a_leader() -> Result<()> {
     cluster.wait_until_replicated("db")?;
 
     let leader = cluster.kill(&cluster.leader()?)?;
-    // Keep writing for longer than a lease would last in a larger cluster.
+    // Check that writes continue without the leader. Write for long enough that, in a larger cluster, the lease on the
+    // active backend would have expired.
     for _ in paced(40, 10) {
         ensure!(write(&stream)? == 2);
     }

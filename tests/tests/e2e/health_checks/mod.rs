@@ -137,7 +137,7 @@ fn real_servers_pass_and_fail_their_checks() -> Result<()> {
     configure(&lab)?;
     let expect = |healthy, groups: &[(&str, &str)]| expect(director, healthy, groups);
 
-    // A missing password file or program is shown, and does not keep the director from becoming ready.
+    // The director must report a missing password file or check program, and must become ready nevertheless.
     expect(None, &[("redis-password", "passwords/redis: No such file")])?;
     machine.run("echo secret >passwords/redis")?;
     expect(Some(true), &[("redis-password", "")])?;

@@ -53,8 +53,8 @@ pub fn nginx(dice: &mut Dice, addresses: &Addresses, name: &str) -> String {
             dice,
             &["proxy_set_header X-Tag $host$request_uri;", "proxy_set_header Cookie '';"],
         );
-        // Use either the single shared zone or a zone for this prefix alone, because a listener supports only one zone
-        // that spans several rules.
+        // Use either the rate-limit zone `shared` or a zone for this prefix alone. A second shared zone could not be
+        // imported, because a listener supports only one zone that spans several rules.
         let zone = if dice.chance(60) { "shared" } else { &prefix[1..] };
         if zone == "shared" {
             server += &some(dice, &[&format!("location {prefix}/open/ {{ return 204; }}")]);

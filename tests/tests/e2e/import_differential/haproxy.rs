@@ -88,7 +88,8 @@ struct Grammar<'g> {
 fn generate(dice: &mut Dice, addresses: &Addresses) -> Result<String> {
     let hazard = dice.pick(&[0, 4, 10, 20]);
     let mut grammar = Grammar { dice, addresses, hazard, acls: Vec::new(), backends: Vec::new() };
-    // Each address is bound once, because the kernel would divide its connections among several sockets.
+    // Bind each address at most once. If several frontends bound the same address, the kernel would divide the
+    // connections among them.
     let mut fronts = vec![Vec::new(); 4];
     for port in PORTS {
         let wildcard = grammar.dice.pick(&["", "*", "0.0.0.0", "::"]).to_owned();
@@ -115,7 +116,7 @@ impl Grammar<'_> {
         self.dice.chance(self.hazard)
     }
 
-    /// The lines of a section's body, after the ACLs that they use.
+    /// Formats a section's body: first the pending ACL definitions, and then `lines`, which use those ACLs.
     fn body(&mut self, lines: Vec<String>) -> String {
         self.acls.drain(..).chain(lines).map(|line| format!(" {line}\n")).collect()
     }
@@ -281,7 +282,7 @@ impl Grammar<'_> {
         name
     }
 
-    /// A `frontend` or `listen` section, after its own `defaults`.
+    /// Generates a `defaults` section, followed by the `frontend` or `listen` section that uses it.
     fn frontend(&mut self, number: usize, fronts: &[String]) -> String {
         let mode =
             self.dice.pick(&[Mode::Tcp, Mode::Tcp, Mode::Tls, Mode::Http, Mode::Http, Mode::Http]);

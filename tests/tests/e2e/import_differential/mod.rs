@@ -28,10 +28,12 @@ use probes::{Endpoint, Probe, Reply};
 use servers::Arrival;
 use site::{Addresses, Imported, Site};
 
-/// The numbers of probes per endpoint: first for endpoints on which Holdfast accepts connections, then for all others.
+/// The number of probes per endpoint. `PROBES` applies if Holdfast accepts the endpoint's connections, and
+/// `PROBES_IF_DROPPED` applies otherwise.
 const PROBES: usize = 32;
 const PROBES_IF_DROPPED: usize = 4;
-/// How often a probe is repeated to find all pools among which the program chooses.
+/// The original program may choose among several pools for the same probe. The probe is repeated this many times to
+/// find all of those pools.
 const REPETITIONS: usize = 24;
 const MAX_FAULTS_SHOWN: usize = 8;
 
@@ -41,7 +43,7 @@ struct Program {
     name: &'static str,
     /// Generates a file that the program accepts. Further files, such as includes, go into [`Addresses::dir`].
     generate: fn(&mut Dice, &Addresses) -> Result<String>,
-    /// A file that loses nothing in its import. `POOLn` stands for a server, and `DIR` for [`Addresses::dir`].
+    /// A file that can be imported without loss. `POOLn` stands for a server, and `DIR` for [`Addresses::dir`].
     exact: &'static str,
     /// Generates a file for [`messages::compare`], whose listener has the given name.
     gateway: fn(&mut Dice, &Addresses, &str) -> String,
@@ -57,7 +59,8 @@ struct Program {
     distinguishes_spellings: bool,
 }
 
-/// The numbers of probes that were sent, that the program admitted, and that both admitted.
+/// Counts the probes: all that were sent, those that the original program admitted, and those that both the program and
+/// Holdfast admitted.
 #[derive(Default, Debug)]
 struct Totals {
     sent: usize,

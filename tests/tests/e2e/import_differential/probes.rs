@@ -86,7 +86,7 @@ impl Probe {
         Probe { endpoint, claimed, host, request }
     }
 
-    /// The same probe, with the usual spelling of its host and path if `usual` is set.
+    /// Returns a copy of the probe. If `usual` is set, the copy's host and path are normalised.
     pub fn respelled(&self, usual: bool) -> Probe {
         let mut probe = self.clone();
         if usual {

@@ -30,7 +30,7 @@ const ORIGINAL_PATIENCE: Duration = Duration::from_secs(3);
 pub struct Addresses {
     /// A wildcard address stands for both VIPs.
     pub vips: [IpAddr; 2],
-    /// The servers' machine. A server on a loopback address is imported with this address.
+    /// The address of the servers' machine. The import substitutes it for a server's loopback address.
     pub backend: IpAddr,
     /// The folder of the generated file.
     pub dir: PathBuf,
@@ -170,7 +170,8 @@ impl Site {
         probes::send(&self.original_netns, &self.servers, probes, ORIGINAL_PATIENCE)
     }
 
-    /// Fails unless each probe gets a response or is closed, so that a slow reply never counts as a refusal.
+    /// Sends probes to Holdfast. Fails if a probe's connection stays open without a response, so that a slow reply is
+    /// never mistaken for a refusal.
     pub fn ask_holdfast(&self, probes: &[Probe]) -> Result<Vec<Reply>> {
         let replies = probes::send(self.lab.client(), &self.servers, probes, TIMEOUT)?;
         for (probe, reply) in probes.iter().zip(&replies) {
@@ -259,7 +260,8 @@ pub struct Imported {
 }
 
 impl Imported {
-    /// Whether the cluster file has no listener for an endpoint, or denies its client.
+    /// Whether the director must drop an endpoint's connections, because the imported cluster file has no matching
+    /// listener or denies the client.
     pub fn drops(&self, Endpoint { client, front }: &Endpoint) -> bool {
         let candidates = self.spec.listeners.iter().filter(|listener| {
             (listener.vip, listener.transport()) == (front.ip(), Protocol::Tcp)

@@ -1,4 +1,4 @@
-//! Cases for the choice of the Services to serve, and of their addresses.
+//! Test cases for which Services the controller serves, and which addresses those Services get.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};

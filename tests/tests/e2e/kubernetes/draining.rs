@@ -100,7 +100,7 @@ pub fn terminating_pod_keeps_its_connections(bed: &Testbed) -> Result<()> {
     let addresses = concurrently(&services, |service| service.address())?;
     let connections = concurrently(&services, |service| open_connections(bed, service))?;
     old.terminate()?;
-    // Without a ready pod, the terminating pod also gets new connections.
+    // The Service now has no ready pod, so the terminating pod must keep receiving new connections.
     throughout(Duration::from_secs(2), || {
         addresses.iter().try_for_each(|to| bed.client.request(Tcp, *to).map(drop))
     })?;

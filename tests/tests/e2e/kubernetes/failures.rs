@@ -100,7 +100,8 @@ pub fn standby_replaces_failed_leader(bed: &Testbed) -> Result<()> {
     println!("figure: a standby replaces a hung controller after {:.1?}", stopped.elapsed());
     service.wait_until_served()?;
 
-    // The former leader has never listed the new Service, and must not delete it as an orphan.
+    // Resume the former leader. It has not seen the new Service, but must not delete the corresponding Holdfast service
+    // as an orphan.
     let before = service.document()?;
     leader.signal(Signal::SIGCONT)?;
     throughout(OBSERVATION, || {
@@ -146,7 +147,7 @@ pub fn api_server_outage_changes_nothing(bed: &Testbed) -> Result<()> {
     newcomer.stop()
 }
 
-/// The director stays dead, so this must be a testbed's last case.
+/// This case must run last on its testbed, because it kills a director and does not restart it.
 pub fn connections_survive_holder_of_vip(bed: &Testbed) -> Result<()> {
     let _pods = bed.pods("holder", [1, 2])?;
     // The Services share a VIP, so that killing its holder tests all policies at once.
@@ -177,7 +178,7 @@ pub fn connections_survive_holder_of_vip(bed: &Testbed) -> Result<()> {
     bed.service("holder", Policy::Cluster)?.wait_until_served().map(drop)
 }
 
-/// As with k3s and an overlay network, the directors reach neither kube-proxy's health port nor the pods.
+/// Imitates k3s with an overlay network, where the directors can reach neither kube-proxy's health port nor the pods.
 pub fn blocked_path_is_explained_and_bypassed(bed: &Testbed) -> Result<()> {
     let _pod = bed.pod("blocked", 1)?;
     let filter = |hook, rule: &str| {

@@ -1,4 +1,4 @@
-//! The full run. Its tests measure times, so they must run one at a time.
+//! The full suite of Kubernetes tests. They measure times, so they must run one at a time.
 
 use anyhow::Result;
 

@@ -35,8 +35,8 @@ pub fn many_services_are_served(bed: &Testbed) -> Result<()> {
 }
 
 fn pod_change_reaches_all_directors_promptly(bed: &Testbed) -> Result<()> {
-    // The directors forward to the pod directly, so that the time excludes kube-proxy's delay. The router sends each
-    // port to another director.
+    // The directors forward to the pod directly, so that the time excludes kube-proxy's delay. The router sends each of
+    // the three ports to a different director, so that every director is measured.
     let pod = bed.pod("change", 1)?;
     let port_numbers = [9001, 9002, 9003];
     let list = port_numbers

@@ -1,4 +1,4 @@
-//! The cases for CI. They need little CPU time, and no quiet machine.
+//! The cases for CI. They need little CPU time, and also pass on a busy machine.
 
 use anyhow::Result;
 

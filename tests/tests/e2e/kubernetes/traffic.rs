@@ -84,7 +84,8 @@ pub fn source_ranges_filter_clients_and_pods(bed: &Testbed) -> Result<()> {
         set(Value::Null)?;
         service.wait_until_served()
     })?;
-    // The ranges must not filter the first health checks of a new Service.
+    // A Service that has source ranges from its creation must be served too. The ranges must not block the directors'
+    // health checks.
     let ranges = json!({"spec": {"loadBalancerSourceRanges": ["10.72.1.0/24"]}});
     concurrently(bed.services("ranges", ranges)?, |service| service.wait_until_served()).map(drop)
 }

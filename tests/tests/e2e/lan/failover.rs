@@ -36,7 +36,7 @@ fn measure(arguments: &str) -> Result<String> {
     output.ok()
 }
 
-/// The number of surviving connections in each row of the comparison.
+/// Runs `holdfast-chaos failover`, and returns the number of surviving connections from each row of its output.
 fn survivors(arguments: &str) -> Result<Vec<u32>> {
     let output = measure(&format!("failover --rounds 1 {arguments}"))?;
     println!("{output}");

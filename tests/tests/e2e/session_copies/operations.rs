@@ -147,7 +147,7 @@ fn shared_sessions_survive_moves_drain_and_crash() -> Result<()> {
     })?;
     traffic.survives(&mut cluster, "crash", |cluster| cluster.kill("d1").map(drop))?;
 
-    // Closed connections must free their part of the limit.
+    // Closed connections must stop counting towards `max-connections`, so that new connections can replace them.
     traffic.idle[0].0.clear();
     traffic.clients.hold(Target::Tcp(SERVICE), SESSIONS / 4)?;
     lab.down()

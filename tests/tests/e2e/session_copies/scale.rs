@@ -21,8 +21,9 @@ fn share_of_eight_directors_follows_copies() -> Result<()> {
     lab.down()
 }
 
-/// The longest round trip after the crash, excluding the time in the backend's socket. For a lost datagram, the delay
-/// is the time from the crash until the datagram was sent.
+/// Returns the longest delay of a flow's datagrams after the crash. An answered datagram's delay is its round-trip
+/// time, minus the time that it spent on the backend. A lost datagram's delay is the time from the crash until it was
+/// sent.
 fn delay(flow: &[&Datagram], crash: SystemTime) -> Duration {
     let delays = flow.iter().filter_map(|datagram| {
         let sent = *datagram.sent.get().filter(|sent| **sent >= crash)?;

@@ -4,7 +4,8 @@ use super::*;
 
 const README: &str = include_str!("../../../../README.md");
 
-/// The lines of the installation's code blocks in this language.
+/// Returns the README's code blocks that are tagged with `language`, from the heading "Install" on. Each block is a
+/// list of lines.
 fn blocks(language: &str) -> Vec<Vec<&'static str>> {
     let section = README.split_once("## Install").map_or("", |(_, rest)| rest);
     let blocks =

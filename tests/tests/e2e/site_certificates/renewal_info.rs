@@ -21,7 +21,7 @@ const PORT: u16 = 14_001;
 struct Log {
     /// The identifiers of the certificates that were queried.
     queries: Vec<String>,
-    /// The first name and the field `replaces` of each order.
+    /// Each order's first domain name, and its `replaces` field.
     orders: Vec<(String, Option<String>)>,
 }
 
@@ -50,7 +50,7 @@ impl Relay {
         Ok(stream.get_mut().flush()?)
     }
 
-    /// Returns the head of the response without its framing, and the body.
+    /// Returns the response's head and body. The head has no `Content-Length` or `Transfer-Encoding`.
     fn respond(&self, method: &str, path: &str, body: &str) -> Result<(String, String)> {
         let mut log = self.log.lock().expect("no thread has panicked");
         let refusal = |head: &str, status: u16, kind: &str| {
@@ -91,7 +91,8 @@ impl Relay {
     }
 }
 
-/// Sends a request to Pebble, which builds its URLs from the `Host` field.
+/// Sends a request to Pebble. The `Host` header names the relay, so that the URLs in Pebble's response point to the
+/// relay too.
 fn forward(netns: &str, method: &str, path: &str, body: &str) -> Result<(String, String)> {
     let mut curl = command_in(netns, "curl");
     curl.args(["-qsSik", "--http1.1", "--noproxy", "*", "-H", "Expect:", "--connect-to"]);

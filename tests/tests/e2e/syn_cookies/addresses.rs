@@ -1,4 +1,5 @@
-//! Checks that servers learn the client's address, in both families and between them.
+//! Checks that servers learn the client's address over IPv4, over IPv6, and when the director translates between the
+//! two.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpStream};
@@ -8,7 +9,7 @@ use holdfast_tests::prelude::*;
 use super::testbed::{ALWAYS, FAMILIES, TIMEOUT, Testbed, accept, converse, expect};
 use super::transfer::exchange_blocks;
 
-/// The bytes that precede a client's data, for a value of `client-address`.
+/// The bytes that the server must receive before the client's data, if `client-address` is set to `method`.
 pub fn proxy_header(method: &str, client: &TcpStream) -> Result<Vec<u8>> {
     let (from, to) = (client.local_addr()?, client.peer_addr()?);
     let octets = |ip| match ip {

@@ -27,8 +27,8 @@ enum Fault {
     Mtu(u16),
 }
 
-/// The name, the listener's keys, the number of clients, the bytes that each uploads, and the fault. Without an upload,
-/// the server speaks first.
+/// One test case: its name, the listener's configuration keys, the number of clients, the bytes that each client
+/// uploads, and the fault. If the clients upload nothing, the server sends first.
 type Row = (&'static str, &'static str, usize, usize, Fault);
 
 const LOST_ACK: Fault = Fault::Loss("iif c1 tcp flags & syn == 0 tcp dport");

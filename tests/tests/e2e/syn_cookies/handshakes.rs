@@ -75,7 +75,8 @@ pub fn client_reuses_its_port(bed: &Testbed<'_>) -> Result<()> {
     bed.wait_for_accepted(&service.name, 4)
 }
 
-/// d1 receives the SYN, and d2 the client's other segments. Each director in turn receives the backend's segments.
+/// d1 receives the SYN, and d2 the client's other segments. The test runs three times, and a different director
+/// receives the backend's segments each time.
 pub fn each_segment_may_reach_another_director(bed: &Testbed<'_>) -> Result<()> {
     let service = bed.add(IPV4, ALWAYS)?;
     let (listener, port) = (bed.listen(&service)?, service.vip.port());

@@ -12,8 +12,8 @@ use super::process::{Process, command};
 const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/holdfast/leases/holdfast-kubernetes";
 
 impl Testbed {
-    /// Installs the chart with and without `external=true`, and writes a kubeconfig as the manual describes. The
-    /// chart's Deployment gets no pods.
+    /// Installs the chart with and without `external=true`, and writes a kubeconfig as the manual describes. No pods
+    /// run for the chart's Deployment; the tests start the controller as a plain process instead.
     pub(super) fn install_chart(&self) -> Result<()> {
         let labels = json!({"pod-security.kubernetes.io/warn": "restricted"});
         self.api().create(

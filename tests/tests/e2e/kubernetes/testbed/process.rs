@@ -11,7 +11,8 @@ use nix::unistd::Pid;
 
 /// Builds a command. `arguments` is split at white space.
 pub fn command(lab: &Lab, netns: &str, program: impl AsRef<OsStr>, arguments: &str) -> Command {
-    // Use `setsid`, because the kernel's autogroup scheduling gives each session a fair share of the processors.
+    // Use `setsid` to give the program its own share of the processors. The kernel's autogroup scheduling divides CPU
+    // time among process sessions.
     let mut command = command_in(netns, "setsid");
     command.arg(program).args(arguments.split_whitespace()).current_dir(lab.dir());
     // Clear the environment, because the user's variables could select an HTTP proxy or another Kubernetes cluster.
