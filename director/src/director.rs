@@ -271,9 +271,10 @@ impl Director {
         &self.sessions
     }
 
-    /// The hook that is called when a worker has queued a query. Queuing a young session calls the hook only while the
-    /// consumer is [dormant](Director::set_dormant), so the consumer must otherwise poll often. If a worker's ring of
-    /// young sessions overflows, a counter records each session that did not fit.
+    /// The hook that is called when a worker has queued a query. While the consumer is
+    /// [dormant](Director::set_dormant), the hook is also called when a worker has queued a young session. At other
+    /// times, the consumer must poll often for young sessions. If a worker's ring of young sessions overflows, a
+    /// counter records each session that did not fit.
     pub fn on_queries(&self) -> &Hook {
         &self.consumer.wake
     }
@@ -482,7 +483,7 @@ impl Director {
         self.pool.failure()
     }
 
-    /// The hook that is called when [`Director::failure`] has a reason.
+    /// The hook that is called when the director fails. [`Director::failure`] then returns the reason.
     pub fn on_failure(&self) -> &Hook {
         self.pool.on_failure()
     }

@@ -35,8 +35,8 @@ pub(crate) fn prefer_huge_pages<T>(memory: &[T]) -> bool {
 /// Makes the kernel allocate, clear and free about `bytes` of its own memory, in small steps.
 ///
 /// A kernel without preemption clears a new BPF map in one step. If a hypervisor has to supply each page first, that
-/// blocks a processor for about 2 ms for each megabyte, which can expire heartbeats and BFD sessions. A map that reuses
-/// the freed pages takes a tenth of that time.
+/// blocks a processor for about 2 ms for each megabyte, which can expire heartbeats and BFD sessions. After this call,
+/// a new map can reuse the freed pages, and clearing it takes a tenth of that time.
 pub(crate) fn prefault_kernel_memory(bytes: usize) {
     // Limit the number of steps to 64, because each step creates a map whose file descriptor stays open until the end.
     let step_bytes = (bytes / 64).max(4 << 20);

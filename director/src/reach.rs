@@ -5,8 +5,8 @@
 //! forwards that SYN to the backend like a client's packet. The backend's reply returns to the LIP. Each running check
 //! occupies a slot in a fixed array, and the slot's index determines the SYN's source port.
 //!
-//! A router may deliver the reply to a nearer director, which keeps the reply until the director that sent the SYN
-//! requests it.
+//! A router may deliver the reply to a nearer director, which stores it. The director that sent the SYN then requests
+//! the reply from there.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -112,7 +112,8 @@ impl ReachChecks {
         }
     }
 
-    /// Whether the backend accepted the SYN with this sequence number, if this director has received the reply.
+    /// Whether the backend accepted the SYN with this sequence number. Returns `None` if this director has not received
+    /// the reply.
     pub fn was_accepted(&self, isn: u32) -> Option<bool> {
         let reply = self.slots.get(isn as usize % SLOTS)?.reply.load(Ordering::Relaxed);
         (reply != FREE && reply >> 32 == u64::from(isn)).then_some(reply & STATE_MASK == ANSWERED)

@@ -71,7 +71,8 @@ const MAX_PENDING_YOUNG: usize = 4_096;
 /// ([`Verdict::Transmit`] or [`Verdict::Drop`]).
 pub type Release<'r> = dyn FnMut(&mut Frame<'_>, Verdict) + 'r;
 
-/// The forwarding tables and the time of the current batch. For a released packet, also the result of its wait.
+/// The forwarding tables and the time of the current batch. If the packet was released from the waiting room, the
+/// context also holds the result of its wait.
 #[derive(Clone, Copy)]
 struct BatchContext<'t> {
     tables: &'t ForwardingTables,

@@ -92,7 +92,7 @@ fn kind(key: &FlowKey) -> u64 {
         | flag(!key.src.is_v4(), state::IS_V6)
 }
 
-/// Whether an entry translates within one address family.
+/// Whether an entry performs NAT without changing the address family.
 #[inline]
 pub(super) fn is_nat(state_word: u64, is_v6: bool) -> bool {
     state_word & (state::ACTION_MASK << state::ACTION_SHIFT | state::TO_V6)
@@ -256,7 +256,8 @@ impl FastLane {
     }
 
     /// Reads the entry whose state word was `before`. Returns `None` if the entry's extension is that of another key,
-    /// or if the entry changed meanwhile. `IS_NAT` may be set if [`is_nat`] holds, so that the compiler omits other cases.
+    /// or if the entry changed meanwhile. If [`is_nat`] is true for the entry, the caller may set `IS_NAT`, which lets
+    /// the compiler omit the code for all other rewrites.
     #[inline(always)]
     pub(super) fn read<const IS_NAT: bool>(
         &self,

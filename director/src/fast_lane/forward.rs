@@ -2,11 +2,12 @@
 //!
 //! The *fast lane* forwards a packet of an established session by using only the packet's *flow entry*, which holds the
 //! key to match and the rewrite to apply for one direction of the session. Normally the XDP program does so inside the
-//! kernel. A packet is *eligible* if it may be forwarded like this. Workers use this module for the eligible packets
-//! that the XDP program passes to them, which may be all eligible packets.
+//! kernel. A packet is *eligible* if it may be forwarded like this. The XDP program may pass some or even all eligible
+//! packets to the workers, which then forward them with this module.
 //!
-//! As in the XDP program, all steps are inlined into one copy for each address family, and another for NAT within that
-//! family. The compiler then omits the other cases, and builds neither the headers nor the rewrite in memory.
+//! As in the XDP program, all steps are inlined, and the code is compiled twice for each address family: once for NAT
+//! within that family, and once for the general case. The compiler then omits unused branches, and builds neither the
+//! headers nor the rewrite in memory.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;

@@ -8,13 +8,14 @@ pub(super) const GROUP: usize = 16;
 pub(crate) const HOPS: usize = crate::tables::MAX_NEXT_HOP_IDS;
 /// The number of generations of next hops that are kept.
 pub(super) const GENERATIONS: usize = 4;
-/// The number of the cards' receive queues. Each card has a fixed range of them.
+/// The maximum number of receive queues of all network cards together. Each card has a fixed range of queue numbers.
 pub(crate) const CARD_QUEUES: u32 = crate::port::CARDS as u32 * crate::xdp::MAX_QUEUES;
 /// The number of *buckets*. At tc, a flow's hash selects a bucket, which takes the place of a receive queue.
 pub(super) const BUCKETS: u32 = 1_024;
 /// The magic number that marks a ticket in front of a frame.
 pub(super) const TICKET: u16 = 0x4801;
-/// The number of entries in the table of ports, and in the table that finds a port by its interface's index.
+/// `PORTS` is the size of the table of ports (the director's interfaces). `INDEXES` is the size of the table that maps
+/// an interface index to its port.
 pub(super) const PORTS: usize = 128;
 pub(super) const INDEXES: usize = 65_536;
 
@@ -106,7 +107,7 @@ pub(super) mod state {
     pub const ACTION_MASK: u64 = 7;
     /// The bit offset of the four bits that hold the position of the extension in the group.
     pub const EXTENSION_SHIFT: u32 = 43;
-    /// The bit offset of the splice's window shift plus [`WINDOW_BIAS`]. The field is 0 without a splice.
+    /// The bit offset of the five bits that hold `splice.window_shift + WINDOW_BIAS`. They are 0 without a splice.
     pub const SPLICE_SHIFT: u32 = 47;
     pub const SPLICE_MASK: u64 = 0x1f;
     pub const WINDOW_BIAS: i8 = 8;

@@ -200,8 +200,9 @@ impl FastLane {
         }
     }
 
-    /// Sets the time (ms) from which no flow entry is used. Flow entries thereby never outlast the
-    /// [lease for an active backend](crate::tables::Lease), even if the thread that should remove them hangs.
+    /// Sets the time, in milliseconds, at which the fast lane stops using all flow entries. This keeps entries from
+    /// outlasting the [lease for an active backend](crate::tables::Lease), even if the thread that should remove them
+    /// hangs.
     pub fn set_limit(&self, until_ms: u64) {
         self.limit_ms.store(until_ms, Ordering::Relaxed);
     }

@@ -14,9 +14,9 @@ const RETURNED: usize = 8;
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct PortEntry {
     pub(crate) index: u32,
-    /// Frames for any other address are left to the kernel.
+    /// The interface's MAC address. Frames for any other address are left to the kernel.
     pub(crate) mac: [u8; 6],
-    /// Whether the interface sends the frames that native XDP redirects to it.
+    /// Whether the interface can transmit frames that native XDP redirects to it.
     pub(crate) accepts_xdp: bool,
 }
 
@@ -52,7 +52,7 @@ impl FastLane {
         true
     }
 
-    /// Replaces the aliases in a frame with the interfaces' addresses.
+    /// Replaces each port alias (see `crate::port`) in a frame's Ethernet header with the interface's real MAC address.
     pub(crate) fn resolve_aliases(&self, frame: &mut [u8]) {
         for mac in frame.as_chunks_mut().0.iter_mut().take(2) {
             *mac = port::of_alias(*mac).map_or(*mac, |port| self.port(port).mac);

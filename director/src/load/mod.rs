@@ -3,11 +3,13 @@
 //!
 //! Every director counts the replicated sessions in its own table. Only the owner of a young session counts it, and
 //! reports the count to the other directors a few times a second (`report`). The counts therefore stay right when a
-//! director dies, and lag only by one report. If a director lacks shards, its counts are only a lower bound, so it uses
-//! the sum of the shares that all directors report (`share`).
+//! director dies, and lag only by one report. A director that does not store every shard cannot count all sessions
+//! itself. Each session is then assigned to the *share* of one director, and the cluster's count is the sum of the
+//! reported shares (`share`).
 //!
-//! Listeners and backends have a *cell* each. Clients are too many for that, so they share the cells of a fixed array
-//! (a count-min sketch): a client is counted in two cells, and the lower of the two counts applies.
+//! Each listener and each backend has its own counter, called a *cell*. There are too many clients to give each a cell,
+//! so clients share the cells of a fixed array (a count-min sketch): a client is counted in two cells, and the lower of
+//! the two counts applies.
 #![forbid(unsafe_code)]
 
 mod report;
@@ -140,7 +142,8 @@ pub(crate) struct Standing {
     pub(crate) connected: bool,
 }
 
-/// The change of the local count, the young count and the share, for each kind of [`Counted`].
+/// The amounts to add to the counts of local sessions, young sessions and sessions in this director's share, for each
+/// kind of [`Counted`].
 #[derive(PartialEq, Eq, Default)]
 pub(crate) struct Change([[i32; 3]; 2]);
 

@@ -54,7 +54,7 @@ fn add_remote(load: &Load, code: u64, counts: [u32; 2], sign: i32) {
 }
 
 impl LoadExchange {
-    /// Whether no director's last report has any lines.
+    /// Whether the last report of every director, including this one, was empty.
     pub fn is_idle(&self) -> bool {
         !self.reported && self.received.values().all(|received| received.young.is_empty())
     }

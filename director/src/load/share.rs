@@ -17,7 +17,8 @@ use crate::tables::ForwardingTables;
 
 /// The maximum number of directors in a cluster.
 const MAX_OWNERS: usize = 256;
-/// The codes of all client cells. The codes of listeners and backends are lower.
+/// The range of the codes that identify client cells in reports (see `Subject::encode`). Listeners and backends have
+/// lower codes.
 const CLIENT_CODES: Range<u64> =
     Subject::ClientCell(0).encode()..Subject::ClientCell(u32::MAX).encode();
 
@@ -27,9 +28,9 @@ pub type ShareLine = (u64, [u32; 2]);
 /// Defines a director's share. The default is an empty share.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ShareRule {
-    /// The directors that count the sessions that they own, in ascending order.
+    /// The directors that count their own sessions, sorted by ID.
     pub owners: Vec<DirectorId>,
-    /// The shards in which this director counts the replicated sessions of all other owners.
+    /// In these shards, this director also counts the replicated sessions whose owner is not in `owners`.
     pub shards: ShardSet,
 }
 
@@ -81,7 +82,8 @@ impl Load {
         (subject.encode(), counts.unwrap_or_default())
     }
 
-    /// The lines of the listeners and backends that need counts and have sessions in this director's share.
+    /// The report lines for this director's share: one for each listener or backend that needs a count and has sessions
+    /// in the share.
     pub fn share_lines(&self, tables: &ForwardingTables) -> Vec<ShareLine> {
         let (listeners, backends) = tables.counted();
         let subjects = listeners.iter().map(|id| Subject::Listener(*id));
@@ -95,7 +97,7 @@ impl Load {
 #[derive(Default)]
 pub struct SentClients {
     counts: BTreeMap<u64, [u32; 2]>,
-    /// The word of the bitmap of changes at which the next report begins.
+    /// The position (a word index) in the bitmap of changed cells at which the next report starts scanning.
     next_word: usize,
     next_repeated: u64,
 }
@@ -150,7 +152,8 @@ fn replace(all: &mut BTreeMap<u64, [u32; 2]>, (code, counts): ShareLine) -> [u32
 #[derive(Default)]
 pub struct ReceivedShare {
     counts: BTreeMap<u64, [u32; 2]>,
-    /// Reports have repeated all client cells below this code.
+    /// The counts of all client cells below this code are known, because the reports' repeated ranges have covered
+    /// them.
     known_until: u64,
 }
 

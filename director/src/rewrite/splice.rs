@@ -21,8 +21,9 @@ impl Splice {
         Splice { delta: cookie.delta, window_shift: cookie.window_shift(from_backend) }
     }
 
-    /// Converts a window. The result is rounded up, because a sender would wait for a timer if a window of one
-    /// segment became smaller. The sender retransmits any bytes that exceed the real window.
+    /// Converts a window to the receiver's scale, rounding up. Rounding down could shrink the window below one segment,
+    /// and the sender would then stall until a timer fires. If the sender overruns the real window, it retransmits the
+    /// excess bytes.
     fn window(self, window: u16) -> u16 {
         let scaled = (u64::from(window) << (8 + self.window_shift)).div_ceil(1 << 8);
         u16::try_from(scaled).unwrap_or(u16::MAX)

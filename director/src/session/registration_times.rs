@@ -50,7 +50,8 @@ impl SessionTable {
         }
     }
 
-    /// Forgets the registration of a key whose session no director has, so that the key justifies no further query.
+    /// Forgets that a key was registered, after it has turned out that no director has its session. The registration
+    /// would otherwise cause further queries for the key.
     pub(crate) fn forget_registration(&self, key: &FlowKey) {
         self.registrations.fingerprints.remove(key);
     }

@@ -192,7 +192,8 @@ impl SessionTable {
         self.me
     }
 
-    /// The shards whose replicated sessions are all in this table. Those of other shards have to be queried.
+    /// The shards whose replicated sessions are all in this table. For a session of any other shard, this director has
+    /// to query its peers.
     #[inline]
     pub fn stored_shards(&self) -> ShardSet {
         ShardSet(self.stored_shards.load(Ordering::Relaxed))

@@ -40,7 +40,7 @@ pub(super) enum Transition {
     Tentative,
     /// The session is no longer tentative.
     Confirmed,
-    /// The rule for this director's share of the counts has changed.
+    /// The `ShareRule`, which selects the sessions that this director counts for the cluster, has changed.
     Recounted,
 
     /// Sets whether the other directors were queried for a duplicate session.

@@ -183,8 +183,8 @@ impl Programs {
     }
 }
 
-/// Whether `link` is still attached to the interface. If `link` is `None`, checks the classic filter instead. Other
-/// programs can remove either.
+/// Whether `link` is still attached to the interface. If `link` is `None`, checks the classic filter instead. The check
+/// is needed because another process can detach the link or remove the filter.
 pub(crate) fn is_attached(interface: &Interface, link: Option<&OwnedFd>) -> bool {
     match link {
         Some(link) => link_interface(link.as_fd()).map(|index| index == interface.index()),
@@ -196,8 +196,8 @@ pub(crate) fn is_attached(interface: &Interface, link: Option<&OwnedFd>) -> bool
 /// Removes the director's classic filter from an interface, if there is one.
 pub(crate) fn remove_filter(interface: &Interface) {
     if tc::qdisc_detach_program(interface.name(), TcAttachType::Ingress, FILTER).is_ok() {
-        // Ignore errors. The removal fails if the interface has an `ingress` qdisc instead of `clsact`, and the
-        // director did not create that qdisc.
+        // Ignore errors. The removal fails if the interface has an `ingress` qdisc instead of `clsact`. Such a qdisc
+        // should stay, because the director did not create it.
         let _ = remove_unused_clsact(interface.index());
     }
 }

@@ -80,7 +80,7 @@ pub struct SteerCounters {
     pub dropped_in_pair: u64,
 }
 
-/// The director's interfaces, as far as the programs must know them when they are loaded.
+/// The facts about the director's interfaces that the BPF programs need at load time.
 #[derive(Clone, Copy, Debug)]
 pub struct Wiring {
     /// The number of data interfaces.

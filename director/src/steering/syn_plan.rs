@@ -31,7 +31,7 @@ pub(super) mod offset {
 /// A VIP and the high byte of a port.
 pub(super) type PageKey = [u8; 20];
 
-/// The listener's index for each low byte of the port.
+/// Maps the low byte of a port number to the index of that port's listener in the plan.
 pub(super) type Page = [u16; 256];
 
 const NO_LISTENER: u16 = u16::MAX;
@@ -88,7 +88,8 @@ fn target(
 }
 
 impl Plan {
-    /// `defended` holds positions in the tables' list of listeners. The plan's listeners have the same order.
+    /// Builds the plan for the listeners in `defended`, in that order. Each element is an index into
+    /// `tables.listeners()`.
     pub(super) fn new(
         tables: &ForwardingTables,
         counters: &CounterSlots,

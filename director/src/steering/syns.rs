@@ -21,12 +21,12 @@ pub(crate) struct SynMaps {
     counts: SharedWords,
     pages: HashMap<MapData, PageKey, Page>,
     installed_pages: BTreeMap<PageKey, Page>,
-    /// For each index of the plan, the count that has been reported.
+    /// For each listener in the plan, the number of SYNs that `report_counts` has already reported.
     reported: Vec<u64>,
     version: u64,
     plan: Plan,
     keys: Option<CookieKeys>,
-    /// The tables of the plan, and the positions of the plan's listeners in them.
+    /// The tables from which the plan was built, and the indexes of the plan's listeners in those tables.
     source: Option<(Arc<ForwardingTables>, Vec<usize>)>,
 }
 

@@ -3,8 +3,8 @@
 //! With full NAT, a handshake begins with its SYN-ACK, because a SYN that no backend answers says nothing about its
 //! sender. In the other modes the SYN-ACK may bypass the director, so the SYN counts instead.
 //!
-//! The worker that exceeds the limit starts the defence at once. The daemon reviews the counts every second, raises
-//! the limit, and ends the defence.
+//! A worker starts the defence as soon as it finds that the incomplete handshakes exceed the threshold. Every second,
+//! the daemon reviews the counts, adjusts the threshold, and ends the defence if the flood is over.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
@@ -22,7 +22,8 @@ const START_THRESHOLD: i64 = 512;
 /// being heavy below half of this rate.
 const HEAVY_THRESHOLD: i64 = 8_192;
 
-/// A flood continues while this many handshakes a second stay incomplete, and these are a fifth of all handshakes.
+/// A flood counts as continuing while at least this many handshakes a second stay incomplete, provided that they make
+/// up at least a fifth of all handshakes.
 const CONTINUE_RATE: u64 = 100;
 
 /// A rate limit or a backend's full SYN queue can keep the rate of SYN-ACKs below [`START_THRESHOLD`]. The defence then
@@ -117,7 +118,7 @@ impl FloodWatch {
         self.expected_until_ms.store(until_ms, Relaxed);
     }
 
-    /// Whether the flood is so heavy that the XDP program issues the cookies, and nothing remembers them.
+    /// Whether the flood is heavy. The XDP program then issues the cookies, and the workers keep no record of them.
     pub fn is_heavy(&self) -> bool {
         self.heavy.load(Relaxed) || self.is_overloading()
     }

@@ -47,8 +47,8 @@ impl CookieKeys {
     }
 }
 
-/// A pair of keys that the workers read. A reader may see a partly replaced key. That is harmless, because the old
-/// key's cookies have expired.
+/// A pair of keys that the workers read. A reader may see a partly replaced key. That is harmless, because a key is
+/// replaced only after its cookies have expired.
 #[derive(Default)]
 struct KeyPair {
     keys: [[AtomicU64; 2]; 2],

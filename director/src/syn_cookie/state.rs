@@ -22,13 +22,13 @@ const LIMIT_SHIFT: u32 = 16;
 /// The smallest segment limit. It leaves room for data after the longest options.
 const MIN_LIMIT: u16 = 64;
 
-/// The relation between the client's handshake with a director and the director's handshake with the backend. It changes
-/// once, when the backend answers.
+/// The values needed to translate between a session's two handshakes: the client's with a director, and the director's
+/// with the backend. They change once, when the backend answers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Cookie {
     /// The number that is added to the backend's sequence numbers. Until the backend answers, it is the sequence number
-    /// that the client expects next. A reset that refuses the SYN has the sequence number 0, and is therefore
-    /// translated correctly.
+    /// that the client expects next. This initial value is right for a reset with which the backend refuses the SYN,
+    /// because such a reset has the sequence number 0.
     pub(crate) delta: u32,
     pub(crate) options: u32,
 }

@@ -25,7 +25,8 @@ struct Service {
 
 struct Server {
     backends: Vec<BackendId>,
-    /// These are sorted and do not overlap. Addresses with the same groups and ports share the list.
+    /// The address's services, sorted by port. Their port ranges do not overlap. Addresses with the same groups and
+    /// ports share the list.
     services: Arc<[Service]>,
 }
 
@@ -98,7 +99,8 @@ impl DnatReplies {
 }
 
 impl ForwardingTables {
-    /// The listener, the backend and the client's key of the only connection to which a reply can belong.
+    /// Infers the connection to which a `dnat` backend's reply belongs, and returns its listener, backend and client
+    /// key. Returns `None` unless exactly one connection is possible.
     pub(crate) fn dnat_request(
         &self,
         reply: &FlowKey,

@@ -97,7 +97,8 @@ impl Fences {
         }
     }
 
-    /// Whether the fast lane may have sessions that `previous` allowed, and that no current lease covers.
+    /// Whether a group has lost or replaced its lease, or has begun to need one, since `previous`. The fast lane may
+    /// then have sessions that no current lease covers.
     pub(super) fn revokes_since(&self, previous: &Fences) -> bool {
         self.leases.iter().any(|(group, new)| match previous.leases.get(group) {
             Some(Some(old)) => new.as_ref().is_none_or(|new| !Arc::ptr_eq(old, new)),

@@ -111,7 +111,8 @@ impl Connection {
         offer([[0; 20], self.options[0]].as_flattened())
     }
 
-    /// A SYN receives a cookie. Neither that SYN nor a forged cookie reaches the backend or opens a session.
+    /// Checks that a SYN is answered with a cookie, and that neither the SYN nor a forged cookie reaches the backend or
+    /// opens a session.
     fn issue(&mut self) {
         let (options, (_, scale, sack)) = (self.options[0], self.client_offer());
         let sent = self.send(Spec { flags: SYN, options: &options, ..Spec::default() });
@@ -127,7 +128,8 @@ impl Connection {
         assert!(!self.run.has_session(), "a session was opened without a valid cookie");
     }
 
-    /// The client's ACK becomes a SYN with the client's sequence number and options.
+    /// Checks that the client's ACK makes the director send the backend a SYN with the client's sequence number and
+    /// options.
     fn acknowledge(&mut self) {
         let (sent, isn) = (self.send(Spec::default()), self.run.flows[0].next[0].wrapping_sub(1));
         let [syn] = &sent[..] else { panic!("{sent:?}") };
@@ -150,7 +152,7 @@ impl Connection {
         );
     }
 
-    /// Each side receives the other's data, with the numbers that it expects.
+    /// Checks that each side receives the other's data with the expected sequence and acknowledgement numbers.
     fn transfer(&mut self) {
         for to_backend in [false, true] {
             let flow = self.run.flows[0];

@@ -12,8 +12,8 @@
 //!
 //! If no query is possible or no answer arrives, a hash decides, so that the directors still agree.
 //!
-//! Without full NAT, a SYN that replaces a replicated session keeps that session's backend after the query,
-//! because other directors may still forward the SYN or later segments by the old record.
+//! Without full NAT, a session that replaces a replicated session keeps the old session's backend. Other directors may
+//! still have the old record, and would forward the new connection's segments to that backend.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::ReplicateAfter;
@@ -85,8 +85,9 @@ impl Core {
         Err(Verdict::Parked)
     }
 
-    /// Holds the first packet of a `dnat` flow for a query, if its reply key could collide with that of a replicated
-    /// session that this director does not store. Otherwise returns the method for choosing the backend.
+    /// A new `dnat` flow's reply key could collide with the reply key of a replicated session that this director does
+    /// not store. In that case, this function holds the flow's first packet for a query. Otherwise it returns the
+    /// method for choosing the backend.
     pub(super) fn check_reply_key(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -233,7 +234,7 @@ impl Core {
         }
     }
 
-    /// Evaluates the result for packets that have waited for the choice of their backend.
+    /// Converts a query's result into the outcome for the packets that have waited for the choice of their backend.
     pub(in crate::core) fn backend_choice(
         &mut self,
         ctx: &BatchContext<'_>,

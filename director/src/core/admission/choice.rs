@@ -229,7 +229,7 @@ impl Draw {
         Draw { random: seed, total: 0 }
     }
 
-    /// Whether the next backend replaces the one that was drawn so far. The first backend always does.
+    /// Whether the next backend replaces the one that was drawn so far. The first call always returns true.
     fn takes(&mut self, weight: u16) -> bool {
         self.random = mix(self.random);
         self.total += u64::from(weight);

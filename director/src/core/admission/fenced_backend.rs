@@ -34,7 +34,7 @@ impl Core {
         })
     }
 
-    /// Answers a segment of either end with a reset.
+    /// Answers a segment of a fenced session with a reset, whether the client or the backend sent the segment.
     #[cold]
     pub(in crate::core) fn reset_fenced(
         &mut self,
@@ -55,8 +55,9 @@ impl Core {
             self.queue_registration(slot);
         }
         if local_reply::reset(frame, &hop).is_none() {
-            // The segment is itself a reset, so it gets no reply. Record it to stop the probes of this endpoint. They
-            // continue until the endpoint sends a reset, because the director's own reset may have been lost.
+            // The segment is itself a reset, so it gets no reply. Record the reset, so that the sweep stops probing
+            // this endpoint. Only the endpoint's reset stops the probes, because a reset that the director sends may be
+            // lost.
             self.table.session(slot).note_reset(side);
             return self.drop(DropReason::SessionEnded);
         }

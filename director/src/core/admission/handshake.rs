@@ -2,8 +2,9 @@
 //! backend, and delays the completion of a handshake that would exceed a connection limit.
 //!
 //! The limits do not count incomplete handshakes, because forged SYNs could otherwise use them up. Many simultaneous
-//! handshakes can therefore all be admitted. Those beyond the limit wait, as in a full accept queue: the client's ACK
-//! is held and then dropped, and is sent again when the backend repeats its SYN-ACK.
+//! handshakes can therefore all be admitted. Handshakes beyond the limit wait, as they do when a server's accept queue
+//! is full. The director holds the client's ACK and eventually drops it. The client repeats the ACK when the backend
+//! retransmits its SYN-ACK.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::Addr;

@@ -26,7 +26,7 @@ use crate::wire::TcpFlags;
 /// new connection.
 const MAX_PROGRESS: u32 = 1 << 16;
 
-/// A client's segment that may complete a hashed handshake.
+/// A client's segment that may complete a handshake whose SYN was forwarded without a session.
 #[derive(Clone, Copy)]
 struct Candidate<'c> {
     key: &'c FlowKey,
@@ -68,8 +68,8 @@ impl Core {
             .then(|| self.open_hashed(ctx, frame, candidate, backend))
     }
 
-    /// Like `accept_hashed`, for a key whose session is half-open, ending or idle. The new connection replaces that
-    /// session only if a SYN alone could replace it, because the ACK can be forged like the SYN.
+    /// Like `accept_hashed`, for a key whose session is half-open, ending or idle. An ACK is as easy to forge as a SYN
+    /// here, so it may replace that session only in the cases in which a SYN could.
     pub(in crate::core) fn accept_hashed_over(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -138,7 +138,8 @@ impl Core {
             && self.hashed_backend(ctx, listener, key).is_some_and(|hashed| hashed.id == backend)
     }
 
-    /// Forwards a segment whose SYN has left no note here, or opens the session if the segment shows progress.
+    /// Handles a segment for whose SYN this director has no note. Opens the session if the sequence or acknowledgement
+    /// number has advanced since the flow's previous segment, and otherwise forwards the segment without a session.
     fn accept_unnoted(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -64,8 +64,8 @@ impl Core {
         Some(verdict)
     }
 
-    /// Restores the VIP in a `dnat` backend's reply to a SYN. Data are translated too if a query has found no session,
-    /// because the server may speak first.
+    /// Restores the VIP in a `dnat` backend's reply to a SYN. Some servers send data before the client does, so the
+    /// backend's later segments are translated too if a query has found no session.
     pub(in crate::core) fn translate_hashed_reply(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -88,7 +88,8 @@ impl Core {
         self.send_without_session(ctx, frame, (meta, segment), listener, &direction)
     }
 
-    /// Like `ForwardingTables::dnat_request`, if the reply may belong to a hashed handshake.
+    /// Calls `ForwardingTables::dnat_request`, but returns the result only if the reply may belong to a handshake whose
+    /// SYN was forwarded without a session.
     fn expected_reply<'t>(
         ctx: &BatchContext<'t>,
         key: &FlowKey,

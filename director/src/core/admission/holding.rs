@@ -2,8 +2,8 @@
 //!
 //! A director learns late that a connection has closed on another director or another receive queue. The client of that
 //! connection may reconnect at once, and dropping its packet would delay it for a second. The packet therefore waits in
-//! the waiting room until the count falls, or until the count must have included every earlier close. It is then
-//! processed like any other packet, and is not held a second time.
+//! the waiting room until the count of open sessions falls, or until every earlier close has had time to be counted. It
+//! is then processed like any other packet, and is not held a second time.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -18,7 +18,7 @@ use crate::session::Slot;
 use crate::tables::{Bound, ListenerEntry};
 
 /// The maximum time for which a packet is held. It is longer than a pass of the sweep, so that a recent close has time
-/// to be replicated. It is shorter than the second after which the client retransmits its SYN (RFC 6298 section 2).
+/// to be replicated. It is shorter than the client's SYN retransmission timeout of one second (RFC 6298 section 2).
 const MAX_HOLD_NS: u64 = 750_000_000;
 
 impl Core {

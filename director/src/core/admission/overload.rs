@@ -16,7 +16,7 @@ impl Core {
         self.backlog_since_ns = (frames >= BATCH).then(|| self.backlog_since_ns.unwrap_or(now_ns));
     }
 
-    /// Whether the receive rings have a standing queue, as opposed to a burst.
+    /// Whether the receive rings have had a backlog for at least `BULK_NS`. A shorter backlog counts as a burst.
     pub(in crate::core) fn is_overloaded(&self, now_ns: u64) -> bool {
         self.backlog_since_ns.is_some_and(|since_ns| now_ns >= since_ns + BULK_NS)
     }

@@ -123,7 +123,8 @@ impl Inquiry<'_> {
         is_counted.then(|| self.sessions.load().backend_sessions(backend, Counted::Open))
     }
 
-    /// The reason why the scheduler skips a backend. `outside_tier` is the reason if its tier does not serve.
+    /// The reason why the scheduler skips a backend. The caller supplies `outside_tier`, the reason to report for a
+    /// backend that is not in its group's serving tier.
     pub fn exclusion(&self, backend: &BackendEntry, outside_tier: Exclusion) -> Option<Exclusion> {
         let connected = || self.sessions.load().backend_sessions(backend.id, Counted::Connected);
         let is_dnat = self.listener.mode == ForwardingMode::Dnat;

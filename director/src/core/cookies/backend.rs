@@ -1,10 +1,11 @@
 //! Connects a session that began with a SYN cookie to its backend.
 //!
-//! The client's segments wait while the director sends and retransmits a SYN in the client's place. The backend's SYN-ACK
-//! fixes the session's [`Splice`](crate::rewrite::Splice). The waiting segments then complete the backend's handshake as
-//! in any other session, with a TOA option or a PROXY header if the listener has one.
+//! The client's segments wait while the director sends and retransmits a SYN in the client's place. The backend's
+//! SYN-ACK determines the session's [`Splice`](crate::rewrite::Splice). The waiting segments then complete the
+//! backend's handshake as in any other session, with a TOA option or a PROXY header if the listener has one.
 //!
-//! A crowded waiting room drops the segments. The sweep then probes the session's client, whose ACK resumes the handshake.
+//! If the waiting room is crowded, the client's segments are dropped. The sweep then probes the session's client, whose
+//! ACK resumes the handshake.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
@@ -34,16 +35,16 @@ use crate::wire::tcp_fields::{MAX_OPTIONS, SEQUENCE, WINDOW, overwrite};
 /// The shortest and the longest interval between two SYNs. In between, the interval equals the time waited so far.
 const SYN_INTERVAL_NS: (u64, u64) = (250_000_000, 2_000_000_000);
 
-/// The session's age after which no more SYNs are sent to the backend. Another director may have completed the
-/// handshake and then failed. A SYN sent after that connection has ended would open a second connection, and deliver
-/// the client's request again.
+/// The session's age after which no more SYNs are sent to the backend. The limit exists because another director may
+/// have completed the handshake and then failed. If that connection has since ended, a late SYN would open a second
+/// connection and deliver the client's request again.
 const SYN_TIMEOUT_MS: u64 = 15_000;
 
 /// How long a director waits for a record with the backend's answer, if another director created the session. After
 /// this time, it resets the client. The session's creator uses `SYN_TIMEOUT_MS` instead.
 const TAKEOVER_TIMEOUT_MS: u64 = 40_000;
 
-/// While the waiting room is half full, segments wait only this long, so that a silent backend cannot block others.
+/// While the waiting room is half full, segments wait only this long, so that a silent backend cannot fill the room.
 const CROWDED_WAIT_NS: u64 = 100_000_000;
 
 /// The window that the SYN to the backend advertises. The backend learns the real window from the client's first
@@ -69,8 +70,8 @@ fn window_of(segment: &[u8]) -> Option<u16> {
 }
 
 impl Core {
-    /// Handles the packets of a cookie session that concern its handshakes. For any other packet, returns the metadata
-    /// with the sequence number that the client will see.
+    /// Handles the handshake packets of a session that began with a SYN cookie. For any other packet, returns the
+    /// metadata with the sequence number that the client will see.
     #[inline(never)]
     pub(in crate::core) fn check_cookie_session(
         &mut self,

@@ -1,8 +1,8 @@
 //! Answers SYNs with cookies, and accepts the segments that acknowledge them.
 //!
-//! A cookie stays valid for up to a minute, and every copy of the client's first segments carries it. A director therefore
-//! *claims* a cookie from the other directors before it opens a session. Only the first claim is granted. It can be
-//! taken over until the session [commits](super::commit) the cookie.
+//! A cookie stays valid for up to a minute, and every copy of the client's first segments carries it. A director
+//! therefore *claims* a cookie from the other directors before it opens a session. Only the first claim is granted.
+//! Until the first session [commits](super::commit) the cookie, another session can still take it over.
 
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::ForwardingMode;
@@ -26,8 +26,8 @@ use crate::tables::ListenerEntry;
 use crate::wire::TcpFlags;
 use crate::wire::emit::BareSegment;
 
-/// An acknowledgement that is this close to an open session's numbers belongs to that session, even if it happens to be a
-/// valid cookie.
+/// If an acknowledgement number is within this distance of an open session's sequence numbers, the segment belongs to
+/// that session, even if it happens to carry a valid cookie.
 const SAME_CONNECTION_DISTANCE: u32 = 1 << 16;
 
 /// The result of claiming the cookie of a flow's waiting segments.
@@ -269,9 +269,9 @@ impl Core {
             }
             ClaimResult::Undecided => {
                 self.counters.add(Count::CookiesUndecided, 1);
-                // If the claim has timed out, treat the cookie as spent for these segments only. `Undecided` would lead
-                // to a reset, which needs answers from all directors, and the timeout shows that some are silent. Once
-                // they answer again, a later segment's claim can succeed.
+                // If the claim has timed out, some directors are silent. In that case, treat the cookie as spent for
+                // these segments only, so that a later segment can claim it again. `Undecided` would try to reset the
+                // client, but a reset needs answers from all directors.
                 let was_unanswered = ctx.now_ns >= flow.queried_ns + CLAIM_NS;
                 if was_unanswered { CookieOutcome::Spent } else { CookieOutcome::Undecided }
             }

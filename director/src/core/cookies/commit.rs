@@ -28,9 +28,9 @@ impl Core {
         let expected = session.seq_numbers(Side::Backend).map_or(ack, |(end, _)| end);
         let (first, own) = (incarnation.isn.wrapping_add(1), self.table.cookie_keys.own());
         // An acknowledgement beyond the SYN-ACK shows that the cookie is already committed to some session. If another
-        // director created this session, forward the segment, because the cookie cannot have a second session: a
-        // director that tried to take over the cookie would have found the copy that is stored here. This does not hold
-        // on the director that created the session, because a lookup may have missed the creator's copy.
+        // director created this session, it must be the committed session, so forward the segment. No takeover can have
+        // happened, because its lookup would have found this director's copy. The session's creator cannot draw this
+        // conclusion, because a lookup may miss the creator's copy.
         if ack != expected && incarnation.creator != self.table.me()
             || ctx.claim == Some(CookieOutcome::Committed(incarnation.stamp))
             || own.is_some_and(|keys| keys.verify(&key, first, expected).is_some())
@@ -70,7 +70,8 @@ impl Core {
         query.kind.cookie().map(CookieOutcome::Undecided)
     }
 
-    /// Whether a flow waits for a commit although another director has completed the handshake.
+    /// Whether a flow is waiting for a commit that it no longer needs, because another director has completed the
+    /// handshake.
     pub(in crate::core) fn is_commit_obsolete(&self, flow: &Flow) -> bool {
         matches!(flow.query.kind, MissKind::Commit(_))
             && matches!(self.table.lookup(&flow.key), Lookup::Found(slot, _) if self.table.session(slot).flags().established())

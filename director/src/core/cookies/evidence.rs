@@ -17,7 +17,7 @@ use crate::tables::ListenerEntry;
 const CREDITS_PER_HANDSHAKE: u32 = 8;
 const MAX_CREDITS: u32 = 1_024;
 
-/// Whether a full-NAT session's client has yet to prove its address.
+/// Whether a full-NAT session's client has not yet acknowledged the SYN-ACK, so that its address may be forged.
 fn is_unacknowledged(session: &Session<'_>) -> bool {
     let numbers = || session.seq_numbers(Side::Client).zip(session.seq_numbers(Side::Backend));
     session.mode() == ForwardingMode::FullNat

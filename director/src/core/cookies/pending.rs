@@ -21,7 +21,7 @@ use crate::wire::emit::{BareSegment, bare_frame};
 /// The shortest and the longest interval between two probes.
 const INTERVAL_MS: (u64, u64) = (1_000, 8_000);
 
-/// A client's flow, and the number that acknowledges its cookie.
+/// A client's flow key, and the acknowledgement number that the client sends for its cookie (the cookie plus one).
 type Id = (FlowKey, u32);
 
 /// The progress of a handshake. Each stage has its own share of the table, so a SYN flood can fill only the share of
@@ -46,8 +46,8 @@ struct Handshake {
     macs: [[u8; 6]; 2],
     since_ms: u64,
     due_ms: u64,
-    /// Whether the client was reset. The cookie remains valid after the reset, so this flag keeps it from replacing the
-    /// session of a later connection from the same port.
+    /// Whether the client was reset. The cookie remains valid after the reset, so this flag keeps the cookie from
+    /// replacing the session of a later connection from the same port.
     has_failed: bool,
 }
 
@@ -58,7 +58,8 @@ pub(in crate::core) struct PendingCookies {
     timers: BinaryHeap<Reverse<(u64, Id)>>,
     /// The unused share of each stage.
     free: [usize; 3],
-    /// While the stage `Issued` has fewer free entries than this, its handshakes get only one probe.
+    /// The threshold below which the stage `Issued` is short of free entries. Each handshake in that stage then gets
+    /// only one probe.
     reserve: usize,
 }
 
@@ -117,7 +118,8 @@ impl PendingCookies {
         }
     }
 
-    /// Returns a handshake whose timer has expired, and whether that was its last timer.
+    /// Returns a handshake whose timer has expired. The flag is true if the handshake has reached the end of its
+    /// lifetime and was removed.
     fn next_due(&mut self, now_ms: u64) -> Option<(Id, Handshake, bool)> {
         loop {
             let Reverse((due_ms, id)) = *self.timers.peek().filter(|timer| timer.0.0 <= now_ms)?;

@@ -1,5 +1,6 @@
 //! Splits a client's segments that exceed the backend's MSS, because a backend with a small MTU would drop them
-//! silently. They occur because the director announces an MSS with the cookie, before it knows the backend's MSS.
+//! silently. Such segments occur because the director announces an MSS with the cookie, before it knows the backend's
+//! MSS.
 //!
 //! An oversized segment passes through the waiting room, because only a packet that is released from there can become
 //! several frames.
@@ -19,7 +20,8 @@ use crate::wire::{ethernet, tcp};
 /// The length of the longest frame that a cookie's MSS permits.
 const MAX_FRAME: usize = ethernet::HEADER_LEN + 1_500;
 
-/// If a client's packet must be divided, returns the greatest length of its parts.
+/// If a client's packet exceeds the backend's MSS and can be split, returns the maximum IP length of each resulting
+/// packet.
 pub(super) fn exceeded_len(cookie: Cookie, frame: &Frame<'_>, meta: &Meta) -> Option<usize> {
     let max_len =
         usize::from(cookie.segment_limit()?) + usize::from(meta.ip_header_len) + tcp::HEADER_LEN;

@@ -67,9 +67,9 @@ impl Core {
             && (segment.flags.has(TcpFlags::FIN)
                 || !self.is_remotely_learned(ctx.now_ms, (slot, side)))
         {
-            // Do not record this segment. It belongs to the previous connection from this port and was overtaken by the
-            // SYN, or it is a forged FIN. If an old segment established the session, a late reset of the previous
-            // connection would match the recorded sequence numbers and end the session.
+            // Do not record this segment. It is either a forged FIN, or a delayed segment of the previous connection
+            // from this port. Recording a delayed segment would give the session the previous connection's sequence
+            // numbers, so a late reset of that connection could end the session.
             self.counters.add(Count::SegmentsUnbelieved, 1);
             return Ok(());
         }
@@ -114,8 +114,9 @@ impl Core {
             // lot of data through another director. Recording its new numbers lets the next segments from both sides
             // match the session again.
             if side == Side::Client || !self.is_remotely_learned(ctx.now_ms, (slot, side)) {
-                // Drop a client's segment. The client may have reconnected through another director, and this session's
-                // backend would then reset the new connection. The segment's retransmission revalidates the record.
+                // Drop the segment if it is from the client. The client may have reconnected through another director
+                // to another backend, and this session's backend would reset that new connection. When the client
+                // retransmits the segment, the director revalidates the record.
                 if side == Side::Client && !reset && !segment.flags.has(TcpFlags::SYN) {
                     return Err(Obstacle::Drop(DropReason::OtherBackend));
                 }
@@ -145,8 +146,8 @@ impl Core {
         // During the handshake, a recorded acknowledgement number shows that the sender has acknowledged something.
         let ack = if half_open && !segment.flags.has(TcpFlags::ACK) { 0 } else { segment.ack };
         if half_open && !flags.is_verified() {
-            // With `dnat`, count the client's first ACK as completing the handshake whatever it acknowledges, because
-            // the SYN-ACK may have passed through another director.
+            // With `dnat`, the client's first ACK always counts as completing the handshake. Its acknowledgement number
+            // is not checked, because the SYN-ACK may have passed through another director.
             let is_first_ack =
                 || ack != 0 && session.seq_numbers(side).is_some_and(|last| last.1 == 0);
             let completes = match mode {

@@ -1,8 +1,9 @@
 //! Answers delivery probes: echo requests that a director sends through a router to a VIP or a LIP.
 //!
 //! A probe differs from an ordinary echo request in two ways. It is answered for every VIP and LIP, whatever the health
-//! of the backends. Also, the reply goes straight back to the router that delivered the request. The reason is that the
-//! probe may come from this director itself, which has no next hop for its own address.
+//! of the backends. Also, the reply goes straight back to the router that delivered the request. A route lookup would
+//! not work for the reply, because this director may have sent the probe itself and has no next hop for its own
+//! address.
 //!
 //! The probes test whether the routers deliver packets for these addresses. The data consists of a magic number, a
 //! token of eight bytes and, since release 0.5.0, four zeros. The reply replaces the zeros with the director's ID and

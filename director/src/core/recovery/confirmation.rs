@@ -7,7 +7,8 @@ use crate::core::{BatchContext, Core};
 use crate::session::{Side, Slot};
 
 impl Core {
-    /// Confirms the session if it is tentative and this packet continues it. `before` holds its earlier flags.
+    /// Confirms a tentative session if this packet shows that the flow has continued beyond its opening packets.
+    /// `before` holds the session's flags from before the packet.
     #[inline]
     pub(in crate::core) fn confirm_if_tentative(
         &mut self,

@@ -151,7 +151,8 @@ impl Core {
             let last_resort =
                 has_result || self.limiter.check(ctx, &self.room, key, Priority::Optional).is_err();
             // A forged segment would also fail to match the local session, and must not cause a switch to the
-            // duplicate. So the segment must follow the SYN's sequence number, which an attacker does not know.
+            // duplicate. So require a sequence number shortly after the client's initial sequence number, which an
+            // attacker does not know.
             let follows_syn = segment.seq.wrapping_sub(session.incarnation().isn) <= MAX_ACK_LEAD;
             let excluded = known && !near_local && last_resort && follows_syn;
             match self.table.resolve_duplicate(slot, ctx.now_ms, excluded, segment.ack) {

@@ -1,7 +1,8 @@
 //! Decides which queries a worker may start, so that neither a flood nor new connections delay a failover.
 //!
-//! All queries share one budget and one waiting room, and a lower [`Priority`] leaves a part of both unused. A packet
-//! that may be forged also needs a token from an *allowance*, which earns tokens when its queries find sessions.
+//! All queries share one budget and one waiting room, but a query of a lower [`Priority`] may use only a part of each.
+//! A packet that may be forged also needs a token from an *allowance*: a token bucket that gains extra tokens when its
+//! queries find sessions.
 
 use ahash::RandomState;
 use holdfast_schema::flow::{Addr, FlowKey};
@@ -25,7 +26,8 @@ pub(in crate::core) enum Priority {
     /// The packet begins a connection, or has a record to fall back on. The query may use half of the budget and half
     /// of the waiting room.
     Optional,
-    /// Nothing shows that the session exists. With a token from an allowance, the query counts as `Established`.
+    /// Nothing shows that the session exists. The query needs a token from an allowance, and then has the same limits
+    /// as an `Established` query.
     Unproven,
 }
 
@@ -168,8 +170,8 @@ impl Limiter {
             if age >= ticks(BACKOFF_NS) {
                 seen.queries = 0;
             }
-            // A key's retransmissions get two queries, because resetting a client needs two denials. The limit keeps a
-            // flood that repeats its keys from causing more.
+            // Limit a key's retransmissions to two queries, so that a flood cannot cause unlimited queries by repeating
+            // its keys. One query would be too few, because resetting a client needs two denials.
             if seen.queries >= 2 {
                 seen.time = now;
             } else if age >= ticks(RETRANSMISSION_NS) && repeated.take(&self.rates[1], ctx.now_ns) {
@@ -179,8 +181,8 @@ impl Limiter {
             query.is_bulk = query.is_fetch || query.kind != MissKind::Udp;
         }
         let is_admitted = first.take(&self.rates[0], ctx.now_ns);
-        // Pause an exhausted allowance, so that only a sample of a flood's packets causes queries. More queries would
-        // cost much CPU time, and would still cover few of the real packets.
+        // Pause an exhausted allowance, so that only a sample of a flood's packets causes queries. A larger sample
+        // would cost much CPU time, and would still miss most of the real packets among the flood.
         if is_admitted && !first.has_token(&self.rates[0], ctx.now_ns) {
             first.suspend(&self.rates[0], ctx.now_ns + RETRANSMISSION_NS);
         }

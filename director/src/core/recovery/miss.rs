@@ -16,7 +16,8 @@ pub enum MissKind {
     Reset,
     /// A client's datagram.
     Udp,
-    /// An ICMP error. The key is that of the incoming packets of the flow that the error is about.
+    /// An ICMP error. The query uses the key of the flow that the error refers to, in the form in which that flow's
+    /// packets arrive at the director.
     IcmpError,
     /// A backend's segment or datagram to a LIP.
     LipReply,
@@ -33,8 +34,8 @@ pub enum MissKind {
     Challenge,
     /// A client's SYN with this initial sequence number. An earlier copy of the SYN may have a session.
     Syn(u32),
-    /// The first packet of a `dnat` flow for this backend. The key is that of the flow's replies, which a session of
-    /// another VIP or port may be using.
+    /// The first packet of a `dnat` flow for this backend. The query uses the key of the flow's replies, to find out
+    /// whether a session of another VIP or port already has that key.
     ReplyKey(BackendId),
     /// The first packet of a client without a persistence entry, for which this director proposes this backend. The
     /// arbiter's binding must be merged into the local bindings before the worker receives the result.
@@ -45,7 +46,8 @@ pub enum MissKind {
     OwnCookie(Cookie),
     /// Like `Cookie`, for a cookie that an earlier claim has reserved, after a lookup has found no session for it.
     AbandonedCookie(Cookie),
-    /// A client's segment that would complete the backend's handshake of the known session, which has this cookie.
+    /// A client's segment that would complete the handshake with the backend. The query commits this cookie to the
+    /// session in `MissQuery::known`.
     Commit(Cookie),
 }
 
@@ -84,7 +86,7 @@ pub struct MissQuery {
     /// The session that this director already has. The query then looks for a later incarnation.
     pub known: Option<Incarnation>,
     /// The client's acknowledgement number, if this director's half-open session does not expect it. The query then
-    /// looks for the duplicate session that does.
+    /// looks for the duplicate session that expects this number.
     pub ack: Option<u32>,
     /// True if this director does not store the unknown session's shard. The session may then be of any age.
     pub is_fetch: bool,

@@ -78,8 +78,9 @@ impl IdleNumbers {
 pub(in crate::core) enum ExpiryAction {
     /// The segment is forwarded.
     Forward,
-    /// The segment's sender is idle. The segment does not count as activity. It is forwarded nevertheless, because a
-    /// window update and the reply to a keep-alive look like the reply to a probe.
+    /// The segment's sender is idle. The segment does not count as activity. It is still forwarded, because it may be a
+    /// window update or the reply to a keep-alive, and the director cannot distinguish these from the reply to its own
+    /// probe.
     Wait,
     /// The segment's sender is idle, and this director has seen no reply from the other endpoint. The other directors
     /// are queried in case they have seen that reply.

@@ -8,11 +8,12 @@ const MS: u64 = 1_000_000;
 pub const MARGIN_NS: u64 = 5 * MS;
 
 /// The minimum time to wait for a peer's reply if the packet has no record to fall back on. Giving up sooner gains
-/// little, because TCP would not retransmit the dropped segment much earlier. After this time, a failed peer's
-/// heartbeat is overdue.
+/// little, because TCP would not retransmit the dropped segment much earlier. The wait is also long enough for a failed
+/// peer's heartbeat to become overdue.
 pub const PATIENCE_NS: u64 = 250 * MS;
 
-/// The time after which replies and measurements are out of date. A client repeats its SYN after this time.
+/// The time after which replies and measurements are out of date. It equals the time after which a client retransmits
+/// its SYN.
 pub const LIFETIME_NS: u64 = 1_000 * MS;
 
 /// The time after which a worker assumes that a result was lost, or that a lock will not be released.
@@ -36,8 +37,8 @@ pub const BULK_NS: u64 = 25 * MS;
 /// same time. The value is below TCP's minimum retransmission timeout of 200 ms.
 pub const RETRANSMISSION_NS: u64 = 100 * MS;
 
-/// After a key has been silent for this long, its retransmissions may cause queries again. A real sender's exponential
-/// backoff reaches this interval.
+/// After a key has been silent for this long, its retransmissions may cause queries again. A real sender eventually
+/// pauses this long, because it backs off exponentially.
 pub const BACKOFF_NS: u64 = 3_000 * MS;
 
 /// Only a client's first segment carries its SYN cookie. The client has this long to retransmit that segment before its

@@ -222,9 +222,9 @@ impl Core {
         if !(must_query || replicates && self.query_udp) {
             return self.open_udp(ctx, frame, key, meta, listener);
         }
-        // A datagram that gets no token from the allowance may fall back to an optional query below, but not during a
-        // flood. A fetch may fall back even during a flood, unless the replicas are overloaded. Without the fetch, a
-        // replicated flow could not continue on this director.
+        // If the allowance has no token, the code below retries the query with `Priority::Optional`, unless `is_flood`
+        // is set. For a fetch, a flood counts only while the replicas are overloaded, because a replicated flow cannot
+        // continue on this director without its fetch.
         let is_flood = match (is_fetch, self.table.has_flood_of_flows(listener.id)) {
             (true, flood) => {
                 self.limiter.is_overloaded(ctx.now_ns) && (flood || self.table.is_flooded())

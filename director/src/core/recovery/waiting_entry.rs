@@ -13,7 +13,8 @@ use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 
 impl BatchContext<'_> {
-    /// A new waiting flow. If its packet was just released, the flow continues that packet's wait.
+    /// Creates a waiting flow. If the packet was just released from the waiting room, the flow inherits the start time
+    /// and the query count of that earlier wait.
     pub(in crate::core) fn flow(&self, query: MissQuery, wait_for: WaitFor) -> Flow {
         let mut flow = Flow::new(query, wait_for, self.waited.map_or(self.now_ns, |w| w.since_ns));
         (flow.queries, flow.claim) = (self.waited.map_or(0, |w| w.queries), self.claim);
@@ -40,7 +41,8 @@ impl Core {
         MissQuery::new(*key, kind)
     }
 
-    /// Holds a packet for a query, if the limiter admits it. A packet whose flow already waits needs no query.
+    /// Holds a packet for a query, if the limiter admits the query. If the packet's flow is already waiting, the packet
+    /// joins it without a new query.
     pub(in crate::core) fn query(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -52,7 +54,7 @@ impl Core {
         self.enter(ctx, frame.packet(), &flow).map(drop)
     }
 
-    /// Returns the flow in which the packets with `key` may wait for `query`.
+    /// Checks that `query` may start, and returns the waiting flow for the packets with `key`.
     pub(in crate::core) fn admit_query(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -75,7 +77,8 @@ impl Core {
         Ok(flow)
     }
 
-    /// Holds a packet until a lock is free, or behind the waiting packets of its flow.
+    /// Holds a packet until a lock is free. If other packets of its flow are already waiting, the packet queues behind
+    /// them.
     pub(in crate::core) fn defer(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -19,7 +19,8 @@ use crate::drop_reason::DropReason;
 use crate::session::Lookup;
 use crate::tables::ForwardingTables;
 
-/// The result of the query that a released packet has waited for. The first four are those of [`MissAnswer`].
+/// The result of the query that a released packet has waited for. The first four variants correspond to the variants of
+/// [`MissAnswer`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::core) enum Outcome {
     Found,
@@ -52,7 +53,7 @@ impl BatchContext<'_> {
         }
     }
 
-    /// Whether the lookup was inconclusive, but shows that the session is not replicated.
+    /// Whether the lookup ruled out a replicated session, but could not rule out a young session.
     pub(in crate::core) fn is_unfound(&self) -> bool {
         let is_fetch = self.waited.is_some_and(|flow| flow.query.is_fetch);
         self.failure().is_some() && !(is_fetch && self.outcome == Some(Outcome::Unanswered))

@@ -198,7 +198,7 @@ impl Flow {
     }
 }
 
-/// Makes the changes that are expected of a splice in a segment that [`frame`] has built.
+/// Edits a segment that [`frame`] has built in the way that `splice` should, to produce the expected output.
 fn splice_segment(l4: &mut [u8], splice: Splice, side: usize) {
     let window = f64::from(u16::from_be_bytes([l4[14], l4[15]]));
     let window = (window * 2f64.powi(splice.window_shift.into())).ceil() as u16;

@@ -18,7 +18,7 @@ const DEAD_BACKEND_PROBE_MS: u64 = 5 * PROBE_INTERVAL_MS;
 /// client's TIME_WAIT timer. The extra eighth is added because that timer can fire this much late in Linux.
 const DRAIN_IDLE_MS: u64 = TIME_WAIT_LINGER_MS as u64 * 9 / 8;
 
-/// A drain spreads its probes over this many passes.
+/// The probes for a draining backend's clients are spread over this many passes of the sweep.
 const DRAIN_PASSES: u32 = 8;
 
 impl Step<'_> {
@@ -81,8 +81,8 @@ impl Step<'_> {
         DEAD_BACKEND_PROBE_MS + u64::from(self.table.sessions()) * 2_000 / PROBES_PER_SECOND
     }
 
-    /// Ends a session whose backend is fenced. One director probes both ends of a connection, and their replies are
-    /// answered with resets. A session whose client does not reply ends after some probes.
+    /// Ends a session whose backend is fenced. One director probes the client and the backend. Each reply to a probe is
+    /// answered with a reset. A session whose client does not reply ends after some probes.
     pub(super) fn end_if_fenced(&mut self, slot: Slot, version: u64, bits: u64) {
         let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
         let fence = self.forwarding.fence(session.listener(), session.backend(), now_ms);
@@ -112,8 +112,9 @@ impl Step<'_> {
     }
 
     /// Probes an idle client whose backend is draining, because the connection may have ended without any director
-    /// noticing. In that case the client replies with a reset, which closes the session. Any other reply counts as
-    /// activity and delays the expiry, so the probes stop once the drain has lasted for one idle timeout.
+    /// noticing. In that case the client replies with a reset, which closes the session. The probes stop once the drain
+    /// has lasted for one idle timeout, because any other reply counts as activity, and continued probing would keep
+    /// the session from expiring.
     pub(super) fn probe_client_of_draining_backend(&mut self, slot: Slot, version: u64, bits: u64) {
         let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
         let draining_ms = || self.forwarding.draining_for_ms(session.backend(), now_ms);

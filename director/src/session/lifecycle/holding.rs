@@ -1,6 +1,6 @@
 //! Decides when a director *holds* a session and when it releases the hold. A hold subscribes a director that does not
-//! store the session's shard to the session's changes. Proposing a session's creation holds the session automatically,
-//! so most sessions need only the release.
+//! store the session's shard to the session's changes. A director that proposes a session's creation gets a hold
+//! automatically, so for most sessions this module only has to release the hold.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::SessionChange;
@@ -28,9 +28,9 @@ impl Step<'_> {
         }
     }
 
-    /// Holds a fetched session that has closed before this director could propose it. If the store has the session, the
-    /// hold makes the store confirm this director's copy, and the sweep then reports the close as usual. Returns the
-    /// time of the next attempt.
+    /// Proposes a hold for a session that was fetched from another director, and closed before this director could
+    /// propose it to the store. If the store has the session, it answers the hold by confirming this director's copy.
+    /// The sweep then reports the close as usual. Returns the time of the next attempt.
     pub(super) fn hold_if_closed(
         &mut self,
         record: Record<'_>,

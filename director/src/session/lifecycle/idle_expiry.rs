@@ -130,8 +130,8 @@ impl ProbeBudget {
         self.refilled_at = now;
     }
 
-    /// Whether more than half of the burst is left. Optional probes leave the other half to expiring sessions, which
-    /// are lost if they cannot be probed.
+    /// Whether more than half of the burst is left. Optional probes are sent only while this is true. The rest is
+    /// reserved for expiring sessions, which are lost if they cannot be probed.
     pub(super) fn is_half_full(&self) -> bool {
         self.remaining > BURST / 2
     }

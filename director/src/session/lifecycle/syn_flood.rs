@@ -31,9 +31,9 @@ use crate::tables::CLASS_PORTS;
 /// The number of half-open sessions that are chosen as candidates for eviction. The oldest candidate is evicted.
 const CANDIDATES: usize = 4;
 
-/// If all eviction candidates so far were active within this many milliseconds, the search continues, up to
-/// `MAX_CANDIDATES`. The time covers a backend's SYN-ACK retransmissions after one and three seconds, which give a
-/// client whose ACK was lost two more attempts.
+/// The search for a session to evict continues, up to `MAX_CANDIDATES`, while all candidates were active within this
+/// many milliseconds. A backend retransmits its SYN-ACK after one and three seconds, so this time gives a client whose
+/// ACK was lost two more attempts.
 const RETRANSMISSIONS_MS: u64 = 4_000;
 const MAX_CANDIDATES: usize = 16;
 
@@ -62,7 +62,8 @@ struct Candidate {
 }
 
 /// Chooses the session to evict for a new session of `protocol`. Tentative sessions are evicted first. Otherwise the
-/// victim is the oldest session of the protocol with more candidates, so that a flood of one protocol spares the other.
+/// candidates are grouped into TCP and UDP, and the oldest session of the larger group is evicted. A flood of one
+/// protocol therefore spares the other protocol's sessions.
 fn victim(
     protocol: Protocol,
     now: u64,
@@ -229,7 +230,7 @@ impl SessionTable {
     }
 
     /// Resets a backend connection if its SYN-ACK, which acknowledges `ack`, belongs to an evicted session. Returns
-    /// whether it belongs to one.
+    /// whether the SYN-ACK matched an evicted session.
     pub(crate) fn reset_if_evicted(&self, reply: &FlowKey, ack: u32) -> bool {
         let is_evicted = self.was_evicted(reply, ack);
         if is_evicted && self.has_room_for_optional_reset() {

@@ -1,9 +1,9 @@
 //! Keeps floods of forged sessions out of the store, and makes those sessions evictable.
 //!
-//! A sender needs no reply to establish a UDP flow, or a connection with direct server return. While a listener has too
-//! many young sessions of these kinds, its new sessions are *tentative*. A tentative session stays in the pool of
-//! half-open sessions, is evicted first, and is not replicated. The client's next packet *confirms* the session, which
-//! makes it an ordinary one.
+//! A sender with a forged address can establish a UDP flow or a connection with direct server return, because it does
+//! not have to receive any reply. While a listener has too many young sessions of these kinds, its new sessions are
+//! *tentative*. A tentative session stays in the pool of half-open sessions, is evicted first, and is not replicated.
+//! The client's next packet *confirms* the session, which makes it an ordinary one.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
@@ -23,7 +23,8 @@ use crate::tables::ForwardingTables;
 /// The number of counters. Listeners whose IDs differ by a multiple of this number share a counter.
 const COUNTERS: usize = 1_024;
 
-/// The number of a listener's young, forgeable sessions that counts as a flood, however large the table is.
+/// The upper bound of the limit on a listener's young, forgeable sessions. More sessions count as a flood even in a
+/// very large table.
 const MAX_YOUNG: u32 = 16_384;
 
 /// The limit on a listener's young sessions is divided by this number while half of the table, the pool or the port
@@ -123,7 +124,7 @@ impl SessionTable {
         self.exceeds_young_limit(listener, 1)
     }
 
-    /// Whether a listener is flooded, alone or together with others.
+    /// Whether a listener is the target of a flood, including a flood that is spread over several listeners.
     pub(crate) fn contributes_to_flood(&self, listener: ListenerId) -> bool {
         self.exceeds_young_limit(
             listener,
@@ -131,7 +132,8 @@ impl SessionTable {
         )
     }
 
-    /// Records that a flow loses a packet to overload. Returns false if it has lost one recently.
+    /// Records that a packet of this flow is dropped because of overload. Returns false if the flow has recently lost a
+    /// packet in this way, in which case this packet should pass.
     pub(crate) fn shed_once(&self, key: &FlowKey) -> bool {
         let is_first = !self.shed.contains(key);
         self.shed.insert(key);
@@ -190,8 +192,8 @@ impl Session<'_> {
 }
 
 impl Step<'_> {
-    /// Confirms tentative sessions at a low rate, because a real client may be silent too. A flood can fill at most a
-    /// quarter of the table in this way. Returns the session's next due time.
+    /// Confirms tentative sessions at a low rate, because a silent client may be real. During a flood, these
+    /// confirmations stop once established sessions fill a quarter of the table. Returns the session's next due time.
     pub(super) fn review_tentative(&mut self, slot: Slot, record: Record<'_>) -> u64 {
         let half_open = self.table.counts.half_open.load(Ordering::Relaxed);
         let has_room =

@@ -47,8 +47,8 @@ use crate::session::{Side, Slot};
 /// from a witness again, although its backend connection has been reset.
 const MIN_REMAINING_MS: u32 = 1_000;
 
-/// A backend counts as silent if it leaves a SYN unanswered for this many milliseconds. Clients retransmit a SYN after one
-/// second.
+/// A backend counts as silent if it leaves a SYN unanswered for this many milliseconds. The value is just below the one
+/// second after which a client retransmits its SYN.
 pub(crate) const MIN_UNANSWERED_SYN_MS: u64 = 900;
 
 /// The result of matching a client's segment against a session's duplicate.
@@ -87,8 +87,8 @@ impl SessionTable {
         }
     }
 
-    /// Replaces the half-open session in `slot` with an earlier connection that a witness has reported, if that
-    /// connection `is_in_use`.
+    /// Replaces the half-open session in `slot` with an earlier connection that a witness has reported, if `is_in_use`
+    /// returns true for that connection's record.
     pub(crate) fn restore_hidden(
         &self,
         slot: Slot,

@@ -366,7 +366,8 @@ impl SessionTable {
 ///
 /// The store merges flags separately from sequence numbers, so a half-open record can combine `BACKEND_ANSWERED` from
 /// one director with the placeholder from another. Sequence and acknowledgement numbers of zero therefore count as the
-/// placeholder, unless the client's SYN ends at 0 and a real SYN-ACK would acknowledge 0.
+/// placeholder. The exception is a client whose initial sequence number is `u32::MAX`, because a real SYN-ACK then
+/// acknowledges 0.
 fn backend_was_seen(remote: &SessionRecord) -> bool {
     let is_placeholder = remote.key.protocol == Protocol::Tcp
         && !remote.flags.is_verified()

@@ -54,8 +54,8 @@ impl SessionSink for SessionTable {
             let version = record.live_version()?;
             self.collect_activity(record);
             let last = record.last_local_packet();
-            // Free the copy if it has forwarded no packet, or none recently. With direct server return, silence is not
-            // enough, because the backend may still be sending after the client's FIN.
+            // Free the copy if it has forwarded no packet, or none recently. With direct server return, free it only if
+            // it has never forwarded a packet, because the backend may still be sending after the client's FIN.
             let is_silent = age(now, last) >= CLOSE_LINGER_MS;
             let has_ended = self.applies_to(incarnation, record)
                 && record.get(word::STATE) & state::UNREPLICATED != 0

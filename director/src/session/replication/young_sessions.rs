@@ -12,7 +12,7 @@ use crate::session::storage::record::{TIME_BASE_MS, half, state, word};
 use crate::session::table::SessionTable;
 use crate::session::transition::is_past_registration;
 
-/// During a flood, a full resync omits half-open sessions from this age on, in milliseconds.
+/// During a flood, a full resync omits half-open sessions that are at least this many milliseconds old.
 const HANDSHAKE_MS: u64 = 1_000;
 
 impl SessionTable {
@@ -98,8 +98,8 @@ impl SessionTable {
     }
 }
 
-/// A walk over all young sessions of a table, in small steps. It does not read the records that an earlier walk
-/// has found to be old.
+/// A walk over all young sessions of a table, in small steps. It skips the sessions that an earlier walk has found to
+/// need no more registration.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct YoungScan {
     cursor: u32,

@@ -13,14 +13,15 @@ impl ChangedSlots {
         ChangedSlots((0..slots.div_ceil(CHUNK_SLOTS)).map(|_| AtomicU64::new(0)).collect())
     }
 
-    /// Adds a slot. The thread that takes it sees the caller's earlier writes.
+    /// Adds a slot. The caller's earlier writes are visible to the thread that later removes the slot with `take`.
     pub(super) fn insert(&self, slot: usize) {
         if let Some(chunk) = self.0.get(slot / CHUNK_SLOTS) {
             chunk.fetch_or(1 << (slot % CHUNK_SLOTS), Ordering::Release);
         }
     }
 
-    /// Whether a slot is in the set. If so, the thread that takes it sees the caller's earlier `SeqCst` writes.
+    /// Whether a slot is in the set. If it is, the caller's earlier `SeqCst` writes are visible to the thread that
+    /// later removes the slot with `take`.
     pub(super) fn contains(&self, slot: usize) -> bool {
         let chunk = self.0.get(slot / CHUNK_SLOTS);
         chunk.is_some_and(|chunk| chunk.load(Ordering::SeqCst) >> (slot % CHUNK_SLOTS) & 1 != 0)
@@ -32,7 +33,7 @@ impl ChangedSlots {
         (later != 0).then(|| from + later.trailing_zeros() as usize)
     }
 
-    /// Removes and returns those of a chunk's `slots` that are in the set.
+    /// Removes a chunk's slots in the bit mask `slots` from the set. Returns the mask of the slots that were present.
     pub(in crate::session) fn take(&self, chunk: usize, slots: u64) -> u64 {
         if self.0[chunk].load(Ordering::Relaxed) & slots == 0 {
             return 0;

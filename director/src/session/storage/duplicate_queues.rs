@@ -32,7 +32,8 @@ pub(in crate::session) const CANDIDATE_TIMEOUT_MS: u64 = 30_000;
 pub struct HalfOpenReset {
     /// The flow key from the backend to the LIP.
     pub reply: FlowKey,
-    /// The sequence number to send: the number that the backend expects for a reset, or the SYN's number for a probe.
+    /// The sequence number to send. A reset uses the number that the backend expects next, and a probe uses the number
+    /// of the original SYN.
     pub seq: u32,
     /// Whether to repeat the SYN instead of sending a reset, to learn whether the connection is still half-open.
     pub is_probe: bool,

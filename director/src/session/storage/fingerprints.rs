@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use ahash::RandomState;
 
-/// The hashes of recently inserted values. Another value matches by chance once in 2^31 times.
+/// The hashes of recently inserted values. The probability of a false positive is 1 in 2^31.
 pub(in crate::session) struct Fingerprints {
     entries: Box<[AtomicU32]>,
     hasher: RandomState,
 }
 
 impl Fingerprints {
-    /// Creates a set with one entry for each session, within limits.
+    /// Creates a set with one entry for each session, but with at least 2^12 and at most 2^20 entries.
     pub(in crate::session) fn new(sessions: u32, hasher: RandomState) -> Fingerprints {
         let entries = (0..sessions.clamp(1 << 12, 1 << 20)).map(|_| AtomicU32::new(0)).collect();
         Fingerprints { entries, hasher }

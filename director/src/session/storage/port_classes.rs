@@ -71,8 +71,8 @@ impl ClassCounts {
     }
 
     /// Whether at least half of the ports available to new sessions are in use. The count of used ports also includes
-    /// ports that new sessions may not use. The result may then be true too early, which only causes closed sessions to
-    /// be freed earlier than necessary.
+    /// ports that new sessions may not use. The result may therefore become true too early. Closed sessions are then
+    /// freed, and new sessions made tentative, earlier than necessary.
     pub(in crate::session) fn is_half_used(&self, index: usize) -> bool {
         self.used(index) >= self.usable.load(Ordering::Relaxed) / 2
     }

@@ -61,7 +61,8 @@ pub(in crate::session) mod word {
     /// The table time at which this director last sent the session or an update to the store. Until then, the word
     /// holds the time of the record's insertion. While the session is expiring, it holds the time of the expiry.
     pub const REFRESHED: usize = 30;
-    /// With a SYN cookie, the options (high half) and the difference of the sequence numbers. Undefined otherwise.
+    /// If the session began with a SYN cookie, the high half holds `Cookie::options` and the low half holds
+    /// `Cookie::delta`. Otherwise the word is undefined.
     pub const COOKIE: usize = 31;
 }
 
@@ -145,7 +146,8 @@ pub(in crate::session) mod state {
     pub const PROBED: u64 = 1 << 44;
     /// The session's backend was probed a second time.
     pub const PROBED_TWICE: u64 = 1 << 45;
-    /// This director opened the session without storing its shard, so the flow may have a replicated session.
+    /// This director opened the session, but does not store its shard. The flow may therefore already have a replicated
+    /// session that this director does not know.
     pub const PROVISIONAL: u64 = 1 << 46;
     /// This director counts the session for the cluster (`load/share.rs`). The bit is derived in `transition.rs`.
     pub const IN_SHARE: u64 = 1 << 47;

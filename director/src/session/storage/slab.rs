@@ -155,8 +155,8 @@ impl Slab {
         self.maybe_young.insert(self.index_of(record));
     }
 
-    /// Like `mark_changed`, for a change that was written with `SeqCst`. It writes nothing if the record is already
-    /// marked, because all workers share the cache lines of the marks.
+    /// Like `mark_changed`, for a change that was written with `SeqCst`. It skips the write if the record is already
+    /// marked, to avoid contention on the marks' cache lines, which all workers share.
     pub(in crate::session) fn mark_changed_once(&self, record: Record<'_>) {
         if !self.changed.contains(self.index_of(record)) {
             self.mark_changed(record);

@@ -18,7 +18,7 @@ use crate::tables::{ForwardingTables, Lease, Leases, TableInputs, fixture};
 
 const THIRD: DirectorId = DirectorId(3);
 
-/// The reason why the sessions of one of three backends must end.
+/// A condition that forces a backend's sessions to end. The value selects one of the test's three backends.
 #[derive(Clone, Copy)]
 enum Fault {
     None,

@@ -1,4 +1,4 @@
-//! Tests the copies that a director outside a session's shard holds.
+//! Tests how a director holds and releases its copies of sessions whose shard it does not store.
 
 use holdfast_schema::bucket::ShardSet;
 use holdfast_schema::session::{SessionChange, SessionSink};

@@ -143,7 +143,8 @@ fn flush_waits_for_cookie_sessions_during_flood() {
     assert_eq!((table.unreplicated(), table.unreplicated_before(2_000)), (1, 1));
 }
 
-/// The flood fills the pool in three seconds, and a client repeats a lost ACK after one second.
+/// A client repeats a lost ACK after one second, so its half-open session must survive that long. The flood in this
+/// test fills the pool in three seconds.
 #[test]
 fn session_outlasts_the_retransmission_of_its_ack() {
     let table = SessionTable::new(12_000, 3_000, ME, 1);

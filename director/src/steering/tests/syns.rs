@@ -28,7 +28,7 @@ const MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xd0];
 const VIPS: [&str; 2] = [fixture::VIP, "2001:db8:113::10"];
 const LINUX: &[u8] = &[2, 4, 5, 180, 4, 2, 8, 10, 0, 0, 0, 1, 0, 0, 0, 0, 1, 3, 3, 9];
 
-/// Invalid sources, a VIP, a LIP, a denied client and a backend of each family.
+/// Unusual source addresses for IPv4 and for IPv6: invalid addresses, a VIP, a LIP, a denied client and a backend.
 const ODD_SOURCES: [[&str; 8]; 2] = [
     [
         "0.1.2.3",

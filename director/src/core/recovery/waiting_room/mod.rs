@@ -30,8 +30,8 @@ pub(in crate::core) enum WaitFor {
     Answer,
     /// The release of a lock in the session table.
     Lock,
-    /// Capacity under the limits on open sessions. The value is the backend of a handshake in progress, or `None` for a
-    /// SYN.
+    /// The flow waits until the number of open sessions is below its limits. The value is the backend of a handshake in
+    /// progress, or `None` for a SYN.
     Capacity(Option<BackendId>),
 }
 
@@ -50,7 +50,8 @@ pub(in crate::core) struct Flow {
     /// Whether the query has not been charged to the budget yet.
     pub(in crate::core) is_on_credit: bool,
     pub(in crate::core) claim: Option<CookieOutcome>,
-    /// The time at which the SYN of the flow's cookie session is due, or `None` if the SYN waits for the query.
+    /// For a cookie session, the time at which to send the next SYN to the backend. `None` means that the SYN is sent
+    /// after the query has a result.
     pub(in crate::core) next_syn_ns: Option<u64>,
     pub(in crate::core) packets: usize,
     first: usize,
@@ -131,7 +132,7 @@ impl WaitingRoom {
         self.used_packets
     }
 
-    /// Whether the packets or the flows have reached this many quarters of their capacity.
+    /// Whether the room is at least `quarters` quarters full, measured either in packets or in flows.
     pub(in crate::core) fn is_filled(&self, quarters: usize) -> bool {
         4 * self.used_packets >= self.packets.len() * quarters
             || 4 * self.by_key.len() >= self.flows.len() * quarters
@@ -157,8 +158,8 @@ impl WaitingRoom {
         }
     }
 
-    /// The share of the room for packets that wait for capacity. It is only a quarter, because these packets stay long
-    /// and are easy to forge.
+    /// The part of the waiting room that packets may occupy while they wait at a connection limit. It is only a
+    /// quarter, because these packets stay long and are easy to forge.
     fn held_share(&self) -> usize {
         self.packets.len().min(self.flows.len()) / 4
     }

@@ -105,7 +105,7 @@ pub struct Sweeper {
     probe_budget: ProbeBudget,
     /// Limits the replication of half-open sessions during a flood.
     share_budget: TokenBucket,
-    /// Limits the confirmation of tentative sessions whose clients are silent.
+    /// Limits the rate at which the sweep confirms tentative sessions whose clients are silent.
     confirm_budget: TokenBucket,
     /// The time of the last pass that probed unexpired sessions. Only one pass per second sends these probes.
     last_probing_pass: u64,
@@ -243,7 +243,8 @@ impl Sweeper {
 }
 
 impl Step<'_> {
-    /// Returns the state word from before the visit, if the slot had a session.
+    /// Does any work that is due for a slot. If the slot had a session, returns the session's state word from before
+    /// the visit.
     fn visit(&mut self, slot: Slot) -> Option<u64> {
         let record = self.table.record(slot);
         let Some(version) = record.live_version() else {

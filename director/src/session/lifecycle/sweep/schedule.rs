@@ -21,14 +21,14 @@ pub(super) struct Schedule {
     categories: Vec<Categories>,
     /// The sum of `categories`.
     pub(super) counts: PassCounts,
-    /// The inputs of [`Step::is_watched`] in the previous step.
+    /// The lists that [`Step::is_watched`] depends on, as they were in the previous step.
     departed: Vec<DirectorId>,
     ending_backends: Vec<BackendId>,
     leased_backends: Vec<BackendId>,
 }
 
 impl Schedule {
-    /// Visits those of `slots` that have changed or are due.
+    /// Visits each slot in `slots` that has changed or is due.
     pub(super) fn visit(&mut self, step: &mut Step<'_>, slots: Range<usize>) {
         // A new entry in one of these lists can affect any session, so all slots become due.
         if replace(&mut self.departed, step.policy.departed.iter().copied())
