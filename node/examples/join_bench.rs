@@ -112,7 +112,7 @@ async fn fill(
     until("all sessions are applied", || table.sessions() == sessions).await
 }
 
-/// Returns the pauses of the sender and of the recipient, until the recipient has caught up.
+/// Measures the pauses of the sender and of the recipient until the recipient has caught up.
 async fn probe(sender: &Store, recipient: &Store) -> Result<[Vec<Duration>; 2]> {
     let (started, mut pauses) = (Instant::now(), [Vec::new(), Vec::new()]);
     while let Err(reason) = recipient.caught_up() {

@@ -22,7 +22,7 @@ const REPLICATION_MS: u64 = 5_000;
 /// One listener's state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hashing {
-    /// Whether the hash alone decides about a new connection, so that its SYN needs no session.
+    /// Whether the hash alone selects a new connection's backend, so that the SYN can be forwarded without a session.
     pub(crate) is_possible: bool,
     /// The state of the current mapping from hash values to backends. It is replaced whenever the mapping may change.
     choice: Arc<Choice>,
@@ -62,7 +62,8 @@ impl ListenerEntry {
 }
 
 impl ForwardingTables {
-    /// Completes new tables with the state of each listener.
+    /// Initialises each listener's `hashing` state in newly built tables. A listener whose settings and schedule are
+    /// unchanged keeps its `choice` from `previous`.
     pub(super) fn prepare_hashing(&mut self, cluster: &ClusterState, previous: Option<&Self>) {
         self.dnat_replies = DnatReplies::new(&self.listeners, self.backends.values());
         let single = cluster.groups.values().filter(|group| group.spec.single_active);

@@ -176,12 +176,13 @@ impl NextHops {
         }
     }
 
-    /// The next hops towards an address, unless they are provisional.
+    /// The next hops towards an address. The result is empty while the address still needs to be resolved.
     pub fn resolved(&self, addr: &Addr) -> &[NextHop] {
         self.route(addr).map_or(&[], Route::resolved)
     }
 
-    /// The usable next hops towards an address. If they are provisional, this function also requests address resolution.
+    /// The usable next hops towards an address. If the route is `Cached` or `OnLink`, this function also requests
+    /// address resolution.
     #[inline]
     pub fn get(&self, addr: &Addr) -> &[NextHop] {
         let Some(route) = self.route(addr) else { return &[] };

@@ -99,7 +99,7 @@ pub struct PortCursors {
 }
 
 impl PortCursors {
-    /// Creates the cursors of a director in this incarnation, with all ports granted.
+    /// Creates the cursors for the director's given incarnation. Initially, all ports are granted.
     pub fn new(incarnation: u64) -> PortCursors {
         PortCursors {
             cursors: std::iter::repeat_with(|| AtomicU32::new(0)).take(CURSORS).collect(),

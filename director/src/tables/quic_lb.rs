@@ -40,7 +40,7 @@ impl QuicLb {
         Some(QuicLb { config_id: options.quic_config_id, id_len, encryption, backends })
     }
 
-    /// The backend that the destination connection ID of a datagram's first packet names.
+    /// Returns the backend whose server ID is encoded in the destination connection ID of the datagram's first packet.
     pub(crate) fn backend_of(&self, datagram: &[u8]) -> Option<BackendId> {
         let connection_id = match datagram {
             [first, rest @ ..] if first & LONG_HEADER == 0 => rest,

@@ -15,14 +15,14 @@ use crate::wire::{proxy, tcp};
 /// The largest MTU that a cookie's SYN-ACK assumes for a backend that has not been chosen yet.
 const MAX_MTU: u16 = 1_500;
 
-/// The times for which cookies and hashed handshakes, respectively, are still accepted after the last director has
-/// stopped its defence.
+/// How long cookies (`COOKIE_MS`) and hashed handshakes (`HASHED_MS`) are still accepted after the last director has
+/// returned to opening a session for each SYN.
 const COOKIE_MS: u64 = 60_000;
 const HASHED_MS: u64 = 30_000;
 
 impl ListenerEntry {
     /// Whether SYNs currently get no session: with full NAT they get a cookie, and otherwise they are forwarded by a
-    /// hash. Without a backend, `no-backend` applies instead.
+    /// hash. Returns false if the listener has no backend, so that its `no-backend` setting handles the SYNs.
     #[inline]
     pub fn has_stateless_syns(&self) -> bool {
         let is_enabled = match self.options.syn_cookies {
@@ -78,7 +78,8 @@ impl ForwardingTables {
         self.cookie_mss_for(listener, listener.flood.offer.mss())
     }
 
-    /// The MSS that a backend requires of a client, if any director's cookie may have announced a larger one.
+    /// The largest segment that a client may send to a backend whose MSS is `backend_mss`. Returns `None` if
+    /// `backend_mss` is 0, or if no cookie's SYN-ACK can have announced an MSS above this limit.
     pub(crate) fn segment_limit(&self, listener: &ListenerEntry, backend_mss: u16) -> Option<u16> {
         let limit = self.cookie_mss_for(listener, backend_mss);
         (backend_mss != 0 && limit < self.cookie_mss_for(listener, u16::MAX)).then_some(limit)

@@ -1,4 +1,5 @@
-//! Describes the sockets that a worker serves: one on the private pair, and its share of the cards' receive queues.
+//! Describes the sockets that a worker serves. One socket is on the private veth pair, and the others are on the
+//! network cards' receive queues that are assigned to the worker.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,9 +16,9 @@ use crate::xdp::{Interface, MAX_QUEUES, Socket, SocketConfig, XdpError};
 pub(super) struct Endpoint {
     pub(super) socket: Socket,
     pub(super) receive_ring: RxObserver,
-    /// The card's port, or `None` on the private pair.
+    /// The number of the card's interface, or `None` if the socket is on the private veth pair.
     pub(super) card: Option<u8>,
-    /// The number of the queue among those of all interfaces.
+    /// The socket's index in the BPF socket map, which covers the queues of all interfaces.
     pub(super) index: u32,
     /// Whether the card has a transmit queue with this receive queue's number.
     pub(super) can_send: AtomicBool,
@@ -58,7 +59,7 @@ impl Channel {
         Ok(Channel { queue_pair, endpoint: Arc::new(endpoint) })
     }
 
-    /// The alias of the card through which this channel sends directly.
+    /// The alias (see the `port` module) of this channel's card, if the channel can transmit directly on that card.
     #[inline]
     pub(super) fn egress(&self) -> Option<[u8; 6]> {
         self.queue_pair

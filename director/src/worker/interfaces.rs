@@ -31,7 +31,7 @@ pub struct InterfaceState {
     pub name: String,
     /// The hook, if the program is attached.
     pub mode: Option<AttachedMode>,
-    /// The reason why some or all of its packets are not forwarded.
+    /// The reason why some or all of the interface's packets are not forwarded.
     pub fault: Option<String>,
 }
 
@@ -84,7 +84,7 @@ pub(super) struct Interfaces {
     pub(super) pair: PrivatePair,
     pub(super) pair_links: Vec<OwnedFd>,
     pub(super) keeper: Keeper,
-    /// The links of the previous process, until they have been replaced.
+    /// The BPF links inherited from the previous process. They are held until this process has attached its programs.
     pub(super) previous: Vec<OwnedFd>,
     /// Retired sockets that a worker may still use. They are kept here so that a worker never drops the last reference,
     /// because closing a socket takes milliseconds.
@@ -93,7 +93,7 @@ pub(super) struct Interfaces {
 }
 
 impl Interfaces {
-    /// Brings all ports up to date. A port's own failure is recorded in the port.
+    /// Brings all ports up to date. An error that affects only one port is stored in that port's `fault`, not returned.
     pub(super) fn update(&mut self, ports: &mut [Port]) -> Result<(), XdpError> {
         self.retired.retain(|endpoint| Arc::strong_count(endpoint) > 1);
         for port in ports.iter_mut() {
@@ -241,8 +241,9 @@ impl Interfaces {
     /// Makes the sockets match the card's queues.
     fn open_sockets(&mut self, port: &mut Port, interface: &Interface) -> Result<(), XdpError> {
         if !interface.is_up() {
-            // Close the sockets while the interface is down. Frames would otherwise stay in their transmit rings, and
-            // keep the workers from reporting the tickets of any interface.
+            // Close the sockets while the interface is down, because frames would otherwise be stuck in their transmit
+            // rings. A stuck frame keeps its worker from reporting sent packets to the fast lane, even for other
+            // interfaces.
             self.close_sockets(port, 0);
             return Err(XdpError::InterfaceDown { interface: port.name.clone() });
         }
@@ -285,8 +286,8 @@ impl Interfaces {
         }
     }
 
-    /// Allows the cards' XDP program to redirect frames to a port only while the port's interface transmits redirected
-    /// frames.
+    /// Checks whether the port's interface can transmit frames that XDP redirects to it. The XDP program redirects
+    /// frames only to ports that pass this check.
     fn check_redirect(&self, port: &Port) {
         let Some(Attachment { interface, .. }) = &port.attachment else { return };
         let path = RedirectPath {

@@ -50,7 +50,8 @@ pub trait PacketCore: Send {
     /// Whether packets are waiting in the core for the answer to a query. If so, the core must be called more often.
     fn has_waiting_packets(&self) -> bool;
 
-    /// Prepares for a long sleep, which a frame or the worker's [`Waker`] ends. Returns false if work is pending.
+    /// Prepares for a long sleep, which lasts until a frame arrives or the worker's [`Waker`] is called. Returns false
+    /// if work is pending.
     fn suspend(&mut self) -> bool {
         true
     }

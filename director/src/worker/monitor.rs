@@ -92,7 +92,7 @@ impl InterfaceMonitor {
         self.thread.unpark();
     }
 
-    /// Ends the thread, which removes the private pair.
+    /// Stops the thread and waits for it. The thread removes the private veth pair as it exits.
     pub(super) fn stop(&self, detaches: bool) {
         self.observations.detaches.get_or_init(|| detaches);
         self.wake();

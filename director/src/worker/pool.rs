@@ -260,8 +260,8 @@ impl Pool {
         self.workers.iter().map(|worker| &*worker.heartbeat).collect()
     }
 
-    /// Records a heartbeat for each sleeping worker whose receive rings are empty. A worker that does not wake for a
-    /// frame therefore counts as hung. Never blocks.
+    /// Records a heartbeat for each sleeping worker whose receive rings are empty. A worker that keeps sleeping
+    /// although a frame is waiting gets no heartbeat, so it counts as hung. Never blocks.
     ///
     /// The first call allows the workers to take long sleeps. The caller must then repeat the call at an interval well
     /// below both the guard's timeout and the stall threshold.
@@ -337,7 +337,7 @@ impl Pool {
             .find_map(|(queue, w)| Some(format!("queue {queue}: {}", w.failure.get()?)))
     }
 
-    /// The hook that is called when [`Pool::failure`] has a reason.
+    /// The hook that is called after a failure. [`Pool::failure`] then returns the reason.
     pub fn on_failure(&self) -> &Hook {
         &self.on_failure
     }

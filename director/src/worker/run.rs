@@ -27,7 +27,8 @@ const LONG_WAIT_MS: i32 = 1_000;
 /// notices. FIN notices do not wake the worker, so it must poll for them.
 const SHORT_WAIT_MS: i32 = 5;
 
-/// The time for which a worker accepts FIN notices after a packet with a ticket.
+/// How long a worker polls for FIN notices after it has received a packet with a ticket. A FIN notice reports a FIN
+/// that the XDP program has forwarded.
 const ACCEPT_FINS_NS: u64 = 100_000_000;
 
 /// The maximum time that a worker sleeps while packets are waiting, either for another director's answer about their
@@ -39,7 +40,7 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(300);
 
 /// A worker: a packet core and its sockets.
 pub(super) struct Worker<C> {
-    /// The worker's number, which is also that of its queue on the private pair.
+    /// The worker's number, which is also the number of its queue on the private veth pair.
     pub(crate) queue: u32,
     /// The first channel is on the private pair.
     pub(super) channels: Vec<Channel>,

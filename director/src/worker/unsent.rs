@@ -20,8 +20,8 @@ pub(super) struct UnsentTracker {
 }
 
 impl UnsentTracker {
-    /// Records a reading, and returns whether errors prevented the driver from sending most packets. A card that is
-    /// being reset reports no counters, and may restart them from zero.
+    /// Records a reading, and returns whether errors prevented the driver from sending most packets. Missing or
+    /// decreasing counters are tolerated, because they occur when a card is reset.
     pub(super) fn record(&mut self, unsent: UnsentFrames, forwarded: u64) -> bool {
         // Count overflows as lost packets, but not as a reason to close the fast lane. A full ring is a sign of
         // overload, which closing the fast lane would make worse.

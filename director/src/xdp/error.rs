@@ -15,7 +15,8 @@ pub enum XdpError {
     /// The interface is down.
     #[error("interface `{interface}` is down; run `ip link set {interface} up`")]
     InterfaceDown { interface: String },
-    /// The interface is a member of a bond or bridge, which has the addresses and routes.
+    /// The interface is a member of a bond or bridge. The addresses and routes belong to that device, not to its
+    /// members.
     #[error(
         "interface `{interface}` is part of a bond or bridge: name that device in the node file"
     )]

@@ -143,7 +143,7 @@ impl Interface {
         self.query("reading its MAC address", Request::mac_address)
     }
 
-    /// The interface's MTU. Fails if it exceeds the limit.
+    /// The interface's MTU. Fails if it exceeds `MAX_MTU`.
     pub(crate) fn mtu(&self) -> Result<u32, XdpError> {
         match self.query("reading its MTU", Request::mtu)? {
             mtu @ ..=MAX_MTU => Ok(mtu),
@@ -198,7 +198,7 @@ fn lacks_spare_queues(used: u32, max: u32, cpus: u32) -> bool {
     used > cpus && used + cpus > max
 }
 
-/// The offloads that were disabled on an interface and below it, in the order of the changes.
+/// The offloads that were disabled on an interface and on its lower interfaces, in the order of the changes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DisabledFeatures(Vec<(Interface, Offload)>);
 

@@ -54,7 +54,8 @@ impl Keeper {
         self.holder.try_clone()
     }
 
-    /// Takes the descriptors out of a previous process's holder. Releases up to 0.4.0 leave a single link instead.
+    /// Receives the descriptors that a previous process has stored in the socket `holder`. Releases up to 0.4.0 pass a
+    /// BPF link instead of a socket, so if receiving fails, `holder` itself is returned.
     pub(crate) fn unpack(holder: OwnedFd) -> Vec<OwnedFd> {
         receive(&holder).unwrap_or_else(|_| vec![holder])
     }

@@ -13,14 +13,14 @@ const WITHOUT_REDIRECT: [&str; 3] = ["ixgbevf", "nfp", "nicvf"];
 /// The drivers of hypervisors' cards.
 const VIRTUAL: [&str; 7] = ["ena", "gve", "hv_netvsc", "mana", "vif", "virtio_net", "vmxnet3"];
 
-/// Whether native mode reaches the sockets of an interface.
+/// Whether native XDP can deliver an interface's frames to its AF_XDP sockets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NativeSupport {
-    /// It does, provided that the driver accepts the program.
+    /// Native XDP works, provided that the driver accepts the program.
     Expected,
-    /// It does, but tc is better for this reason.
+    /// Native XDP works, but tc is better for the given reason.
     Inferior(&'static str),
-    /// It does not, for this reason.
+    /// Native XDP does not work, for the given reason.
     Missing(&'static str),
 }
 

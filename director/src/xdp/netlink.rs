@@ -7,7 +7,7 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 
 const HEADER_LEN: usize = 16;
 
-/// A socket in the network namespace in which it was opened.
+/// A netlink socket. Its requests always apply to the network namespace in which it was opened.
 #[derive(Debug)]
 pub(super) struct Netlink(File);
 
@@ -41,7 +41,7 @@ pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Returns the start of an attribute of a reply whose attributes begin at `at`.
+/// Returns the first `N` bytes of the attribute `wanted`. `at` is the offset of the first attribute in `reply`.
 pub(super) fn find_attribute<const N: usize>(
     reply: &[u8],
     mut at: usize,
@@ -78,12 +78,12 @@ fn tc_request(
     )
 }
 
-/// The descriptions of the first filters of a list.
+/// Dumps a list of tc filters. Only the dump's first reply is read, so a long list is truncated.
 fn filters(index: u32, list: u32) -> io::Result<Vec<u8>> {
     tc_request(libc::RTM_GETTFILTER, libc::NLM_F_DUMP, (index, list), &[])
 }
 
-/// Whether a BPF filter with this name is among the first at an interface's ingress.
+/// Whether an interface's ingress has a BPF filter with this name. Only the start of a long filter list is searched.
 pub(crate) fn has_filter(index: u32, name: &str) -> io::Result<bool> {
     Ok(filters(index, INGRESS)?.windows(name.len()).any(|bytes| bytes == name.as_bytes()))
 }

@@ -17,7 +17,8 @@ const BLOCK_BITS: usize = 32;
 pub(super) enum Offload {
     /// The card merges packets (LRO).
     Lro,
-    /// The kernel chains packets, each of which keeps its headers. A rewrite would reach only the first.
+    /// The kernel chains packets, each of which keeps its headers. The director would rewrite only the first packet of
+    /// a chain.
     GroList,
     /// The card strips VLAN tags, which would make the frames of all VLANs look alike.
     VlanStripping,
@@ -29,10 +30,10 @@ impl Offload {
     /// The offloads to disable on a card with native XDP.
     pub(super) const AT_XDP: [Offload; 2] = [Offload::Lro, Offload::VlanStripping];
 
-    /// The offloads to disable on an interface with the tc hook, and below it. Ordinary GRO can stay on.
+    /// The offloads to disable on an interface with the tc hook, and on its lower interfaces. Ordinary GRO can stay on.
     pub(super) const AT_TC: [Offload; 2] = [Offload::Lro, Offload::GroList];
 
-    /// The kernel's name, which `ethtool -K` accepts too.
+    /// The offload's name in the kernel. `ethtool -K` accepts this name too.
     pub(super) fn name(self) -> &'static str {
         match self {
             Offload::Lro => "rx-lro",

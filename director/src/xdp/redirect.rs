@@ -25,7 +25,7 @@ const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
 const NETDEV_XDP_ACT_NDO_XMIT: u64 = 1 << 2;
 const NETDEV_XDP_ACT_NDO_XMIT_SG: u64 = 1 << 6;
 
-/// Sends a generic request with one attribute, and returns the start of the attribute `wanted` of the reply.
+/// Sends a generic netlink request with one attribute. Returns the first `N` bytes of the reply's attribute `wanted`.
 fn request<const N: usize>(
     (family, command): (u16, u8),
     (kind, value): (u16, &[u8]),

@@ -1,4 +1,4 @@
-//! Tests that a connection that has ended without any director noticing does not delay its backend's drain.
+//! Tests that a dead connection does not delay its backend's drain, even if no director saw the connection end.
 
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_schema::session::ForwardingMode::{self, Dnat, DsrTunnel, FullNat};

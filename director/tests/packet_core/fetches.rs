@@ -165,8 +165,8 @@ fn fetch_timeouts_shed_only_the_flood() {
     let datagram = request(real.client, true);
     assert_eq!(lab.process_one(&datagram).0, Verdict::Drop(DropReason::AskBudget));
     lab.advance_ms(200);
-    // Fetches that time out do not count towards the two queries that a flow's retransmissions may cause, so all three
-    // attempts are parked.
+    // A flow's retransmissions may cause only two queries. Fetches that time out do not count towards this limit, so
+    // all three attempts are parked.
     for n in 0..3 {
         flood(&mut lab, 210 + 2 * n..212 + 2 * n, 0);
         assert_eq!(lab.process_one(&datagram).0, Verdict::Parked);
@@ -228,15 +228,16 @@ fn spent_budget_drops_a_moved_flow_but_not_a_new_one() {
     {
         let mut lab = outsider();
         lab.table.set_shards_with_quorum(ShardSet::ALL);
-        // Exhaust the budget, with UDP packets if `is_new` and with TCP packets otherwise. Only the denied UDP lookups
-        // also suggest to the director that the UDP listener's unknown flows are new.
+        // Exhaust the query budget. If `is_new`, use UDP packets: their queries find no session, so the director infers
+        // that unknown UDP flows are new. Otherwise use TCP packets, which permit no such inference.
         lab.batch(&(1..=1_500).map(|port| request(at(CLIENT, port), is_new)).collect::<Vec<_>>());
         lab.take_queries().iter().for_each(|query| drop(lab.answer(unopposed(query))));
         assert_eq!(lab.process_one(&request(at(CLIENT, 3_000), true)).0, verdict);
     }
 }
 
-/// An outsider that has forwarded a SYN with the key of a replicated connection. Returns that SYN's new endpoints too.
+/// Returns an `outsider` director that has forwarded a SYN with the addresses and ports of the replicated connection
+/// `real`. Also returns the source and destination of the forwarded SYN.
 fn with_syn_over(real: &RemoteSession) -> (Lab, (SocketAddrV4, SocketAddrV4)) {
     let mut lab = outsider();
     let syn = lab.sent(&Packet::tcp(real.client, real.vip, SYN, 1 << 30, 0).bytes());

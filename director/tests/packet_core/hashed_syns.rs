@@ -102,7 +102,7 @@ impl Director {
         }
     }
 
-    /// Asserts that a frame causes a query, and returns whether it is forwarded after this answer.
+    /// Asserts that a frame causes a query, and returns whether the frame is forwarded once the query gets `answer`.
     #[track_caller]
     fn forwards_after(&mut self, frame: &[u8], answer: impl FnOnce(u64) -> MissAnswer) -> bool {
         assert_eq!(self.0.lab.process_one(frame).0, Verdict::Parked);

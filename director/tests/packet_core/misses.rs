@@ -535,7 +535,7 @@ fn exhausted_query_budget_stops_queries_but_not_new_udp_flows() {
 }
 
 /// The answer's record is rejected, because its local port belongs to a local session that takes precedence. The parked
-/// packets then share one new query, and are dropped after the fourth.
+/// packets then share one new query, and are dropped after the fourth query.
 #[test]
 fn rejected_record_is_queried_at_most_four_times() {
     let config = CoreConfig { query_burst: 2, ..CoreConfig::for_workers(1_000, 1) };

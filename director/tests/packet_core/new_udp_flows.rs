@@ -72,8 +72,8 @@ fn listener_stops_querying_when_queries_find_no_sessions() {
     let mut lab = after_a_change(|_| {});
     flood_with_new_flows(&mut lab);
     let count = |count| lab.counters().count(count);
-    // The allowance for queries that find no session sets this bound. It starts with 2,000 tokens, and gains 500 a
-    // second.
+    // The bound of 2,250 comes from the token bucket for queries that find no session. That bucket starts with 2,000
+    // tokens, and gains 500 a second.
     assert!(count(Count::Questions) <= 2_250, "{} queries", count(Count::Questions));
     assert_eq!(count(Count::ToBackendPackets), 4_000);
     assert_eq!(

@@ -56,8 +56,8 @@ proptest! {
     #[test]
     fn round_trip_preserves_the_packet(packet in packet()) {
         let mut lab = Lab::new();
-        // Choose the SYN's sequence number so that the segment belongs to the connection. A reset must not match,
-        // because it would end the connection.
+        // Choose the SYN's sequence number so that the segment belongs to the connection. For a reset, choose an
+        // unrelated number, because a valid reset would end the connection.
         let next = match packet.l4 {
             L4::Tcp { flags, seq, .. } if flags & RST == 0 => seq,
             _ => 2,

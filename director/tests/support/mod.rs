@@ -198,7 +198,7 @@ pub struct Lab {
     pub unresolved: std::collections::BTreeMap<u64, MissQuery>,
 }
 
-/// The result of a query that no other director knows anything about: a granted claim, or a denial.
+/// The result of a query when no other director knows the connection: a claim is granted, and a lookup is denied.
 pub fn unopposed(query: &MissQuery) -> Resolution {
     match Resolution::unanswered(query) {
         Resolution::Claim(id, _) => Resolution::Claim(id, ClaimResult::Granted),

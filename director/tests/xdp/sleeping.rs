@@ -179,7 +179,7 @@ fn heartbeats_of_sleeping_worker_stop_when_it_ignores_a_frame() {
     link.raw().send(&datagram(reflector::VIP, 1));
     let deadline = Instant::now() + Duration::from_secs(5);
     while beats() && Instant::now() < deadline {}
-    // The test sleeps for a fixed time, because the length of the pause is what makes it a stall.
+    // Keep the worker frozen for longer than the stall threshold of 300 ms.
     std::thread::sleep(Duration::from_millis(350));
     let beats_with_frame = beats();
     FROZEN.store(false, Ordering::SeqCst);

@@ -154,7 +154,7 @@ fn missing_capabilities() -> Vec<String> {
     REQUIRED_CAPABILITIES.iter().filter(|cap| !has(cap)).map(ToString::to_string).collect()
 }
 
-/// Returns the effective value of a kernel setting: the larger of the interface's value and that under `conf/all`.
+/// Returns the effective value of a kernel setting: the larger of the interface's value and the value under `conf/all`.
 fn effective(interface: &str, name: &str) -> anyhow::Result<u32> {
     Ok(setting("all", name)?.max(setting(interface, name)?))
 }

@@ -111,7 +111,8 @@ pub fn detach(pins: &Path, index: u32, direction: Direction) -> anyhow::Result<(
     remove(&path)
 }
 
-/// The temporary pin of a new link until it replaces the old link. A killed process may have left a link there.
+/// The path at which a new link is pinned until it replaces the old link. The path may already exist if an earlier
+/// process was killed.
 fn staging_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push("_new");

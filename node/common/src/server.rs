@@ -148,7 +148,7 @@ mod tests {
 
     async fn until_closed(mut stream: TcpStream) -> String {
         let mut text = String::new();
-        // Time out before the server would close the connection because of `SCRAPE_LIMITS`.
+        // Use a timeout below that of `SCRAPE_LIMITS`, so that the server's own timeout cannot make the test pass.
         let read = timeout(Duration::from_secs(50), stream.read_to_string(&mut text));
         read.await.expect("the server closes the connection").unwrap();
         text

@@ -32,8 +32,8 @@ pub fn any_server() -> Arc<dyn ServerCertVerifier> {
     Arc::new(Verifier { check, verifies_signature: false })
 }
 
-/// Accepts a client that has no certificate, or that holds the key of its certificate. The caller must identify
-/// the client by that key after the handshake, when it can also send the reason for a refusal.
+/// Accepts a client that has no certificate, or that holds the key of its certificate. The caller must identify the
+/// client by that key after the handshake. Checking this late lets the caller send the client the reason for a refusal.
 pub fn any_client() -> Arc<dyn ClientCertVerifier> {
     Arc::new(Verifier { check: (), verifies_signature: true })
 }

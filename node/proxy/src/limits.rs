@@ -67,9 +67,9 @@ pub(crate) const COMPRESSORS: usize = 128;
 /// The maximum size of an `Authorization` field with a password. It is limited because the cost of SHA-crypt grows with
 /// the square of the password's length.
 pub(crate) const CREDENTIAL_BYTES: usize = 1 << 10;
-/// How long a request waits until the check of its password begins.
+/// The maximum time that a request waits in the queue for password checks.
 pub(crate) const PASSWORD_QUEUE_TIME: Duration = Duration::from_secs(5);
-/// The time in which an authentication server must respond. One other server is then tried.
+/// The time in which an authentication server must respond. After a timeout, one other server is tried.
 pub(crate) const APPROVAL_TIME: Duration = Duration::from_secs(5);
 /// How long an approved request waits for the body of the authentication server's response, which is discarded.
 pub(crate) const APPROVAL_BODY_TIME: Duration = Duration::from_millis(100);

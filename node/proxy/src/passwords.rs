@@ -11,7 +11,7 @@ use sha_crypt::{PasswordVerifier, ShaCrypt};
 
 pub(crate) struct Passwords {
     users: BTreeMap<String, User>,
-    /// The key for remembered passwords and for comparisons in constant time.
+    /// The HMAC key that is used to remember correct passwords, and to compare hashes in constant time.
     key: hmac::Key,
 }
 
@@ -44,7 +44,8 @@ impl Scheme {
 }
 
 impl Passwords {
-    /// Returns the usable lines, and the first problem. The problem never quotes the file, which may hold a password.
+    /// Returns the users of all valid lines, and a message about the first problem. The message never quotes the file,
+    /// because an invalid line may contain a plaintext password.
     pub fn parse(text: &str) -> (Passwords, Option<String>) {
         let (mut users, mut problem) = (BTreeMap::new(), None);
         let lines = (1..).zip(text.lines().map(str::trim));
@@ -85,7 +86,7 @@ impl Passwords {
         tag.is_some_and(|tag| hmac::verify(&self.key, password, tag.as_ref()).is_ok())
     }
 
-    /// Computes the user's hash, which is slow on purpose.
+    /// Checks a password against the user's hash. This is slow, because password hashes are expensive by design.
     pub fn verify(&self, name: &str, password: &[u8]) -> bool {
         // For an unknown user, compute another user's hash, so that the response time does not reveal which users
         // exist.

@@ -1,8 +1,9 @@
 //! Counts the requests of rate-limited clients, together with those that the other proxies report.
 //!
-//! This is the generic cell rate algorithm. A client's state is the time at which its whole burst is available again, and
-//! each request *charges* one interval to that time. Every proxy applies the charges of all proxies, even beyond the
-//! burst. A client that has got ahead while the charges were in transit therefore repays the excess.
+//! This is the generic cell rate algorithm. A client's state is the time at which its whole burst is available again,
+//! and each request *charges* one interval to that time. Every proxy applies the charges of all proxies, even beyond
+//! the burst. A client may exceed its limit while charges are in transit between proxies, but it then has to wait
+//! correspondingly longer.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -49,7 +50,7 @@ impl Shard {
     }
 }
 
-/// The state of all rate limits. Times count from any fixed moment.
+/// The state of all rate limits. Times are measured from an arbitrary but fixed starting point.
 #[derive(Default)]
 pub(crate) struct Rates {
     shards: [Mutex<Shard>; SHARDS],
@@ -82,8 +83,8 @@ impl Rates {
             self.charged.notify_one();
         }
         if shard.unsent.len() < MAX_CHARGES / SHARDS || shard.unsent.contains_key(&key) {
-            // Charges accumulate while no director is reachable. Cap them near the client's current debt, so that
-            // charges that the client has already repaid are not sent.
+            // Unsent charges accumulate while no director is reachable. Cap them at roughly the time until the client's
+            // burst is restored, so that other proxies do not charge the client for time that it has already waited.
             let unsent = shard.unsent.entry(key).or_default();
             *unsent = (*unsent + nanos(interval)).min(nanos(next - now + 4 * CHARGE_INTERVAL));
         }

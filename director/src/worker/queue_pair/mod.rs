@@ -30,8 +30,9 @@ const SMALL_BATCH: usize = 4;
 /// worker's next loop iteration.
 const MAX_KICKS: u32 = 32;
 
-/// The maximum number of tickets that wait to be reported. Omitting a ticket only causes one more packet of its queue
-/// to be passed to the worker.
+/// The maximum number of tickets that wait to be reported to the fast lane. A ticket is the serial number of a packet
+/// that the fast lane has passed to the worker. Omitting a ticket is harmless: the fast lane merely passes one more
+/// packet to the worker.
 const MAX_TICKETS: usize = 1_024;
 
 /// A received frame that the worker holds.
@@ -312,7 +313,7 @@ impl QueuePair {
         (waiting, bytes)
     }
 
-    /// Gives the frame that begins at `start` the card's source address.
+    /// Writes the card's MAC address into the source field of the frame that begins at `start`.
     #[inline]
     fn set_source(&self, chunk: &mut Chunk, start: usize) {
         if let Some(((_, mac), source)) =

@@ -36,7 +36,8 @@ fn vanish(director: &mut Director) {
     director.install();
 }
 
-/// Sends a packet every half second, for at most three idle timeouts. Returns the time until one reaches backend 2.
+/// Sends a packet every half second, for at most three idle timeouts. Returns the time until a packet reaches backend
+/// 2.
 fn time_until_moved(director: &mut Director, is_answered: bool) -> Option<u64> {
     let mut sweeper = Sweeper::new(&director.lab.table);
     (500..=3 * IDLE_MS).step_by(500).find(|_| {

@@ -26,7 +26,7 @@ fn keep_busy(director: &mut Director) {
     assert!(director.lab.table.is_in_fast_lane(&director.session(FROM).key));
 }
 
-/// Gives the director a lease for three seconds.
+/// Makes backend `number` the group's active backend, with a lease of three seconds.
 fn activate(director: &mut Director, number: u8) {
     let now_ms = director.now_ms();
     director.group().spec.single_active = true;

@@ -1,4 +1,5 @@
-//! Tests that a client within a limit on open sessions loses no packet while its director's counts are out of date.
+//! Tests that a client loses no packet if it stays within a limit on open sessions, even while its director's session
+//! counts are out of date.
 
 use super::director::*;
 use super::limits::{Limit, OPEN_LIMITS, fill, limited};
@@ -50,8 +51,8 @@ fn ack_waits_for_report_of_closed_connection() {
     }
 }
 
-/// A held SYN must wait longer than one pass of the sweep, which takes up to half a second, because the close of a
-/// replicated session is reported only after a pass.
+/// The close of a replicated session is reported only after a pass of the sweep, which takes up to half a second. A SYN
+/// that is held at a connection limit must therefore wait longer than one pass.
 #[test]
 fn syn_outwaits_a_sweep_but_not_its_retransmission() {
     let (_, mut other) = full_pair(FullNat, OPEN_LIMITS[0]);

@@ -5,8 +5,9 @@ use super::director::*;
 const KEY: Option<&str> = Some("8f95f09245765f80256934e50c66207f");
 
 /// Key, configuration ID, server ID, nonce length and connection ID, from the appendix "Load Balancer Test Vectors" of
-/// draft-ietf-quic-load-balancers. The draft's second plain vector has an odd number of digits and is left out. It lists
-/// the last vector under configuration 3, but that vector's first byte encodes 0.
+/// draft-ietf-quic-load-balancers. The draft's second plain vector has an odd number of digits and is left out. The
+/// last vector uses configuration 0 here, because its first byte encodes 0, although the draft lists it under
+/// configuration 3.
 const VECTORS: [(Option<&str>, u8, &str, u8, &str); 5] = [
     (None, 0, "c4605e", 4, "07c4605e4504cc4f"),
     (KEY, 0, "ed793a", 4, "0720b1d07b359d3c"),

@@ -533,7 +533,8 @@ fn non_owner_registers_the_syn_ack() {
     assert_eq!((record.owner, record.backend_seen.seq), (OTHER, FIRST_ISN + 1));
 }
 
-/// The store can merge one director's flag with the placeholder of a director that has not seen the SYN-ACK.
+/// A record from the store can have `BACKEND_ANSWERED` set, but only a placeholder for the backend's sequence number.
+/// This happens when the store merges the records of two directors, of which only one has seen the SYN-ACK.
 #[test]
 fn placeholder_from_the_store_does_not_hide_the_backend_isn() {
     let (first, mut lab) = (half_open(40_000), Lab::new());

@@ -170,7 +170,8 @@ impl Case {
         ]
     }
 
-    /// Asserts that an idle endpoint's answer reaches the other endpoint, for which it may be a window update.
+    /// Asserts that an idle endpoint's answer to a probe is forwarded to the other endpoint. Forwarding is required
+    /// because the answer may also be a window update.
     #[track_caller]
     fn assert_forwarded(&mut self, answer: &Packet) {
         let (src, dst) = if answer.src == self.client {

@@ -1,4 +1,5 @@
-//! Tests that real clients are not taken for a flood, and that their cookies end in a connection or a reset.
+//! Tests that real clients are not mistaken for a flood, and that a client that has received a cookie eventually gets
+//! either a connection or a reset.
 
 use holdfast_director::core::{BATCH, CoreConfig, Count};
 use holdfast_director::session::{SweepPolicy, Sweeper};

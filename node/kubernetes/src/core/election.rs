@@ -32,7 +32,8 @@ impl Election {
         (self.identity.rsplit_once('@')?.1 != class).then_some(class)
     }
 
-    /// Returns the `spec` that acquires or renews the Lease, unless another instance holds it.
+    /// Returns the `spec` to write in order to acquire or renew the Lease, or `None` if another instance holds the
+    /// Lease.
     pub fn claim(&mut self, spec: &Value, now: Instant, timestamp: &Value) -> Option<Value> {
         self.observed.take_if(|(seen, _)| seen != spec);
         let since = self.observed.get_or_insert_with(|| (spec.clone(), now)).1;

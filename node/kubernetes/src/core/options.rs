@@ -101,7 +101,7 @@ impl Options {
         })
     }
 
-    /// Applies the flags to a node, and clears the fields that have no further effect.
+    /// Applies the command-line flags to a node, and clears the node's fields that are not needed afterwards.
     pub fn adapt(&self, node: &mut Node) {
         let labels = std::mem::take(&mut node.labels);
         // Like Kubernetes, parse the label as a boolean, and treat an invalid value as true.

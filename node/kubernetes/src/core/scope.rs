@@ -1,4 +1,4 @@
-//! Decides which Services and services belong to this controller, and derives their names.
+//! Decides which Kubernetes Services and Holdfast services belong to this controller, and derives their names.
 
 use holdfast_schema::admin::ServiceDocument;
 use holdfast_schema::config::limits::NAME_CHARS;
@@ -16,7 +16,7 @@ const CONDITION: &str = "holdfast.internal/Served";
 pub struct Scope {
     class: String,
     is_default: bool,
-    /// The end of every `origin` that this controller writes.
+    /// The suffix of every `origin` field that this controller writes. It identifies the cluster and the class.
     mark: String,
     /// Each class has its own finalizer, so that no controller removes another controller's.
     pub finalizer: String,
@@ -68,7 +68,8 @@ pub fn service_name(namespace: &str, name: &str) -> String {
     shorten(&format!("{namespace}.{name}"))
 }
 
-/// Replaces the end of a long name with a digest. No object has the resulting name, because it contains `_`.
+/// Replaces the end of a long name with a digest. The result cannot collide with a Kubernetes object's name, because
+/// such names never contain `_`.
 pub fn shorten(name: &str) -> String {
     if name.len() <= NAME_CHARS {
         return name.to_owned();

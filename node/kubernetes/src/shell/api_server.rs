@@ -89,7 +89,7 @@ pub struct ApiServer {
     client: kube::Client,
     /// The name of this process in the Lease and in Events.
     pub instance: String,
-    /// The name and the count of recent Events, by the UID of the Service and the note.
+    /// The name and the repeat count of each recent Event. The key is the Service's UID and the Event's note.
     series: Arc<Mutex<Series>>,
 }
 
@@ -198,7 +198,7 @@ impl ApiServer {
         }
     }
 
-    /// Continues the series of an equal Event, or else creates an Event.
+    /// Creates an Event. If the Service has a recent Event with the same note, increments that Event's count instead.
     async fn record(&self, service: &Metadata, notice: &Notice) -> Result<Value, Error> {
         let path = format!("/apis/events.k8s.io/v1/namespaces/{}/events", service.namespace);
         let (key, series) = ((service.uid.clone(), notice.note.clone()), || {
@@ -217,8 +217,9 @@ impl ApiServer {
         }
         let event = self.send(Method::POST, &path, Some(&self.event(service, notice))).await?;
         let mut series = series();
-        // End the Service's series when its state changes. kubectl lists Events in the order of their creation, so a
-        // later repetition in an old series would appear before the change.
+        // When the Service's state changes, forget its earlier Events, so that a repeated notice creates a new Event.
+        // kubectl lists Events in the order of their creation, so it would show an updated old Event before the state
+        // change.
         series.retain(|(uid, _), _| *uid != service.uid || !notice.describes_state());
         if series.len() >= MAX_SERIES {
             series.clear();

@@ -35,10 +35,11 @@ pub struct Listing {
     pub writer: Writer,
 }
 
-/// Lists the owner's services, and follows the token file.
+/// Lists the owner's services, and reloads the token when its file changes.
 pub struct Directors {
     client: Client,
-    /// The owner never changes once it is known, because another owner's token would give every Service a new address.
+    /// The owner's name. It stays fixed even if the token is replaced, because switching to another owner would give
+    /// every Service a new address.
     owner: Option<String>,
     token_file: Option<PathBuf>,
     token: Option<String>,

@@ -114,7 +114,8 @@ impl Lease {
                 }
                 lease["spec"]["holderIdentity"] = "".into();
                 match self.api.send(Method::PUT, &self.path(), Some(&lease)).await {
-                    // Retry: a renewal that this instance cancelled can still reach the server after the GET.
+                    // Retry after a conflict. The cause may be this instance's own cancelled renewal, which can reach
+                    // the server after the GET.
                     Err(Error { status: Some(409), .. }) => {}
                     result => return result.map(drop),
                 }

@@ -133,8 +133,8 @@ impl Controller {
     }
 
     /// Waits until this instance holds the Lease, and returns the time until which it may lead. An instance that cannot
-    /// reach the directors waits for `MAX_IMPAIRMENT` before each attempt. This favours the other instances, because as
-    /// the leader it could do nothing but report the problem in Events.
+    /// reach the directors could only report that problem if it became the leader. It therefore waits for
+    /// `MAX_IMPAIRMENT` before each attempt, so that other instances can acquire the Lease first.
     async fn stand_by(&mut self, lease: &mut Lease) -> anyhow::Result<Instant> {
         loop {
             tokio::time::timeout(leader::MAX_IMPAIRMENT, self.listings.wait_for(Option::is_some))

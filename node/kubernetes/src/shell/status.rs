@@ -59,7 +59,7 @@ pub enum Role {
     #[default]
     Starting,
     Standby,
-    /// The counts are known once the listings are complete.
+    /// This instance is the leader. The counts are `None` until it has listed all objects and services.
     Leader(Option<Counts>),
 }
 

@@ -144,8 +144,8 @@ mod tests {
 
     use super::*;
 
-    /// Runs a watch against a server that expects a text in each request, and responds with a status and a body.
-    /// Returns the updates that precede the last request.
+    /// Runs a watch against a mock server. Each item of `script` holds a text that the request must contain, and the
+    /// response's status and body. Returns the updates that precede the last request.
     async fn updates(script: &[(&str, u16, Value)]) -> Vec<String> {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let kubeconfig = json!({

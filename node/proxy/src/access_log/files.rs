@@ -32,7 +32,8 @@ impl Files {
         Files { max_bytes, ..self }
     }
 
-    /// Deletes the oldest files of earlier hours until `bytes` fit.
+    /// Deletes the oldest log files until another `bytes` bytes fit within the size limit. The files of the current
+    /// hour are never deleted.
     fn reserve(&mut self, bytes: u64, hour: u64) -> io::Result<()> {
         if bytes > self.room {
             let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();

@@ -40,7 +40,8 @@ pub(crate) struct Client {
     protocol: ListenerProtocol,
     waker: Waker,
     _open: OpenConnection,
-    /// The client's private pool, which is created once a backend may have authenticated this connection.
+    /// A pool of backend connections that only this client uses. It is created when a request or response uses an
+    /// authentication scheme that authenticates the whole connection.
     private_pool: OnceCell<Rc<Pool>>,
     /// The backends that have responded since the private pool was created, most recent last.
     bound_backends: RefCell<Vec<BackendId>>,

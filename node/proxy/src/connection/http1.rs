@@ -128,7 +128,8 @@ async fn serve_requests(socket: &mut Socket) -> End {
         let (exchange, response) = request::handle(&client, request.map(Inbound::Http1), head);
         progress.idle_timeout.set(exchange.idle_timeout.get());
         let progress = progress.clone();
-        // Use `map`, because an async block would store the large future twice.
+        // Use `map`, because an async block would store the large `response` future twice: as a captured variable and
+        // as the awaited value.
         response.map(move |mut response| {
             progress.responding.set(true);
             exchange.client.moved.set(true);

@@ -177,7 +177,8 @@ pub(super) struct Frames {
     last_stream: u32,
     /// Whether the current block is the header of a new stream.
     opens_stream: bool,
-    /// The number of streams with a complete header. `processed` is its value at the start of the last read.
+    /// The number of streams with a complete header. The field `processed` holds the value that this count had at the
+    /// start of the last read.
     opened: u32,
     processed: u32,
 }

@@ -3,7 +3,8 @@
 use super::PREFACE;
 use super::scan::Scanner;
 
-/// Compares the scanner with parsers that see all bytes at once. The first byte is the size of the scanner's reads.
+/// Compares the scanner with parsers that see all bytes at once. The first byte of `data` sets the size of the
+/// scanner's reads.
 pub fn check(data: &[u8]) {
     let Some((size, bytes)) = data.split_first() else { return };
     let scan = |mut scanner: Scanner, bytes: &[u8]| {

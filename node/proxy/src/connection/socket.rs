@@ -20,7 +20,8 @@ use crate::delegate::delegate_writes;
 
 /// How long a closing connection waits for a silent client to close its side.
 const LINGER: Duration = Duration::from_secs(5);
-/// The maximum wait for a client that keeps sending, as an HTTP/2 client does while it reads a response.
+/// The maximum time that a closing connection waits for a client that keeps sending. For example, an HTTP/2 client
+/// sends frames while it reads a response.
 const LONGEST_LINGER: Duration = Duration::from_secs(30);
 
 /// A stream with bytes that were read ahead.

@@ -32,7 +32,8 @@ pub(super) fn spawn(client: &Rc<Client>, request: Request<RecvStream>, reply: Re
     let is_call = parts.method == Method::POST && request::is_grpc(&parts.headers);
     let (exchange, response) =
         request::handle(client, Request::from_parts(parts, body), Head::default());
-    // Use a named future, because an async block would store the large future twice.
+    // Use the struct `Waiting`, because an async block would store the large `response` future twice: as a captured
+    // variable and as the awaited value.
     let waiting = Waiting { response, reply: Some(reply), awaits_continue };
     tokio::task::spawn_local(waiting.then(move |answer| respond(answer, exchange, is_call)));
 }
@@ -172,7 +173,8 @@ fn unavailable() -> HeaderMap {
     grpc_status(14, "the backend has failed, or the stream was idle for too long")
 }
 
-/// The trailers of a gRPC call that the proxy has ended, unless the HTTP status already expresses the cause.
+/// The gRPC trailers for a failure with which the proxy itself has ended the call. Returns `None` if there is no such
+/// failure, or if the HTTP status already expresses the cause.
 fn local_status(exchange: &Exchange) -> Option<HeaderMap> {
     let failure = exchange.failure()?;
     Some(grpc_status(failure.grpc_status()?, failure.message().trim_end()))

@@ -74,7 +74,8 @@ impl<'e, S: AsyncWrite + Unpin> Closing<'e, S> {
     }
 }
 
-/// Sends the Close frame if the drain's deadline has passed. No time remains, so the write is not retried if it blocks.
+/// Sends the Close frame if the drain's deadline has passed. The write is attempted only once, because the drain cannot
+/// wait for a blocked socket.
 impl<S: AsyncWrite + Unpin> Drop for Closing<'_, S> {
     fn drop(&mut self) {
         let drain = self.exchange.client.worker.shared.drain();

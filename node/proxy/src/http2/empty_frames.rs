@@ -1,7 +1,7 @@
 //! Hides a backend's empty DATA frames from h2.
 //!
-//! Some servers send such a frame when they flush, or before trailers. h2 counts those of cancelled streams, closes the
-//! connection after 100, and has no setting for this limit. The frames have no effect on a message, so this module
+//! Some servers send such a frame when they flush, or before trailers. h2 closes the connection after 100 empty frames
+//! on cancelled streams, and has no setting for this limit. The frames have no effect on a message, so this module
 //! gives them an unassigned type, which h2 ignores.
 
 use std::io::{self, IoSlice};
@@ -19,7 +19,8 @@ const UNASSIGNED: u8 = 0xff;
 pub(crate) struct WithoutEmptyFrames<S> {
     stream: S,
     payload_left: usize,
-    /// A frame header that was split between reads, and the numbers of its bytes that were received and passed on.
+    /// A frame header that was split between reads. `received` counts the header's bytes that have arrived, and
+    /// `passed` counts the bytes that have been passed to h2.
     header: [u8; HEADER_BYTES],
     received: usize,
     passed: usize,

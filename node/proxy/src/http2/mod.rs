@@ -13,6 +13,6 @@ pub(crate) use self::paced::Pace;
 pub(crate) use self::receiver::Receiver;
 pub(crate) use self::sender::{Fragment, Sender, Unsent};
 
-/// Disables h2's own limit on small DATA frames. h2 never refunds the frames that arrive after a stream's reset, so
-/// any finite budget eventually closes a healthy connection.
+/// Disables h2's own limit on small DATA frames. Frames that arrive after a stream's reset use up a part of this budget
+/// permanently, so any finite budget would eventually close a healthy connection.
 pub(crate) const FRAME_BUDGET: usize = usize::MAX;

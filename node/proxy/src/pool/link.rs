@@ -106,8 +106,8 @@ impl Broken {
     }
 
     fn of_http2(error: h2::Error) -> Broken {
-        // A GOAWAY error means that the request was not processed, because h2 reports it only for streams above the
-        // frame's last stream ID (RFC 9113 section 8.7).
+        // A GOAWAY error means that the request was not processed, because h2 reports this error only for streams whose
+        // ID exceeds the last stream ID in the GOAWAY frame (RFC 9113 section 8.7).
         let is_refused = error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM);
         let loss = match error.get_io() {
             _ if error.is_remote() && is_refused => Loss::Unprocessed,

@@ -29,7 +29,8 @@ use crate::routing::Group;
 
 /// How long a private pool keeps a connection whose backend has announced no limit.
 const PRIVATE_POOL_TIME: Duration = Duration::from_secs(24 * 3600);
-/// An idle connection expires this long before the backend's announced timeout, but not before half of that timeout.
+/// An idle connection expires this long before the backend's announced timeout. The margin is capped at half of that
+/// timeout.
 const CLOSING_MARGIN: Duration = Duration::from_secs(1);
 
 /// The group's pool number and the backend's address.
@@ -175,8 +176,8 @@ impl Pool {
         if idle.len() >= IDLE_PER_BACKEND {
             idle.remove(0);
         }
-        // Connections are taken from the end of the list. In a private pool, put a connection without credentials at
-        // the front, so that the authenticated connection is preferred to those that concurrent requests have opened.
+        // In a private pool, prefer the authenticated connection to the extra connections that concurrent requests have
+        // opened. Connections are taken from the end of the list, so put a connection without credentials at the front.
         let position = if self.is_private && !connection.had_credentials { 0 } else { idle.len() };
         idle.insert(
             position,

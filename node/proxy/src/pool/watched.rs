@@ -44,7 +44,8 @@ impl Answer {
 
 pub(crate) struct Watched {
     stream: TcpStream,
-    /// While data is unacknowledged: the time of the first such write, and the time of the next check.
+    /// The time of the write that began the current wait for acknowledgements, and the time of the next check. `None`
+    /// if no data is awaiting acknowledgement.
     sending: Option<(Instant, Instant)>,
     answer: Option<Answer>,
     timer: Timer,
@@ -56,8 +57,8 @@ pub(crate) struct Watched {
 impl Watched {
     pub(super) fn new(stream: TcpStream) -> io::Result<Watched> {
         stream.set_nodelay(true)?;
-        // Keep-alive probes detect a dead machine only while no data is in flight. `poll_silence` covers the other
-        // case.
+        // Keep-alive probes detect a dead machine only while no data is in flight. `poll_silence` detects a dead
+        // machine while data is in flight.
         let probes = TcpKeepalive::new()
             .with_time(SILENCE_TIME)
             .with_interval(INTERVAL)
@@ -79,8 +80,8 @@ impl Watched {
             ready!(self.timer.poll_until(cx, check));
             let info = tcp_info(&self.stream)?;
             let answer = *self.answer.insert(Answer::latest(self.answer, &info));
-            // Require an unanswered window probe or retransmission. A live backend with a full buffer also accepts no
-            // data, but it answers both.
+            // Treat the machine as dead only if a window probe or a retransmission is unanswered. A lack of progress is
+            // not enough, because a live backend with a full receive buffer also accepts no data.
             let is_unanswered = info.tcpi_probes > 1
                 || info.tcpi_total_retrans != answer.retransmitted
                 || info.tcpi_retransmits > 0 && info.tcpi_last_data_sent < info.tcpi_last_ack_recv;
@@ -152,9 +153,9 @@ impl AsyncRead for Watched {
             return self.poll_silence(cx);
         };
         self.has_read_all = room > 0 && buffer.remaining() == room;
-        // Report the reset that an earlier write has consumed, because the kernel reports it only once and this read
-        // would look like a clean close. A deferred `BrokenPipe` is not reported: it means that the backend sent its
-        // FIN before the reset.
+        // If an earlier write failed with a reset, report that reset now. The kernel reports a reset only once, so this
+        // read would otherwise look like a clean close. A deferred `BrokenPipe` is not reported, because it means that
+        // the backend sent its FIN before the reset.
         if self.has_read_all && self.write_error == Some(ErrorKind::ConnectionReset) {
             return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
         }

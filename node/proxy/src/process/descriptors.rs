@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use holdfast_proxy::Limits;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// The descriptors reserved for connections that receive status 503, the status port, the feed and log files.
+/// The descriptors reserved for the status port, the feed, log files, and the connections that receive status 503.
 const RESERVED: usize = 512;
 
 /// The descriptors for the event loop of one thread.

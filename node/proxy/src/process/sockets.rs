@@ -44,8 +44,8 @@ fn listen(address: SocketAddr) -> Result<TcpListener> {
 
 /// Refuses new connections, but lets handshakes in progress complete.
 ///
-/// Closing a listening socket resets the connections in its SYN and accept queues, so their requests would fail. A
-/// refused connection does not fail, because the director sends it to another proxy.
+/// Closing a listening socket resets the connections in its SYN and accept queues, so their requests would fail.
+/// Refusing a connection does not affect the client, because the director then tries another proxy.
 pub fn refuse_new_connections(listener: &TcpListener) -> io::Result<()> {
     // Bind to a nonexistent interface, so that no new SYN matches the socket. Handshakes in progress still match by
     // their addresses. Unlike a socket filter, this option needs no privilege. It applies to IPv6 too.

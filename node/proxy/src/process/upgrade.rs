@@ -55,7 +55,8 @@ impl Successor {
         ours.set_nonblocking(true)?;
         let channel = tokio::net::UnixStream::from_std(ours)?;
 
-        // Use `argv[0]`, because `/proc/self/exe` names the replaced file or the former target of a symbolic link.
+        // Use `argv[0]` to find the new binary. `/proc/self/exe` would still refer to the old binary after an upgrade
+        // has replaced the file or changed a symbolic link.
         let mut arguments = std::env::args_os();
         let program = arguments.next().context("the program has no name")?;
         let child = Command::new(&program)

@@ -71,7 +71,8 @@ pub(super) async fn check_password(
     Ok(())
 }
 
-/// The user and the password (RFC 7617). A repeated field is refused, because the backend could read the other one.
+/// The user and the password (RFC 7617). Returns `None` if there are several `Authorization` fields, because the
+/// backend could read a field that the proxy has not verified.
 fn credentials(headers: &HeaderMap) -> Option<(Box<str>, Vec<u8>)> {
     let mut fields = headers.get_all(AUTHORIZATION).iter();
     let field =

@@ -42,8 +42,8 @@ pub struct AddressClaim {
     pub needs_all_families: bool,
     pub requested: Vec<IpAddr>,
     pub pool: Option<String>,
-    /// The name of another load balancer's annotation that requests the addresses or the pool. It is `None` if one of
-    /// Holdfast's annotations requests them too.
+    /// The name of another load balancer's annotation that requests the addresses or the pool. The field is `None` if
+    /// the Service also has `loadBalancerIP`, or Holdfast's annotation `vips` or `pool`.
     pub foreign: Option<&'static str>,
     pub key: Option<String>,
     /// Whether Services with the same sharing key must share an address. Holdfast's annotation requires sharing,

@@ -22,7 +22,8 @@ use super::mapping::annotations::PREFIX;
 use super::notice::{Notice, Reason};
 use super::objects::Family;
 
-/// The number of addresses of a prefix that are searched for a free one. A cluster has far fewer VIPs.
+/// The maximum number of addresses to try in each prefix when searching for a free address. This suffices because a
+/// cluster has far fewer VIPs.
 const SEARCHED_ADDRESSES: u64 = 65_536;
 
 /// A Service that should be served.
@@ -63,12 +64,13 @@ struct Allocator<'a> {
     claimants: &'a [Claimant<'a>],
     results: Vec<Assignment>,
     holders: BTreeMap<IpAddr, Vec<usize>>,
-    /// The services that Holdfast has at each address, and whether this controller manages each.
+    /// The Holdfast services that use each address. The flag is true if this controller manages the service.
     users: BTreeMap<IpAddr, Vec<(&'a ServiceDocument, bool)>>,
     promised: BTreeSet<IpAddr>,
 }
 
-/// Returns an assignment for each claimant. `services` are all services of the owner, and whether this controller manages each.
+/// Returns an assignment for each claimant. `services` lists all of the owner's services, each with a flag that is true
+/// if this controller manages the service.
 pub fn allocate<'a>(
     grant: &'a OwnerDocument,
     pools: &'a [Pool],
@@ -183,7 +185,7 @@ impl Allocator<'_> {
         }
     }
 
-    /// The addresses of the Services with the same key, including those of other classes and clusters.
+    /// The addresses of the Services with the same sharing key, including Services of other classes and clusters.
     fn partners_addresses(&self, index: usize, family: Family) -> Vec<IpAddr> {
         let claim = self.claimants[index].claim;
         if claim.key.is_none() {
@@ -220,7 +222,7 @@ impl Allocator<'_> {
             .filter(is_free))
         .filter(|vip| self.is_granted(*vip) && (pool.is_some() || self.is_automatic(claim, *vip)))
         .peekable();
-        // Avoid addresses that look like a network or broadcast address if possible, because some equipment drops
+        // If possible, avoid addresses that look like a network or broadcast address, because some equipment drops
         // packets for them.
         let is_ordinary = |vip: &IpAddr| match vip {
             IpAddr::V4(vip) => !matches!(vip.octets()[3], 0 | 255),
@@ -280,7 +282,7 @@ impl Allocator<'_> {
         self.pool_of(vip).is_none_or(|pool| !pool.needs_request && pool.admits(&claim.namespace))
     }
 
-    /// Whether the owner has the address, and it is neither the network nor the broadcast address of a LAN.
+    /// Whether the address is in the owner's VIP pool, and is neither the network nor the broadcast address of a LAN.
     fn is_granted(&self, vip: IpAddr) -> bool {
         let is_reserved = |subnet: &Prefix| {
             let is_last = matches!(vip, IpAddr::V4(ip) if (u64::from(ip.to_bits()) + 1).is_multiple_of(subnet.size()));

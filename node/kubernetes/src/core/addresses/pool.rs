@@ -11,7 +11,7 @@ pub struct Pool {
     pub prefixes: Vec<Prefix>,
     /// The namespaces that may use the pool. An empty list admits all.
     pub namespaces: Vec<String>,
-    /// Whether a Service must request the pool or one of its addresses.
+    /// Whether the pool is used only for Services that explicitly request the pool or one of its addresses.
     pub needs_request: bool,
     /// Whether only the Services of one namespace may share an address.
     pub separates_namespaces: bool,

@@ -1,4 +1,4 @@
-//! Parses a Service's annotations, and the fields that have an annotation as their alternative.
+//! Parses a Service's annotations, and those of its fields that can also be set through an annotation.
 
 use holdfast_schema::admin::ServiceSpec;
 use holdfast_schema::config::keys::{HEALTH, LISTENER};
@@ -68,7 +68,8 @@ pub struct Annotations {
 }
 
 impl Annotations {
-    /// Parses the annotations other than those for addresses. A wrong or misspelt one keeps its running value.
+    /// Parses all annotations except the address annotations. If an annotation is invalid or misspelt, the affected
+    /// setting keeps the value that Holdfast currently uses.
     pub fn parse(inputs: &Inputs<'_>, errors: &mut Vec<String>) -> Annotations {
         let (mut parsed, mut wrong) = (Annotations::default(), Vec::new());
         errors.extend(
@@ -151,8 +152,8 @@ impl Annotations {
     }
 
     fn inherit(&mut self, name: &str, running: &ServiceSpec) {
-        /// The key's running value. Prefers a non-default value, because the items to which the key does not apply have
-        /// the default.
+        /// The key's value in the running service. Prefers a non-default value, because an item that has the default
+        /// may simply be an item to which the key does not apply.
         fn value<'t, T: Keys + Default + 't>(
             key: &str,
             items: impl Iterator<Item = &'t T>,

@@ -19,7 +19,8 @@ use crate::core::scope::shorten;
 /// How suitable a pod or a node is for new sessions, from best to worst.
 ///
 /// The states between `Ready` and `Draining` become backup tiers. The directors then stop choosing a backend as soon as
-/// a better backend passes its health check. The controller cannot observe that moment itself.
+/// a better backend passes its health check. The switch is left to the directors, because the controller does not see
+/// the moment at which a check passes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
     Ready,
@@ -301,8 +302,8 @@ fn check_overrides(inputs: &Inputs<'_>, health: &HealthSpec, pods: State) -> Fie
         State::Terminating => {
             NumberSet::parse("200,503", &limits::HTTP_STATUS).ok().map(|set| ("status", set.into()))
         }
-        // Override `fall`, so that the node must pass a new check before it serves again. This works because adding or
-        // removing an override restarts the check at once.
+        // Override `fall` only to restart the health check, so that the node must pass a new check before it serves
+        // again. Adding or removing any override restarts the check at once.
         State::Spare | State::Draining => Some(("fall", Value::Number(1))),
         State::Ready | State::Leaving => None,
     };

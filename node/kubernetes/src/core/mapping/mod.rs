@@ -1,4 +1,4 @@
-//! Maps a Service, its EndpointSlices and the Nodes to a service.
+//! Maps a Kubernetes Service, its EndpointSlices and the Nodes to a Holdfast service.
 //!
 //! [`settings`] derives listeners and empty groups, and [`backends`] fills the groups.
 
@@ -50,7 +50,7 @@ pub struct Withheld {
 }
 
 impl Withheld {
-    /// All combinations, beginning with the empty one.
+    /// All combinations of withheld changes. The first combination withholds nothing.
     pub fn all() -> [Withheld; 8] {
         [0, 1, 2, 4, 3, 5, 6, 7].map(|n| Withheld {
             new_ports: n & 1 != 0,
@@ -120,8 +120,8 @@ fn mode_of(spec: &ServiceSpec, family: Family) -> Option<ForwardingMode> {
     spec.listeners.iter().find(|listener| family.has(listener.vip)).map(|listener| listener.mode)
 }
 
-/// The status for these VIPs, with the Service's primary family first. A VIP has `ipMode: VIP` if one of `specs`
-/// delivers its packets untranslated.
+/// Builds the `ingress` entries of a Service's status, with the Service's primary address family first. A VIP has
+/// `ipMode: VIP` if any of `specs` forwards the VIP's packets without NAT.
 pub fn ingress(service: &Service, vips: &[IpAddr], specs: &[&ServiceSpec]) -> Vec<Ingress> {
     let mut vips = vips.to_vec();
     vips.sort_by_key(|vip| service.spec.ip_families.first() != Some(&Family::of(*vip)));

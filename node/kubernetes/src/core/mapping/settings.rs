@@ -62,8 +62,8 @@ pub fn derive(
 }
 
 /// Returns the health checks to which the annotations apply. If `health.type` is set, these checks test the application
-/// instead of kube-proxy. A Service may have both TCP and UDP ports although the type suits only one protocol. The
-/// other protocol's ports then keep their default check, because they would fail the new check.
+/// instead of kube-proxy. If a Service has both TCP and UDP ports, the check type may suit only one of the protocols.
+/// The other protocol's ports then keep their default check, because they would fail a check of that type.
 fn annotated_checks<'s>(
     spec: &'s mut ServiceSpec,
     given: &Annotations,
@@ -200,7 +200,8 @@ impl Path {
             Family::IPv6 => IpAddr::from(Ipv6Addr::UNSPECIFIED),
         };
         let number = port.number().unwrap_or_default();
-        // Renaming a listener or a group would end its sessions, so the name does not depend on the policy.
+        // Keep the name independent of the traffic policy, because renaming a listener or a group would end its
+        // sessions.
         let name = format!("{}-{number}-v{}", protocol.word(), if vip.is_ipv4() { 4 } else { 6 });
         let mut listener = ListenerSpec::new(&name, vip, number, protocol, &name);
         listener.mode = self.mode;
@@ -256,8 +257,8 @@ fn default_check(
     if check.kind == CheckType::Http {
         check.path = "/healthz".to_owned();
     }
-    // Skip direct server return's additional check of the VIP. It connects from a LIP, which source ranges and network
-    // policies would block.
+    // Skip the additional check of the VIP that direct server return normally uses. That check connects from a LIP, so
+    // source ranges and network policies would block it.
     check.skip_vip_check = listener.mode != FullNat;
     health
 }

@@ -12,14 +12,15 @@ use crate::core::objects::Node;
 const MAX_NODES: usize = 32;
 const MIN_NODES: usize = 3;
 
-/// Each listener's share of the owner's backends. A tenth is left for the Services that need a backend for each pod.
+/// The number of backends that each listener may have: an equal share of 90% of the owner's limit. The other 10% is
+/// reserved for the Services that need a backend for each pod.
 pub fn quota(inputs: &Inputs<'_>) -> usize {
     let room = inputs.grant.max_backends.map_or(limits::BACKENDS, |room| room as usize);
     (room * 9 / 10 / inputs.grant.max_listeners.max(1) as usize).max(MIN_NODES)
 }
 
 /// Returns the nodes that are already in use (`chosen`), and adds nodes from `others` if too few are in use. A node in
-/// use is removed only to make room, because removing it ends its connections.
+/// use is removed only if the owner is close to its limit on backends, because removing a node ends its connections.
 pub fn choose<'n>(
     inputs: &Inputs<'_>,
     mut chosen: Vec<&'n Node>,

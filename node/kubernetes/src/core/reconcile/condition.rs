@@ -60,7 +60,8 @@ pub fn obstacle(inputs: &Inputs<'_>, search: &Search, warnings: &[Notice]) -> Op
     Some(Notice::new(reason, &text))
 }
 
-/// The condition of a Service with this obstacle. The shell adds the time of a transition.
+/// Builds a Service's status condition from its obstacle or warning. The code that sends the condition adds
+/// `lastTransitionTime`.
 pub fn build(
     service: &Service,
     kind: &str,

@@ -30,7 +30,7 @@ const CHECK_DELAY: Duration = Duration::from_millis(1_200);
 #[derive(Default)]
 pub struct Plan {
     pub change: Option<Change>,
-    /// Whether Holdfast lacks a part of the Service.
+    /// Whether some part of the Service has not been applied in Holdfast.
     pub is_incomplete: bool,
     /// The parts that `change` leaves out.
     pub withheld: Withheld,
@@ -50,12 +50,14 @@ pub struct Entry {
     /// The addresses that the Service requests. The claim has no address families if the Service should not be served.
     pub claim: AddressClaim,
     pub assignment: Assignment,
-    /// The time of the last successful change. An earlier listing of the services is outdated for this entry.
+    /// The time of the last successful change. A list of Holdfast's services that was requested before this time may
+    /// not include the change.
     pub changed_at: Option<Instant>,
-    /// The variants that Holdfast has refused recently, and the reason for which it refused the whole service.
+    /// The variants of the service that Holdfast has refused recently. `refusal` holds Holdfast's reason for refusing
+    /// the complete variant, from which nothing was withheld.
     pub refused: Vec<ServiceSpec>,
     pub refusal: Option<String>,
-    /// The time and the reason of the last change, if it failed.
+    /// If the last change failed, the time and the reason of the failure.
     pub failure: Option<(Instant, String)>,
     pub write_failure: Option<Notice>,
     pub holdfast: Requests,
@@ -68,7 +70,8 @@ pub struct Entry {
     sent_whole: bool,
     retry_at: Option<Instant>,
     list_at: Option<Instant>,
-    /// The version of the Service that a patch has replaced. The next patch waits until the watch delivers a newer one.
+    /// The `resourceVersion` that the Service had before the last patch. The next patch waits until the watch delivers
+    /// a newer version.
     outdated_version: Option<String>,
     prepares_nodes: bool,
     patch_budget: Budget,
@@ -96,7 +99,7 @@ impl Entry {
         std::mem::replace(&mut self.claim, claim) != self.claim || !is_expected
     }
 
-    /// Continues from the condition that an earlier leader has written.
+    /// Restores this entry's state from the status condition that an earlier leader has written to the Service.
     pub fn resume(&mut self, condition: &str) {
         match self
             .service
@@ -158,8 +161,8 @@ impl Entry {
         wants_listing
     }
 
-    /// Returns the parts of a plan that may be sent now. A write that hangs or fails does not delay a change of
-    /// backends.
+    /// Returns the parts of a plan that may be sent now. A write to Kubernetes that hangs or fails does not delay a
+    /// change of backends in Holdfast.
     pub fn start(&mut self, mut plan: Plan, now: Instant) -> Vec<Action> {
         self.refusal.take_if(|_| !plan.is_incomplete);
         self.failure.take_if(|_| matches!(plan.change, None | Some(Change::Try(_))));

@@ -30,7 +30,7 @@ use super::objects::{Kind, Node, Object};
 use super::options::Options;
 use super::scope::{Scope, service_name, shorten};
 
-/// The number of requests in progress at which ordinary work waits. Urgent work may use twice as many.
+/// Ordinary work waits while this many requests are in progress. The limit for urgent work is twice as high.
 const MAX_REQUESTS: usize = 6;
 /// The maximum number of dry runs in progress. They do not count towards `MAX_REQUESTS`.
 const MAX_TRIALS: usize = 4;
@@ -104,7 +104,8 @@ impl Reconciler {
         self.entries.values_mut().for_each(Entry::abandon);
     }
 
-    /// Whether all listings are complete. Nothing is changed otherwise.
+    /// Whether the Kubernetes objects and the Holdfast services have all been listed. Until then, the controller makes
+    /// no changes.
     pub fn is_current(&self) -> bool {
         self.current.len() == Kind::ALL.len() && self.grant.is_some()
     }
@@ -300,8 +301,8 @@ impl Reconciler {
         }
     }
 
-    /// Returns the requests to send now, each with the name of its service. Each needs a call of
-    /// [`Reconciler::finish`].
+    /// Returns the requests to send now, each with the name of its service. The caller must pass each request's outcome
+    /// to [`Reconciler::finish`].
     pub fn actions(&mut self, now: Instant) -> Vec<(String, Action)> {
         while self.deadline().is_some_and(|at| at <= now)
             && let Some((_, name)) = self.timers.pop_first()

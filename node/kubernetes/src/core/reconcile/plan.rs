@@ -1,4 +1,4 @@
-//! Compares one Service with its service, and determines the next change on each side.
+//! Compares a Kubernetes Service with its Holdfast service, and determines the next change on each side.
 
 use std::collections::BTreeMap;
 
@@ -54,9 +54,9 @@ impl Situation<'_> {
         }
     }
 
-    /// Removes the status, the service and the finalizer, in this order. The status comes first, because only the
-    /// service shows which addresses in the status are Holdfast's. If the status cannot be written, the service is
-    /// deleted anyway.
+    /// Removes the Service's status, then the Holdfast service, and then the finalizer. The status comes first, because
+    /// the Holdfast service is needed to tell which addresses in the status belong to Holdfast. If the status cannot be
+    /// written, the Holdfast service is deleted anyway.
     fn release(&self) -> Plan {
         let (service, running) = (
             self.entry.service.as_deref(),
@@ -139,9 +139,9 @@ impl Situation<'_> {
         let (mut next, has_pods) =
             (self.next_spec(inputs, &mut plan), !backends::serving_nodes(&inputs).is_empty());
         if let Some(running) = &entry.running {
-            // Nodes accept a VIP's packets only with `ipMode: VIP`, so the status must have that mode from before
-            // direct server return begins until after it ends. Build the status from both the running and the upcoming
-            // service to ensure this.
+            // Nodes accept a VIP's packets only while the status has `ipMode: VIP`. That mode must be set before direct
+            // server return begins, and kept until it has ended. Therefore build the status from both the running and
+            // the upcoming service.
             let upcoming =
                 next.as_ref().filter(|_| entry.refusal.is_none()).unwrap_or(&running.spec);
             let status = ingress(service, &running.vips, &[&running.spec, upcoming]);
@@ -270,7 +270,8 @@ Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old},
         Some(spec).filter(|spec| inputs.running != Some(spec))
     }
 
-    /// The service with the next path to try. A path that gives the same service as an earlier one is skipped.
+    /// Builds the service for the next dry run, using the next untried path to the pods. Skips a path that yields the
+    /// same listeners and groups as an earlier path.
     fn trial(&self, inputs: Inputs<'_>) -> Option<ServiceSpec> {
         let mut earlier = Vec::<ServiceSpec>::new();
         for detour in self.entry.search.candidates(Detour::of(inputs.running?)) {

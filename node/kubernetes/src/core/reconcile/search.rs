@@ -1,7 +1,8 @@
-//! Tracks the search for a path that works. A service changes its path only after the new one has passed a dry run.
+//! Tracks the search for a working *path*: a way to reach and check a Service's pods. A service changes its path only
+//! after the new path has passed a dry run.
 //!
-//! kube-proxy's health port does not show whether the pods accept connections. A dry run with the plain check therefore also
-//! serves as a *probe* of the node ports.
+//! kube-proxy's health port does not show whether the pods accept connections. The *plain check* uses node ports or
+//! pings instead. A dry run with that check therefore also serves as a *probe* of the node ports.
 
 use std::time::{Duration, Instant};
 
@@ -40,8 +41,8 @@ impl Search {
         is_new
     }
 
-    /// The paths to try in one round, in order. A working service may only switch back from the plain check to
-    /// kube-proxy's health port, because that change ends no connection.
+    /// The paths to try in one round, in order. A working service keeps its path, with one exception: it may switch
+    /// from the plain check back to kube-proxy's health port. That switch is safe because it ends no connection.
     pub fn candidates(&self, current: Detour) -> Vec<Detour> {
         match self.problem() {
             _ if !self.is_current => Vec::new(),

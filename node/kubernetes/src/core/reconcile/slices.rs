@@ -9,7 +9,7 @@ use crate::core::scope::service_name;
 pub struct Slices {
     /// The slices by service and UID.
     slices: BTreeMap<(String, String), EndpointSlice>,
-    /// The service of each UID. A slice moves to another service when its label changes.
+    /// Maps each slice's UID to the name of its service. This finds the former service when a slice's label changes.
     services: BTreeMap<String, String>,
 }
 

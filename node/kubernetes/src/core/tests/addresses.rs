@@ -10,7 +10,8 @@ use super::world::{World, port, prefixes, scope};
 use crate::core::notice::Reason;
 use crate::core::objects::Kind;
 
-/// Builds a Service from words such as `port=81`, `ns=lab`, `had=ADDRESS` and annotations. `@` abbreviates the pool.
+/// Builds a Service from words such as `port=81`, `ns=lab`, `had=ADDRESS` and annotations. `@` stands for `198.18.0.`,
+/// the prefix of the pool's addresses.
 fn service(words: &str) -> Value {
     let mut patch = json!({});
     for (key, value) in

@@ -8,8 +8,8 @@ use holdfast_schema::proxy::{DirectorMessage, DrainOrder, Heartbeat, Position};
 
 use crate::process::saved::State;
 
-/// How long the source may lag behind another director before it is replaced. The heartbeats of two up-to-date
-/// directors differ for less than this time.
+/// How long the source (the director that sends the configuration) may lag behind another director before it is
+/// replaced. A shorter lag can appear even between the heartbeats of two up-to-date directors.
 const LAG_LIMIT: Duration = Duration::from_millis(400);
 
 /// The consequence of a message.

@@ -103,7 +103,8 @@ impl Supervisor {
         }
     }
 
-    /// Waits for the last client. The server closes clients at the deadline, so `limit` only covers a stalled thread.
+    /// Waits until all client connections have closed. The server itself closes them at the drain deadline, so `limit`
+    /// is reached only if a server thread has stalled.
     async fn wait_for_clients(&mut self) {
         let limit = Instant::now() + self.drain_timeout + Duration::from_secs(2);
         while self.server.load().connections > 0 && Instant::now() < limit {
