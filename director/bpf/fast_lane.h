@@ -1,7 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * The fast lane: eligible packets of established sessions are rewritten and forwarded in the kernel. All
- * other packets, including those that fail any check, are passed to the worker.
+ * The fast lane: eligible packets of established sessions are rewritten and forwarded in the kernel. All other packets,
+ * including those that fail any check, are passed to the worker.
  *
  * The daemon adds and removes sessions in shared memory (director/src/fast_lane). Each direction of a session has a
  * flow entry with the key to match, the rewrite to apply, and the time and sequence numbers of the last packet. An
@@ -9,9 +9,10 @@
  * detect a concurrent change.
  *
  * Ordering: the fast lane must not overtake packets of the same direction that the worker still holds. So each packet
- * passed to the worker carries a numbered ticket, and the worker reports the last ticket that it has finished. Until
- * then, later packets of that direction are passed to the worker too. A new entry has no ticket for its direction's
- * last packet, so the entry is not used until the worker has finished the whole queue.
+ * passed to the worker carries a numbered ticket, and the worker reports the last ticket that it has finished. While a
+ * direction has an unfinished ticket, its later packets are passed to the worker too. For a new entry, it is unknown
+ * which queued packets belong to its direction. The entry is therefore not used until the worker has finished the whole
+ * queue.
  */
 #ifndef HOLDFAST_FAST_LANE_H
 #define HOLDFAST_FAST_LANE_H
@@ -220,8 +221,8 @@ static __always_inline int is_in_order(struct context *ctx, struct flow_entry *e
 		order = (__u16)sent;
 	}
 	/*
-	 * The entry stores only the low 16 bits of its last ticket, so an old ticket may look like a ticket in flight.
-	 * The only effect is that another packet is passed to the worker.
+	 * The entry stores only the low 16 bits of its last ticket, so a finished ticket may look unfinished. This is
+	 * harmless: the packet is merely passed to the worker.
 	 */
 	if ((__u16)(sent - order) < (__s32)(sent - (__u32)done) && order / TICKETED <= MAX_IN_A_ROW)
 		return 0;
@@ -288,9 +289,9 @@ static __always_inline int forward_by(struct context *ctx, struct pass_info *pas
 	if (!choose_egress(ctx, hop->port, &egress) || !is_in_order(ctx, entry))
 		return -1;
 	/*
-	 * A FIN is passed to the worker if the session has a PROXY header
-	 * (director/src/core/forwarding/proxy_guard.rs). At tc every FIN is passed, because a ring of FIN notices must
-	 * have a single writer, and several processors may handle one bucket.
+	 * Pass a FIN to the worker if the session has a PROXY header (director/src/core/forwarding/proxy_guard.rs). At
+	 * tc, pass every FIN to the worker. Several processors could otherwise write to the same ring of FIN notices,
+	 * which supports only one writer.
 	 */
 	if (p->flags & CLOSES && (r.shift || ctx->hook == AT_TC || !report_fin(queue_index(ctx), now, ip, p->ack, is_v6)))
 		return -1;
@@ -349,9 +350,9 @@ static __always_inline int forward(struct context *ctx, struct pass_info *pass, 
 
 	word = ONCE(entry->word);
 	/*
-	 * Prefetch the next entry, which usually holds this entry's IPv6 extension. The extension's exact position is
-	 * known only once `word` has been loaded. By guessing the position, a processor that predicts the branch
-	 * fetches both cache lines at once.
+	 * Prefetch the next entry, which usually holds this entry's IPv6 extension. The exact position is in `word`,
+	 * but using it would mean waiting for that load. With a fixed position, the processor can speculatively fetch
+	 * both cache lines at once.
 	 */
 	if (word & (IS_V6 | TO_V6))
 		(void)*(volatile __u64 *)entry_at(group, index + 1);

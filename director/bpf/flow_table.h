@@ -51,8 +51,11 @@ struct flow_entry {
 
 /*
  * An entry with IPv6 addresses uses a second entry of its group as an extension. The first entry's state word guards
- * both. A processor may still record a packet in an entry that has just been reused as an extension. That late write
- * damages only the extension's key, which then no longer matches, so the packets are passed to the worker.
+ * both entries.
+ *
+ * An entry may be reused as an extension while a processor is still recording a packet of the entry's previous flow.
+ * That late write can damage only the extension's key. The key then matches no packet, so the new flow's packets are
+ * passed to the worker.
  */
 struct extension {
 	__u64 word;                /* the state, and the flow label at FLOW_LABEL_SHIFT */
@@ -69,8 +72,8 @@ enum order {
 	UNKNOWN, /* any packet in flight on the queue may belong to this direction */
 	CLEAR,   /* no packet of this direction is in flight through the worker */
 	/*
-	 * `order` grows by this amount for each consecutive packet that is passed to the worker. Its low 16 bits hold
-	 * the low 16 bits of the last ticket.
+	 * `order` grows by this amount for each consecutive packet that is passed to the worker. The low 16 bits of
+	 * `order` hold the low 16 bits of the last ticket.
 	 */
 	TICKETED = 0x10000,
 };

@@ -1,5 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
-/* Handles what offloads do to a packet at tc: it may be fragmented in memory, stand for many segments, or lack a checksum. */
+/*
+ * Handles the effects of offloads at tc. A packet there may be spread over several buffers, consist of many merged
+ * segments, or have an unfinished checksum.
+ */
 #ifndef HOLDFAST_OFFLOADS_H
 #define HOLDFAST_OFFLOADS_H
 
@@ -77,12 +80,13 @@ static __always_inline __u64 sum_headers(struct context *ctx, __u64 length)
 /*
  * Like `apply`, for a packet at tc.
  *
- * `apply` treats the transport checksum as finished. An unfinished checksum covers only the pseudo header and is not
- * inverted, and only the kernel knows which kind a packet has. This function therefore restores the old checksum, and
- * lets the kernel update it in two steps: for the pseudo header, and for the other fields.
+ * `apply` assumes that the transport checksum is finished. With checksum offload it may be unfinished: it then covers
+ * only the pseudo header and is not inverted. Only the kernel knows which kind a packet has. This function therefore
+ * restores the old checksum after `apply`, and lets the kernel update it in two steps: for the pseudo header, and for
+ * the other fields.
  *
- * Some cards report the sum of the whole packet. The transport checksum is then finished, but the reported sum must be
- * updated, because a receiver on this machine relies on it.
+ * Some network cards report the sum of the whole packet (CHECKSUM_COMPLETE). Such a packet has a finished transport
+ * checksum. This function then updates the reported sum instead, because a receiver on this machine relies on that sum.
  */
 static __always_inline int apply_with_offloads(struct context *ctx, const struct rewrite *r, __u32 length, __u8 protocol,
 					       const int is_v6)
@@ -99,7 +103,10 @@ static __always_inline int apply_with_offloads(struct context *ctx, const struct
 	shape->old_checksum = ONCE(((struct udp_fields *)l4)->checksum);
 	if (is_segment(protocol, l4, end))
 		shape->old_checksum = ONCE(((struct tcp_fields *)l4)->checksum);
-	/* The change of the pseudo header's sum. The sum of the segment or datagram decreases by the same amount. */
+	/*
+	 * Compute how much the rewrite adds to the pseudo header's sum. The updated transport checksum compensates for
+	 * that change, so the sum of the segment or datagram decreases by the same amount.
+	 */
 	shape->pseudo_delta = 0;
 	if (r->action == TRANSLATE)
 		shape->pseudo_delta = fold_checksum((__u64)WORD32(l4) + (__u32)~r->ports +

@@ -216,8 +216,9 @@ static __always_inline int push_header(struct context *ctx, const struct rewrite
 		ttl--;
 		if (!to_v6 && segment_len(ctx, length) + added <= MAX_FRAGMENTABLE_LEN) {
 			/*
-			 * Use a random IP ID at tc instead of the checksum. The checksum may be unfinished there, and
-			 * would then be the same for all packets of a flow that have the same length.
+			 * At XDP, the transport checksum serves as the IP ID. At tc, use a random ID, because the
+			 * checksum may be unfinished. All packets of a flow that have the same length would then get
+			 * the same ID.
 			 */
 			id = ctx->hook == AT_TC ? bpf_get_prandom_u32() : checksum;
 			fragment = 0;

@@ -74,8 +74,8 @@ static __always_inline void prepend_ticket(struct context *ctx, __u32 queue, __u
 	struct ticket *ticket;
 
 	/*
-	 * Tickets are needed only with the fast lane. Returning here also hides the pointer arithmetic below from the
-	 * verifier, which may forbid it on a system where the fast lane is disabled.
+	 * Return early if the fast lane is disabled, because no ticket is needed. The verifier then also skips the
+	 * pointer arithmetic below, which it may forbid on such a system.
 	 */
 	if (!setup.enabled)
 		return;
@@ -195,8 +195,8 @@ int holdfast_tc(struct __sk_buff *skb)
 		stamp->ticket = take_ticket(ctx, pass.entry);
 	}
 	/*
-	 * Select the worker's queue on the pair. The kernel reads this field as the receive queue's number plus 1, and
-	 * sends a forwarded packet on the transmit queue with the same number.
+	 * Select the worker's queue on the private pair. The kernel forwards a packet on the transmit queue that has
+	 * the same number as its receive queue, and `queue_mapping` holds that number plus 1.
 	 */
 	skb->queue_mapping = worker + 1;
 	return redirect_untagged(ctx, setup.pair);
@@ -246,7 +246,9 @@ int holdfast_pair(struct xdp_md *xdp)
 	return to_socket(CARD_QUEUES + FIELD(xdp, rx_queue_index));
 }
 
-/* Sends a frame from a worker or from the SYN defence through the port that its source MAC address names. */
+/*
+ * Sends a frame from a worker or from the SYN defence. The frame's source MAC address encodes the outgoing interface.
+ */
 SEC("classifier")
 int holdfast_send(struct __sk_buff *skb)
 {

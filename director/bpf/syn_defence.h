@@ -1,7 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * Recognizes the SYNs that get no session. syn_cookie.h answers them, and syn_hash.h forwards them. An unusual SYN is
- * passed to the worker, which handles it in the same way. Like the fast lane, this code runs only on x86-64.
+ * Recognizes the SYNs that are handled without creating a session. syn_cookie.h answers them, and syn_hash.h forwards
+ * them. A SYN that this code cannot handle is passed to the worker, which applies the same defence. Like the fast lane,
+ * this code runs only on x86-64.
  */
 #ifndef HOLDFAST_SYN_DEFENCE_H
 #define HOLDFAST_SYN_DEFENCE_H
@@ -49,7 +50,10 @@ struct syn_plan {
 SHARED(syn_plan, 1, struct syn_plan);
 SHARED(syn_counts, SYN_LISTENERS, __u64); /* resized to SYN_LISTENERS per CPU */
 
-/* A page covers 256 ports of a VIP, so that one lookup serves both single ports and ranges. */
+/*
+ * A page maps 256 consecutive ports of a VIP to their listeners. One lookup therefore finds a listener, whether it has
+ * a single port or a range.
+ */
 struct page_key {
 	__u32 vip[4];
 	__u32 high_byte;

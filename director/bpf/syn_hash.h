@@ -99,8 +99,8 @@ static __always_inline int forward_syn(struct context *ctx, const struct syn *sy
 	index = *ELEMENT(syn->plan->slots, listener->first_slot + hash % listener->slots);
 	target = ELEMENT(syn->plan->targets, listener->first_target + index);
 	/*
-	 * Pass the SYN to the worker if the client may be the selected backend itself. With dnat, the worker then
-	 * chooses another backend.
+	 * Pass the SYN to the worker if it may come from the selected backend itself, because with dnat the worker must
+	 * choose another backend. Only the last 32 bits of the addresses are compared.
 	 */
 	if (WORD32(is_v6 ? ip + 20 : ip + 12) == target->destination[3])
 		return -1;

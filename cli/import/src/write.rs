@@ -71,9 +71,9 @@ pub fn cluster_file(program: Program, built: &Built) -> String {
         out += &format!("lips-per-director = {}\n", spec.lips_per_director);
     }
     for listener in &spec.listeners {
-        // `table` omits the keys that equal `defaults`. Build `defaults` with this listener's protocol, because some
-        // defaults depend on the protocol. Then reset the protocol and leave the group empty, so that those two keys
-        // are still written.
+        // `table` omits every key that has the same value in `defaults`. Build `defaults` with this listener's
+        // protocol, because some defaults depend on the protocol. Then reset `defaults.protocol`, or `table` would
+        // always omit the `protocol` key. The group in `defaults` is empty for the same reason.
         let mut defaults = ListenerSpec::new("", listener.vip, 0, listener.protocol, "");
         defaults.protocol = ListenerSpec::default().protocol;
         let mut text = table(listener, &defaults, &comment(listener.vip));

@@ -76,7 +76,8 @@ pub async fn run(
     })
 }
 
-/// Waits while the replicas of a director that is to be removed are moving. Returns whether the director is drained.
+/// Before a director is removed, waits for any running move of its replicas to finish. Returns whether the director is
+/// drained.
 pub async fn wait_for_replicas(
     context: &Context,
     name: &str,
@@ -168,8 +169,8 @@ fn line(status: &DrainStatus) -> String {
     let activity = problems::drain_activity(&status.step);
     let DrainStatus { name, unreplicated, owned, votes, .. } = status;
     let mut line = match status.state {
-        // Omit the counts for a drained director. Its remaining sessions are idle and replicated. Its
-        // remaining Raft votes are covered by the final line, which states whether it may be switched off.
+        // Omit the counts of sessions and votes for a drained director. Its remaining sessions are idle and replicated,
+        // and the command's final line states whether the director may be switched off.
         MemberState::Drained => return format!("{name}: drained"),
         _ if ["proxy", DrainStatus::MOVING_REPLICAS].contains(&&*status.step) => {
             format!("{name}: {activity}")

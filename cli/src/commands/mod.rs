@@ -1,4 +1,4 @@
-//! Implements the commands, with one module for each family and its arguments.
+//! Implements the commands. Each module holds a set of related commands and their arguments.
 
 pub mod apply;
 pub mod backend;

@@ -19,7 +19,7 @@ const RECOVER_PATH: &str = "/v1/cluster/recover";
 /// Maximum size of a backup file.
 const MAX_BACKUP_BYTES: u64 = 32 << 20;
 
-/// Makes the responding director the only voter of a pair.
+/// Makes the director that receives this request the only voter of its pair.
 pub async fn take_over(context: &Context) -> Result<(), Failure> {
     let path = "/v1/cluster/take-over";
     let response = context.client.send::<ChangeResponse>(Method::POST, path, &json!({})).await?;

@@ -28,14 +28,15 @@ const MAX_LOGINS_PER_TOKEN: usize = 8;
 /// The time without a request after which a login ends.
 const IDLE_LIMIT: Duration = Duration::from_secs(12 * 3_600);
 
-/// The longest time for which a removed token still receives the shared data.
+/// How often a login's token is verified. After a token is removed, its login can still read the monitor's data for
+/// this long.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How long a page waits for the verification of its token. The wait is short, so that the page can promptly report a
 /// director that hangs.
 const VERIFY_WAIT: Duration = Duration::from_millis(300);
 
-/// The number of reviewed changes that a login can still apply.
+/// The maximum number of reviewed but unapplied changes that a login keeps.
 const MAX_PLANS: usize = 4;
 
 /// Secrets are compared by their hashes, so that the duration of a comparison reveals nothing.

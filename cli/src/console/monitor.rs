@@ -1,7 +1,7 @@
 //! Polls the cluster for the logins of one role, for as long as their browsers request pages.
 //!
-//! The status and the counters are polled separately. The response with the counters waits for every director, so it is
-//! slow exactly when the status must report a dead director.
+//! A request for the traffic counters waits for every director, so it is slow when a director has died. The status is
+//! polled separately, so that it can report the dead director without that delay.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -48,7 +48,8 @@ pub struct Monitor {
     wanted_until: Cell<Option<Instant>>,
     /// Ends the pause before the next status request.
     hurry: Notify,
-    /// The configuration, and the versions that the status had when it was fetched.
+    /// The cached configuration, keyed by the configuration revision and the services' version at the time of the
+    /// fetch.
     config: RefCell<Option<([u64; 2], Rc<ConfigDocument>)>>,
 }
 
@@ -213,8 +214,8 @@ impl Monitor {
             let (started, client) = (Instant::now(), self.client());
             let request = client.get_parsed::<DirectorReports<Traffic>>("/v1/traffic");
             let Ok(response) = timeout(limit, request).await else {
-                // Retry instead of waiting longer. The request may be waiting for a dead director, which a new request
-                // skips once that director is marked as down.
+                // Retry instead of waiting longer, because the request may be waiting for a dead director. A new
+                // request skips any director that has since been marked as down.
                 if limit > 2 * PATIENCE {
                     self.update(|view| {
                         view.record_traffic(Err(no_response().message), Instant::now())

@@ -21,7 +21,8 @@ use super::{Console, changes, pages};
 
 type Response = hyper::Response<Full<Bytes>>;
 
-/// The header with the login's key. A request without it receives only the document and its assets.
+/// The header that carries the login's key. A request without this header can fetch only the empty HTML document and
+/// the static files.
 const KEY_HEADER: &str = "x-console-key";
 
 /// Marks a request that only refreshes a page, and can therefore wait for new data.

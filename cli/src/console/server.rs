@@ -25,7 +25,7 @@ pub struct Limits {
     per_address: usize,
     /// The time limit for a TLS handshake, and for the header of each request.
     header_timeout: Duration,
-    /// The age at which a connection accepts no further request. It is closed at twice this age.
+    /// A connection that is older than this accepts no further request. The connection is closed at twice this age.
     age: Duration,
 }
 

@@ -106,7 +106,7 @@ impl Site {
         self.public.as_ref().map_or("", |public| &public.prefix)
     }
 
-    /// Removes the prefix from a request's path, unless the proxy has done so.
+    /// Removes the public URL's path prefix from a request's path, unless the reverse proxy has already removed it.
     pub fn local_path<'p>(&self, path: &'p str) -> &'p str {
         match path.strip_prefix(self.prefix()) {
             Some("") => "/",
@@ -115,8 +115,8 @@ impl Site {
         }
     }
 
-    /// Adds the prefix to the paths in a page's attributes. The replacement cannot match ordinary text, because
-    /// templates escape the quotes in text.
+    /// Adds the public URL's path prefix to the paths in a page's attributes. A string replacement is safe, because the
+    /// pattern contains a quote, and templates escape all quotes in ordinary text.
     pub fn with_prefix(&self, html: String) -> String {
         let attributes = ["href", "src", "action", "data-review", "data-next"]
             .into_iter()

@@ -26,10 +26,12 @@ pub const FAILED: usize = 2;
 pub const BITS_IN: usize = 3;
 pub const BITS_OUT: usize = 4;
 
-/// If more listeners than this have traffic, only the displayed listeners' rates are kept for a graph.
+/// If more listeners than this have traffic, the history of rates is kept only for the listeners whose pages were
+/// viewed recently.
 const MAX_GRAPHED_LISTENERS: usize = 64;
 
-/// How long the other directors' additional sessions are attributed to a director that has stopped serving.
+/// For this long after a director stops serving, any increase in the other directors' sessions is shown as sessions
+/// that they took over.
 const HANDOVER_TIME: Duration = Duration::from_secs(10);
 
 /// The rates at one time.
@@ -58,7 +60,7 @@ pub fn total(directors: &BTreeMap<String, Numbers>) -> Numbers {
 pub struct Handover {
     /// The time at which updates of `gains` stop.
     until: Instant,
-    /// The last rates from the time when the director served.
+    /// The last rates that were recorded before the director stopped serving.
     before: Rc<Point>,
     /// The number of sessions that the director had.
     pub had: u64,

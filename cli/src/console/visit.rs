@@ -127,7 +127,7 @@ impl Visit {
         })
     }
 
-    /// The configuration that belongs to the last known state.
+    /// Returns the configuration for the revision in the latest cluster status.
     pub async fn config(&self) -> Result<Rc<ConfigDocument>, Problem> {
         let ClusterStatus { revision, services_version, .. } = self.cluster()?;
         self.login
@@ -140,7 +140,8 @@ impl Visit {
         get_within(&self.login.client, path, PAGE_TIMEOUT).await
     }
 
-    /// Whether the login's role forbids a route. The director enforces the roles; the console only displays them.
+    /// Returns a reason if the login's role may not use an API route. The console uses the result only for display; the
+    /// director enforces the roles.
     pub fn denial(&self, route: Route) -> Denial {
         let identity = &self.login.identity;
         (!identity.may(route)).then(|| {
@@ -148,13 +149,13 @@ impl Visit {
         })
     }
 
-    /// Whether a listener or group cannot be changed through a route.
+    /// Returns a reason if the login may not change this listener or group through an API route.
     pub fn item_denial(&self, item: &str, route: Route) -> Denial {
         let owned = ServiceName::of(item).map(|s| format!("Only owner {} changes this", s.owner));
         owned.or_else(|| self.denial(route))
     }
 
-    /// Whether the login may not drain and weight the backends of a group.
+    /// Returns a reason if the login may not drain a group's backends or change their weights.
     pub fn deploy_denial(&self, group: &str) -> Denial {
         let is_unnamed = !self.login.identity.may_deploy(group);
         let unnamed = is_unnamed.then(|| format!("Your token does not name group {group}"));

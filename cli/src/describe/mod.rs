@@ -38,7 +38,8 @@ pub fn number_text(number: Option<f64>) -> String {
     format!("{number:.*}{unit}", usize::from(has_decimal))
 }
 
-/// A session's state. An incomplete handshake is marked if its client has already connected with a SYN cookie.
+/// Formats a session's state. Appends `,cookie` if the client has connected with a SYN cookie but the session is not
+/// established yet.
 pub fn state_text(session: &SessionEntry) -> String {
     let flags = session.record.flags;
     match flags.has(SessionFlags::SYN_COOKIE) && !flags.established() && !flags.closing() {

@@ -19,7 +19,7 @@ const CONDITIONS: [(&str, &str); 10] = [
     ("client", "the client is in"),
 ];
 
-/// The steps, in the order in which a proxy takes them.
+/// The key and the phrase of each action of a rule, in the order in which a proxy performs the actions.
 const STEPS: [(&str, &str); 8] = [
     ("allow", "admit only"),
     ("deny", "refuse"),

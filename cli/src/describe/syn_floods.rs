@@ -4,7 +4,7 @@ use holdfast_schema::admin::{ListenerStatus, SynStatus};
 
 use crate::table::Table;
 
-/// The defence, the flood's rate, and the numbers sent, accepted and rejected.
+/// The cells of a table row: the defence, the flood's rate, and the counters `sent`, `accepted` and `rejected`.
 pub fn cells(syns: &SynStatus) -> [String; 5] {
     [
         syns.defence.name().to_owned(),

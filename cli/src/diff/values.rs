@@ -1,4 +1,4 @@
-//! Formats values for a difference, in which two different values must never look alike.
+//! Formats values for a diff. Two different values must never produce the same text.
 
 use std::collections::HashSet;
 

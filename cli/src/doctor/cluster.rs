@@ -69,7 +69,7 @@ const MESSAGES: &[(&str, Check, &str)] = &[
         Check::Routes,
         "apply `holdfast router-config linux`, or its equivalent, on the router",
     ),
-    // The warning about redirects contains this text too, so that entry must come first.
+    // Keep this entry after "ICMP redirects", because the warning about redirects also contains "the router (".
     ("the router (", Check::Routes, "check the gateway's address, the VLAN and the cabling"),
     ("is not verified", Check::Routes, "allow ICMP echo from the directors to the VIPs and LIPs"),
     (
@@ -238,7 +238,8 @@ fn services(cluster: &ClusterStatus, is_lan: bool, report: &mut Report) {
     }
 }
 
-/// Reports the directors that are too far away for the guarantees to hold.
+/// Warns about each director whose round-trip time is so long that connections can be lost when they move between
+/// directors.
 pub fn distances(machines: Option<&MachineList>, report: &mut Report) {
     const MAX_ROUND_TRIP_MS: u64 = 100;
     let entries = machines.iter().flat_map(|list| &list.machines);

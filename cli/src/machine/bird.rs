@@ -30,7 +30,7 @@ pub struct Peering {
 }
 
 impl Peering {
-    /// The sessions with routers that only BIRD's configuration names.
+    /// Describes the BGP sessions with routers that appear in BIRD's configuration but not in the node file.
     pub fn undeclared(mut routers: Vec<IpAddr>, as_number: u32, local_as: u32) -> Peering {
         routers.sort();
         routers.dedup();

@@ -90,8 +90,8 @@ pub async fn facts() -> Result<Facts, Failure> {
     let mut has_firewall = query("nft", &["--json", "list", "ruleset"])
         .await
         .is_some_and(|all| all.contains("{\"rule\":"));
-    // Run `iptables-save` only if /proc lists a table, because the program would otherwise load the kernel modules of
-    // iptables.
+    // Run `iptables-save` only if /proc lists a table. On a machine that does not use iptables, running it would load
+    // the iptables kernel modules.
     for (tables, program) in
         [("ip_tables_names", "iptables-save"), ("ip6_tables_names", "ip6tables-save")]
     {

@@ -51,7 +51,8 @@ pub fn keep_drains(current: &ClusterSpec, file: &mut ClusterSpec) -> Vec<String>
     kept
 }
 
-/// The changes that applying `file` would make. If the secrets in `current` are redacted, the director compares them.
+/// Returns the changes that applying `file` would make. If the secrets in `current` are redacted, asks the director to
+/// compare the file's secrets with the stored ones.
 pub async fn changes(
     client: &Client,
     current: &ClusterSpec,

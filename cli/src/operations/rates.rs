@@ -10,7 +10,7 @@ pub const NUMBERS: [&str; 6] = ["SESSIONS", "NEW/S", "FAIL/S", "IN BIT/S", "OUT 
 /// The numbers of a row. A number is `None` if it is unknown.
 pub type Numbers = [Option<f64>; NUMBERS.len()];
 
-/// The numbers of all directors, listeners and backends.
+/// The traffic statistics of each director, listener and backend.
 #[derive(Default)]
 pub struct Rates {
     pub directors: BTreeMap<String, Numbers>,

@@ -1,4 +1,4 @@
-//! Waits until a backend has passed health checks that began after the request.
+//! Waits until a backend has passed new health checks. Checks that began before the wait do not count.
 
 use std::time::Duration;
 

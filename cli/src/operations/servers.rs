@@ -139,8 +139,8 @@ fn row_with_headings(cells: &[&str], columns: &[Column]) -> Result<Server, Strin
 /// Parses a row that holds either a list of servers or one named server. The first number after a server is its port,
 /// and the second is its weight.
 fn row(cells: &[&str], is_list: bool) -> Result<Vec<Server>, String> {
-    // Read the cells as name, address, port and weight if the name is a number, or if a weight follows an empty port.
-    // In both cases, only the number's position shows what it means.
+    // Parse the cells by position (name, address, port, weight) if the name is a number, or if a weight follows an
+    // empty port. The code below would misread the number in both cases.
     if let [name, address, rest @ ..] = cells
         && address.contains(['.', ':'])
         && rest.len() <= 2

@@ -1,4 +1,5 @@
-//! Adds a *site* to a configuration: a group, and the listeners or the rule that lead to it.
+//! Adds a *site* to a configuration. A site consists of a group, and of the listeners or the rule that forward to that
+//! group.
 
 use std::net::SocketAddr;
 
@@ -8,7 +9,7 @@ use holdfast_schema::config::{
 
 #[derive(Clone)]
 pub struct Site {
-    /// The group, whose name is also that of the listener or the rule.
+    /// The site's group. The site's listener or rule gets the same name as the group.
     pub group: GroupSpec,
     pub protocol: ListenerProtocol,
     pub address: SocketAddr,

@@ -1,4 +1,4 @@
-//! Finds the sessions that one router has with the directors.
+//! Finds the BGP sessions between one router and the directors.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -36,7 +36,7 @@ fn peering(args: &RouterConfigArgs) -> Result<(IpAddr, u32, u32), Failure> {
     ))
 }
 
-/// The declarations of the selected router. There are none if no director declares peers.
+/// Returns each director's peer entries for the selected router. The list is empty if no director declares peers.
 fn declarations<'m>(
     args: &RouterConfigArgs,
     machines: &[&'m Machine],

@@ -181,8 +181,8 @@ impl Executor {
     }
 
     async fn create_cluster(&self) -> Result<String, Failure> {
-        // Check the membership again now that the daemon runs. The plan may have missed it, because a stopped daemon of
-        // an earlier release leaves no identity file.
+        // Now that the daemon runs, ask it whether this machine is already a member. The plan can be wrong about that,
+        // because a stopped daemon of an earlier release leaves no identity file.
         if self.status().await?.phase == "member" {
             return Ok("this machine already belongs to a cluster".to_owned());
         }
@@ -276,9 +276,11 @@ fn back_up(path: &Path) -> io::Result<PathBuf> {
     Ok(backup)
 }
 
-/// Replaces a file atomically, following a symbolic link. Without `mode`, an existing file keeps its owner and
-/// permissions. A new file is then world-readable regardless of the umask, because BIRD does not run as root. Only
-/// BIRD's group may read a file with a password.
+/// Replaces a file atomically, following a symbolic link.
+///
+/// If `mode` is `None`, an existing file keeps its owner and permissions, and a new file is made world-readable,
+/// because BIRD does not run as root. As an exception, a file that contains a BGP password is made readable by BIRD's
+/// group instead of by everyone.
 fn replace_file(path: &Path, bytes: &[u8], mode: Option<u32>) -> io::Result<()> {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let directory = path.parent().unwrap_or(Path::new("/"));

@@ -119,7 +119,8 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
     output.result(&result, || format!("\n{conclusion}"))
 }
 
-/// Returns the stored token of an unfinished join. Otherwise prompts for a token, unless the options select a mode.
+/// Returns the stored token of an unfinished join. If there is none, an interactive run prompts for a token, unless the
+/// options select LAN mode or name a router.
 fn find_token(
     args: &mut SetupArgs,
     host: &Host,

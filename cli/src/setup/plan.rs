@@ -121,14 +121,14 @@ pub fn plan(
             plan.steps.insert(start, Step::AwaitRoute(*director));
         }
     }
-    // Without systemd, setup cannot start or restart the daemon. The daemon reads its files and the join token only at
-    // startup. Use a running daemon, therefore, only if the plan changes no file and joins no cluster.
+    // Without systemd, setup cannot restart the daemon, which reads its files and the join token only at startup. A
+    // daemon that is already running is therefore usable only if the plan changes no file and joins no cluster.
     let is_current = plan.steps.is_empty() && goal != Some(Goal::Join);
     plan.daemon_runs = host.has_systemd || host.daemon_runs && is_current;
     match token {
         _ if !plan.daemon_runs => {}
-        // Add the join step even if the machine is already a member but its daemon is stopped. The member's cluster ID
-        // is unknown until the daemon starts, so only this step can check that the token is for the same cluster.
+        // This case includes an existing member whose daemon is stopped, because its cluster ID is unknown until the
+        // daemon starts. The join step then checks that the token is for the member's cluster.
         Some(token) if host.cluster_id.is_none() => {
             plan.steps.push(Step::JoinCluster(token::cluster_id(token)))
         }
@@ -276,8 +276,8 @@ fn system_files(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<(),
             let mut lines = text.lines().filter(|line| !line.starts_with('#'));
             lines.all(|line| old.lines().any(|old| old.trim() == line))
         };
-        // Keep a file that the operator has edited. Keep the daemon's systemd drop-in only if it still has every
-        // generated line, because those lines depend on the settings.
+        // Keep a file that the operator has edited, with one exception. The daemon's systemd drop-in is replaced if it
+        // lacks a line that the current settings require.
         let is_kept = |old: &str| {
             !files::is_unedited(old) && (path != DAEMON_DROP_IN || has_all_settings(old))
         };

@@ -29,7 +29,7 @@ pub struct Settings {
     pub name: String,
     /// The data interface.
     pub link: Link,
-    /// The further interfaces that lead to declared peers.
+    /// The other interfaces, besides `link`, that lead to the declared BGP peers.
     pub uplinks: Vec<Link>,
     /// The addresses of the loopback interface that are announced, beginning with the peer address.
     pub loopbacks: Vec<IpAddr>,
@@ -180,8 +180,8 @@ impl Settings {
             }
         };
         options.extend(self.policies.iter().map(|policy| format!(" --policy {}", policy.flag())));
-        // Name the data interface if the peer address is on a different interface. The next machine would otherwise
-        // choose its interface in the peer network as the data interface.
+        // Add `--interface` if the peer address is not on the data interface. Without this option, the joining machine
+        // would use the interface that reaches its peers as its data interface.
         if self.peering.is_none() && self.link.address_towards(self.peer_address.ip()).is_none() {
             options += &format!(" --interface {}", self.link.name);
         }

@@ -124,7 +124,7 @@ fn director(spec: &ClusterSpec) -> (FakeDirector, Arc<Mutex<Value>>) {
     (FakeDirector::start(move |request| older_release(&shared, request)), spec)
 }
 
-/// The example, whose listener is proxied and has a rule.
+/// The example configuration, with its listener changed to HTTP and given one rule.
 fn site() -> ClusterSpec {
     let mut spec = fake::example();
     spec.listeners[0].protocol = ListenerProtocol::Http;
@@ -434,8 +434,8 @@ fn team_member_has_the_rights_of_a_valid_token() {
         console.get("/groups/web").contains("The token is unknown")
     });
 
-    // The console must refuse a login at a director without roles, which would give any token the rights of the admin
-    // socket.
+    // The console must refuse a login if the director's release has no roles. Such a director would give any token the
+    // rights of the admin socket.
     let (older, _) = self::director(&fake::example());
     has(&start(&older).post("/login", &[&token]), "does not support tokens");
 }

@@ -28,7 +28,7 @@ fn status_shows_copies_domains_and_moves() {
     }
 }
 
-/// A director at which one replica of `d2` moves with each request.
+/// A fake director that is moving replicas away from `d2`. Each request completes the move of one replica.
 fn moving(replicas: u32) -> FakeDirector {
     let requests = AtomicU32::new(0);
     FakeDirector::start(move |request| {

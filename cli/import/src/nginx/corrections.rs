@@ -19,8 +19,8 @@ pub fn read(
 ) {
     let redirects = levels.all("proxy_redirect");
     let has_default = redirects.is_empty() || redirects.iter().any(|s| s.word(1) == "default");
-    // Translate `proxy_redirect default` only for the path change that `proxy_pass` itself makes, because nginx undoes
-    // no other change. If `proxy_pass` has variables, nginx does not undo that change either.
+    // `proxy_redirect default` reverses only the path change that `proxy_pass` makes, so skip the other rewrites. If
+    // `proxy_pass` has variables, nginx reverses nothing.
     for rewrite in rewrites.iter_mut().filter(|rewrite| std::ptr::eq(rewrite.statement, pass)) {
         rewrite
             .corrects
@@ -64,7 +64,7 @@ pub fn read(
     }
 }
 
-/// Removes the scheme and the host from a URL of the requested host.
+/// Returns the path of a URL whose host is `$host` or `$http_host`. Returns any other URL unchanged.
 fn public_path(url: &str) -> &str {
     let rest = url.split_once("://").map_or("", |(_, rest)| rest);
     rest.strip_prefix("$host").or(rest.strip_prefix("$http_host")).unwrap_or(url)

@@ -1,4 +1,5 @@
-//! Lists nginx's translated and harmless directives. Any other directive is a *restriction* and closes what it affects.
+//! Lists nginx's translated and harmless directives. Any other directive is a *restriction*: it may limit access, so
+//! the importer makes the affected listeners and rules refuse every client.
 
 use std::collections::HashSet;
 use std::sync::LazyLock;
@@ -64,7 +65,7 @@ const COMMON: &[Explanation] = &[
     ),
 ];
 
-/// The TLS settings that admit every client. The readers handle `ssl_verify_client`.
+/// The TLS settings that do not restrict access. `ssl_verify_client` also matches this list, but is handled separately.
 const TLS: &str = "ssl_certificate ssl_certificate_key ssl_certificate_cache ssl_protocols ssl_ciphers ssl_prefer_* \
     ssl_ecdh_curve ssl_dhparam ssl_session_* ssl_stapling* ssl_buffer_size ssl_early_data ssl_conf_command ssl_alpn \
     ssl_handshake_timeout ssl_password_file ssl_trusted_certificate ssl_client_certificate ssl_verify_* proxy_ssl_*";
@@ -194,7 +195,7 @@ const UPSTREAM: &[Explanation] = &[
 const EXCEPTIONS: &str =
     "fastcgi_pass uwsgi_pass scgi_pass memcached_pass proxy_ssl_crl grpc_ssl_crl";
 
-/// The restrictions that the argument `off` disables, also for the inner blocks.
+/// The restrictions that accept the argument `off`, which disables them in a block and in its nested blocks.
 const SWITCHES: &str =
     "auth_* modsecurity ssl_ocsp ssl_reject_handshake app_protect_enable testcookie";
 

@@ -12,7 +12,7 @@ use crate::routing::{Edit, Outcome};
 use crate::statement::Statement;
 use crate::values::split_port;
 
-/// The changes of response headers that `add_header` makes. `forwards` is true if servers send the responses.
+/// Translates `add_header` into edits of response headers. `forwards` is true if the responses come from backends.
 pub fn added_headers(context: &mut Context<'_>, levels: &Levels<'_>, forwards: bool) -> Vec<Edit> {
     let mut edits: Vec<Edit> = Vec::new();
     for statement in levels.all("add_header") {

@@ -18,7 +18,7 @@ use crate::statement::Statement;
 use crate::values::seconds;
 use crate::{Class, Error};
 
-/// An address, and the servers that listen on it. The parameters of each `listen` apply to all of them.
+/// An address, and the servers that listen on it. The parameters of one server's `listen` apply to all these servers.
 struct Socket<'s> {
     front: Front,
     blocks: Vec<&'s Statement>,

@@ -13,8 +13,8 @@ use crate::routing::{Cell, Cells, Edit, Field, Outcome, Rewrite, Test, Truth, re
 use crate::statement::Statement;
 use crate::{Class, Error};
 
-/// The maximum number of a location's restrictions that are reported as causes of its review rules. It bounds the work
-/// for each cell. The remaining restrictions still get a note that they are left out.
+/// The maximum number of restrictions that are reported as the reasons for closing a location. The limit bounds the
+/// work for each cell. Any further restriction is still reported as left out.
 const MAX_CLOSERS: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Location<'s> {
     pub kind: Kind,
     pub path: &'s str,
     pub test: Test,
-    /// Whether nginx redirects the path without its final `/` to this location.
+    /// Whether nginx adds a missing final `/` with a redirect, such as from `/a` to this location's path `/a/`.
     pub attracts_parent: bool,
     scripts: Vec<Script<'s>>,
     pub rules: Vec<Rule>,

@@ -1,7 +1,8 @@
 //! Selects the server and the location of a cell as nginx does.
 //!
-//! A *rival* is a server name or location that rules cannot match, but that may receive some requests of a cell. A
-//! rival closes the cell, unless it treats the requests in the same way as the selected location.
+//! A *rival* is a server name or location that Holdfast's rules cannot express, but that nginx may select for some
+//! requests of a cell. The importer closes a cell that has a rival, unless the rival treats the requests in the same
+//! way as the selected location.
 
 use std::collections::HashSet;
 
@@ -69,7 +70,8 @@ impl<'s> Names<'s> {
         self.others.is_empty().then(|| self.tests.iter().map(name).collect())?
     }
 
-    /// Whether a name that rules cannot match may take precedence over `matched`, or over the default server.
+    /// Whether nginx may select this server by one of its untranslated names. `matched` is the translated name that
+    /// matches the request, or `None` if the request would go to the default server.
     fn may_outrank(&self, matched: Option<&Test>) -> bool {
         match matched {
             None => !self.others.is_empty(),
@@ -130,7 +132,7 @@ pub fn decide<'s>(servers: &[Server<'s>], default: usize, cell: &Cell<'_>) -> Ou
             outcome.closed_by.push(rival.block);
         }
     }
-    // A redirect needs no review rule, because it reaches no server and has no content.
+    // Do not close a rule that redirects, because a redirect exposes neither a backend nor any content.
     if outcome.rule.redirect.is_some() {
         outcome.closed_by.clear();
     }

@@ -18,7 +18,7 @@ pub struct Listen<'s> {
     pub front: Front,
     pub is_default: bool,
     pub has_proxy_header: bool,
-    /// The statement itself, if one of its parameters may refuse clients.
+    /// The `listen` statement, if one of its parameters may make nginx refuse clients.
     pub closed_by: Option<&'s Statement>,
 }
 

@@ -243,9 +243,9 @@ fn by_server_name(
                 reason += ", so the listener closes the connections of all other names; add rules, then set its `group`";
             }
             context.explain(entry, Class::LeftOut, reason);
-            // nginx tries empty names, regular expressions and trailing wildcards after every name that rules can
-            // match. Close the listener for any other wildcard or an `include`, which could take precedence over a
-            // translated name.
+            // Close the listener if this untranslated entry is a wildcard or an `include` that could take precedence
+            // over a translated name. Empty names, regular expressions and trailing wildcards never take precedence,
+            // because nginx tries them last.
             let ranks_last = name.is_empty() || name.starts_with('~') || name.ends_with('*');
             if !ranks_last && (has_wildcards || name == "include") {
                 service.close(context, &entry.origin(), UNKNOWN_CAUSE);

@@ -1,4 +1,4 @@
-//! Substitutes the variables that `set` makes constant for all requests of a location.
+//! Substitutes a variable if `set` gives it the same value for all requests of a location.
 
 use super::directives::Levels;
 use crate::statement::{Statement, is_one_of};
@@ -23,7 +23,8 @@ pub fn resolve(levels: &Levels<'_>, text: &str) -> Option<String> {
 fn value<'s>(levels: &Levels<'s>, name: &str) -> Option<&'s str> {
     let names = |word: &str| word.strip_prefix('$').is_some_and(|w| w.eq_ignore_ascii_case(name));
     let assigns = |s: &Statement| !s.keyword().ends_with("_pass") && names(s.word(1));
-    // nginx runs the statements of the server and of the selected location, but not those of an outer location.
+    // Search only the server and the selected location, because nginx does not run the `set` statements of an enclosing
+    // location.
     let statements = || levels.blocks[1].iter().chain(levels.blocks[levels.blocks.len() - 1]);
     let mut conditional = statements().filter(|s| s.keyword() == "if").flat_map(|s| &s.children);
     let stops = |s: &Statement| {

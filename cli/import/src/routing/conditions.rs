@@ -73,7 +73,8 @@ pub enum Test {
     Path(String),
     /// The path begins with this text, which need not end at a segment boundary.
     Prefix(String),
-    /// Like `Prefix`, but translated exactly, to `path-start`.
+    /// Matches the same paths as `Prefix`, but is translated to the rule key `path-start`, which needs no
+    /// approximation.
     Start(String),
     Field(Rc<Field>),
     Not(Box<Test>),
@@ -173,7 +174,8 @@ impl Test {
         Test::Any(vec![self, Test::Constant(Truth::MostlyNo)])
     }
 
-    /// Evaluates the test. If the result depends on a [`Field`], the cell will be divided by that field.
+    /// Evaluates the test. If the result depends on a [`Field`] that has no assumed value, records that field, so that
+    /// the cell is evaluated again for each of the field's values.
     pub fn at(&self, cell: &Cell<'_>) -> Truth {
         let truth = self.value(cell);
         match (self, cell.assumptions.filter(|_| truth == Truth::Unknown)) {
@@ -187,7 +189,7 @@ impl Test {
         truth
     }
 
-    /// Like [`Test::at`], but unknown if `outcome` has changed a part of the request that the test reads.
+    /// Like [`Test::at`], but returns `Unknown` if the test reads a header or path that `outcome` has changed.
     pub fn after(&self, outcome: &Outcome<'_>, cell: &Cell<'_>) -> Truth {
         let is_changed = |leaf: &Test| match leaf {
             Test::Constant(_) => false,

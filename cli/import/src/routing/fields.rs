@@ -1,8 +1,8 @@
-//! Defines the conditions that cells do not express, and divides a cell's requests by them.
+//! Defines conditions other than a cell's host and path, and uses them to divide the cell's requests into branches.
 //!
 //! A reader computes a cell's outcome under [`Assumptions`]. If the outcome depends on a condition that has no assumed
-//! value, the reader runs again, once for true and once for false. The branches for true come first and cover every
-//! request that meets the condition, so the later rules need no negation.
+//! value, the reader runs again, once for true and once for false. The rules for true come first and match every
+//! request that meets the condition, so the rules for false need no negated condition.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -13,7 +13,7 @@ use holdfast_schema::prefix::Prefix;
 
 use super::{Cell, Outcome, Test, Truth, is_valid, refuses};
 
-/// The number of decisions for one cell after which further conditions count as unknown.
+/// Limits how often one cell is evaluated. Once the limit is reached, any further condition counts as unknown.
 const MAX_DECISIONS: usize = 256;
 /// The budget cost of compiling a regular expression.
 const PATTERN_ITEMS: usize = 64;
@@ -150,7 +150,8 @@ impl Assumptions {
         }
     }
 
-    /// Whether the current decision will be discarded, and repeated with a further assumption.
+    /// Whether a test needed a condition that has no assumed value. If so, the current outcome will be discarded and
+    /// computed again with a value for that condition.
     pub fn are_incomplete(&self) -> bool {
         self.wanted.get().is_some()
     }
@@ -175,7 +176,7 @@ pub(super) struct Division {
 }
 
 impl Division {
-    /// The budget cost so far, if each decision costs `each`.
+    /// The budget that has been spent so far. `each` is the cost of evaluating the cell once.
     pub fn cost(&self, each: usize) -> usize {
         self.items + self.assumptions.decisions * each
     }

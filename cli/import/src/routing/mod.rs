@@ -70,7 +70,7 @@ fn with_path(&Cell { path, is_exact, .. }: &Cell<'_>, action: RuleSpec) -> RuleS
 }
 
 impl<'c> Entry<'c> {
-    /// Builds the rules of a cell. `close` receives the rewrites that a rule for this cell cannot make.
+    /// Builds the rules of a cell. Calls `close` for each rewrite that these rules cannot express.
     fn new(
         cell: &Cell<'c>,
         branches: Vec<Branch<'c>>,

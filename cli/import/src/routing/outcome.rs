@@ -6,7 +6,8 @@ use super::{REVIEW_PREFIX, Rewrite, is_valid};
 use crate::model::pool_label;
 use crate::statement::Statement;
 
-/// Identifies a zone or table by its declaration. Several declarations can share a line.
+/// Identifies a rate limit's zone or table by a pointer to its declaration. A line number would be ambiguous, because
+/// several declarations can share a line.
 pub type Counter = *const Statement;
 
 /// The treatment of the requests of one cell.

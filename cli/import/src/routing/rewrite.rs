@@ -77,7 +77,7 @@ impl<'s> Rewrite<'s> {
         cells.add(&Test::prefix(&format!("{}/", self.from.trim_end_matches('/'))));
     }
 
-    /// Adds the rewrite to a cell's rule. Returns false if no rule can make it.
+    /// Adds the rewrite to a cell's rule. Returns false if a rule cannot express the rewrite.
     pub(super) fn apply(&self, cell: &Cell<'_>, rule: &mut RuleSpec) -> bool {
         let widened = self.widened(cell).filter(|_| rule.path_regex.is_none());
         let replaced =

@@ -1,6 +1,7 @@
 //! Moves the settings that a listener's rules share to the listener.
 //!
-//! A listener's limits and response headers also apply to redirects and fixed responses, which must not gain any.
+//! A listener's limits and response headers also apply to rules that redirect or send a fixed response. Moving a
+//! setting must not give those rules a limit or header that they did not have.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +47,7 @@ pub fn move_rate(http: &mut HttpOptions, counters: &[Option<Counter>]) {
     }
 }
 
-/// Removes the items that all affected rules have in a list, and returns them.
+/// Finds the items that are in the `list` of every affected rule, removes them from the rules, and returns them.
 fn take_shared(
     rules: &mut [RuleSpec],
     is_affected: fn(&RuleSpec) -> bool,
@@ -66,8 +67,8 @@ fn take_shared(
 pub fn move_to_listener(service: &mut Service) {
     move_overrides(service);
     let http = &mut service.options.http;
-    // Collect the headers that conditions and rate limits read. If the listener set one of these headers, rules could
-    // no longer read the client's value.
+    // Collect the headers that conditions and rate limits read. Edits of these headers must stay in the rules, because
+    // an edit on the listener would overwrite the client's value before the rules read it.
     let conditions = http.rules.iter().flat_map(|rule| &rule.headers);
     let keys = http.request_options().flat_map(|options| &options.rate_header);
     let mut read: BTreeSet<String> = conditions.chain(keys).map(|text| header_name(text)).collect();

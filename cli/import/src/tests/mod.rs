@@ -132,7 +132,7 @@ impl Outcome {
         self
     }
 
-    /// Whether every listener denies every client for review.
+    /// Whether every listener is closed, which means that it denies all clients until an operator has reviewed it.
     fn is_closed(&self) -> bool {
         let denies_all = |l: &ListenerSpec| {
             l.options.deny.iter().any(|p| p.length() == 0) && l.options.allow.is_empty()

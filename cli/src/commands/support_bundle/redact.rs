@@ -39,7 +39,8 @@ pub fn cluster_file(mut rest: &str) -> String {
     out + rest
 }
 
-/// Redacts a node file, which may be invalid. `notify-url`, comments and unknown keys may be secret.
+/// Redacts a node file, even an invalid one. Removes comments and the values of `notify-url` and of unknown keys,
+/// because they may contain secrets.
 pub fn node_file(file: &str) -> String {
     let mut out = String::new();
     for line in file.lines() {

@@ -7,7 +7,10 @@ import { merge } from "./merge.js";
 /** The pause between two refreshes. The server also holds each refresh request until new data is available. */
 const REFRESH_MS = 150;
 const RETRY_MS = 1000;
-/** A live page includes the status. If no page arrives for this long, the status is fetched separately. */
+/**
+ * Each refresh of a page also updates the status. If no refresh arrives for this long, the status is fetched
+ * separately.
+ */
 const LIVE_PAGE_MS = 800;
 const SEARCH_DELAY_MS = 150;
 const TOAST_MS = 8000;
@@ -152,14 +155,17 @@ let refreshedAt = 0;
 
 function duePage() {
   const app = byId("app");
-  // Without a title, no page has been loaded from the console yet, so retry without delay.
+  // A missing title means that no page has been loaded yet. In that case, retry without delay.
   const interval = app.dataset.title ? app.dataset.refresh : "0";
   if (pending > 0 || interval === undefined || performance.now() - refreshedAt < Number(interval)) return null;
   refreshedAt = performance.now();
   return address();
 }
 
-/** Returns the status URL if the status needs its own request: the page is not live, or is waiting for a director. */
+/**
+ * Returns the status URL if page refreshes are not keeping the status up to date. This happens if the page does not
+ * refresh continuously, or if its refresh is waiting for a director.
+ */
 function dueStatus() {
   const patience = byId("app").dataset.refresh === "0" ? LIVE_PAGE_MS : 0;
   return performance.now() - shownAt >= patience ? `${BASE}/status` : null;
@@ -169,7 +175,8 @@ function dueStatus() {
 async function logIn(fields) {
   const response = await visibleRequest(`${BASE}/login`, fields);
   if (response?.status === 200) localStorage.setItem(KEY, response.text);
-  // A one-time link is refused the second time, but this browser may still be logged in from the first use.
+  // If the login fails, check whether this browser is already logged in. The user may have opened a one-time link for
+  // the second time.
   const isLoggedIn = response?.status === 200 || (await request(`${BASE}/status`))?.status === 200;
   if (isLoggedIn) await load();
   else if (response) show(parse(response.text), false);

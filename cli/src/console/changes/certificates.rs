@@ -1,4 +1,5 @@
-//! Plans the changes of certificates. The director validates and describes a certificate for its review.
+//! Plans changes to certificates. The director validates each certificate, and supplies the description that the review
+//! dialog shows.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use holdfast_schema::admin::{

@@ -27,8 +27,8 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Reads the version of the item at `path`, and then the configuration. If the item changes in between, the
-    /// director refuses the request.
+    /// Reads the version of the item at `path`, and then the configuration. If the item changes between the two reads,
+    /// the version is stale, so the director will refuse the planned change.
     pub async fn begin(visit: &Visit, path: Option<&str>) -> Result<Draft, Problem> {
         let mut version = String::new();
         if let Some(path) = path {
@@ -62,7 +62,7 @@ impl Draft {
         self.finish(visit, Plan::new(title, Method::DELETE, path, json!({}))).await
     }
 
-    /// Completes a plan whose request goes to a route for a single item.
+    /// Completes a plan that changes a single item, rather than replacing the whole configuration.
     pub async fn finish(self, visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
         if let Some(key) =
             self.spec.keys_above(self.current.key_level.unwrap_or(UNREPORTED_KEY_LEVEL)).first()
@@ -127,12 +127,13 @@ async fn has_item_routes(visit: &Visit) -> Result<bool, Problem> {
     Ok(identify(&visit.login.client).await?.is_some())
 }
 
-/// Sends the plan's request as a dry run. With `force`, the director counts the sessions instead of refusing to end
-/// them.
+/// Sends the plan's request as a dry run. The dry run sets `force`, so that the director counts the sessions that would
+/// end instead of refusing the change.
 async fn check(visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
     let mut body = plan.body.clone();
     body["dry_run"] = true.into();
-    // Do not force a PATCH. It only drains or weights a backend, and the role `deployer` may send it but not force it.
+    // Do not set `force` on a PATCH, because the role `deployer` may not use `force`. A PATCH only drains a backend or
+    // changes its weight.
     if plan.method != Method::PATCH {
         body["force"] = "preview in the console".into();
     }

@@ -178,8 +178,8 @@ pub async fn remove_group(visit: &Visit) -> Result<Plan, Problem> {
     Ok(plan.command(&["group", "remove", name], &[]).then("/groups".to_owned()))
 }
 
-/// Begins a change of the group that the visit names, or of one of its backends. Also returns the index of the group,
-/// and the path of the changed item.
+/// Begins a change to the group in the request's `group` parameter, or to one of that group's backends. Returns the
+/// draft, the index of the group, and the API path of the changed item.
 pub async fn within_group(
     visit: &Visit,
     backend: Option<&str>,

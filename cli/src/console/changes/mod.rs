@@ -1,6 +1,7 @@
 //! Makes a change in two steps. `/review/KIND` builds a [`Plan`] and shows it, and `/apply` sends the plan's request.
 //!
-//! The login keeps the plan between the steps, so the director receives exactly the change that the user has seen.
+//! Between the steps, the plan is stored in the user's `Login`, so the director receives exactly the change that the
+//! user has seen.
 
 mod backends;
 mod certificates;
@@ -97,7 +98,8 @@ impl Plan {
         self
     }
 
-    /// Whether the review has shown that a listener loses its service. `None` if the director cannot predict that.
+    /// Whether the director predicts that the change leaves a listener without a serving backend. `None` if the
+    /// director made no prediction.
     fn loses_service(&self) -> Option<bool> {
         Some(self.forecast.as_ref()?.listeners.iter().any(|listener| listener.loses_service))
     }

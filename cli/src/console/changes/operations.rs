@@ -23,7 +23,7 @@ fn state_change(what: &'static str, name: &str, state: &str, drains: bool) -> Ch
     change(ChangeKind::Changed, what, name, details)
 }
 
-/// Plans the drain or the undrain of a director or a proxy. `noun` is its name in commands.
+/// Plans to drain or undrain a director or proxy. `noun` is the `holdfast` subcommand for that kind of member.
 fn drain(title: &str, (noun, collection): (&str, &str), name: &str, drains: bool) -> Plan {
     let (heading, verb) = if drains { ("Drain", "drain") } else { ("Undrain", "undrain") };
     let path = format!("{}/{verb}", child(collection, name));

@@ -49,14 +49,14 @@ fn text_of(key: &Key, value: Option<&Value>) -> String {
 }
 
 impl Fieldset {
-    /// The fields of an existing item, or of a new one.
+    /// Builds the fields for editing `item`, or for creating an item if `item` is `None`.
     pub fn of<T: Table>(prefix: &'static str, item: Option<&T>) -> Fieldset {
         let defaults = T::default();
         let field = |key: &'static Key| {
             let is_fixed = item.is_some() && T::FIXED.contains(&key.name);
             let shown = item.filter(|item| {
-                // Leave the field of a derived value empty. For example, a listener with `ports` derives its `port`
-                // from them.
+                // Leave a field empty if its value is derived from another key. For example, a listener's `port` is
+                // derived from `ports` if that key is set.
                 let is_derived = is_required(key) && item.objection(key).is_some();
                 is_fixed || !item.same(&defaults, key.name) && !is_derived
             });

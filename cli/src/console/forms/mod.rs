@@ -1,7 +1,8 @@
-//! Derives forms from the key table, so that a new key gets its field without any change here.
+//! Derives forms from the declarations of the configuration keys, so that a new key gets its field without any change
+//! here.
 //!
-//! The browser submits only the fields that the user has changed, and an emptied field resets its key. A form therefore
-//! has the effect of the flags of one command, and does not undo another user's change of other keys.
+//! The browser submits only the fields that the user has changed, and an emptied field resets its key. Like a command's
+//! flags, a form therefore sets only some keys, and does not undo another user's changes to other keys.
 
 pub mod fields;
 pub mod plain;
@@ -90,7 +91,8 @@ pub struct Edits {
     is_new: bool,
     pub set: Fields,
     pub reset: Vec<&'static str>,
-    /// The equivalent flags, without those for the keys that are positional arguments.
+    /// The command-line flags that make the same edits. Keys that the command takes as positional arguments are
+    /// omitted.
     pub flags: Vec<String>,
 }
 
@@ -173,8 +175,8 @@ impl Edits {
     }
 }
 
-/// Whether a form needs a value for a key. A choice among keywords never does, because it has a default even if the
-/// cluster file requires the key.
+/// Whether the user must enter a value for a key. A key that takes one of several keywords is never required in a form,
+/// because it always has a default there.
 fn is_required(key: &Key) -> bool {
     matches!(key.presence, Presence::Required) && !matches!(key.kind, Kind::OneOf(_))
 }

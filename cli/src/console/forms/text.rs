@@ -1,7 +1,7 @@
 //! Converts between a key's value and the text of its field.
 //!
-//! A list has one item on each line. A text is written as a TOML string, in double quotes, if a field could not hold it
-//! otherwise.
+//! A list has one item on each line. A text is written as a quoted TOML string if it contains control characters,
+//! begins with a quote, or has leading or trailing whitespace.
 
 use holdfast_schema::config::keys::{Key, Kind};
 use holdfast_schema::config::{Keys, Value, parse_rule};
@@ -59,8 +59,8 @@ pub fn parse(key: &Key, input: &str) -> Result<(Value, String), String> {
         _ => input.to_owned(),
     };
     let value = match key.is_nested() {
-        // A nested table has no flag syntax, so parse it as TOML within a rule. Only a rule's form has fields for
-        // nested tables.
+        // A nested table has no flag syntax, so parse it as TOML. `parse_rule` suffices, because only a rule's form has
+        // fields for nested tables.
         true => parse_rule(&format!("{} = [{argument}]", key.name))?
             .get(key.name)
             .ok_or("the list is empty")?,

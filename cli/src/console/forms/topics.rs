@@ -1,4 +1,4 @@
-//! Gives each key a topic and a label. A key that is not listed appears under "Other", labelled with its words.
+//! Gives each key a topic and a label. An unlisted key appears under "Other", with a label derived from its name.
 
 /// Each topic, with the name prefixes of its keys. A key belongs to the topic with the longest matching prefix.
 pub const TOPICS: [(&str, &str); 15] = [

@@ -26,7 +26,8 @@ struct Series {
     values: Vec<Option<f64>>,
 }
 
-/// The sessions of all directors, stacked so that a failover leaves the outline unchanged.
+/// A graph of the sessions of each director. The series are stacked, so the top edge shows the total, which a failover
+/// does not change.
 pub fn sessions_by_director(view: &View) -> Markup {
     let nodes = view.cluster().into_iter().flat_map(|cluster| &cluster.nodes);
     let series = nodes.enumerate().map(|(index, node)| {

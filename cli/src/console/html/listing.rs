@@ -10,7 +10,7 @@ use crate::operations::rates::Numbers;
 
 const PAGE_ROWS: usize = 50;
 
-/// The index in [`Numbers`], the value of the parameter `sort`, and the heading of each column of numbers.
+/// The numeric columns. Each has its index in [`Numbers`], its name in the `sort` parameter, and its heading.
 const COLUMNS: [(usize, &str, &str); 5] = [
     (SESSIONS, "sessions", "Sessions"),
     (OPENED, "new", "New/s"),
@@ -25,7 +25,7 @@ pub struct Row<T> {
     pub numbers: Numbers,
 }
 
-/// Selects the page of a list that a parameter names.
+/// Selects one page of a list, according to a query parameter.
 pub struct Pager<'v> {
     visit: &'v Visit,
     parameter: &'static str,
@@ -73,7 +73,7 @@ pub struct Listing<'v, T> {
 }
 
 impl<'v, T> Listing<'v, T> {
-    /// Selects the rows that the visit's parameters ask for. A row matches if its `text` contains every search word.
+    /// Selects rows according to the request's parameters. A row matches if its `text` contains every search word.
     pub fn new(
         visit: &'v Visit,
         noun: &'static str,

@@ -174,7 +174,7 @@ fn syn_defence(syns: &SynStatus) -> Markup {
     }
 }
 
-/// The listener's address, in the form that selects its sessions.
+/// The listener's address as a filter for the session list. The port is omitted if the listener has the key `ports`.
 fn vip_filter(listener: &ListenerSpec) -> String {
     if listener.options.ports.is_some() { listener.vip.to_string() } else { listener.front() }
 }

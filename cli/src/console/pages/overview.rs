@@ -17,7 +17,8 @@ const MAX_PROBLEMS: usize = 12;
 
 pub async fn page(visit: &Visit) -> Result<Page, Problem> {
     let (view, cluster) = (&*visit.view, visit.cluster()?);
-    // Render the page even if the configuration cannot be fetched, because the directors' state matters most then.
+    // Render the page even if the configuration cannot be fetched, because the operator needs to see the directors'
+    // state during such a failure.
     let config = visit.config().await.ok();
     let spec = config.as_ref().map(|config| &config.spec);
     let body = html! {

@@ -1,8 +1,8 @@
 //! Changes one listener, group or backend through the admin API's routes for single items.
 //!
 //! A command expresses its change as a function that modifies a configuration. That function normally runs on an
-//! excerpt that holds only the item. It runs on the whole configuration if a refusal must be explained, or if the
-//! director lacks these routes.
+//! excerpt that holds only the item. It runs on the whole configuration in two cases: the director lacks these routes,
+//! or the change was refused and the error message needs details from other items.
 
 use std::fmt::Write;
 
@@ -194,8 +194,9 @@ impl<'c> Editor<'c> {
         if new == old.spec {
             return Ok(Committed::Unchanged(old.revision));
         }
-        // The director would silently ignore a key that it does not support. `edit_whole` reads the director's key
-        // level from the whole configuration, and refuses unsupported keys.
+        // Fall back to `edit_whole` if the change uses a key that the director may not support, because the director
+        // would silently ignore that key. `edit_whole` finds out which keys the director supports, and refuses the
+        // others.
         if !new.keys_above(old.key_level).is_empty() {
             return self.edit_whole(change).await;
         }

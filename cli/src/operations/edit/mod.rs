@@ -41,7 +41,7 @@ impl Options {
         ChangeNote { message: self.message.clone(), sudo_user: sudo_user() }
     }
 
-    /// A note, if the cluster cannot record the message.
+    /// Returns a note for the user if the change has a message but the cluster keeps no history in which to record it.
     pub fn unrecorded(&self, current: &ConfigDocument) -> Option<String> {
         (self.message.is_some() && !current.keeps_history).then(|| {
             "the message is not recorded: the cluster keeps a history only from format 6".to_owned()
