@@ -122,7 +122,7 @@ impl Keyring {
         }
     }
 
-    /// Reports the additions of keys through `changed`, which may have other senders.
+    /// Makes the keyring notify `changed` whenever a key is added. Other components may notify the same channel.
     pub(crate) fn reporting_to(self, changed: watch::Sender<()>) -> Keyring {
         Keyring { changed, ..self }
     }
@@ -173,7 +173,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Subscribes to a channel that is notified at least when a key is added.
+    /// Subscribes to a channel that is notified whenever a key is added. It may also be notified for other reasons.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }

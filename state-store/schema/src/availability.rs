@@ -25,7 +25,8 @@ pub struct Transitions {
     /// unhealthy proxy are reset.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub stopping: BTreeSet<BackendId>,
-    /// The priority, if above 0, on which each group stays until its `failback-delay` has passed.
+    /// The priority of the tier that each group keeps using until its `failback-delay` has passed. Groups at priority 0
+    /// are omitted.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub on_priority: BTreeMap<GroupId, u16>,
     /// The amounts that SRV records add to the priorities of discovered backends.
@@ -41,7 +42,7 @@ pub struct Transitions {
 }
 
 impl Transitions {
-    /// The transitions with which a restarted director continues.
+    /// Rebuilds the transitions from the stored choices after a director restarts.
     pub fn resumed(stored: &Choices) -> Transitions {
         let Choices { version: _, active, on_backup, on_priority, srv_ranks } = stored.clone();
         let resuming = active.keys().chain(&on_backup).chain(on_priority.keys()).copied().collect();
@@ -71,7 +72,8 @@ impl Transitions {
         }
     }
 
-    /// The tier on which a group stays until its `failback-delay` has passed, or else the lowest possible tier.
+    /// The tier that a group keeps using until its `failback-delay` has passed. If no such tier is recorded, returns
+    /// the primary tier of priority 0.
     pub fn held_tier(&self, group: GroupId) -> Tier {
         let priority = self.on_priority.get(&group).copied().unwrap_or(0);
         Tier { backup: self.on_backup.contains(&group), priority }
@@ -97,8 +99,9 @@ impl TierSizes {
         *self.0.entry(tier).or_default() += 1;
     }
 
-    /// The tier that receives the new sessions, and its size. The tier `held` serves if it has enough backends, and
-    /// otherwise the lowest tier that has enough. If no tier has enough, the lowest tier serves, however small it is.
+    /// The tier that receives the new sessions, and its size. A primary tier qualifies if it has `min_healthy`
+    /// available backends; a backup tier needs only one. Returns `held` if it qualifies, and otherwise the lowest tier
+    /// that qualifies. If no tier qualifies, returns the lowest tier that has an available backend.
     pub fn serving(&self, min_healthy: Option<u16>, held: Tier) -> Option<(Tier, u32)> {
         let mut all = self.0.iter().map(|(tier, size)| (*tier, *size));
         let needed = min_healthy.map_or(1, u32::from);

@@ -1,8 +1,9 @@
 //! Removes secrets from the configuration, from logs and from reports. Support bundles use this module, and so does the
 //! admin API for roles that may not read secrets.
 //!
-//! The configuration keeps only the values that are known to be harmless, so a key that is added later is redacted until
-//! it is listed here. Logs and reports lose the text after the phrases that can introduce a secret.
+//! In the configuration, values are redacted unless they are known to be harmless, so a new key is redacted until it is
+//! listed here. In logs and reports, this module looks for phrases that can introduce a secret, and removes the text
+//! that follows them.
 
 use std::collections::HashMap;
 
@@ -60,7 +61,7 @@ const QUOTING_PHRASES: [&str; 7] = [
     "unexpected reply ",
 ];
 
-/// The phrases that are followed by a number, a colon and the output of a check program or the body of etcd's response.
+/// The phrases that introduce a check program's output or the body of etcd's response, as in `PHRASE NUMBER: OUTPUT`.
 const OUTPUT_PHRASES: [&str; 3] =
     ["the program exited with ", "the program was ended by signal ", "http status "];
 
@@ -149,8 +150,8 @@ pub fn value(key: &str, value: &str) -> String {
     }
 }
 
-/// Like [`json`], for compact JSON text. A large status consists almost only of names and addresses, which are copied
-/// without being parsed.
+/// Like [`json`], but for compact JSON text. Strings that cannot contain a secret are copied without being parsed. This
+/// saves most of the work for a large status, which consists mainly of names and addresses.
 pub fn json_text(source: &str) -> serde_json::Result<String> {
     if source.contains("\"spec\":") {
         let mut response = serde_json::from_str(source)?;
@@ -174,8 +175,8 @@ pub fn json_text(source: &str) -> serde_json::Result<String> {
                 start = None;
             }
             (b'\\', _) => (is_plain, _) = (false, bytes.next()),
-            // Every phrase that `secret_start` looks for matches one of the next three arms, so a string that matches
-            // none of them needs no redaction.
+            // Every phrase that `secret_start` looks for contains a byte for which one of the next three arms clears
+            // `is_plain`. A string without such a byte needs no redaction.
             (b' ' | b'=' | b'@', _) => is_plain = false,
             (b':', _) => is_plain &= u8::is_ascii_digit(&previous),
             (b'f' | b'F', _) => is_plain &= !matches!(previous, b'h' | b'H'),
@@ -186,7 +187,8 @@ pub fn json_text(source: &str) -> serde_json::Result<String> {
     Ok(out + &source[copied..])
 }
 
-/// Redacts every string in a response of the admin API. The field `spec` holds a part of the configuration.
+/// Redacts every string in a response of the admin API. A field named `spec` holds configuration, so its values are
+/// redacted according to their keys.
 pub fn json(response: &mut Value) {
     match response {
         Value::String(string) => *string = text(string),
@@ -199,7 +201,8 @@ pub fn json(response: &mut Value) {
     }
 }
 
-/// The keys with free text, by their names in JSON. A backend's overrides of the health check use the keys' own names.
+/// Maps the JSON field name of each free-text key to the key's name. Health keys are also listed under their key names,
+/// because a backend's health-check overrides use those names in JSON.
 fn free_text_fields() -> HashMap<&'static str, &'static str> {
     let fields = free_text_keys(&SECTIONS).map(|key| (key.field, key.name));
     fields.chain(free_text_keys(&[&HEALTH, &STEP]).map(|key| (key.name, key.name))).collect()

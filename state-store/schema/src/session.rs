@@ -88,8 +88,8 @@ impl SessionFlags {
     /// A side has retransmitted data after both FINs, so its peer may still lack those data. Releases that do not
     /// support this flag ignore it.
     pub const LATE_DATA: SessionFlags = SessionFlags(1 << 11);
-    /// A director has answered the client's SYN with a cookie, so the backend's sequence numbers differ between the two
-    /// ends. (Since format 9.)
+    /// A director has answered the client's SYN with a cookie, so the backend's sequence numbers must be translated for
+    /// the client. (Since format 9.)
     pub const SYN_COOKIE: SessionFlags = SessionFlags(1 << 12);
 
     /// Whether every flag of `other` is set.
@@ -247,7 +247,7 @@ pub struct SessionRecord {
     /// With a SYN cookie, the number that is added to the backend's sequence numbers. Otherwise 0.
     pub isn_delta: u32,
     /// With a SYN cookie, the TCP options of both ends in a packed form. Otherwise 0.
-    // Earlier releases reserved the field under this name.
+    // The serde name stays `timestamp_delta`, because earlier releases reserved the field under that name.
     #[serde(rename = "timestamp_delta")]
     pub cookie_options: u32,
     /// The last packet seen from the client.
@@ -383,7 +383,8 @@ pub enum SessionChange {
         /// milliseconds on the shard's clock.
         last_seen_ms: u64,
     },
-    /// Sets whether a director outside the shard receives the changes of the stored session with this key.
+    /// Subscribes a director to the changes of one stored session, or unsubscribes it. Used for directors that have no
+    /// replica of the shard.
     Hold {
         /// The flow key of the client's packets to the VIP.
         key: FlowKey,
@@ -442,8 +443,8 @@ pub trait SessionSink: Send + Sync {
     fn updated(&self, update: &SessionUpdate);
     /// An expiry was applied. A sink that has seen recent traffic cancels the expiry by proposing the session again.
     fn expired(&self, key: &FlowKey, incarnation: &Incarnation);
-    /// This director is outside the session's shard, and receives no further changes of the session. A sink that still
-    /// needs the session proposes it again.
+    /// This director's subscription to the session has ended. It has no replica of the shard, so it receives no further
+    /// changes to the session. A sink that still needs the session proposes it again.
     fn released(&self, _key: &FlowKey, _incarnation: &Incarnation) {}
     /// A snapshot of a whole shard was installed. The sink removes the shard's sessions that are missing from
     /// `records`, unless they are still active on this director or the store never acknowledged them.

@@ -10,7 +10,7 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A value whose clones share it until one of them is changed (copy on write). It is encoded like the plain value.
+/// A copy-on-write wrapper: clones share one allocation until a clone is modified. It is encoded like the plain value.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Shared<T: Eq>(Arc<T>);
 

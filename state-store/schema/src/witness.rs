@@ -42,7 +42,7 @@ impl WitnessTable {
         WitnessTable { order: order.collect() }
     }
 
-    /// The candidates of one bucket among the directors in `live`, best first.
+    /// Returns the directors in `live` that rank highest as witnesses of `bucket`, best first.
     pub fn ranking(bucket: Bucket, live: impl Iterator<Item = DirectorId>) -> Vec<DirectorId> {
         let mut ranked: Vec<DirectorId> = live.collect();
         // Ties are extremely unlikely, and every director breaks them in the same way.

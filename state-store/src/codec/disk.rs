@@ -61,7 +61,7 @@ pub struct StoredSession {
     pub client_ms: i64,
     /// The time of the backend's last packet.
     pub backend_ms: i64,
-    /// The directors outside the shard that have proposed to hold the session.
+    /// The directors that have no replica of the shard and are subscribed to this session.
     pub watchers: Watchers,
 }
 

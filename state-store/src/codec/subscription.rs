@@ -1,4 +1,5 @@
-//! Defines the messages with which a director outside a shard, a *subscriber*, follows the sessions that it holds.
+//! Defines the messages between a shard's leader and its subscribers. A *subscriber* is a director that has no replica
+//! of the shard, and receives changes only for the sessions in its own session table.
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
@@ -10,7 +11,8 @@ use holdfast_schema::session::{Incarnation, SessionRecord, SessionUpdate};
 
 use super::{Framed, Kind};
 
-/// A set of directors. IDs that are equal modulo 64 share a bit, so such directors receive each other's sessions.
+/// A set of directors, as a 64-bit mask. Two directors whose IDs are equal modulo 64 share a bit, so each also receives
+/// the sessions to which the other has subscribed.
 ///
 /// The empty set is encoded as no bytes, so this type can only be the last field of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

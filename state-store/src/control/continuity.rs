@@ -19,7 +19,7 @@ pub enum Continuity {
     Pending,
 }
 
-/// Compares this director's log with the other director's, which must have been read later.
+/// Compares this director's log with the other director's log. The caller must obtain `own` before `other`.
 pub fn compare(own: &LogState, other: &LogState) -> Continuity {
     match (check(own, other), check(other, own)) {
         (Continuity::Intact, Continuity::Broken | Continuity::Pending) => Continuity::Pending,
@@ -75,7 +75,8 @@ pub fn diverge(a: &LogState, b: &LogState) -> bool {
     }
 }
 
-/// Whether more than half of all `members` agree on another history. This director must then discard its log.
+/// Whether more than half of all `members` share a history that diverges from `own`. This director must then discard
+/// its log.
 pub fn is_outvoted(own: &LogState, peers: &[LogState], members: usize) -> bool {
     let others = || peers.iter().filter(|log| diverge(own, log));
     others().any(|one| others().filter(|log| !diverge(one, log)).count() * 2 > members)

@@ -107,9 +107,9 @@ pub(super) fn check_room(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(
 
 /// Returns a copy of the state with uncommitted discovery results applied.
 ///
-/// The new backends get IDs that are derived from their names and lie beyond all allocated IDs. Their sessions
-/// therefore outlast the next committed state, in which the backends have other IDs. The version stays that of the
-/// committed state.
+/// Each new backend gets a temporary ID that is derived from its name and is higher than all allocated IDs. Directors
+/// never treat an unallocated ID as removed, so the backend's sessions survive when a later commit gives it a permanent
+/// ID. The copy keeps the discovery version of the committed state.
 pub fn provisional(cluster: &ClusterState, updates: &[SourceUpdate]) -> Option<ClusterState> {
     let mut new = cluster.clone();
     discover(&mut new, (cluster.revision, cluster.discovery.version), updates).ok()?;

@@ -1,8 +1,8 @@
 //! Merges the states of a pair after a [take-over](super::take_over). This module does no I/O.
 //!
 //! Each change or removal of an *item*, such as a token, gets a *stamp* from a logical clock, and the higher stamp
-//! wins. An item that one director has not changed has a stamp from before the separation, so it never wins. Secrets
-//! are not edited in place, so a merge never restores a revoked secret.
+//! wins. If only one director changed an item while the two were separated, that change wins, because the other copy
+//! still has its older stamp. Secrets are not edited in place, so a merge never restores a revoked secret.
 
 use std::collections::BTreeMap;
 
@@ -167,9 +167,9 @@ fn subject(command: &ControlCommand) -> Option<(&'static [&'static str], String)
 /// Stamps the items that an applied command has changed.
 pub(super) fn stamp(cluster: &mut ClusterState, command: &ControlCommand) {
     let subject = subject(command).filter(|_| cluster.is_bare_pair());
-    // `agreed` must not advance until a returning director's changes have been merged. It is not enough that all
-    // members are up, because that director is declared up before the merge. So also require a change of an item, or
-    // `EndPlanned`, which follows the merge.
+    // `agreed` must not advance until a returning director's changes have been merged. That director is declared up
+    // before the merge, so checking that all members are up is not enough. The command must also either change an item
+    // or be `EndPlanned`, which comes after the merge.
     let is_shared = subject.is_some() || matches!(command, ControlCommand::EndPlanned { .. });
     if let Some((kinds, name)) = subject {
         let stamp = cluster.extensions.merging.clock + 1;
@@ -191,8 +191,8 @@ fn set_stamp(cluster: &mut ClusterState, kind: &str, name: &str, stamp: u64) {
     }
 }
 
-/// An item's stamp. If the stamp may have been discarded to respect `MAX_STAMPS`, the result is one less than the
-/// oldest stamp that is kept.
+/// An item's stamp, or 0 if it has none. If the map has reached `MAX_STAMPS`, a missing stamp may have been evicted, so
+/// the result is then the oldest remaining stamp minus one.
 fn stamp_of(cluster: &ClusterState, kind: &str, name: &str) -> u64 {
     let Some(stamps) = cluster.extensions.merging.stamps.get(kind) else { return 0 };
     let discarded = || {
@@ -201,7 +201,8 @@ fn stamp_of(cluster: &ClusterState, kind: &str, name: &str) -> u64 {
     stamps.get(name).copied().unwrap_or_else(discarded)
 }
 
-/// The changes in `old` that the state of another generation lacks.
+/// Returns the changes that were made in `old` and are missing from `new`. The two states belong to different
+/// generations of the control group.
 pub fn changes(old: &ClusterState, new: &ClusterState) -> Vec<Change> {
     let agreed = old.extensions.merging.agreed.min(new.extensions.merging.agreed);
     let stamps = old.extensions.merging.stamps.iter();
@@ -218,9 +219,9 @@ pub fn changes(old: &ClusterState, new: &ClusterState) -> Vec<Change> {
     items.filter_map(change).collect()
 }
 
-/// Applies the changes that win, and records all differences. `configure` merges the configuration. It runs after new
-/// certificates are stored, because the configuration needs them. Changes of services and removals of certificates come
-/// last, because they depend on the configuration.
+/// Applies each change whose stamp wins, and records all differences. The callback `configure` merges the
+/// configuration. The callback runs after new certificates are stored, because the configuration needs them. Changes of
+/// services and removals of certificates come last, because they depend on the configuration.
 pub fn merge(
     cluster: &mut ClusterState,
     changes: &[Change],
@@ -246,8 +247,8 @@ pub fn merge(
                 set_stamp(cluster, kind, name, *stamp);
             }
             let item = format!("{kind} {name}").trim_end().to_owned();
-            // A repeated merge recognizes an applied change by its stamp. Comparing values is not enough, because a
-            // service may have received another VIP.
+            // In case this merge is a retry, use the stamp to detect a change that was already applied. Comparing
+            // values is not enough, because the first attempt may have given a service a different VIP.
             let is_retry = *stamp == stamp_of(cluster, kind, name)
                 && cluster.extensions.merging.differences.get(&item) == Some(&true);
             let is_taken =
@@ -279,7 +280,7 @@ fn put<T>(map: &mut BTreeMap<String, T>, name: &str, value: Option<T>) {
     map.extend(value.map(|value| (name.to_owned(), value)));
 }
 
-/// Returns `None`, and changes nothing, if the change does not fit the rest of the state.
+/// Applies one change. If it conflicts with the rest of the state, returns `None` and leaves the state unchanged.
 fn apply(cluster: &mut ClusterState, Change { name, value, authority, .. }: &Change) -> Option<()> {
     if authority.as_ref().is_some_and(|trusted| *trusted != cluster.ca_certificate) {
         return None;

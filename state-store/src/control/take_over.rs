@@ -1,7 +1,7 @@
 //! Lets either director of a pair lead the cluster while the other is down. This module does no I/O.
 //!
 //! A *take-over* re-creates all Raft groups on one director, and keeps the other director as a member. Both directors
-//! may take over while they are apart. When they meet, the director in the lower generation follows the other, which
+//! may take over while they are apart. When they reconnect, the director with the higher generation leads, and
 //! [merges](super::merge) the two states.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, Member, Refusal, RefusalCode};
@@ -11,8 +11,8 @@ use super::recovery::skip_ids;
 use super::{members, record_forced, refuse};
 use crate::codec::disk::{ControlRecord, ShardGeneration};
 
-/// A take-over skips at least this many generations. The other director uses up one generation or term with each
-/// restart, so it cannot catch up while the two are separated.
+/// A take-over skips at least this many generations. The other director advances by only one generation or term per
+/// restart, so it cannot reach the new generation while the two are separated.
 const STRIDE: u32 = 1 << 13;
 
 /// The other member of a cluster that has exactly two members.
@@ -49,7 +49,7 @@ pub fn check(cluster: &ClusterState, me: DirectorId) -> Result<&Member, Refusal>
     }
 }
 
-/// The refusal of a take-over from a director that is running.
+/// Builds the error that refuses a take-over because the other director is still running.
 pub fn alive(other: &Member, evidence: &str) -> Refusal {
     Refusal {
         code: RefusalCode::Precondition,
@@ -64,8 +64,7 @@ pub fn alive(other: &Member, evidence: &str) -> Refusal {
     }
 }
 
-/// Turns the state into that of a new generation, in which `me` is the only voter of every group. Returns the other
-/// director.
+/// Advances the state to a new generation, in which `me` is the only voter of every group. Returns the other director.
 pub fn take_over(record: &mut ControlRecord, me: DirectorId) -> Result<DirectorId, Refusal> {
     let other = check(&record.cluster, me)?.id;
     let (cluster, is_second) = (&mut record.cluster, me > other);
@@ -79,7 +78,8 @@ pub fn take_over(record: &mut ControlRecord, me: DirectorId) -> Result<DirectorI
     record.shards.fill(ShardGeneration { generation, first_voter });
     cluster.members.values_mut().for_each(|member| member.down = member.id != me);
     cluster.membership_epoch += 1;
-    // The second director skips twice as many IDs, so that the two allocate from different ranges if both take over.
+    // The director with the higher ID skips twice as many IDs, so that the two allocate from different ranges if both
+    // take over.
     (0..=u8::from(is_second)).for_each(|_| skip_ids(&mut cluster.next));
     let operation = format!("take-over by {}", members::name(cluster, me));
     record_forced(record, &operation, "the other director was down");

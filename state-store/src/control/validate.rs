@@ -128,7 +128,7 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
     }
 }
 
-/// Like [`check`], with the further rules that replicas do not check in any format.
+/// Runs [`check`], plus the rules that only the leader checks, regardless of the cluster's format.
 pub(super) fn check_as_leader(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
     check_with_members(cluster, spec)?;
     proxies::check_addresses(cluster, spec)?;
@@ -136,7 +136,7 @@ pub(super) fn check_as_leader(cluster: &ClusterState, spec: &ClusterSpec) -> Res
     services::checks::check_configuration(cluster, spec)
 }
 
-/// Like [`check`], with the leader's rule for backends on the directors' machines.
+/// Runs [`check`], and also checks the backends that run on a director's own machine. Only the leader does the latter.
 pub(super) fn check_with_members(
     cluster: &ClusterState,
     spec: &ClusterSpec,

@@ -1,4 +1,5 @@
-//! Keeps the changes that only the losing director of a [take-over](crate::control::take_over) had.
+//! Preserves the changes that a [take-over](crate::control::take_over) would otherwise lose, because they exist only on
+//! the director with the lower generation.
 
 use holdfast_schema::cluster::{Cause, ClusterState, RevisionInfo};
 use holdfast_schema::config::ClusterSpec;
@@ -35,7 +36,7 @@ fn is_same(a: &RevisionInfo, b: &RevisionInfo) -> bool {
     (a.revision, &a.author, &a.message) == (b.revision, &b.author, &b.message)
 }
 
-/// The revisions of `old` that the history of a later generation lacks, oldest first.
+/// The revisions in `old` that are missing from `new`, oldest first. `new` is the history of a later generation.
 pub fn superseded(old: &History, new: &History) -> Vec<Superseded> {
     let is_lost = |info: &&RevisionInfo| {
         // A revision older than the whole new history does not count as lost, because that history may have discarded
@@ -113,7 +114,8 @@ fn append(cluster: &mut ClusterState, history: &mut History, mut lost: Vec<&Revi
     }
 }
 
-/// The archived revisions, as long as no operator has changed the configuration since.
+/// The other director's revisions that the last merge added to the history and then rolled back. Returns `None` once
+/// the configuration has changed again.
 pub fn last_archived(history: &History) -> Option<std::ops::RangeInclusive<u64>> {
     match history.infos().next()? {
         RevisionInfo { revision, cause: Cause::Rollback { to }, author: None, .. } => {

@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use holdfast_schema::cluster::DirectorId;
 
-/// A link is broken after this silence, which is three heartbeats and shorter than Raft's election timeout.
+/// A link counts as broken after this long without a datagram. The value equals three heartbeat intervals, and is
+/// shorter than Raft's election timeout.
 const BROKEN_MS: u64 = 300;
 
-/// The members to which a member's links are broken. The value is true if nothing arrives from that member, and false if
-/// only the opposite direction fails.
+/// One member's broken links, keyed by peer. The value is true if the member receives nothing from the peer, and false
+/// if only the datagrams to the peer are lost.
 pub type Broken = BTreeMap<DirectorId, bool>;
 
 #[derive(Debug, Default)]
@@ -67,7 +68,8 @@ impl Links {
         is_recent(Some(*at_ms), now_ms).then_some(broken)
     }
 
-    /// For each broken link that has a detour, the first relay of the shortest one.
+    /// Maps each peer with a broken link to the first relay on the shortest working path to that peer. Peers without
+    /// such a path are omitted.
     pub fn detours(&self, now_ms: u64) -> BTreeMap<DirectorId, DirectorId> {
         let (mut unreached, mut detours) = (self.broken(now_ms), BTreeMap::new());
         let neighbours = self.0.keys().filter(|id| !unreached.contains_key(id));

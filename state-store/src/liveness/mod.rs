@@ -201,8 +201,8 @@ impl Liveness {
     ) -> bool {
         self.advance(now_ms);
         let Some(member) = self.members.get_mut(&from) else { return false };
-        // Forget a boot count above the recorded count once its heartbeats stop. It may have come from a clone of the
-        // member, and would otherwise keep the original's heartbeats from being accepted.
+        // A clone of the member can send heartbeats with a higher boot count than the member list records, which makes
+        // the real member's heartbeats look outdated. Forget such a boot count once its heartbeats have stopped.
         let is_valid = |last: &&LastHeartbeat| {
             last.incarnation <= member.incarnation
                 || now_ms < last.at_ms + self.timing.down_after_ms
@@ -379,8 +379,8 @@ impl Liveness {
         true
     }
 
-    /// Whether the cluster is *steady*: no member is down, no heartbeat is overdue here, and every member reports recent
-    /// heartbeats of all others. No verdict can be due in a steady cluster.
+    /// Whether the cluster is *steady*: no member is down, no heartbeat is overdue here, and every member reports
+    /// recent heartbeats of all others. In a steady cluster, no member needs to be declared up or down.
     pub fn is_steady(&self, now_ms: u64) -> bool {
         let is_received = |observer: DirectorId, id: DirectorId, subject: &Member| {
             let limit = if observer == self.me { SILENT_MS } else { self.timing.up_within_ms };

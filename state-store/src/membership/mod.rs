@@ -22,7 +22,7 @@ pub struct MemberView {
     pub serving: bool,
     /// Whether a replica of this group belongs on the member ([`crate::placement`]).
     pub placed: bool,
-    /// A number that the members of one failure domain share.
+    /// Identifies the member's failure domain. Members of the same domain have the same number.
     pub domain: Option<usize>,
 }
 

@@ -4,8 +4,8 @@
 //! message to the handler directly, unless earlier messages still wait. A rate limit moves the work to another thread
 //! under heavy load, so that the work cannot delay heartbeats.
 //!
-//! For control connections, that thread is `hf-messages`, which has the priority of `hf-peers`. On a busy machine, queries
-//! and Raft's heartbeats would otherwise wait for the handler's runtime.
+//! Control connections offload their work to the thread `hf-messages`, which has the same priority as `hf-peers`. If
+//! they used the handler's async runtime, queries and Raft heartbeats would be delayed on a busy machine.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ const BACKLOG_BYTES: usize = 4 << 20;
 /// The number of bytes that are added to each message's length, so that both limits also apply to empty messages.
 const OVERHEAD_BYTES: usize = 256;
 
-/// Compact registrations and queries cause about this many times as much work for each byte as other messages.
+/// The approximate work per byte for compact registrations and queries, as a multiple of the work for other messages.
 const DENSITY: usize = 4;
 
 /// Creates the rate limit, which all connections share.

@@ -19,7 +19,7 @@ use super::wire::{Heartbeat, MAX_HEARTBEAT};
 /// The longest time between two heartbeats.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The time by which a heartbeat may be sent early to share a packet with other messages.
+/// How much earlier than scheduled a heartbeat may be sent, so that it can share a packet with other messages.
 const MAX_ADVANCE: Duration = Duration::from_millis(20);
 
 /// Sends heartbeats and advances the failure detector's clock. A large jump of that clock tells the detector that this

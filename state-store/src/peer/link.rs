@@ -100,7 +100,7 @@ impl Peer {
         self.links.iter().for_each(|link| link.redial.notify_one());
     }
 
-    /// Dials at this address until an attempt fails.
+    /// Dials the peer at `address` instead of its recorded address, until a connection attempt fails.
     pub(super) fn suggest(&self, address: SocketAddr) {
         let new = Some(address).filter(|address| *address != self.info.address);
         if std::mem::replace(&mut *self.suggested.lock(), new) != new {
@@ -198,7 +198,7 @@ impl Failure {
 }
 
 /// Dials a peer for `purpose`: completes TLS, checks the pinned key, sends our hello and reads the reply. Sets
-/// `has_responded` before the hello.
+/// `has_responded` once the TLS handshake is complete.
 pub(super) async fn dial(
     shared: &Shared,
     info: &PeerInfo,
@@ -325,8 +325,8 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
 /// at once. A new attempt is faster than waiting for the current one: our first packets may have been lost while the
 /// peer was down, and QUIC retransmits them only at growing intervals.
 ///
-/// An attempt is never abandoned once the peer has responded. Our hello makes the peer dial again, so two distant
-/// directors would otherwise interrupt each other for ever.
+/// An attempt is never abandoned once the peer has responded. Otherwise two directors with a long round-trip time could
+/// interrupt each other for ever, because each director's hello would restart the other's attempt.
 async fn attempt(
     shared: &Shared,
     link: &Link,

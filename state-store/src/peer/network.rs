@@ -331,8 +331,8 @@ impl Network {
         add(&shared.metrics.revoked, removed + changed);
     }
 
-    /// Dials a member at this address until an attempt fails. This reaches a member that has moved while no majority is
-    /// connected to commit its new address.
+    /// Dials a member at `address` instead of its recorded address, until a connection attempt fails. This is needed if
+    /// the member's address has changed, but there is no majority to commit the change.
     pub fn suggest_address(&self, director: DirectorId, address: SocketAddr) {
         if let Ok(peer) = self.shared.peer(director) {
             peer.suggest(address);
@@ -378,7 +378,7 @@ impl Network {
     }
 
     /// Queues a periodic message for the control connection. If [`Network::allow_deferral`] permits it, the message
-    /// waits to share a packet with the next other message. That takes at most 100 ms.
+    /// waits up to 100 ms, so that it can share a packet with the next message to that peer.
     pub fn send_periodic(&self, to: DirectorId, message: Bytes) {
         let may_wait = self.shared.defers.load(Ordering::Relaxed);
         let push = if may_wait { SendQueue::push_deferred } else { SendQueue::push };

@@ -20,8 +20,8 @@ pub struct QueueLimits {
 /// A queue is congested when it holds more than its limit divided by this value.
 const CONGESTION_DIVISOR: usize = 8;
 
-/// If a message was sent within this time, another message is expected soon. A busy director sends a batch of
-/// registrations every few milliseconds.
+/// A queue counts as being in regular use for this long after a `push`, because another message is then likely to
+/// follow soon. A busy director sends a batch of registrations every few milliseconds.
 const ACTIVE_WITHIN: Duration = Duration::from_millis(60);
 
 #[derive(Debug)]
@@ -63,7 +63,8 @@ impl SendQueue {
         self.append(message, Instant::now(), true)
     }
 
-    /// Like `push`, but the message always waits for the next `push` or `flush`, and does not count as regular use.
+    /// Like `push`, but the message always waits for the next `push` or `flush`. This call does not update `pushed_at`,
+    /// so an idle queue still counts as idle.
     pub(super) fn push_unflushed(&self, message: Bytes) -> u64 {
         self.store(message, Instant::now())
     }

@@ -21,8 +21,8 @@ use super::metrics::{NetMetrics, add};
 use crate::liveness::links::{Broken, Links};
 
 /// The prefix of probes and relayed datagrams. It looks like a QUIC long header with a version that QUIC does not use.
-/// In a probe, one byte follows it. In a relayed datagram, the sender, the recipient, the number of remaining hops and
-/// the content follow it.
+/// A probe has one byte after the prefix. A relayed datagram continues with the sender, the recipient, the number of
+/// remaining hops and the content.
 const MAGIC: &[u8] = b"\xc0HFr1";
 
 /// The number of bytes by which a relayed datagram grows.
@@ -129,8 +129,9 @@ impl Relay {
         Some(())
     }
 
-    /// Handles one buffer, in which the kernel may have joined several datagrams. Sets its length to 0 unless all of them
-    /// are plain QUIC.
+    /// Handles one buffer, in which the kernel may have joined several datagrams. If the buffer contains a probe or a
+    /// relayed datagram, sets `meta.len` to 0 so that QUIC skips the buffer, and queues the plain QUIC datagrams
+    /// separately.
     fn receive(&self, state: &mut State, meta: &mut RecvMeta, buffer: &[u8]) {
         let Some((&peer, _)) = state.addresses.iter().find(|(_, at)| **at == meta.addr) else {
             return;

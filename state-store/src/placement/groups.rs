@@ -24,8 +24,8 @@ pub fn progress(cluster: &ClusterState, states: &[Arc<GroupState>]) -> Vec<Shard
         let conf = state.conf();
         let placed =
             || cluster.members.values().filter(|m| cluster.is_placed_on(ShardId(shard), m.id));
-        // A learner counts as done once no old replica remains, because the leader removes an old replica only after
-        // the new replica has caught up.
+        // The leader removes the replicas that have left the placement only after the new replicas have caught up. So
+        // if no old replica remains, a learner counts as caught up.
         let mut replicas = conf.voters.iter().chain(&conf.voters_outgoing).chain(&conf.learners);
         let has_old = replicas.any(|replica| placed().all(|m| m.replica.0 != *replica));
         let is_done = |r: &u64| conf.voters.contains(r) || conf.learners.contains(r) && !has_old;
@@ -38,9 +38,9 @@ pub fn progress(cluster: &ClusterState, states: &[Arc<GroupState>]) -> Vec<Shard
     (0..).zip(states).map(of_shard).collect()
 }
 
-/// Whether this director is in contact with the larger part of the cluster. The control group and all shards must have
-/// a leader. If each shard is placed on only some directors, it suffices that more than half of the shards have a
-/// leader, because a partition can leave a shard's majority on either side.
+/// Whether this director is in contact with the larger part of the cluster. The control group must have a leader. If
+/// every director stores every shard, all shards must have a leader too. Otherwise more than half of the shards
+/// suffice, because some shards may have their majority on the smaller side of a partition.
 pub fn has_majority(
     cluster: &ClusterState,
     control: &GroupState,

@@ -133,7 +133,7 @@ impl<'c> Draft<'c> {
         self.replicas
     }
 
-    /// Drops the surplus replicas of all shards at once, because that copies nothing.
+    /// Drops the surplus replicas of all shards in one step. `MAX_MOVES` does not apply, because no data is copied.
     fn shrink(&mut self) {
         self.load.clear();
         for shard in 0..self.replicas.len() {
@@ -163,7 +163,7 @@ impl<'c> Draft<'c> {
         live.filter(move |director| !self.replicas[shard].contains(director))
     }
 
-    /// The cost of a replica on `director`, if the shard loses the one on `from`.
+    /// The cost of placing a replica of `shard` on `director`, assuming that the replica on `from` is removed.
     fn cost(&self, shard: usize, director: DirectorId, from: Option<DirectorId>) -> Cost {
         let fitness = match is_serving(&self.cluster.members[&director]) {
             _ if self.lost.contains(&director) => Fitness::Lost,
@@ -203,7 +203,7 @@ impl<'c> Draft<'c> {
         let movable = replicas.iter().filter(|director| is_whole || self.lost.contains(director));
         let moves = movable.filter_map(|director| {
             let from = Some(*director);
-            // A drained director receives a replica only in place of a lost one.
+            // Move a replica to a drained director only if the replica's current director is lost.
             let is_lost = self.lost.contains(director);
             let to = target(from).filter(|to| is_lost || is_serving(&self.cluster.members[to]))?;
             let [old, new] = [*director, to].map(|director| {
@@ -226,8 +226,8 @@ pub fn must_move(cluster: &ClusterState, director: DirectorId) -> usize {
     lists.filter(|replicas| replicas.contains(&director) && has_successor(replicas)).count()
 }
 
-/// The director that should lead a placed shard. Among the serving directors that store the shard, this is the director
-/// that is chosen for the fewest lower-numbered shards.
+/// The director that should lead a placed shard. Leaders are assigned in shard order: among the serving directors that
+/// store a shard, the director with the fewest assignments so far is chosen.
 pub fn preferred_leader(cluster: &ClusterState, shard: ShardId) -> Option<&Member> {
     let (mut led, mut leader) = (BTreeMap::<DirectorId, usize>::new(), None);
     for earlier in 0..=shard.0 {

@@ -1,7 +1,8 @@
 //! Builds and loads large snapshots on temporary threads, so that the driver keeps running its groups.
 //!
-//! A sender encodes a frozen view of the state. A recipient leaves the snapshot pending in raft-rs and takes no `Ready`
-//! of that group, as if its disk were busy. It therefore acknowledges nothing before the snapshot is stored.
+//! A sender encodes a frozen view of the state. While a recipient loads a snapshot, it leaves the snapshot pending in
+//! raft-rs and processes no `Ready` for that group. The recipient therefore acknowledges nothing before the snapshot is
+//! stored.
 
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -13,14 +14,16 @@ use super::log::PreparedSnapshot;
 use super::machine::{Machine, Switch};
 use crate::storage::{self, Batch, Database, Tag};
 
-/// The number of large images that a driver holds for followers. An image counts until its recipients have stored it.
+/// The maximum number of large images that a driver holds for followers. An image counts until its recipients have
+/// stored it.
 const MAX_IMAGES: usize = 4;
-/// The number of snapshots that a driver loads at the same time.
+/// The maximum number of snapshots that a driver loads at the same time.
 const MAX_LOADS: usize = 2;
-/// The size of the writes that store a new replica's records. The other groups' writes proceed in between.
+/// A new replica's records are written in batches of this size, so that other groups can write between the batches.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// A thread that computes a value. Dropping the task waits for the thread, which may use the database and the sink.
+/// A thread that computes a value. Dropping the task joins the thread, because the thread may still be using the
+/// database and the sink.
 pub(super) struct Task<T>(Option<JoinHandle<T>>);
 
 impl<T: Send + 'static> Task<T> {

@@ -137,7 +137,8 @@ pub struct Driver<M: Machine> {
     pub(super) idle_ticks: u32,
     /// The number of replicas that were discarded since the last tick.
     pub(super) retired: usize,
-    /// The number of sessions in the shards whose listings were installed since the last tick.
+    /// Limits how many full session lists a subscriber installs per tick. Each installed list adds the total number of
+    /// sessions in its shard.
     pub(super) listed: u64,
     pub(super) steady: bool,
     pub(super) hands_over: bool,

@@ -183,7 +183,7 @@ pub struct Group<M> {
     pub(super) subscription: Option<Subscription>,
     /// The nonce of the next poll.
     pub(super) nonce: Wrapping<u32>,
-    /// The followers that have accepted quiescence, or the leader whose offer this replica has accepted.
+    /// On a leader, the followers that have agreed to quiescence. On a follower that has agreed, its leader.
     pub(super) quiescent_with: BTreeSet<u64>,
     /// Whether the log still has to be checked for entries that were lost across a restart. The check needs a leader's
     /// heartbeat, which shows how much of the log this replica had acknowledged.

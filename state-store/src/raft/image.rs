@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::codec;
 use crate::codec::disk::MachineImage;
 
-/// The size of the largest image. A full shard needs less.
+/// The maximum size of an image. Even a full shard's image is smaller.
 pub const MAX_IMAGE_BYTES: usize = u32::MAX as usize;
 
 /// The offsets of the length field, the body and the first record. The body begins with the number of records.

@@ -101,8 +101,8 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Packs the pending batches into log entries and proposes them. Unless `all` is set, a group with few batches
-    /// waits.
+    /// Packs the pending batches into log entries and proposes them. Unless `all` is set, skips the groups that have
+    /// only a few pending batches.
     pub(super) fn propose_pending(&mut self, now: Duration, all: bool) {
         let now_ms = now.as_millis() as u64;
         for group in self.groups.iter_mut().filter(|g| !g.is_halted()) {

@@ -16,7 +16,8 @@ pub type Frozen = Box<dyn Iterator<Item = (Vec<u8>, Vec<u8>)> + Send>;
 /// Builds a state from a snapshot's records, and sends it to the sink. It runs on another thread.
 pub type Loader<M> = Box<dyn FnOnce(&[(&[u8], &[u8])]) -> Result<Switch<M>, String> + Send>;
 
-/// Replaces a state machine's state with a loaded one, whose records count as stored.
+/// A function that switches a state machine to a loaded state. The state machine treats the loaded records as already
+/// written to disk.
 pub type Switch<M> = Box<dyn FnOnce(&mut M) + Send>;
 
 /// A replicated state machine. Its methods run on the driver's thread.

@@ -26,7 +26,8 @@ struct PendingBatch {
 /// How long a message may wait to share a packet with others.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Urgency {
-    /// A shard's periodic heartbeat. Shards with sessions are never quiescent, so these are most of an idle cluster's work.
+    /// The message may wait for the director's next heartbeat. Used for the shards' periodic Raft heartbeats, which are
+    /// most of an idle cluster's work because shards with sessions are never quiescent.
     #[default]
     NextHeartbeat,
     /// Any other periodic heartbeat or response.

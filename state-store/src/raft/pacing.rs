@@ -3,10 +3,10 @@
 //! A log entry costs several messages and a write on each replica, whatever its size. Without this batching, and with
 //! many shards, each entry would hold only one or two changes even at thousands of changes a second.
 
-/// With this many batches of changes between two ticks, the driver is busy.
+/// The driver counts as busy if it handles at least this many batches of changes between two ticks.
 const BUSY_BATCHES: usize = 8;
 
-/// The numbers of batches that the driver has taken from its feed or received.
+/// Counts the batches from the local feed and from peers, for the current and the previous tick interval.
 #[derive(Default)]
 pub(super) struct Pacing {
     since_tick: usize,

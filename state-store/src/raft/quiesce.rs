@@ -49,8 +49,9 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Wakes all groups, even those without work. Work in one group may block a driver that leads another group, and
-    /// that group's followers detect the blocked leader only if they tick.
+    /// Wakes all groups, even those without work. Work in one group may block a peer's whole driver, including the
+    /// other groups that the peer leads. The followers in those groups must tick to notice that their leader is
+    /// blocked.
     pub(super) fn wake(&mut self) {
         if std::mem::take(&mut self.idle_ticks) >= IDLE_TICKS {
             self.groups.iter_mut().for_each(Group::wake);

@@ -19,7 +19,7 @@ pub enum DryRun {
     ReadOnly,
     /// The change is validated, but not made.
     Honoured,
-    /// The request fails before it reaches its handler.
+    /// A request with `dry_run` is rejected before it reaches its handler.
     Refused,
 }
 

@@ -25,7 +25,7 @@ pub enum SynDefence {
 }
 
 impl SynDefence {
-    /// Whether forged SYNs currently cost no session.
+    /// Whether directors currently handle SYNs without creating sessions.
     pub fn is_active(self) -> bool {
         matches!(self, SynDefence::Cookies | SynDefence::Stateless)
     }
@@ -42,7 +42,7 @@ impl SynDefence {
         }
     }
 
-    /// The handling of a flood, and the remedy if the operator has to act.
+    /// Describes how directors handle a flood, and what the operator has to do, if anything.
     pub fn description(self) -> &'static str {
         match self {
             SynDefence::Standby => "no defence is active while the listener has no backend",

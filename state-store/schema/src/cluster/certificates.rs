@@ -201,7 +201,8 @@ pub struct AcmeOrder {
     pub url: String,
     /// The private key of the ordered certificate, in PEM form.
     pub key: Sealed,
-    /// The key authorizations of the HTTP-01 challenges, by token. With DNS-01, the validated domains by TXT value.
+    /// With HTTP-01, maps each challenge's token to its key authorization. With DNS-01, maps each TXT value to the
+    /// domain that it validates.
     pub challenges: BTreeMap<String, String>,
 }
 

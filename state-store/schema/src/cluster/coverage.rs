@@ -14,7 +14,7 @@ pub struct Coverage(BTreeSet<String>);
 
 impl Coverage {
     /// The coverage of a listener. `names_of` returns the subject alternative names of a stored certificate, or `None`
-    /// if that certificate does not count.
+    /// to ignore that certificate.
     pub fn of<'n>(
         listener: &ListenerSpec,
         names_of: impl Fn(&str) -> Option<&'n [String]>,
@@ -69,7 +69,7 @@ impl Coverage {
     }
 }
 
-/// Lists names for a message, with addresses last. Those after the twentieth are only counted.
+/// Formats a list of names for a message, with IP addresses last. After twenty names, the list ends with "and N more".
 pub fn name_list<'n>(names: impl IntoIterator<Item = &'n str>) -> String {
     let mut names = Vec::from_iter(names);
     names.sort_by_key(|name| name.parse::<IpAddr>().is_ok());

@@ -18,7 +18,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// The parts of the cluster state that are encoded by name.
+/// The parts of the cluster state that are encoded as JSON, with their field names.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Extensions {
@@ -34,12 +34,12 @@ pub struct Extensions {
     /// The directors of a pair that have stopped in an orderly way, or that an operator has taken over from.
     #[serde(skip_serializing_if = "is_default")]
     pub stopped: BTreeSet<DirectorId>,
-    /// The data with which a pair merges its states after a take-over.
+    /// The data that the two directors of a pair need to merge their cluster states after a take-over.
     #[serde(skip_serializing_if = "is_default")]
     pub merging: Merging,
 }
 
-/// Orders the changes of a pair's items by a logical clock.
+/// Records when each item of the cluster state last changed, on a logical clock, so that a merge can order the changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Merging {
@@ -56,7 +56,7 @@ pub struct Merging {
 }
 
 impl Extensions {
-    /// Whether an older layout can represent the state.
+    /// Whether all fields have their defaults, so that a layout before format 10 can represent the state.
     pub fn is_empty(&self) -> bool {
         is_default(self)
     }
@@ -72,7 +72,8 @@ pub struct Choices {
     pub active: BTreeMap<GroupId, BackendId>,
     /// The groups that stay on their backup tier until their `failback-delay` has passed.
     pub on_backup: BTreeSet<GroupId>,
-    /// The priority, if above 0, on which each group stays until its `failback-delay` has passed.
+    /// The priority of the tier that each group keeps using until its `failback-delay` has passed. Groups at priority 0
+    /// are omitted.
     pub on_priority: BTreeMap<GroupId, u16>,
     /// The amounts that SRV records add to the priorities of discovered backends.
     pub srv_ranks: BTreeMap<BackendId, u16>,
@@ -106,7 +107,7 @@ pub struct Drain {
 pub enum ExtensionCommand {
     /// Replaces the stored choices, if their version still equals the version in this command.
     Choose(Choices),
-    /// Lowers the remaining times of drains, which are given by serial number.
+    /// Lowers the remaining times of drains. The map's keys are the drains' serial numbers.
     CountDown(BTreeMap<u64, u32>),
     /// Records that a director is stopping. The number is the boot count of the stopping process.
     Stop(DirectorId, u64),

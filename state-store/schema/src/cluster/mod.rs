@@ -402,7 +402,8 @@ impl ClusterState {
         self.members.len() == 2 && self.extensions.tie_breaker.is_none()
     }
 
-    /// Whether a director of a bare pair is known to forward nothing.
+    /// Whether `member` is known to have stopped forwarding. Always false unless the cluster is a pair without a
+    /// tie-breaker.
     pub fn has_stopped(&self, member: &Member) -> bool {
         self.is_bare_pair() && member.down && self.extensions.stopped.contains(&member.id)
     }

@@ -9,14 +9,15 @@ use super::{ClusterState, DirectorId};
 use crate::bucket::ShardId;
 use crate::config::SessionCopies;
 
-/// The directors on which the shards' replicas belong. Each shard's leader changes its group to match.
+/// Records which directors should have a replica of each shard. Each shard's leader adds and removes replicas until its
+/// Raft group matches the placement.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct Placement {
     /// A counter that increases with every change.
     pub version: u64,
     /// The directors of each shard. Empty if every director stores every shard.
     pub replicas: Vec<Vec<DirectorId>>,
-    /// The failure domains that the directors' node files name.
+    /// The failure domain of each director whose node file sets one.
     pub domains: BTreeMap<DirectorId, String>,
 }
 
@@ -40,8 +41,8 @@ pub enum PlacementCommand {
 }
 
 impl ClusterState {
-    /// Whether each shard has its own list of directors. A cluster of up to three members ignores any lists that remain
-    /// from when it was larger, so its recovery does not depend on them.
+    /// Whether each shard has its own list of directors. Always false with three or fewer members, even if lists remain
+    /// from when the cluster was larger. Recovering a small cluster therefore does not depend on the lists.
     pub fn is_placed(&self) -> bool {
         !self.placement.replicas.is_empty() && self.members.len() > SessionCopies::Three.limit()
     }

@@ -15,7 +15,7 @@ use super::{BackendId, ClusterState, Group, source_of};
 use crate::admin::{OwnerList, ServiceChange, ServiceSpec};
 use crate::config::{BackendSpec, ClusterSpec, GroupSpec, ListenerSpec};
 
-/// A departed backend is named like a discovered backend, with this word in place of the discovery source.
+/// A discovered backend's name contains its discovery source. A departed backend's name contains this word instead.
 pub const DEPARTED: &str = "departed";
 
 /// The services of all owners.
@@ -45,7 +45,7 @@ pub struct Service {
     pub spec: ServiceSpec,
     /// At most one VIP of each family, in order.
     pub vips: Vec<IpAddr>,
-    /// Whether the service was deleted, and disappears with its last departed backend.
+    /// Whether the service was deleted. It stays in the state until its last departed backend has been removed.
     pub deleted: bool,
 }
 
@@ -61,7 +61,8 @@ pub enum ServiceCommand {
 }
 
 impl ServiceName {
-    /// The name under which an item of the service runs. A declared name cannot contain a colon.
+    /// Returns the item's full name, `OWNER:SERVICE:NAME`. It cannot collide with a name in the configuration, because
+    /// those names contain no colon.
     pub fn qualify(&self, item: &str) -> String {
         format!("{}:{}:{item}", self.owner, self.name)
     }
@@ -85,8 +86,8 @@ pub fn is_owned(item: &str) -> bool {
 }
 
 impl BackendSpec {
-    /// Whether this backend of `group` is a *spare*: an owner's backup in the last tier. A spare fails its check until it is
-    /// needed, so that failure is not reported.
+    /// Whether this backend of `group` is a *spare*: a backup backend with priority 65535 in an owner's service. A
+    /// spare is expected to fail its health check until it is needed, so the failure is not reported.
     pub fn is_spare(&self, group: &str) -> bool {
         self.backup && self.priority == u16::MAX && is_owned(group)
     }
@@ -102,8 +103,8 @@ impl ServiceSpec {
         self.listeners.iter().map(placed).collect()
     }
 
-    /// The listeners and groups as they run. The result is replicated state, so changing how it is computed requires a
-    /// new format.
+    /// Returns the listeners and groups with their full names and allocated VIPs. The result is replicated state, so
+    /// changing how it is computed requires a new format.
     pub fn running(
         &self,
         name: &ServiceName,

@@ -19,8 +19,8 @@ pub struct AddressGroup {
     pub return_after_ms: u32,
 }
 
-/// The listener's `address-group` with `true`, or else its backend group with `false`. The VIPs of listeners with the
-/// same result move together.
+/// Returns the listener's `address-group`, or its backend group if that key is not set. The flag is true for an
+/// `address-group`. The VIPs of listeners with equal results always have the same holder.
 fn bond(listener: &ListenerSpec) -> Option<(&str, bool)> {
     let by_default = (!listener.group.is_empty()).then_some((listener.group.as_str(), false));
     listener.options.address_group.as_deref().map(|name| (name, true)).or(by_default)

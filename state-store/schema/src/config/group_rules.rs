@@ -26,7 +26,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Directors cannot end the connections that proxies open to backends.
+    /// Rejects settings such as `single-active` if proxies serve the group's listener, because directors cannot end the
+    /// connections that proxies open to backends.
     fn check_proxied_use(&mut self, listener: &ListenerSpec, index: usize, group: &GroupSpec) {
         let mut refuse = |location, what: &str| {
             let message = format!(

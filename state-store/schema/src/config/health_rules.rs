@@ -71,8 +71,8 @@ impl Validator<'_> {
         let backends = spec.groups.iter().flat_map(|g| g.backends.iter().map(move |b| (g, b)));
         let links = backends.map(|(g, b)| (format!("{}/{}", g.name, b.name), g.tracked_by(b)));
         let links: HashMap<String, Option<&str>> = links.collect();
-        // Reject `track` together with a health key of the first release. The admin API can submit that combination,
-        // and `check_keys` does not examine those keys.
+        // Reject `track` together with any health key of key level 1. The admin API can submit that combination, and
+        // `check_keys` does not examine those keys.
         for (index, GroupSpec { name, health, .. }) in spec.groups.iter().enumerate() {
             let is_set = |key: &&Key| key.since == 1 && !health.same(&Default::default(), key.name);
             if health.check.track.is_some()
@@ -211,7 +211,8 @@ pub(super) fn tracked_groups(spec: &ClusterSpec) -> HashSet<&str> {
     tracks.filter_map(|track| track.split('/').next()).collect()
 }
 
-/// `links` maps each declared backend to the backend that it tracks.
+/// Returns an error if `track` names an undeclared backend, or starts a chain that is cyclic or too long. `links` maps
+/// each declared backend to the backend that it tracks.
 fn track_error(links: &HashMap<String, Option<&str>>, track: &str) -> Option<ValueError> {
     if !links.contains_key(track) {
         let hint = "write \"GROUP/BACKEND\" with the name of a [[group.backend]], or omit `track`";

@@ -132,7 +132,7 @@ impl HttpOptions {
         self.trusted_header.as_ref().is_some_and(|name| name.eq_ignore_ascii_case("proxy"))
     }
 
-    /// The key level that the variables in the redirects need.
+    /// The lowest key level that supports all variables in the redirect targets.
     pub(super) fn redirect_level(&self) -> u16 {
         let targets = self.redirect.iter().chain(self.rules.iter().flat_map(|rule| &rule.redirect));
         let parts = targets.flat_map(|target| Template::parse(target).unwrap_or_default().parts);
@@ -288,7 +288,7 @@ impl RuleSpec {
             || lists.iter().any(|list| !list.is_empty())
     }
 
-    /// Whether the effective `rewrite-corrects` has this keyword.
+    /// Whether `rewrite-corrects` lists `word`. If the key is absent, every keyword counts as listed.
     pub fn corrects(&self, word: &str) -> bool {
         self.rewrite_corrects.as_ref().is_none_or(|list| list.0.iter().any(|item| item == word))
     }

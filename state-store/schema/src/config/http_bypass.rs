@@ -21,9 +21,9 @@ fn is_open(rule: &RuleSpec) -> bool {
 /// The requests that a rule may match.
 struct Scope<'r> {
     rule: &'r RuleSpec,
-    /// The hosts, of which a wildcard lacks its `*`.
+    /// The rule's hosts. A wildcard is stored without its `*`, as in `.example.com`.
     hosts: HashSet<&'r str>,
-    /// The hosts, and all wildcards that include one of them.
+    /// The entries of `hosts`, plus every wildcard that would match any of those entries.
     patterns: HashSet<&'r str>,
 }
 

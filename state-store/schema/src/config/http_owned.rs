@@ -9,8 +9,9 @@ use super::{
 };
 
 impl HttpOptions {
-    /// A header's name in lower case, with `-` for other punctuation. CGI and similar interfaces map all these
-    /// spellings to one variable. The other functions that classify headers expect this form.
+    /// Converts a header name to lower case and replaces all punctuation with `-`, because CGI and similar interfaces
+    /// treat names such as `X-User` and `x_user` as the same variable. The functions that classify headers expect this
+    /// form.
     pub fn canonical_header(name: &str) -> String {
         name.chars()
             .map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' })
@@ -76,9 +77,9 @@ fn describes_client(value: &str) -> bool {
 impl ListenerSpec {
     /// The canonical names of the headers that this listener's settings reserve for the proxy, in all its requests.
     ///
-    /// A header that only a rule sets is included if a backend could trust it as a fact about the client, for example
-    /// that the client passed the rule's restriction. Any other header of a rule is left out, so that the other rules,
-    /// which may serve unrelated sites, still forward the client's value.
+    /// A rule may set a header that the backend trusts, for example as proof that the client logged in. Such a header
+    /// is included, so that clients cannot forge it through another rule. The remaining headers that rules set are not
+    /// included, because other rules may serve unrelated sites that need the client's value.
     pub fn owned_headers(&self) -> BTreeSet<String> {
         let http = &self.options.http;
         let mut uses = BTreeMap::from([(self.group.as_str(), 1)]);

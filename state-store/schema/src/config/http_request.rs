@@ -56,7 +56,7 @@ settings! {
 }
 
 impl RequestOptions {
-    /// The number of requests in the rate limit, and the seconds in which they may arrive.
+    /// The rate limit, as a number of requests and a period in seconds.
     pub fn rate(&self) -> Option<(u32, u32)> {
         let per_second = self.requests_per_second.map(|count| (count, 1));
         per_second.or(self.requests_per_minute.map(|count| (count, 60)))

@@ -1,6 +1,7 @@
 //! Parses the variables in header values, redirects and rewrites.
 //!
-//! A variable is a name in braces, and `{{name}}` is the text `{name}`. Other braces are text, so JSON needs no escapes.
+//! A variable is written as `{name}`, and `{{name}}` produces the literal text `{name}`. All other braces are literal
+//! too, so a value that contains JSON needs no escaping.
 
 use super::value::keywords;
 use super::values::{ValueError, list, problem};

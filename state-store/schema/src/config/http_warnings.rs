@@ -27,8 +27,8 @@ impl<'r> Paths<'r> {
         }
     }
 
-    /// The path conditions that match every path that `self` matches. Omits the `path-start` conditions whose text is
-    /// shorter than this path.
+    /// Returns the path conditions that match at least the same paths as `self`. The list is incomplete: it has no
+    /// `path-start` conditions for shorter prefixes of the path.
     pub(super) fn supersets(self) -> impl Iterator<Item = Paths<'r>> {
         let (Paths::Exact(path) | Paths::Below(path) | Paths::Start(path)) = self;
         let parents = path.match_indices('/').map(move |(at, _)| Paths::Below(&path[..at]));
@@ -151,8 +151,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Warns about the settings that read a header which the proxy has removed. They are not errors, because stored
-    /// configurations may have them.
+    /// Warns about the settings that read a header which the proxy has removed. This is only a warning, because an
+    /// already stored configuration may contain such settings.
     fn warn_about_owned_headers(&mut self, index: usize, listener: &ListenerSpec) {
         let (http, owned) = (&listener.options.http, listener.owned_headers());
         let trusts_headers = !http.trusted_proxies.is_empty() && !http.trusts_proxy_protocol();

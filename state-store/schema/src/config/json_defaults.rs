@@ -1,5 +1,5 @@
-//! Adds the defaults of the fields that every response contains, but that a request may omit. Each function returns
-//! whether it has added a field.
+//! Fills in the defaults of fields that a JSON request has omitted. Responses always contain these fields. Each
+//! function returns whether it has added a field.
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 use super::keys::{Key, Presence};
 use super::{BackendSpec, DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, Settings};
 
-/// Whether this module adds the key's default. Keys after level 1 need none, because their fields are already optional.
-/// `backends` gets none, because a request that omitted the field would then remove all backends.
+/// Whether this module fills in a default for `key`. Keys above key level 1 need no default, because their fields are
+/// already optional. `backends` has no default, because an empty list would remove all of the group's backends.
 pub(crate) fn has_default(key: &Key) -> bool {
     key.since == 1 && key.name != "backend" && !matches!(key.presence, Presence::Required)
 }
 
-/// A key's name in JSON, which is the name of its Rust field. The exception is `type`: JSON uses that name, but the
-/// Rust field cannot, because it is a keyword.
+/// A key's name in JSON. This is the name of its Rust field, except for the key `type`, whose field has another name
+/// because `type` is a Rust keyword.
 pub(crate) fn field(key: &Key) -> &'static str {
     if key.name == "type" { key.name } else { key.field }
 }
@@ -37,7 +37,7 @@ fn each(item: &mut Value, list: &str, complete: fn(&mut Value) -> bool) -> bool 
     items.map(complete).filter(|added| *added).count() > 0
 }
 
-/// Completes a listener, some of whose defaults depend on its protocol and its rules.
+/// Fills in a listener's defaults. Some defaults depend on the listener's protocol and rules.
 pub fn listener(item: &mut Value) -> bool {
     let mut whole = item.clone();
     fill(&mut whole, ListenerSpec::default) && {
@@ -52,7 +52,7 @@ pub fn backend(item: &mut Value) -> bool {
     fill(item, BackendSpec::default)
 }
 
-/// Completes a group with its health check, backends and sources.
+/// Fills in the defaults of a group, and of its health check, backends and discovery sources.
 pub fn group(item: &mut Value) -> bool {
     fill(item, GroupSpec::default)
         | item.get_mut("health").is_some_and(|health| fill(health, HealthSpec::default))
@@ -60,7 +60,7 @@ pub fn group(item: &mut Value) -> bool {
         | each(item, "discovery", |source| fill(source, DiscoverySpec::default))
 }
 
-/// Completes the listeners and groups of a configuration or a service.
+/// Fills in the defaults of all listeners and groups in a configuration or a service.
 pub fn all(spec: &mut Value) -> bool {
     each(spec, "listeners", listener) | each(spec, "groups", group)
 }

@@ -15,7 +15,7 @@ pub struct NodeSpec {
     pub id: String,
     /// The address on which this director listens for the other directors (QUIC over UDP).
     pub peer_address: SocketAddr,
-    /// The name of the directors that may fail together with this one.
+    /// The name of this director's failure domain. Directors in the same domain may fail together.
     pub failure_domain: Option<String>,
     /// Data directory.
     pub data_dir: PathBuf,
@@ -24,7 +24,7 @@ pub struct NodeSpec {
     /// An optional second interface, for example towards the backends.
     #[serde(default)]
     pub second_interface: Option<String>,
-    /// Further interfaces, without which the director still serves.
+    /// Additional data interfaces. The director still serves if any of them is missing.
     #[serde(default)]
     pub extra_interfaces: Vec<String>,
     /// The number of worker threads.
@@ -83,7 +83,8 @@ impl NodeSpec {
             .map(String::as_str)
     }
 
-    /// How many interfaces the director needs to become ready. The required interfaces are the first in its list.
+    /// The number of interfaces that the director needs in order to become ready: `interface`, and `second-interface`
+    /// if it is set. They come first in the list of data interfaces.
     pub fn required_interfaces(&self) -> usize {
         1 + usize::from(self.second_interface.is_some())
     }

@@ -1,4 +1,4 @@
-//! Declares the keys of an owner's grant, and the rules that keep its pool apart from all other addresses.
+//! Declares the keys of an `[[owner]]`, and checks that its VIP pool overlaps no other addresses.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -43,8 +43,8 @@ settings! {
     }
 }
 
-/// Parses an item of a list of prefixes. Only `vip-pool` accepts ranges, because one range can expand to many prefixes
-/// and could multiply the size of an access list.
+/// Parses an item of a list of prefixes. Only `vip-pool` accepts address ranges. Access lists do not, because each
+/// range can expand to many prefixes and would make the list much larger.
 pub(super) fn parse_prefixes(key: &str, text: &str) -> Result<Vec<Prefix>, PrefixError> {
     if key == "vip-pool" { parse_range(text) } else { Ok(vec![text.parse()?]) }
 }
@@ -76,7 +76,8 @@ impl ClusterSpec {
         self.owners.iter().flat_map(|owner| owner.vip_pool.iter())
     }
 
-    /// The prefixes from which the cluster allocates addresses, each with `LIP` or `VIP` for messages.
+    /// The prefixes from which the cluster allocates addresses, each paired with the label `LIP` or `VIP` for use in
+    /// messages.
     pub fn pools(&self) -> impl Iterator<Item = (&'static str, &Prefix)> {
         let lips = self.lip_pool.iter().map(|prefix| ("LIP", prefix));
         lips.chain(self.vip_pools().map(|prefix| ("VIP", prefix)))

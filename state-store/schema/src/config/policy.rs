@@ -1,4 +1,5 @@
-//! Defines and reads the policies that give announced addresses communities, or limit them to some BGP peers.
+//! Defines and reads BGP policies. A policy attaches communities to announced addresses, or restricts which peers
+//! receive those addresses.
 
 use std::net::IpAddr;
 
@@ -9,7 +10,7 @@ use super::read::{Table, read_inline};
 use super::{AnnounceSpec, PeerSpec};
 use crate::prefix::Prefix;
 
-/// The most policies, and the most items in each list.
+/// The maximum number of policies, and of items in each list of a policy.
 const MAX_ITEMS: usize = 64;
 
 /// A policy for the VIPs and LIPs in some prefixes.
@@ -17,9 +18,9 @@ const MAX_ITEMS: usize = 64;
 pub struct PolicySpec {
     /// The prefixes.
     pub prefixes: Vec<Prefix>,
-    /// The numbers of each community: two for a standard one, and three for a large one.
+    /// The BGP communities. A standard community consists of two numbers, and a large community of three.
     pub communities: Vec<Vec<u32>>,
-    /// The names of the only peers that receive the addresses.
+    /// If set, only the peers with these names receive the addresses.
     pub peers: Option<Vec<String>>,
 }
 
@@ -93,7 +94,7 @@ impl AnnounceSpec {
         self.peers.iter().any(PeerSpec::is_local)
     }
 
-    /// The declaration of the router that has this address on this interface.
+    /// Finds the declared peer by its address or, failing that, by its interface.
     pub fn peer_at(&self, address: IpAddr, interface: &str) -> Option<&PeerSpec> {
         let by_address = self.peers.iter().find(|peer| peer.address == Some(address));
         by_address.or(self.peers.iter().find(|peer| peer.interface.as_deref() == Some(interface)))

@@ -83,11 +83,13 @@ fn kind_in(document: &DeTable<'_>) -> Option<FileKind> {
 /// A file with this many syntax errors and few assignments has another format, and gets a single error.
 const FOREIGN_ERRORS: usize = 5;
 
-/// The number of errors after which the rest of a file is not read, and the maximum length of a list of tables.
+/// The maximum number of errors, after which the reader ignores the rest of the file. The same value limits the length
+/// of a list of tables.
 const MAX_ERRORS: usize = 100_000;
 const MAX_TABLES: usize = 100_000;
 
-/// The number of errors after which an unknown key gets no hint, because a hint costs a comparison with every key.
+/// After this many errors, unknown keys get no hints, because finding a hint requires a comparison with every known
+/// key.
 const MAX_HINTS: usize = 1_000;
 
 /// Parses a file of the given kind by passing its top-level table to `body`. `body` returns `None` if it reported an

@@ -1,7 +1,8 @@
 //! Derives the schemas of the configuration's objects from the key table.
 //!
-//! A key's declaration gives its type, range and description. Whether its field may be absent or null is found by
-//! deserialising such an object, so that the schema agrees with the serde attributes.
+//! A key's declaration gives its type, range and description. To find out whether a field is optional or nullable, this
+//! module tries to deserialise an object in which the field is absent or null. The schema therefore agrees with the
+//! serde attributes.
 
 use std::ops::RangeInclusive;
 
@@ -20,7 +21,7 @@ use crate::config::{
 };
 use crate::prefix::Prefix;
 
-/// Names and describes the objects that hold all keys of a section.
+/// Defines the schema, with a name and a description, of each type that holds all keys of a section.
 macro_rules! objects {
     ($($type:ty: $name:literal $description:literal;)*) => {
         $(named_schema!($type, $name, |generator| {
@@ -215,7 +216,7 @@ named_schema!(HealthOverrides, "HealthOverrides", |generator| {
     schema.try_into().unwrap()
 });
 
-/// The schema of a table that is stored by the names of its keys.
+/// The schema of a table whose JSON properties are named after the configuration keys rather than the Rust fields.
 fn overrides(section: &Section, generator: &mut SchemaGenerator) -> Value {
     let mut properties = json!({});
     for key in section.keys() {

@@ -1,5 +1,5 @@
 //! Generates the admin API's OpenAPI 3.1 description (docs/openapi.json) from the table of routes, the serde types and
-//! the key table, and the reference page (docs/admin-api-reference.md) from that description.
+//! the key table. The reference page (docs/admin-api-reference.md) is then generated from that description.
 //!
 //! Only tests compile this module. The daemon serves the generated file, and takes the known fields of requests from it.
 
@@ -208,12 +208,12 @@ fn first_sentence(text: &str) -> &str {
     text.find(". ").map_or(text, |end| &text[..=end])
 }
 
-/// The members of an object. Any other value has none.
+/// The members of a JSON object, or an empty iterator if `value` is not an object.
 fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
-/// The items of an array. Any other value has none.
+/// The items of a JSON array, or an empty iterator if `value` is not an array.
 fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::{is_required, items, text};
 
-/// The schemas of requests describe what the daemon accepts, and those of responses what it sends. A type that occurs in
-/// both has the request's schema, which is the more permissive one.
+/// Request schemas describe what the daemon accepts, and response schemas describe what it sends. A type that occurs in
+/// both requests and responses uses its request schema, which is more permissive.
 pub(crate) struct Schemas {
     requests: SchemaGenerator,
     responses: SchemaGenerator,

@@ -61,7 +61,7 @@ fn every_ref_resolves_and_names_are_distinct() {
         assert!(key != "$ref" || description.pointer(&text(value)[1..]).is_some(), "{value}");
     });
     for (name, _) in entries(&description["components"]["schemas"]) {
-        // A digit reveals a name clash, because schemars appends a number if two types have the same name.
+        // Reject names with digits, because schemars appends a number when two types have the same name.
         assert!(name.chars().all(|c| c.is_ascii_alphabetic()), "{name}");
         // A type must not have the name of a topic, because both become headings on the same page.
         assert!(items(&description["tags"]).all(|tag| tag["name"] != **name), "{name}");

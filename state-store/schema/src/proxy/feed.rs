@@ -45,8 +45,8 @@ pub const CHARGE_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum number of entries in [`Charges`], which keeps the message within [`MAX_PROXY_MESSAGE_BYTES`].
 pub const MAX_CHARGES: usize = 5_600;
 
-/// The requests that a proxy has admitted under rate limits. The proxy sends them to the source of its configuration,
-/// and that director passes them on to the other proxies.
+/// The requests that a proxy has admitted under rate limits. The proxy sends them to the director that supplies its
+/// configuration, and that director passes them on to the other proxies.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Charges {
     /// Pairs of a hash and a cost. The hash identifies a rate limit and a client. The cost is the time that the

@@ -58,7 +58,7 @@ pub struct ProxyGroup {
     pub ca: Option<String>,
     /// The group's `backend-server-name`.
     pub server_name: Option<String>,
-    /// Whether the request's host is the server name.
+    /// Whether the proxy sends the request's host as the TLS server name.
     pub sends_host: bool,
     /// The group's `backend-keep-alive`.
     pub keep_alive_ms: Option<u32>,
@@ -90,7 +90,7 @@ pub struct ProxyBackend {
 /// The rank and weight of a reserve backend, which receives only requests that have already failed in the serving tier.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Reserve {
-    /// The position of the backend's tier in the order of retries, from 1.
+    /// The position of the backend's tier in the order in which retries use the tiers, starting at 1.
     pub rank: u32,
     /// The backend's share within that tier.
     pub weight: u32,

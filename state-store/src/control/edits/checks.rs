@@ -1,4 +1,5 @@
-//! Implements the checks of an edit that the receiving director and the leader make. Replicas make none of them.
+//! Validates an edit on the director that receives it and on the leader. Replicas do not repeat these checks when they
+//! apply the edit.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -77,13 +78,14 @@ fn hash(cluster: &ClusterState, value: &impl bincode::Encode) -> [u8; 16] {
     std::array::from_fn(|at| sum[at])
 }
 
-/// The version of an item's settings in the admin API.
+/// Computes the version that the admin API reports for an item, which is a hash of the item's settings.
 pub fn version(cluster: &ClusterState, settings: &impl bincode::Encode) -> String {
     format!("{:032x}", u128::from_be_bytes(hash(cluster, settings)))
 }
 
-/// Hashes the item's settings, the IDs that sessions refer to, and the settings of a backend's group. The receiving
-/// director's checks of rights, sessions and `expected_version` depend on these values.
+/// Hashes the values on which the receiving director bases its checks of permissions, open sessions and
+/// `expected_version`. These values are the item's settings, the IDs that sessions refer to and, for a backend, its
+/// group's settings.
 pub fn basis(cluster: &ClusterState, edit: &Edit) -> [u8; 16] {
     let listener = |name: &str| {
         let id = cluster.listeners.get(name).map(|listener| listener.id);

@@ -1,9 +1,9 @@
 //! Applies the commands that change a single listener, group or backend.
 //!
-//! An edit has the same effect as a command with the whole resulting configuration. It names no revision when it is
-//! sent, so edits of different items do not conflict. The leader validates it against the current revision and writes
-//! that revision into the log entry ([`checks`]). Replicas therefore never apply an edit to a configuration other than
-//! the validated one, and need none of the rules that may differ between releases.
+//! An edit has the same effect as a command with the whole resulting configuration. The sender specifies no revision,
+//! so concurrent edits of different items do not conflict. The leader validates the edit against the current revision
+//! and writes that revision into the log entry ([`checks`]). Replicas therefore never apply an edit to a configuration
+//! other than the validated one, and need none of the rules that may differ between releases.
 
 pub mod checks;
 

@@ -10,7 +10,8 @@ use holdfast_schema::config::{ListenerSpec, OwnerSpec};
 
 use crate::control::{lan, refuse};
 
-/// The number of addresses of a prefix that are searched for a free one. A cluster has far fewer VIPs.
+/// The maximum number of addresses to try in each prefix when searching for a free VIP. This suffices, because a
+/// cluster has far fewer VIPs.
 const SEARCHED_ADDRESSES: u64 = 65_536;
 
 /// Returns the VIPs that the service has after the change, in order.
@@ -33,7 +34,8 @@ pub(super) fn allocate(
     wanted.into_iter().map(place).collect()
 }
 
-/// Describes a port that two services both use in the family of `vip`.
+/// Finds a port that both services use, and formats it as in `tcp port 80`. Only listeners with the address family of
+/// `vip` are compared.
 pub(super) fn common_port(a: &ServiceSpec, b: &ServiceSpec, vip: IpAddr) -> Option<String> {
     let has_family = |listener: &&ListenerSpec| listener.vip.is_ipv4() == vip.is_ipv4();
     a.listeners.iter().filter(has_family).find_map(|a| {
@@ -58,7 +60,8 @@ impl Allocator<'_> {
         key.is_some() && *key == spec.sharing_key && other.owner == self.name.owner
     }
 
-    /// Fails unless the service may have this address. It may keep an address that has left the pool.
+    /// Checks that the service may use `vip`. A service may keep its current VIP even if the owner's pool no longer
+    /// contains that address.
     fn check(&self, vip: IpAddr) -> Result<IpAddr, Refusal> {
         let (services, owner) = (&self.cluster.services, &self.name.owner);
         let is_kept = services.get(self.name).is_some_and(|old| old.vips.contains(&vip));

@@ -136,8 +136,8 @@ fn shape_problem(name: &ServiceName, spec: &ServiceSpec) -> Option<String> {
     reserved.map(|key| format!("an owner's service cannot use `{key}`"))
 }
 
-/// Returns the first key that the group sets although owners may not use it. Such keys would give an owner access to
-/// the directors' files, or to anything other than the owner's backends.
+/// Returns the first key in the group that owners may not use. These keys would let an owner reach beyond its own
+/// backends, for example to files on the directors.
 fn reserved_key(group: &GroupSpec) -> Option<&'static str> {
     let first = |keys: &[(&'static str, bool)]| keys.iter().find(|key| key.1).map(|key| key.0);
     let of_check = |check: &HealthCheck| {
@@ -159,7 +159,7 @@ fn reserved_key(group: &GroupSpec) -> Option<&'static str> {
     .or_else(|| overriding.find_map(|backend| of_check(&group.health_of(backend).check)))
 }
 
-/// Checks the cluster's limits, after `new` has taken the place of the running items that `is_replaced` selects.
+/// Checks that the cluster would stay within its limits if `new` replaced the running items that match `is_replaced`.
 fn check_totals(
     cluster: &ClusterState,
     is_replaced: &dyn Fn(&str) -> bool,
@@ -231,7 +231,7 @@ pub(in crate::control) fn check_configuration(
     check_totals(cluster, &|item| !is_owned(item), spec, &backends)
 }
 
-/// Describes each service that the grants of `spec` do not cover. Such a service keeps running.
+/// Describes each service that the `[[owner]]` entries of `spec` would not permit. Such a service keeps running.
 pub fn outside_grants<'c>(
     cluster: &'c ClusterState,
     spec: &'c ClusterSpec,

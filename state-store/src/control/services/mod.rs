@@ -130,15 +130,15 @@ fn derive_group(cluster: &mut ClusterState, spec: GroupSpec, deadline_ms: u32) -
     for (address, mut departed) in old {
         departed.spec.name = discovered_name(DEPARTED, address);
         (departed.spec.draining, departed.spec.drain_deadline_ms) = (true, Some(deadline_ms));
-        // Mark a departed backend unhealthy at its first failed check. If the service lists the backend again, the
-        // backend must not count as healthy on the basis of earlier or more lenient checks.
+        // Set `fall` to 1, so that a single failed check makes the departed backend unhealthy. Otherwise a failing
+        // backend could still count as healthy when the service lists it again.
         departed.spec.health = [("fall".to_owned(), Value::Number(1))].into();
         backends.insert(departed.spec.name.clone(), departed);
     }
     Group { id, spec, backends: backends.into() }
 }
 
-/// Removes the deleted services that `selects` accepts.
+/// Removes the deleted services for which `selects` returns true.
 fn discard_deleted(
     cluster: &mut ClusterState,
     selects: impl Fn(&ClusterState, &ServiceName, &Service) -> bool,

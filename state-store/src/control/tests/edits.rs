@@ -172,7 +172,8 @@ fn edit_is_refused_after_its_item_changed() {
     }
 }
 
-/// A former leader's entry can be committed between the validation and the proposal.
+/// The revision can change after the leader has validated an edit, because an entry of a former leader may still be
+/// committed. Replicas must then refuse the edit.
 #[test]
 fn edit_applies_only_to_validated_revision() {
     let mut cluster = configured();
