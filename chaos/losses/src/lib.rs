@@ -39,7 +39,7 @@ pub struct Row {
     pub harm: &'static str,
     /// The reason, as a clause. The lab's reports quote it.
     pub reason: &'static str,
-    /// A step in the lab may lose `1 / one_in` of the connections at risk.
+    /// A step in the lab may lose at most one in this many of the connections at risk.
     pub one_in: u64,
     /// The rates measured in the simulation. Each entry holds the kind of loss, the number of losses per 10,000 seeds,
     /// and the highest number in a single seed.

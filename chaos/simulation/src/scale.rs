@@ -1,7 +1,8 @@
 //! Measures how a director's work for each session of the cluster falls as the cluster grows.
 //!
-//! Simulated clusters have so few sessions that Raft heartbeats and polls outweigh them. Each cluster therefore runs with
-//! two numbers of sessions, and the difference separates the bytes for a session from the fixed traffic.
+//! Simulated clusters have few sessions, so most of their traffic consists of Raft heartbeats and polls. Each cluster
+//! therefore runs twice, with different numbers of sessions. Subtracting one run from the other removes the fixed
+//! traffic and gives the bytes per session.
 
 use holdfast_schema::config::SessionCopies;
 

@@ -31,9 +31,10 @@ pub struct Soak {
     pub mild: bool,
     /// Whether to draw long round trips and loss between the directors.
     pub distant: bool,
-    /// Whether to run only seeds that use LAN mode. They are counted in steps of [`lan::ONE_IN`].
+    /// Whether to run only seeds that use LAN mode. If set, each seed number is multiplied by [`lan::ONE_IN`].
     pub lan: bool,
-    /// Whether to run only seeds with placed shards. They are counted by [`placement::nth_seed`].
+    /// Whether to run only seeds with placed shards. If set, each seed number is mapped through
+    /// [`placement::nth_seed`].
     pub placed: bool,
     /// Whether to stop at the first failure.
     pub stop: bool,

@@ -48,7 +48,7 @@ pub fn packet_socket(interface: &str) -> Result<(OwnedFd, [u8; 6])> {
     Ok((raw, link.addr().context("the interface has no MAC address")?))
 }
 
-/// Creates the bridge of all machines, and prepares the router for it.
+/// Creates the bridge that connects all machines, and configures the router to work on that bridge.
 pub async fn create(plan: &Plan) -> Result<()> {
     create_switch(plan).await?;
     if plan.topology.is_lan() {

@@ -196,7 +196,7 @@ pub async fn lips(plan: &Plan, at: Machine) -> Result<Vec<Vec<IpAddr>>> {
 /// The VIPs of the lab's own listeners and the LIPs of all directors.
 pub async fn addresses(plan: &Plan) -> Result<Vec<IpAddr>> {
     if plan.second_interface {
-        // Omit the LIPs: they are on the second bridge, where the lab sends no requests to resolve addresses.
+        // Omit the LIPs, because they are on the second bridge and the lab resolves addresses only on the first bridge.
         return Ok(plan.vips());
     }
     let mut lips = Err(anyhow!("the lab has no director"));
@@ -241,7 +241,7 @@ pub fn last_lines(log: &std::path::Path, count: usize) -> String {
 fn node_file(plan: &Plan, machine: Machine) -> String {
     let (name, addr) = (machine.name(), machine.addr());
     let path = |file: &str| plan.file(&name, file).display().to_string();
-    // Collect the keys that early releases do not support, and write each key only if the lab needs it.
+    // Early releases do not support these keys, so write each key only if the lab needs it.
     let (mut newer_keys, peers) = fabric::node_keys(plan.topology, machine);
     if plan.hooks.is_native(machine) {
         newer_keys += "xdp-mode = \"native\"\n";

@@ -98,7 +98,7 @@ pub struct DirectorDescription {
     pub pids: Pids,
 }
 
-/// The default for a machine's IPv6 address, which the descriptions of older labs lack.
+/// The IPv6 address to assume for a machine in an older lab description, which lacks this field.
 fn no_address() -> IpAddr {
     std::net::Ipv6Addr::UNSPECIFIED.into()
 }

@@ -1,5 +1,6 @@
 //! Sets up the return path of the forwarding mode `dnat`. In this mode a backend replies to the client's own address,
-//! so the router must divert the replies to the directors (docs/how-to/dnat.md). On a LAN, the backends do that themselves.
+//! so the router must divert the replies to the directors (docs/how-to/dnat.md). On a LAN, the backends route their
+//! replies to the directors themselves.
 
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -12,7 +12,8 @@ use super::plan::Plan;
 use super::spawn::LAUNCH_PREFIX;
 use crate::command::command;
 
-/// Hands a socket of the host to a process in the router's namespace, which forwards its connections to `inside`.
+/// Starts a process in the router's namespace and passes it `listener`, a socket in the host's namespace. The process
+/// forwards each accepted connection to the address `inside`.
 pub fn start(plan: &Plan, listener: std::net::TcpListener, inside: &str, log: &Path) -> Result<()> {
     let exe = std::env::current_exe()
         .context("cannot determine the path of this program")?

@@ -69,7 +69,8 @@ pub const MODE_VARIANTS: [ModeVariant; 7] = [
     },
 ];
 
-/// The variants that a topology serves. `dsr-l2` and the replies of `dnat` need one hop between backends and directors.
+/// The forwarding variants that work in a topology. With several routers, `dsr-l2` and `dnat` are omitted, because they
+/// need the backends to be one hop from the directors.
 pub fn variants(topology: Topology) -> impl Iterator<Item = &'static ModeVariant> {
     let is_routable = |mode| !matches!(mode, ForwardingMode::Dnat | ForwardingMode::DsrL2);
     MODE_VARIANTS.iter().filter(move |variant| is_routable(variant.mode) || !topology.is_fabric())

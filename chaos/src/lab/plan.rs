@@ -21,7 +21,7 @@ pub const RUN_PARENT_DIR: &str = "/tmp";
 pub const PLAN_FILE: &str = "holdfast-lab.json";
 /// VIPs of the lab's own listeners.
 pub const VIPS: [Ipv4Addr; 2] = [Ipv4Addr::new(203, 0, 113, 10), Ipv4Addr::new(203, 0, 113, 11)];
-/// The prefix that contains all IPv4 VIPs behind a router.
+/// The prefix that contains all IPv4 VIPs of a routed lab.
 pub const VIP_PREFIX: &str = "203.0.113.0/24";
 /// Unused VIPs, for listeners that users add.
 pub const SPARE_VIPS: [Ipv4Addr; 4] = [

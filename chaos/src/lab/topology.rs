@@ -50,7 +50,7 @@ impl Topology {
         matches!(self, Topology::DualHomed | Topology::Unnumbered)
     }
 
-    /// Whether each director depends on one of several leaves.
+    /// Whether the directors are divided into racks or sites, each with its own leaf router.
     pub fn has_racks(self) -> bool {
         matches!(self, Topology::LeafSpine | Topology::TwoSites)
     }
@@ -77,7 +77,8 @@ impl Topology {
         }
     }
 
-    /// The leaf of the rack or site that `lose-rack` hits. It has no backend, and two of the first four directors.
+    /// The leaf router of the rack or site that the step `lose-rack` takes down. That rack contains two of the first
+    /// four directors, but no backend.
     pub fn expendable_rack(self) -> Option<Machine> {
         self.leaves_of(director(4)).pop().filter(|_| self.has_racks())
     }

@@ -2,7 +2,8 @@
 //!
 //! For IPv6, the kernel computes a different hash for a route query than for the connection's packets. The client
 //! therefore sends a probe with the connection's addresses, protocol and ports. The router records the probe's egress
-//! interface and then drops the probe, unless that interface leads to a leaf.
+//! interface and drops the probe. If the interface leads to a leaf router, the probe is forwarded instead, and the leaf
+//! records the next hop.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, SocketAddrV6};

@@ -1,4 +1,4 @@
-//! Combines the routes of the spine and the leaves into the routes of one router.
+//! Combines the routes of the spine and the leaves, so that the measurements can treat them as a single router.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +10,13 @@ pub type Interfaces = BTreeSet<String>;
 pub struct Tables(BTreeMap<String, BTreeMap<String, Interfaces>>);
 
 impl Tables {
-    /// Records a router's route. Returns the spine's next hops, together with the directors behind them.
+    /// Records the next hops of `router` for `destination`. Returns the spine's next hops for that destination, and the
+    /// directors to which those hops forward.
     pub fn set(&mut self, router: &str, destination: &str, mut hops: Interfaces) -> Interfaces {
         let routes = self.0.entry(destination.to_owned()).or_default();
         hops.retain(|hop| hop != crate::DATA_INTERFACE);
-        // If a leaf loses its last next hop, keep its previous hops, because the traffic for those directors has not
-        // moved until the spine stops using the leaf.
+        // Ignore an update that removes a leaf's last next hop. The spine still sends traffic to that leaf, so the
+        // traffic counts as moved only when the spine's own route changes.
         if router == "r1" || !hops.is_empty() {
             routes.insert(router.to_owned(), hops);
         }

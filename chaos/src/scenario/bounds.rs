@@ -1,9 +1,9 @@
 //! Derives the bounds on route moves and stalls from the timers, and compares measurements with them. All times are in
 //! milliseconds.
 //!
-//! A sender at most doubles its interval with each retransmission. If its last loss occurs at the end of an outage of
-//! length T, it therefore succeeds within 2 T plus its first interval. A pause of the machine prolongs the outage, so it
-//! counts once for a route and twice for a stall.
+//! A sender at most doubles its interval with each retransmission. In the worst case, a retransmission is lost at the
+//! very end of an outage of length T. The stall then lasts 2 T plus the sender's first interval. A pause of the machine
+//! adds to T, so it can delay a route's move by its length, and prolong a stall by twice its length.
 
 use std::fmt;
 use std::ops::Range;
@@ -51,7 +51,7 @@ impl Timers {
             StepName::DamageLog => EXIT_MS,
             // The guard may detect a hang up to a quarter of `guard-timeout` late.
             StepName::HangDaemon | StepName::FreezeFollower => self.guard_timeout_ms * 5 / 4,
-            // Peers wait for 350 ms, plus the amount by which `guard-timeout` exceeds 200 ms.
+            // On a LAN, peers detect the loss after 350 ms, plus the amount by which `guard-timeout` exceeds 200 ms.
             StepName::LoseMachine if self.is_lan => self.guard_timeout_ms.max(200) + 150,
             StepName::LoseMachine | StepName::LoseRack => BFD_MS,
             _ if step.breaks_path() => BFD_MS,

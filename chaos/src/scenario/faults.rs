@@ -1,6 +1,6 @@
-//! Describes each fault and the connection losses that it permits in each age group. A fault permits either no loss, or
-//! the loss of a share of the connections that changed director, or the loss of a share of the connections that the
-//! cluster may be unable to save.
+//! Describes each fault and the connection losses that it permits in each age group. If a fault permits losses, its
+//! limit is a share of either the connections that changed director or the connections at risk. A connection is at risk
+//! if the cluster may be unable to save it.
 
 use holdfast_losses::Cause;
 

@@ -159,7 +159,8 @@ async fn run_job(
     Ok(report)
 }
 
-/// Adds the output of `holdfast explain` for some forbidden losses of the last steps to the first director's logs.
+/// Runs `holdfast explain` for a few connections whose loss was not permitted, starting with the last step. Saves the
+/// output next to the first director's logs.
 async fn explain_losses(plan: &Plan, report: &Report) {
     let Some(director) = plan.directors().next() else { return };
     let losses = report.steps.iter().rev().flat_map(|step| &step.lost);

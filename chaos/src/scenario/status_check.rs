@@ -11,7 +11,8 @@ const TOLERATED_S: usize = 5;
 /// A connection that takes longer than this to open has lost two SYNs, and counts as failed.
 const CONNECT_MS: u64 = 2_000;
 
-/// The kinds of outage that mean that clients' traffic fails. Other kinds name a failed part, such as a BGP session.
+/// The outage kinds that report failing client traffic. The other kinds report a failed component, such as a BGP
+/// session.
 const OF_CLIENTS: [&str; 4] =
     ["vip_undelivered", "lip_undelivered", "listener_unanswered", "drops"];
 

@@ -18,8 +18,8 @@ pub(super) struct Testbed {
 }
 
 impl Testbed {
-    /// The number of directors at the start, if the labs are enlarged to `size`. A lab whose steps add directors
-    /// reaches `size` when half of the new directors have been added.
+    /// The number of directors with which the lab starts, given the requested lab `size`. If the lab's steps add
+    /// directors, it starts below `size` by half the number that they add.
     fn initial_directors(&self, size: Option<u8>) -> u8 {
         let added: u8 = self.faults.iter().map(|fault| fault.added_directors() as u8).sum();
         self.directors.max(size.unwrap_or(0).saturating_sub(added / 2))

@@ -43,7 +43,8 @@ const SYN_OPTIONS: [u8; 12] = [2, 4, 0x05, 0xa0, 1, 1, 4, 2, 1, 3, 3, 7];
 
 /// The number of packets between two pauses.
 const BATCH_PACKETS: u32 = 16;
-/// A sender that has fallen behind catches up by at most this much time, so that it sends no large burst.
+/// How far a sender may lag behind its schedule. Packets that were due earlier are skipped, so that catching up causes
+/// no large burst.
 const MAX_BACKLOG: Duration = Duration::from_millis(50);
 
 /// The packets of a flood. Each has a random source address and port.

@@ -76,8 +76,8 @@ impl Client {
         Client { target, headers: HeaderMap::new() }.with_token(&token.encode(), None)
     }
 
-    /// Creates a client whose requests all fail with `failure`. Deferring the error lets commands that need no director
-    /// run despite a damaged context.
+    /// Creates a client whose requests all fail with `failure`. The error is deferred until the first request, so
+    /// commands that send no request still work if the saved context is damaged.
     pub fn unusable(failure: Failure) -> Client {
         Client { target: Target::Unusable(failure), headers: HeaderMap::new() }
     }
@@ -113,7 +113,7 @@ impl Client {
         }
     }
 
-    /// Returns each remote director's address, with the reason if it cannot be used.
+    /// Tries each remote director. Returns each address, with an error message if that director cannot be used.
     pub async fn probe(&self) -> Vec<(String, Option<String>)> {
         let Target::Remote(directors) = &self.target else { return Vec::new() };
         let check = async |index| {
@@ -244,8 +244,8 @@ pub fn parse_token(text: &str) -> Result<AccessToken, Failure> {
     }
 }
 
-/// Sends a request to one director after another, until it has a response from a director in contact with the cluster. A
-/// change that may have taken effect is not repeated.
+/// Sends a request to each director in turn, until a director that is in contact with the cluster responds. If the
+/// connection fails during a request, only a GET is retried, because a change may already have taken effect.
 async fn fail_over(
     directors: &Directors,
     request: Request<Full<Bytes>>,

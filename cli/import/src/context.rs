@@ -20,7 +20,8 @@ const MAX_FILES: usize = 2_000;
 /// The limits of one statement. They bound the work for a statement that many services inherit.
 const MAX_WORDS: usize = 1_000;
 const MAX_STATEMENT_BYTES: usize = 64 << 10;
-/// The budget: the maximum number of words, plus the items to which references and ranges expand.
+/// The budget of one import, in items. Each word of the input costs one item, as does each value to which a reference
+/// or range expands.
 const MAX_ITEMS: usize = 2_000_000;
 /// The budget cost of a statement, on top of the cost of its words. It accounts for the note that the statement may
 /// cause.
@@ -30,7 +31,7 @@ const MAX_SUGGESTIONS: usize = 500;
 
 pub const SPLIT_HINT: &str = "split the configuration, and import the parts separately";
 
-/// The error of [`Files::find`] for a pattern whose folder exists.
+/// The error that [`Files::find`] returns if a pattern's folder exists but contains no matching file.
 pub const NO_MATCH: &str = "no file matches";
 
 /// Gives access to the files that a configuration includes. An error contains the cause, but not the file's name.
@@ -248,7 +249,7 @@ impl<'a> Context<'a> {
         ));
     }
 
-    /// Writes the note for a lost setting that makes the caller close listeners or rules.
+    /// Writes a note that listeners or rules were closed because a setting is lost. The caller closes them.
     pub fn note_closure(&mut self, origin: &Origin, cause: &str) {
         let reason = format!(
             "{cause}; the listeners and rules that it affects are closed, and their REVIEW comments show how to open them"

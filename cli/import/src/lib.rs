@@ -124,7 +124,7 @@ pub struct Options {
     pub vips: Vec<IpAddr>,
     /// The address that replaces the loopback addresses of servers.
     pub loopback: Option<IpAddr>,
-    /// The traffic of each firewall mark that the file uses.
+    /// The VIP and ports for each firewall mark that the imported file uses.
     pub marks: Vec<Mark>,
     /// The contents of `/etc/services`, for ports that are given by name.
     pub services: String,

@@ -41,7 +41,7 @@ pub struct Lan {
 pub enum Host {
     /// An address, which may be a wildcard or a loopback address.
     Address(IpAddr),
-    /// Every IPv4 address, on a socket that is bound to every IPv6 address.
+    /// The IPv4 side of a dual-stack socket that is bound to `::`. It accepts clients on every IPv4 address.
     Ipv4OfDualStack,
     /// An address that accepts clients only from one interface or network namespace.
     Confined { scope: String, address: Box<Host> },
@@ -158,12 +158,14 @@ impl Service {
         }
     }
 
-    /// Makes the listeners accept the client's address from these proxies. `takes_last` is true if the source program
-    /// uses the header's last address even if that is a trusted proxy. Returns false if a listener cannot do the same.
+    /// Makes the listeners read the client's address from `header` if the request comes from one of `proxies`.
+    /// `takes_last` is true if the source program uses the header's last address even if that address is a trusted
+    /// proxy. Returns false if a listener cannot reproduce the source program's behaviour.
     pub fn trust(&mut self, mut proxies: Vec<Prefix>, header: &str, takes_last: bool) -> bool {
         let is_list = header.eq_ignore_ascii_case("x-forwarded-for");
-        // Holdfast's proxies read `X-Forwarded-For` from the end and skip trusted addresses. If all addresses are
-        // trusted, they would use an entry that the client wrote, so the client could forge its address.
+        // Holdfast reads `X-Forwarded-For` from the end and skips trusted addresses. If a `/0` prefix is trusted,
+        // Holdfast would skip the last entry and use an entry that the client wrote, so the client could forge its
+        // address.
         let is_forgeable = is_list && takes_last && proxies.iter().any(|p| p.length() == 0);
         proxies.sort_unstable();
         proxies.dedup();
@@ -185,7 +187,8 @@ impl Service {
         is_usable
     }
 
-    /// Turns a TCP service that has certificates into a `tls` service, without the options that only directors have.
+    /// Turns a TCP service that has certificates into a `tls` service. Proxies serve `tls` listeners, so the options
+    /// that only directors implement are replaced or removed.
     pub fn terminate_tls(&mut self, context: &mut Context<'_>) {
         self.protocol = Some(ListenerProtocol::Tls);
         self.persistence_prefix = None;

@@ -122,7 +122,7 @@ impl Message {
         }
     }
 
-    /// The encoded size of this message if it belongs to the store, to a registration or to a query. Otherwise 0.
+    /// The encoded size of a store, registration or query message. Returns 0 for all other messages.
     pub fn session_bytes(&self) -> usize {
         match self {
             Message::Store(StoreMessage::Message(_, bytes)) => bytes.len(),

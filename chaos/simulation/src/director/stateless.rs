@@ -25,7 +25,8 @@ impl StatelessSyns {
         StatelessSyns { core: None, assumes_heavy_flood }
     }
 
-    /// Handles a frame if it is a SYN that gets no session. `sessions` supplies only the keys of the cookies.
+    /// Handles a SYN for a listener whose SYNs the XDP program processes without a session. Returns `None` for any
+    /// other frame. `sessions` is used only for its cookie keys.
     pub fn handle(
         &mut self,
         (tables, sessions, notes): (&ForwardingTables, &SessionTable, &Arc<FastLane>),

@@ -8,7 +8,7 @@ use super::{Fault, Plan, PlannedFault, S, Scheduling};
 use crate::rng::Rng;
 
 impl Plan {
-    /// Draws the use of SYN cookies, from a separate random stream.
+    /// Draws the `syn-cookies` setting and whether cookies are replayed, from a separate random stream.
     #[must_use]
     pub(super) fn with_drawn_cookies(mut self) -> Plan {
         let rng = &mut Rng::new(self.seed, "SYN cookies");
@@ -20,8 +20,8 @@ impl Plan {
         };
         self.replays = rng.chance(2, 3);
         if self.syn_cookies == SynCookies::Auto && self.format >= Format::NINTH {
-            // Add extra floods if the listener can forward SYNs by a hash alone, because few seeds have such a
-            // listener.
+            // Few seeds have a listener that can forward a flood's SYNs by their hash, without sessions. Add extra
+            // floods to those seeds, so that this path is tested often enough.
             if self.forwarding.mode != ForwardingMode::FullNat
                 && self.scheduling == Scheduling::default()
                 && self.lan.is_none()

@@ -66,7 +66,7 @@ pub enum Without {
     CookieClaims,
     /// The cluster does not know the directors' failure domains.
     FailureDomains,
-    /// A director that has started assumes that every local port without a session in its table is free.
+    /// After a start, a director assumes that a local port is free unless a session in its table uses the port.
     PortLedger,
 }
 
@@ -198,7 +198,7 @@ pub struct Plan {
     pub conditions: PacketConditions,
     /// The shortest and longest delay of a message between directors, in microseconds.
     pub peer_us: (u64, u64),
-    /// The packets between directors that are lost at all times, per million.
+    /// The packet loss between directors, in parts per million. It applies throughout the run.
     pub peer_lost: u32,
     /// The largest drift of a director's clock, in parts per million.
     pub drift_ppm: u32,
@@ -235,7 +235,8 @@ impl Plan {
     /// reverted, because Raft cannot survive the loss of several voters' logs.
     ///
     /// A quarter of the reverts simulate a clone: the machine is switched off and copied, the copy runs until the
-    /// crash, and the original returns. The transport, which refuses a clone while the original runs, is not simulated.
+    /// crash, and then the original starts again. The two never run together. The real transport would refuse the clone
+    /// in that case, but the transport is not simulated.
     fn with_drawn_revert(mut self) -> Plan {
         let rng = &mut Rng::new(self.seed, "reverts");
         let crashes = self.faults.iter().filter(|f| matches!(f.fault, Fault::Crash(_)));

@@ -30,7 +30,7 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// The failure domain of a director. A director without one is alone in its domain.
+    /// The failure domain of director `id`. A director without a configured domain gets a unique number.
     pub fn domain(&self, id: u32) -> u32 {
         self.domains.get(id as usize - 1).copied().unwrap_or(u32::MAX - id)
     }
@@ -48,7 +48,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Returns the faults that make all of `directors` fail together in this way.
+    /// Returns the faults that inflict this kind of failure on all of `directors` at once.
     pub fn of(self, directors: Vec<u32>) -> Vec<Fault> {
         match self {
             Failure::Kill => directors.into_iter().map(Fault::Kill).collect(),
@@ -122,7 +122,8 @@ impl Plan {
         self.faults.extend(faults.into_iter().map(|fault| PlannedFault { at_us, until_us, fault }));
     }
 
-    /// Adds drains and changes of `session-copies`. Some follow so quickly that they reverse a move in progress.
+    /// Adds drains and changes of `session-copies`, which move replicas. Some changes come so soon after the previous
+    /// change that they reverse a move in progress.
     fn add_moves(&mut self, mut copies: SessionCopies, rng: &mut Rng) {
         use SessionCopies::{All, Five, Three};
         let mut at_us = rng.between(6 * S, self.heal_us - 5 * S);

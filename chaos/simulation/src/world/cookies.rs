@@ -22,8 +22,8 @@ use crate::plan::forwarding;
 const PROBING_US: u64 = 15_000_000;
 
 /// How long directors may still issue cookies with their own keys after the cluster has become calm, in microseconds.
-/// If two ledgers of claims were lost, the directors return to the cluster's keys only when the earlier claims have
-/// ended.
+/// If two directors have lost their ledgers of claimed cookies, the cluster's shared keys are used again only after the
+/// lost claims have expired.
 const RECOVERY_US: u64 = 5_000_000;
 
 /// The history of all cookies that clients have accepted.
@@ -51,7 +51,7 @@ impl Cookies {
 }
 
 impl World {
-    /// Records that a client has accepted a SYN-ACK that no backend has sent.
+    /// Records that a client has accepted a SYN cookie. A SYN-ACK counts as a cookie if no backend has sent it.
     pub(super) fn note_cookie(&mut self, flow: FlowId, isn: u32, cookie: u32) {
         self.cookies.accepted.insert((flow, isn), cookie);
         self.cookies.claimants.retain(|(other, _)| *other != flow);
@@ -72,8 +72,8 @@ impl World {
     /// Checks whether director `id` can verify the cookie in the client's first segment. If not, `permit_unarbitrated`
     /// decides whether the handshake may be lost.
     ///
-    /// Verification fails if the cookie's issuer had to use its own keys. It also fails if the cluster's keys were lost
-    /// or replaced together with the ledgers.
+    /// Verification fails if the cookie's issuer used its own keys instead of the cluster's shared keys. It also fails
+    /// if the shared keys were lost or replaced when the directors lost their ledgers of claimed cookies.
     pub(super) fn note_unverified(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
         let Fingerprint::Segment(seq, ack, ..) = fingerprint(packet) else { return };
         let issued = self.cookies.issued.get(&(flow, ack.wrapping_sub(1)));
@@ -152,7 +152,8 @@ impl World {
         }
     }
 
-    /// Checks the segment with which a backend's handshake has completed.
+    /// Checks that a client's connection has only one backend connection. `packet` is the segment that completed the
+    /// handshake at `backend`.
     pub(super) fn check_backend_connection(&mut self, backend: u32, packet: &[u8]) {
         let (Fingerprint::Segment(seq, ..), Some(flow), Some((peer, ..))) =
             (fingerprint(packet), self.flow_of(packet), frame::sockets(packet))

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use super::World;
 use super::rules::Rule;
 
-/// The longest time for which a single failure may interrupt an address, beyond the length of a pause.
+/// The longest time for which a single failure may make an address unreachable. Time during which all machines are
+/// paused does not count.
 const MAX_GAP_US: u64 = 1_500_000;
 
 impl World {

@@ -57,7 +57,7 @@ pub(super) struct Lan {
     mac_changes: BTreeMap<u32, u8>,
     /// The active faults of links and of the gateway, by their index in the plan.
     faults: BTreeMap<usize, Fault>,
-    /// The time since which each address has not worked, although some director could serve it.
+    /// The start of each address's current outage. An outage counts only while some director could serve the address.
     pub(super) gaps_us: BTreeMap<IpAddr, u64>,
 }
 
@@ -246,7 +246,8 @@ impl World {
         }
     }
 
-    /// Whether one frame passes a link. The LAN loses frames at the same rate as packets.
+    /// Draws whether one frame crosses a director's link. The link must work, and the network's random packet loss
+    /// applies to the frame too.
     fn crosses(&mut self, id: u32, interface: Interface, direction: Direction) -> bool {
         self.lan.passes(id, interface, direction)
             && !self.net.chance(self.conditions.lost.into(), 2_000_000)

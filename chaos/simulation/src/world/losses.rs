@@ -204,9 +204,8 @@ impl LossTracker {
         // connection continues.
         let min_us = if loss == Loss::Reset { idle_us } else { 0 };
         let unserved = since_us.filter(|since| *since < min_us + 2 * RETRY_US);
-        // Do not let dropped packets justify a reset once the backend has completed the handshake. An earlier reset can
-        // be correct: the half-open session may have been evicted, and the witnesses then report that it does not
-        // exist.
+        // Dropped packets can explain a reset only until the backend has completed the handshake. Until then, the
+        // half-open session may have been evicted, so the witnesses correctly report that it does not exist.
         let is_wrong_reset = loss == Loss::Reset && self.accepted.contains(&flow);
         let recent = |(at, _): &&(u64, Cause)| now_us - at < 2 * RETRY_US && !is_wrong_reset;
         let unanswered = self.unanswered.get(&flow).filter(recent);

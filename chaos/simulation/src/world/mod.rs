@@ -113,7 +113,7 @@ enum Event {
 
 /// The complete state of a simulation.
 pub struct World {
-    /// The plan of the run. Its settings follow the operator's changes.
+    /// The plan of the run. It is updated when the simulated operator changes a setting.
     pub plan: Plan,
     queue: Queue<Event>,
     trace: Trace<TraceEvent>,
@@ -141,9 +141,9 @@ pub struct World {
     /// For each director, the time at which it began to wait for a flush, in microseconds. In a flush, all directors
     /// replicate their sessions before a planned change (a join, drain or undrain) moves traffic.
     flushing_us: BTreeMap<u32, u64>,
-    /// The hash of the forwarding tables for each configuration revision and backend health version. The key also
-    /// includes whether the cluster has reached format 4, which hashes the same tables differently, and the control
-    /// group's generation, because each generation numbers its own revisions.
+    /// The hash of the forwarding tables for each configuration revision and backend health version. The key also holds
+    /// whether the cluster has reached format 4, because that format hashes the same tables differently. The key's last
+    /// element is the control group's generation, because each generation numbers its own revisions.
     hashes: BTreeMap<(u64, u64, bool, u32), u64>,
     /// Backends that are draining.
     draining: Vec<u32>,
@@ -176,7 +176,7 @@ pub struct World {
     quorum_since_us: Option<u64>,
     /// The placement of the shards.
     shards: Shards,
-    /// The total size of the messages about sessions, while it is being measured.
+    /// The total size of the store, registration and query messages. `None` unless the run measures its workload.
     message_bytes: Option<u64>,
 }
 

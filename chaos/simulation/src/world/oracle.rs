@@ -170,9 +170,9 @@ impl Oracle {
         opening.connections
     }
 
-    /// Whether a director can continue the client's latest connection with this record. The record of a SYN cookie's
-    /// session may still await the backend's SYN-ACK. Such a record is useless once the backend has received an ACK,
-    /// because the backend then no longer repeats its SYN-ACK.
+    /// Whether a director can continue the client's latest connection with this record. If the session began with a SYN
+    /// cookie, the record may still be waiting for the backend's SYN-ACK. The backend stops retransmitting its SYN-ACK
+    /// once it receives an ACK, so a record that is still waiting then is unusable.
     pub(super) fn is_usable(&self, flow: FlowId, record: &SessionRecord) -> bool {
         let latest = self.openings.get(&flow).and_then(|openings| openings.last());
         !record.flags.awaits_backend() || latest.is_none_or(|opening| !opening.is_acknowledged)

@@ -26,7 +26,7 @@ pub(super) fn source(packet: &[u8]) -> Option<FlowId> {
 }
 
 impl World {
-    /// Records the losses that a drop by director `id` may permit.
+    /// Records that director `id` has dropped a packet. Some drop reasons permit the loss of the connection.
     fn note_dropped(&mut self, id: u32, flow: u64, reason: DropReason, packet: &[u8]) {
         match reason {
             DropReason::MissUnknown | DropReason::MissTimeout => {

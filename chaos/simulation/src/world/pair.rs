@@ -8,7 +8,7 @@ use super::rules::Rule;
 use super::trace_event::TraceEvent;
 
 impl World {
-    /// Takes over on a director, unless the other director is visibly alive.
+    /// Makes director `id` take over, unless it can see that the other director is alive.
     pub(super) fn take_over(&mut self, id: u32) {
         let (now_us, other) = (self.queue.now_us(), 3 - id);
         let responds = self.peers.is_connected(id, other) && self.director(other).is_running();

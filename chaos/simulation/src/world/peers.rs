@@ -63,7 +63,7 @@ pub struct LinkEvents {
 pub struct Peers {
     rng: Rng,
     delay_us: (u64, u64),
-    /// The packets that are lost at all times, per million.
+    /// The packet loss in parts per million. It applies throughout the run.
     lost: u32,
     /// The cut links, keyed by the number of the fault that cut them. Each link is a pair of sender and recipient.
     cuts: BTreeMap<u64, BTreeSet<(u32, u32)>>,

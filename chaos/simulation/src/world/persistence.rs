@@ -158,9 +158,9 @@ impl World {
     }
 
     /// Whether a UDP flow may leave the backend `from`, although no backend was drained. Unless a fixed hash chooses
-    /// the backend, only the flow's session ties the flow to its backend. The flow may therefore move if the cluster is
-    /// not calm, if director `id` is cut off from the shard, or if no other director has had the session for long enough
-    /// to be found.
+    /// the backend, a director that cannot find the flow's session may choose another backend. That is permitted if the
+    /// cluster is not calm, if director `id` is cut off from the shard, or if no director has a session for the flow
+    /// that is older than `SPREAD_US`.
     pub(super) fn may_reschedule(&self, id: u32, flow: FlowId, packet: &[u8], from: u32) -> bool {
         let (now_us, scheduling) = (self.queue.now_us(), &self.plan.scheduling);
         let is_change =

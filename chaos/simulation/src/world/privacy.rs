@@ -1,5 +1,5 @@
-//! Checks that no client receives another client's data. The check examines packets, because a client's TCP would
-//! discard a foreign segment without an event, although its host has received the data.
+//! Checks that no client receives another client's data. The check examines packets instead of socket events, because a
+//! client's TCP silently discards a segment of another connection. The data has still leaked to that client's host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -56,8 +56,9 @@ impl World {
         }
     }
 
-    /// Treats the half-open UDP flows of flooded directors as if they had only just connected. With direct server
-    /// return, a UDP flow stays half-open until its second datagram, even if its client already has a reply.
+    /// Sets the connection time of flooded directors' half-open UDP flows to now, which exempts these flows from the
+    /// check. With direct server return, a UDP flow stays half-open until its second datagram, even if its client
+    /// already has a reply.
     fn note_unconfirmed_flows(&mut self) {
         let now_us = self.queue.now_us();
         for director in &self.directors {

@@ -43,7 +43,7 @@ pub enum Rule {
     Liveness,
     /// A director receives no message that its software release cannot read.
     Readable,
-    /// On a LAN, a single failure interrupts an address only briefly.
+    /// On a LAN, a single failure makes an address unreachable only briefly.
     Gap,
     /// When all faults have healed, a LAN has one holder for each address, and the directors have one configuration.
     OneHolder,

@@ -1,5 +1,5 @@
 //! Decides whether a stalled stream between directors kept a young session from reaching its witnesses. A
-//! *registration* is the message that gives a witness this copy.
+//! *registration* is the message that gives a witness its copy of the session.
 //!
 //! A stall of either of two streams can prevent a registration. The first is the control stream from the session's
 //! director to the witness, which carries the registrations. The second is the Raft leader's log stream to a witness

@@ -15,8 +15,8 @@ impl World {
     pub(super) fn note_unknown(&mut self, flow: FlowId, packet: &[u8]) {
         if self.may_be_evicted(flow, packet) && self.witnesses_are_flooded() {
             self.losses.flooded(flow, self.queue.now_us());
-            // With direct server return, record the eviction here, because the backend's packets bypass the directors
-            // and cannot reveal it.
+            // With direct server return, record the eviction here. `note_rejected_reply` cannot detect it, because the
+            // backend's packets bypass the directors.
             if self.plan.forwarding.mode.is_direct() && !self.is_known(flow) {
                 self.losses.evicted.insert(flow);
             }
@@ -39,8 +39,8 @@ impl World {
         }
     }
 
-    /// Records that a session was evicted, if `packet` is the SYN with which director `id` probes that session's
-    /// backend. A client that waits for a greeting sends no segment that would reveal the eviction.
+    /// Records an eviction if `packet` is the SYN with which director `id` probes the backend of an evicted session. If
+    /// the client is silently waiting for a greeting, this probe is the only packet that reveals the eviction.
     pub(super) fn note_eviction_probe(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
         if self.plan.greetings
             && frame::is_syn(packet)

@@ -24,7 +24,8 @@ pub struct Workload {
 }
 
 impl World {
-    /// Runs a plan without faults and measures the work. Fails if a rule is broken or the clients begin too early.
+    /// Runs a plan without faults and measures the work. Fails if a rule is broken or if the placement has not
+    /// converged when the clients start.
     pub fn measure(mut self) -> Result<Workload, String> {
         self.begin();
         self.run_until(self.plan.clients_from_us, |_| false);

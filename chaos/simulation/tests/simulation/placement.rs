@@ -37,7 +37,8 @@ fn upgrade_and_changes_of_copies_lose_nothing() {
     reach_without_loss(Plan { format: Format::EIGHTH, ..plan }, &points);
 }
 
-/// Without the replacement, the second crash would cost some shard its majority.
+/// The replicas of the first crashed director must move to other directors. Otherwise the second crash would leave a
+/// shard without a majority.
 #[test]
 fn replacement_of_dead_director_restores_redundancy() {
     let plan = Plan::scheduled(1, 5, 60, 35_000..55_000)

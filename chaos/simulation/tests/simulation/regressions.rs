@@ -83,7 +83,7 @@ fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
 }
 
 /// The directors switch to cookies at different times, so two copies of a SYN can open an ordinary session and a cookie
-/// session. The cookie session was registered again in an endless loop.
+/// session. A bug then made the director register the cookie session with its witnesses in an endless loop.
 #[test]
 fn handshakes_survive_the_switch_to_cookies() {
     schedule_seeds(9, |seed| {
@@ -124,7 +124,8 @@ fn silent_client_may_hang_when_its_cookies_issuer_dies() {
     .permit_loss(Cause::CookieLost);
 }
 
-/// Two restarted arbiters outvoted the third, so a replay opened a second backend connection.
+/// Two of a cookie's three arbiters restarted and lost its claim. They then outvoted the third arbiter, so a replay of
+/// the cookie opened a second backend connection.
 #[test]
 fn one_arbiter_with_the_claim_stops_a_replay() {
     let passed = schedule_seeds(2, |seed| {
@@ -485,16 +486,16 @@ fn restarted_director_recovers_its_reported_sequence_numbers() {
     replay(Plan::mild, &[5644, 9059]).reach(&[CoveragePoint::RecordFromPreviousStart]);
 }
 
-/// All clients reached a director that could not query a drained director, which had their sessions. The drained
-/// director saw no packets and expired the sessions.
-/// The simulation also wrongly required a returning director to have sessions whose clients were gone.
+/// A drained director had the clients' sessions, but all traffic went to a director that was cut off from it. The
+/// drained director saw no packets and wrongly expired the sessions. In a second bug, the simulation required a
+/// returning director to have sessions whose clients were gone.
 #[test]
 fn sessions_outlast_the_partition_of_the_only_serving_director() {
     replay(Plan::without_attacks, &[2538, 1843]).reach(&[CoveragePoint::LackedOnlyEndedSessions]);
 }
 
-/// A witness outside a shard proposed an orphan, and held it for the idle timeout. The simulation wrongly reported that
-/// copy as unneeded.
+/// A witness that does not store an orphan's shard proposed the orphan, and kept its own copy until the idle timeout.
+/// The simulation wrongly reported that copy as unneeded.
 #[test]
 fn witness_may_hold_the_orphan_that_it_proposed() {
     replay(Plan::from_seed, &[586, 1978]).reach(&[CoveragePoint::CutOffFromShard]);

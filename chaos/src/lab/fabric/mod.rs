@@ -78,7 +78,7 @@ pub fn uplinks(topology: Topology, director: Machine) -> Vec<Uplink> {
     topology.leaves_of(director).into_iter().enumerate().map(uplink).collect()
 }
 
-/// The keys that a topology adds to the top of a node file, and to its `[announce]`.
+/// Returns the keys that a topology adds to a node file: the top-level keys, and the keys of the `[announce]` table.
 pub fn node_keys(topology: Topology, director: Machine) -> (String, String) {
     let uplinks = uplinks(topology, director);
     let top = match &uplinks[..] {

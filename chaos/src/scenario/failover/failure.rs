@@ -70,7 +70,8 @@ impl Failure {
         matches!(self, SecondDown | SecondSilent | SecondSendOnly | SecondReceiveOnly)
     }
 
-    /// For each measurement of this failure, whether it hits the holder of the VIP.
+    /// Returns one entry for each measurement to run. The entry is true if the failure targets the holder of the VIP,
+    /// and false if it targets the other machine.
     pub(super) fn targets(self, site: &Site) -> &'static [bool] {
         match self {
             _ if self.is_on_second_link() && !site.plan.second_interface => &[],
@@ -90,8 +91,8 @@ impl Failure {
         if matches!(self, Pause | PauseAll) { PAUSE_MS } else { 0 }
     }
 
-    /// The texts by which the status must name the cause of this failure: first on the target, then on the other
-    /// director. `|` separates alternatives.
+    /// The texts that each director's status must contain during this failure. The first text is for the target, and
+    /// the second for the other director. `|` separates alternatives.
     pub(super) fn causes(self) -> [&'static str; 2] {
         match self {
             LinkDown => ["interface data0 has no carrier", "is down"],
@@ -126,7 +127,7 @@ impl Failure {
         plan.directors().filter(|machine| hits_both || *machine == target).collect()
     }
 
-    /// Begins the failure. A pause has ended when this function returns.
+    /// Begins the failure. If the failure is a pause, this function returns only after the pause has ended.
     pub(super) async fn inject(self, site: &Site, target: Machine) -> Result<()> {
         let (plan, port) = (&site.plan, self.port(target));
         let machines = self.machines(plan, target);

@@ -120,7 +120,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Records a failure if Holdfast lost a connection or was late, and returns the mark for the table.
+    /// Records a failure if Holdfast lost a connection or exceeded a time bound. Returns the suffix that marks a
+    /// failure in the printed table, or an empty string.
     fn check(&self, balancer: Balancer, results: &Results, is_late: bool) -> &'static str {
         if balancer != Balancer::Holdfast || results.lost == 0 && !is_late {
             return "";
@@ -148,7 +149,7 @@ pub async fn compare(args: Failover) -> Result<ExitCode> {
     in_labs(&args.balancers.clone(), async move |runner| measure_all(&args, runner).await).await
 }
 
-/// Runs measurements, removes their last lab, and prints the verdict.
+/// Runs `measure`, removes the last lab that it created, and prints the verdict.
 async fn in_labs(
     balancers: &[Balancer],
     measure: impl AsyncFnOnce(&Runner) -> Result<()> + 'static,

@@ -1,5 +1,6 @@
-//! Measures the table of single failures of a pair on a LAN, for Holdfast and for keepalived. All failures use the same
-//! lab and connections, and each failure is repaired before the next. The lab is re-created if a connection is lost.
+//! Measures how a pair on a LAN copes with each single failure, for Holdfast and for keepalived. All failures use the
+//! same lab and connections, and each failure is repaired before the next. The lab is re-created if a connection is
+//! lost.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -22,7 +23,8 @@ use crate::workload::record::Record;
 /// addresses another 100 ms.
 const LIMIT_MS: u64 = stall_after(600);
 
-/// The minimum duration of a failure. It exceeds the limit, so that a repair cannot hide a missing failover.
+/// The minimum duration of a failure. It exceeds `LIMIT_MS`, because an earlier repair would keep the stalls within
+/// that limit even without a failover.
 const DURATION: Duration = Duration::from_secs(2);
 
 /// The time over which idle connections are woken, in milliseconds.

@@ -77,7 +77,7 @@ impl Site {
         sole_holder(&self.plan, self.vip).await
     }
 
-    /// Waits until the status of the target and that of the other director contain these texts.
+    /// Waits until the target's status contains `causes[0]` and the other director's status contains `causes[1]`.
     pub async fn wait_for_causes(&self, target: Machine, causes: [&str; 2]) -> Result<()> {
         let machines = [target, director(3 - target.number)];
         for (machine, cause) in machines.into_iter().zip(causes).filter(|_| self.is_holdfast) {
@@ -121,7 +121,7 @@ impl Site {
         self.restarting_daemons(ready).await
     }
 
-    /// Runs `work`, and meanwhile starts the daemons that exit.
+    /// Runs `work`, and meanwhile restarts any daemon that exits.
     pub async fn restarting_daemons<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::pin!(work);
         loop {

@@ -29,7 +29,7 @@ pub(super) struct Results {
     pub paused_ms: u64,
     /// Whether a pause of the machine can explain a failure.
     pub was_disrupted: bool,
-    /// The longest stall of each surviving connection, with and without pauses.
+    /// The longest stall of each surviving connection. `net_stalls` holds the same stalls minus the machine's pauses.
     stalls: Vec<u64>,
     net_stalls: Vec<u64>,
 }
@@ -56,7 +56,8 @@ impl Results {
         Stalls::from_values(self.net_stalls.clone())
     }
 
-    /// The survivors, and the 99th percentile and the maximum of their stalls.
+    /// Formats three table cells: the number of surviving connections, their 99th percentile stall, and their longest
+    /// stall.
     pub fn cells(&self) -> [String; 3] {
         let (survived, stalls) = (self.stalls.len(), self.stalls());
         let stall = |ms| if survived == 0 { "-".into() } else { format!("{ms} ms") };

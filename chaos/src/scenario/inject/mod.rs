@@ -124,7 +124,8 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Machine>> {
                 |d: &Machine| topology.leaves_of(*d).pop() == topology.expendable_rack();
             return Ok(run.plan.directors().filter(is_in_rack).collect());
         }
-        // Unless the directors are dual-homed, the redundant uplinks belong to the leaves, so the target is a leaf.
+        // `lose-router` always targets a leaf router. An uplink fault also targets a leaf if the directors are not
+        // dual-homed, because only the leaves then have redundant uplinks.
         _ if step == StepName::LoseRouter || step.breaks_path() && !topology.is_dual_homed() => {
             return Ok(vec![first(&run.draw(step, topology.leaves().collect()))?]);
         }

@@ -102,8 +102,8 @@ impl Report {
         if self.reason.contains("before the first step") {
             parts.push(self.timeline.from_ms..begin(0));
         }
-        // If `reason` names no step on the timeline, check the time after the last step, because an aborted step is not
-        // recorded there.
+        // If `reason` names no step on the timeline, the run may have failed in an aborted step, which the timeline
+        // omits. Check the time after the last recorded step instead.
         if parts.is_empty() {
             parts.push(faults.last().map_or(0, |last| last.end_ms)..u64::MAX);
         }
@@ -208,9 +208,9 @@ pub struct StepReport {
     pub web: Vec<WebReport>,
     /// The stalls of all eligible connections together.
     pub stall_ms: Stalls,
-    /// The 99th percentile of the stalls with its bound, if the step has one.
+    /// The 99th percentile of the stalls, together with its bound. `None` if the step has no bound.
     pub stall_bound: Option<Bounded>,
-    /// The time until the routes had moved with its bound, if the step has one.
+    /// The time that the routes took to move, together with its bound. `None` if the step has no bound.
     pub routes_bound: Option<Bounded>,
     /// The time for which the machine paused during the step, in milliseconds.
     #[serde(default)]

@@ -1,4 +1,5 @@
-//! Floods the listeners that carry the run's traffic, from before a step's burst until its connections have resumed.
+//! Floods the listeners that carry the run's traffic. A flood starts before a step's burst of young connections, and
+//! ends when the connections have resumed after the fault.
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -17,7 +18,7 @@ use crate::scenario::inject::Effect;
 use crate::scenario::steps::StepName;
 use crate::workload::flood::{Flood, FloodKind, FloodTotals, MAX_SECONDS, Target};
 
-/// The packets per second of a step's floods together.
+/// The total rate of all floods of a step, in packets per second.
 const RATE: u32 = 20_000;
 
 /// The time by which a flood precedes the burst of young connections, in milliseconds.
@@ -55,7 +56,7 @@ const AUTOGROUP: &str = "/proc/self/autogroup";
 pub(super) struct CpuShare(String);
 
 impl CpuShare {
-    /// Returns `None` where the system does not permit the change.
+    /// Raises this process's CPU share. Returns `None` if the system does not permit the change.
     fn raise() -> Option<CpuShare> {
         let group = std::fs::read_to_string(AUTOGROUP).ok()?;
         let previous = group.split_whitespace().last()?;

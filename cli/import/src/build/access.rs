@@ -64,7 +64,8 @@ pub fn lists(rules: &[Rule], vip: IpAddr) -> (Vec<Prefix>, Vec<Prefix>) {
         }
         enclosing.push((prefix, matches, admitted));
     }
-    // Make the default explicit: a listener denies unlisted clients if it has an allow list, and otherwise admits them.
+    // A listener denies unlisted clients if it has an allow list, and otherwise admits them. If the imported rules have
+    // the opposite default, add an entry that matches all clients.
     match (admits_by_default, allow.is_empty()) {
         (true, false) => allow.insert(0, everything),
         (false, true) => deny.insert(0, everything),

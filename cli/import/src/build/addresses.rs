@@ -168,7 +168,8 @@ impl Addresses {
     }
 
     /// Returns the LIP pool from the options, and adds a placeholder for each address family that needs LIPs but has
-    /// none. The servers' gateway addresses come first, because the first director receives the first addresses.
+    /// none. Addresses that the servers use as their gateway go to the front of the pool, so that they are assigned to
+    /// the first director.
     pub fn lip_pool(
         &mut self,
         context: &mut Context<'_>,

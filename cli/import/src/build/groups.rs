@@ -206,7 +206,7 @@ fn fit_check(context: &mut Context<'_>, server: &mut Server) {
 }
 
 /// Merges the servers that have the same address. If they have the same role (primary, backup or drained), their
-/// weights are summed. Otherwise only the server whose role is preferred for new clients is kept.
+/// weights are summed. If their roles differ, only the server that would receive new clients first is kept.
 fn without_duplicates(context: &mut Context<'_>, servers: Vec<Server>) -> Vec<Server> {
     let (mut unique, mut positions) = (Vec::<Server>::new(), HashMap::new());
     for server in servers {
@@ -254,8 +254,9 @@ fn scale_weights(servers: &mut [Server]) -> bool {
     is_rounded
 }
 
-/// Chooses the group's check. A server with a host name cannot have overrides, so its check is preferred. Otherwise the
-/// first checked server's check is used. Overrides cannot unset a key, so keys that any server lacks are omitted.
+/// Chooses the group's health check, which individual servers then override. A server with a host name cannot have
+/// overrides, so its check is preferred. The second choice is the check of the first server that has a check. A key
+/// that any server lacks is omitted, because an override cannot unset it.
 fn shared_check(servers: &[Server]) -> HealthSpec {
     if let Some(named) = servers.iter().find(|server| matches!(server.host, Host::Name(_))) {
         let is_complete =

@@ -17,7 +17,8 @@ use crate::routing::has_header_variables;
 use crate::statement::Origin;
 use crate::{Class, Error};
 
-/// Whether a listener can serve the front's use of TLS. Writes a note if TLS is passed through or unsupported.
+/// Whether a listener can reproduce the way in which the front and its servers use TLS. Writes a note if TLS is passed
+/// through, or if only one side uses TLS and the listener cannot convert it.
 fn carries_application(context: &mut Context<'_>, service: &Service, front: &Front) -> bool {
     if matches!(service.protocol, Some(ListenerProtocol::Http | ListenerProtocol::Https))
         || !service.options.http.certificates.is_empty()
@@ -175,9 +176,9 @@ fn apply_settings(
         false => access::lists(&service.rules, listener.vip),
     };
     (options.allow, options.deny) = (allow.into(), deny.into());
-    // Reset the keys that have no effect on this listener. Keep the keys of key level 5 (HTTP listeners) and later,
-    // because resetting them could admit more clients. If such a key has no effect, validation removes the listener
-    // instead.
+    // Reset the keys that have no effect on this listener. Skip the keys that were introduced with HTTP listeners or
+    // later (`since >= 5`), because resetting them could admit more clients. If a skipped key has no effect, the
+    // listener fails validation and is removed.
     listener.reset_ineffective(&|key| key.name == "port" || key.since >= 5);
 
     let requirement = match service.mode {

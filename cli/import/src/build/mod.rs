@@ -109,8 +109,8 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
     }
     tracking::resolve(&mut spec.groups, &origins);
     spec.lip_pool = addresses.lip_pool(context, &spec, &origins, model.lan.as_ref())?;
-    // Use one LIP per director, because free addresses are scarce on a LAN and only full NAT needs the ports of
-    // additional LIPs.
+    // Use one LIP per director, because free addresses are scarce on a LAN. More LIPs only provide more local ports,
+    // which matter only for full NAT.
     if model.lan.is_some() && spec.listeners.iter().all(|l| l.mode != ForwardingMode::FullNat) {
         spec.lips_per_director = 1;
     }
@@ -118,8 +118,8 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
         let addresses: std::collections::BTreeSet<_> = addresses.iter().collect();
         let members: Vec<_> =
             spec.listeners.iter_mut().filter(|l| addresses.contains(&l.vip)).collect();
-        // Set `address-group` only if the listeners differ in both VIP and group, because the VIPs of one group already
-        // move together.
+        // `address-group` makes VIPs move between directors together. It is unnecessary if the listeners share one VIP,
+        // or if they share one backend group, whose VIPs already move together.
         if members.iter().any(|l| l.vip != members[0].vip)
             && members.iter().any(|l| l.group != members[0].group)
         {

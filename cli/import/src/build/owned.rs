@@ -51,8 +51,9 @@ pub(super) fn check(context: &mut Context<'_>, origin: &Origin, listener: &mut L
             !is_removed(&name)
         });
         if closure.headers != rule.headers {
-            // Drop an existing review rule (only review rules have names), because it is about to be replaced. The next
-            // rule has the same conditions, so the next iteration puts a wider review rule before it.
+            // If this is already a review rule (only review rules have names), drop it. The rule that it closes comes
+            // next and tests the same headers, so the next iteration adds a new review rule that omits the removed
+            // headers.
             if rule.name.is_some() {
                 continue;
             }

@@ -40,7 +40,8 @@ pub(super) fn close(listeners: &mut [ListenerSpec], closed: &Closed) -> OpenList
     lists
 }
 
-/// Puts a review rule before each use of these groups. Returns false if the listener cannot have such rules.
+/// Puts a review rule before each rule that uses one of `groups`. Returns false unless the listener is `http` or
+/// `https`.
 fn add_review_rules(listener: &mut ListenerSpec, groups: &HashSet<String>) -> bool {
     if !matches!(listener.protocol, ListenerProtocol::Http | ListenerProtocol::Https) {
         return false;

@@ -42,8 +42,8 @@ struct Condition<'s> {
 
 /// Adds the rules of a proxy's sections to a service. Returns the places of the rules that were added.
 ///
-/// An HTTP listener applies the remaining rules to each request (`requests.rs`). Any other listener denies every client
-/// that one of the remaining rules may refuse.
+/// Some rules cannot be expressed as address lists. An HTTP listener applies those rules to each request
+/// (`requests.rs`). Any other listener cannot evaluate them, so it denies every client that they might refuse.
 pub fn read(
     context: &mut Context<'_>,
     sections: &[&Statement],
@@ -97,8 +97,8 @@ pub fn read(
             true => add_addresses(context, rule, condition, facts, number, allow, service)?,
             false => {
                 let general = acls.condition(context, rule)?;
-                // Treat a condition that tests the host as unknown. Evaluating it at the default cell would give the
-                // result only for server names that no rule mentions.
+                // If the condition tests the host name, its result can differ between clients, so treat it as unknown.
+                // `Cell::default()` represents only the host names that no rule mentions.
                 let truth = if general.test.has_host() {
                     Truth::Unknown
                 } else {
@@ -133,8 +133,8 @@ pub fn read(
     Ok(added)
 }
 
-/// Adds a rule to the lists of a listener that can test only the client's address. `truth` is the value of the rule's
-/// condition for any client. Returns false if the lists deny more clients than the rule does.
+/// Adds a rule to the lists of a listener that can test only the client's address. `truth` is `Yes` if the rule's
+/// condition holds for all clients. Returns false if the lists deny more clients than the rule does.
 pub fn add_rule(
     context: &mut Context<'_>,
     acls: &Acls<'_>,
@@ -290,8 +290,8 @@ fn sources(
     Ok(Some(Sources { prefixes, is_complete }))
 }
 
-/// Adds `0.0.0.0/0` if a prefix contains the IPv4-mapped addresses, because haproxy matches IPv4 clients against IPv6
-/// prefixes in that form.
+/// Adds `0.0.0.0/0` if a prefix contains the IPv4-mapped addresses. haproxy converts an IPv4 client's address to its
+/// mapped form before comparing it with an IPv6 prefix, so that prefix matches IPv4 clients too.
 pub fn with_mapped(mut prefixes: Vec<Prefix>) -> Vec<Prefix> {
     let mapped = Ipv4Addr::UNSPECIFIED.to_ipv6_mapped().into();
     if prefixes.iter().any(|prefix| prefix.contains(mapped)) {

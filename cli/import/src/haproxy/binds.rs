@@ -67,9 +67,9 @@ pub fn reserved(context: &Context<'_>, section: &Statement) -> Vec<Front> {
     addresses(context, section).into_iter().flat_map(|(_, _, fronts)| fronts).collect()
 }
 
-/// Reads the binds of a section. If `terminates` is set, [`tls::terminate`] reads the TLS options. `is_proxied` is set if
-/// proxies also serve the binds without TLS. The addresses of a bind that is
-/// confined to an interface are added to `reserved`.
+/// Reads the binds of a section. If `terminates` is set, [`tls::terminate`] reads the TLS options. `is_proxied` means
+/// that even the binds that do not use TLS are served by Holdfast's proxies. The addresses of a bind that is confined
+/// to an interface are added to `reserved`.
 pub fn read<'s>(
     context: &mut Context<'_>,
     section: &'s Statement,

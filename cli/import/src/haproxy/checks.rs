@@ -101,8 +101,8 @@ pub fn read(context: &mut Context<'_>, proxy: &Proxy<'_>, pool: &mut Pool) -> Te
     template
 }
 
-/// Reads `option httpchk [[METHOD] PATH [VERSION]]`. Older files append headers to the version. Returns false if it
-/// loses a header that is not harmless.
+/// Reads `option httpchk [[METHOD] PATH [VERSION]]`. Older configurations append request headers to `VERSION`. Returns
+/// false if one of these headers is neither translated nor harmless.
 fn request_line(context: &mut Context<'_>, option: &Statement, check: &mut HealthCheck) -> bool {
     let mut is_complete = true;
     check.kind = CheckType::Http;

@@ -157,8 +157,9 @@ impl<'s> Acls<'s> {
         let is_early = rule.keyword() == "tcp-request" && rule.word(1) != "content";
         let sees_content = !is_early && !self.facts.lacks_content;
         let facts = Facts { protocol: self.facts.protocol.filter(|_| sees_content), ..self.facts };
-        // Some rules cannot test the client or its request. With a PROXY header, `tcp-request connection` rules see the
-        // address of the header's sender, and response rules see the headers of the response.
+        // Some rules cannot test the client or its request. If connections have a PROXY header, `tcp-request
+        // connection` rules see the sender's address instead of the client's. Response rules see the response's headers
+        // instead of the request's.
         let sees_peer = facts.has_proxy_header && rule.word(1) == "connection";
         let sees_client = self.facts.protocol.is_some() && !sees_peer;
         let sees_fields = facts.is_http() && !is_one_of(rule.keyword(), RESPONSE_SET);
@@ -303,13 +304,14 @@ fn sample(
         return Ok(regex.map_or(Test::UNKNOWN, |regex| Field::PathPattern(regex).test()));
     }
     let Patterns { method, any_case, texts: mut patterns } = found;
-    // Rules ignore the port, so drop `HOST:PORT` if `HOST` is listed too.
+    // Holdfast's rules ignore the port in `Host`, so the pattern `HOST:PORT` is redundant if `HOST` is listed too.
     let bare: HashSet<String> =
         patterns.iter().filter(|p| !is_path && !p.contains(':')).cloned().collect();
     patterns
         .retain(|pattern| !pattern.rsplit_once(':').is_some_and(|(name, _)| bare.contains(name)));
     let test = |pattern: &String| {
-        // Rules compare the decoded path and the lower-case host, so they cannot match `%` or capital letters.
+        // Treat a pattern as unknown if it contains `%` or requires capital letters. Holdfast's rules decode the path
+        // and convert the host to lower case before comparing them.
         let needs_capitals =
             (is_lowered || !is_path && !any_case) && pattern.contains(char::is_uppercase);
         match is_path {
@@ -404,7 +406,8 @@ fn host(method: &str, pattern: &str, listener_port: Option<u16>) -> Test {
         "end" | "dom" => Test::domain(name.trim_start_matches('.')).or_similar(),
         _ => Test::UNKNOWN,
     };
-    // Rules ignore the host's port, so a pattern with a port is exact only if that is the listener's port.
+    // Holdfast's rules ignore the port in `Host`. A pattern with a port therefore has an exact translation only if it
+    // names the listener's own port.
     match port.is_empty() || listener_port.is_some_and(|own| port.parse() == Ok(own)) {
         true => test,
         false => Test::All(vec![test, Test::UNKNOWN]),

@@ -54,8 +54,8 @@ pub fn test(fetch: &str, name: &str, patterns: &Patterns<'_>) -> Option<Test> {
         "method" if matches!(patterns.method, "" | "str") && !patterns.any_case => {
             Some(Field::Methods(patterns.texts.clone()).test())
         }
-        // Do not translate tests of `X-Forwarded-*` headers. The test could see a different value in Holdfast. Its
-        // proxies set these headers themselves, so the importer leaves out haproxy rules that set them.
+        // Do not translate tests of `X-Forwarded-*` headers, because their values may differ in Holdfast. Holdfast's
+        // proxies set these headers themselves, and the haproxy rules that set them are not imported.
         _ if name.to_ascii_lowercase().starts_with("x-forwarded-") => None,
         "fhdr" => named(Field::Header, "^", "$"),
         // `hdr` tests each item of a comma-separated list, whereas the translation tests the whole header. Give up if a

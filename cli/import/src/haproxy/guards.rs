@@ -13,13 +13,13 @@ use crate::routing::{Counter, Outcome, is_valid};
 use crate::statement::{Statement, is_one_of};
 use crate::values::number;
 
-/// A test of a password, a body size or a request rate in a haproxy condition. In Holdfast, it becomes keys of a rule
-/// instead of a condition.
+/// A test of a password, a body size or a request rate in a haproxy condition. Holdfast has no such conditions, so the
+/// test becomes settings of a rule, such as `max-body`.
 pub struct Guard<'s> {
     /// The haproxy test, with the result that it has for a request that passes the guard.
     pub passing: Assumed<'s>,
     pub options: RequestOptions,
-    /// The table that counts the requests for a rate.
+    /// For a rate limit, the stick table that counts the requests.
     pub counter: Option<Counter>,
 }
 

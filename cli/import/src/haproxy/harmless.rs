@@ -93,7 +93,7 @@ const PROXY: &[Explanation] = &[
 const RULES: &str =
     "tcp-request http-request http-response http-after-response redirect block req* rsp*";
 
-/// The keywords whose readers report a value that they cannot translate.
+/// The keywords that have their own readers. Those readers report any value that they cannot translate.
 const TRANSLATED: &str = "bind balance default_backend use_backend server server-template default-server stick \
     http-check tcp-check external-check disabled enabled";
 
@@ -136,7 +136,8 @@ pub fn is_known(statement: &Statement) -> bool {
     }
 }
 
-/// Whether a statement is harmless whether or not haproxy applies it, as in a conditional block.
+/// Whether it is harmless both to apply a statement and to omit it. This matters inside a conditional block, which
+/// haproxy may skip.
 pub fn is_inert(section: &str, statement: &Statement) -> bool {
     let keyword = statement.keyword();
     match section {

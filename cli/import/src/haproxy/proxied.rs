@@ -39,8 +39,8 @@ pub fn kind(front: &Entry<'_>, file: &File<'_, '_>) -> Option<ListenerProtocol> 
         .then_some(ListenerProtocol::Tls)
 }
 
-/// Adds the rules and settings of a frontend and its backends to a service. If `closed_by` is set, that untranslated
-/// setting may refuse any request.
+/// Adds the rules and settings of a frontend and its backends to a service. `closed_by` is an untranslated setting that
+/// could refuse any request, if there is such a setting.
 pub fn translate<'s>(
     context: &mut Context<'_>,
     file: &File<'_, 's>,
@@ -150,7 +150,8 @@ pub fn translate<'s>(
         .into_inner()
         .into_values()
         .for_each(|rule| service.close(context, &rule.origin(), cause));
-    // A rule without an action would send its connections to the listener's group, so close the listener.
+    // A `tls` rule cannot refuse connections: a rule without an action would send them to the listener's group. Close
+    // the whole listener instead.
     if service.options.http.rules.iter().any(|rule| !rule.has_action()) {
         service.options.http.rules.retain(|rule| rule.has_action());
         service.close(
@@ -188,8 +189,9 @@ fn choose<'s>(
     let (mut chosen, mut undecided) = (None, Vec::new());
     for (position, route) in routes.iter().enumerate() {
         let truth = route.test.after(outcome, cell);
-        // A host that merely contains a domain, such as `example.com.test`, may reach a different backend than in
-        // haproxy. Close the cell only if such a request would evade a restriction.
+        // Some tests are translated only approximately. For example, haproxy's test for the domain `example.com` also
+        // matches `example.com.test`, which Holdfast may send to another backend. Close the cell only if this
+        // difference could let a request evade a restriction.
         let evades = match truth {
             Truth::No | Truth::Unknown => false,
             Truth::MostlyNo => restricts(route),

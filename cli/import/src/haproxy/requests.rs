@@ -121,8 +121,8 @@ impl<'s> Steps<'s> {
                         _ => {}
                     }
                     steps.push(Step { statement, test, action });
-                    // To find the requests that need the guard's keys, evaluate the condition as if the guard had
-                    // failed.
+                    // The guard must apply to the requests that haproxy would refuse if they failed its test. Find them
+                    // by evaluating the condition with that test assumed to fail.
                     if let Some(Guard { passing, options, counter }) = guard {
                         let failing = Assumed { holds: !passing.holds, ..passing };
                         let test = acls.assuming(context, statement, Some(failing))?.test;
@@ -166,7 +166,7 @@ impl<'s> Steps<'s> {
         run(&self.responses, cell, outcome);
     }
 
-    /// Applies the rules that also cover haproxy's own responses.
+    /// Applies the `http-after-response` rules, which also affect the responses that haproxy generates itself.
     pub fn after_response(&self, cell: &Cell<'_>, outcome: &mut Outcome<'s>) {
         run(&self.after_responses, cell, outcome);
     }
@@ -215,8 +215,8 @@ fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bo
                 }
                 return false;
             }
-            // Close the cell, because this `allow` may match only some of its requests, and those requests would have
-            // to skip the later rewrite.
+            // This `allow` may match only some of the cell's requests, which would then skip a later rewrite. Close the
+            // cell, because all its requests must be treated alike.
             Action::Allow
                 if steps[index..].iter().any(|s| matches!(s.action, Action::Rewrite(..))) =>
             {

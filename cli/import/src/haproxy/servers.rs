@@ -213,15 +213,16 @@ pub struct Backend {
     pub tls: bool,
 }
 
-/// Translates the order in which `balance first` and backups without `option allbackups` use the servers.
+/// Sets the servers' priorities where haproxy uses servers in order. It does so with `balance first`, and for backup
+/// servers unless `option allbackups` is set.
 fn order_servers(proxy: &Proxy<'_>, pool: &mut Pool) {
     let fills = proxy.scheduler == Some(Scheduler::First);
     let mut next = [0u16; 2];
     for server in pool.servers.iter_mut().filter(|server| server.is_usable()) {
         let priority = &mut next[usize::from(server.backup)];
         server.priority = *priority;
-        // With `balance first`, a server without `maxconn` is never full, so the later servers only stand by. Moving
-        // them to the next priority has the same effect with any scheduler.
+        // With `balance first`, a server without `maxconn` is never full, so later servers are used only if it fails.
+        // Give the later servers the next priority, which has the same effect with any scheduler.
         let hides_rest =
             fills && server.max_connections.is_none() || server.backup && !proxy.all_backups;
         *priority = priority.saturating_add(hides_rest.into());

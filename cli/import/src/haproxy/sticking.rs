@@ -17,7 +17,7 @@ const CLIENT_SAMPLES: &str = "src src_port cook* req.cook* res.cook* scook* hdr*
 const SHARED_SAMPLES: &str =
     "dst dst_port be_id be_name fe_id fe_name always_true int(* str(* bool(*";
 
-/// The length of the client prefix on which a rule sticks. `Some(None)` means single addresses.
+/// The prefix length by which a `stick` rule groups clients. `Some(None)` means that each address is a separate client.
 fn prefix(rule: &Statement) -> Option<Option<u8>> {
     match rule.word(2).strip_prefix("src") {
         Some("") => Some(None),
@@ -73,8 +73,8 @@ pub fn single_server(context: &mut Context<'_>, backend: &Statement, pool: &mut 
         let reason = "became `single-active`; drain the other servers during the switch, so that the current server is chosen";
         context.explain(rule, Class::Approximated, reason);
         pool.single_active = Some(rule.origin());
-        // Put all servers in one tier. haproxy keeps clients on a backup after the primary recovers, whereas a Holdfast
-        // group would return to its primary.
+        // Turn the backups into primary servers and put them last. haproxy keeps clients on a backup after the primary
+        // recovers, whereas Holdfast would move them back if the server were still marked as a backup.
         pool.servers.sort_by_key(|server| server.backup);
         pool.servers.iter_mut().for_each(|server| (server.backup, server.priority) = (false, 0));
     }
@@ -128,7 +128,8 @@ pub fn take_table(table: &Statement) {
     }
 }
 
-/// The milliseconds over which a table measures a rate. `counter` ends with `(`.
+/// The period over which a stick table measures a rate, in milliseconds. `counter` is the rate's name including the
+/// opening parenthesis, such as `http_req_rate(`.
 pub fn period(table: &Statement, counter: &str) -> Option<u32> {
     let period = table.words_from(0).find_map(|word| word.split_once(counter)?.1.split(')').next());
     period.and_then(millis).filter(|ms| *ms > 0)

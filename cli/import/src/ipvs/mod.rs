@@ -123,8 +123,8 @@ pub fn read(context: &mut Context<'_>, commands: &[Statement]) -> Result<Model, 
                 let result = key.clone().map(|key| change(context, &mut table, command, key));
                 let entry =
                     key.and_then(|key| table.services[*table.positions.get(&key)?].as_mut());
-                // A failed command cannot simply be left out if it contains an undefined variable, because the variable
-                // may name any service or server.
+                // A command that fails is normally left out. If it contains an unresolved shell variable, close the
+                // services that it may affect instead, because the variable could name any service or server.
                 let has_variable = command.words_from(0).any(|word| word.contains(['$', '`']));
                 match (result, entry) {
                     (Some(Ok(())), None) => {}
@@ -253,7 +253,8 @@ fn virtual_service(
         let reason = "persistence always goes by the client's address";
         context.explain_words(command, index..=index + 1, Class::LeftOut, reason);
     }
-    // Mark the netmask as used in any case, because it has no effect without persistence.
+    // Mark `--netmask` as used even if the service has no persistence. The option then has no effect, so no setting is
+    // lost.
     option(command, "-M --netmask", prefix_length);
     if let Some(index) = find(command, "-o --ops") {
         context.explain_words(command, index..=index, Class::LeftOut, ONE_PACKET_REASON);

@@ -30,7 +30,8 @@ const FIREWALL_WORDS: &str = "-t -A -I -D -F -X -Z -L -n -v -w -P -p -d -m -j -o
     --set-xmark --to-source --table --append --protocol --destination --destination-port --jump mangle nat raw filter \
     PREROUTING INPUT FORWARD OUTPUT POSTROUTING tcp udp multiport ACCEPT MARK MASQUERADE SNAT NOTRACK";
 
-/// Writes the notes for the harmless commands. Any other command that no reader uses may restrict the services.
+/// Writes the notes for the harmless commands. If any other command remains unused, the caller closes all services,
+/// because that command may restrict access to them.
 pub fn explain_harmless(context: &mut Context<'_>, commands: &[Statement]) {
     // Calls of the script's own functions are harmless, because the commands in their bodies are examined like all
     // other commands.
@@ -90,7 +91,7 @@ pub fn is_command(word: &str) -> bool {
 }
 
 /// Returns one statement for each command, without the word `ipvsadm`. If a conditional or loop controls whether
-/// servers are added, its opening statement remains unused.
+/// servers are added, its opening statement is not marked as used, and therefore counts as a lost setting.
 pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement>, Error> {
     let (mut statements, mut variables) = (Vec::new(), Variables::default());
     let mut blocks: Vec<Block> = Vec::new();

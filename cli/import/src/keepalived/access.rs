@@ -19,7 +19,7 @@ const HARMLESS: &str = "delay_loop delay_before_retry retry nb_get_retry nb_sock
     sorry_server_inhibit sorry_server_lvs_method ip_family net_mask fast_recovery tls_compliant log_all_failures \
     syn_proxy establish_timeout bps limit_proportion vip_bind_dev hash_target expire_quiescent_conn";
 
-/// The keywords of which only the last statement in a block takes effect.
+/// The keywords for which a later statement overrides an earlier statement in the same block.
 const OVERRIDDEN: &str =
     "weight protocol lb_algo lvs_sched virtualhost path connect_ip connect_port quorum hysteresis";
 

@@ -268,8 +268,8 @@ fn virtual_server(
         result.scheduler = (statement.take(1).to_owned(), statement.origin());
     }
     for flag in block.all("sh-port mh-port flag-2 sh-fallback mh-fallback flag-1 alpha") {
-        // Only the flags that hash the port need a translation. Holdfast always skips unavailable backends, as the
-        // fallback flags request, and checks a backend before using it, as `alpha` requests.
+        // Only the flags that hash the port need a translation. The others request behaviour that Holdfast always has:
+        // skipping unavailable backends (the fallback flags), and checking a backend before using it (`alpha`).
         result.hashes_port |= matches!(flag.take(0), "sh-port" | "mh-port" | "flag-2");
     }
     for statement in block.all("ops") {

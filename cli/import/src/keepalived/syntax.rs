@@ -89,7 +89,8 @@ impl Parser {
             let unreadable = context.unreadable_files;
             let sources = context.include(&statement, 1, place.file, depth, "")?;
             if context.unreadable_files > unreadable && self.tree.depth() > 0 {
-                // Add an unused copy, so that the unreadable include counts as a lost setting of the enclosing block.
+                // The included file could not be read. Add a copy of the `include` statement that is not marked as
+                // used, so that it counts as a lost setting of the enclosing block.
                 self.tree.push(Statement::new(
                     place,
                     statement.words_from(0).map(String::from).collect(),

@@ -36,7 +36,8 @@ pub fn rules(context: &mut Context<'_>, statements: &[Statement]) -> Vec<Rule> {
         }
         statement.take(1);
     }
-    // An `allow` with a host name is meant to exclude all other clients, so deny them.
+    // An `allow` with a host name cannot be translated. Its purpose is to exclude all other clients, so append `deny
+    // all`.
     let names_host = |s: &Statement| s.keyword() == "allow" && s.is_covered();
     if statements.iter().any(names_host) {
         rules.push(Rule::deny_all(0));

@@ -77,8 +77,8 @@ impl Process {
         (self.max_format >= Format::NINTH).then(|| self.cookies.rotation.clock(now_ms))
     }
 
-    /// Merges the cookie clock from a peer's summary. Call this before storing the summary: if it differs from the
-    /// stored summary, a review becomes due at once, as in the daemon.
+    /// Merges the cookie clock from a peer's new summary. If the new summary differs from the stored summary,
+    /// `review_cookies` becomes due at once, as in the daemon. Call this before replacing the stored summary.
     pub(super) fn observe_cookie_clock(&mut self, now_ms: u64, from: DirectorId, new: &Summary) {
         new.cookie_clock.inspect(|clock| self.cookies.rotation.observe(*clock, now_ms));
         if self.summaries.get(&from).is_none_or(|(_, old)| old.differs_from(new)) {
@@ -110,7 +110,7 @@ impl Process {
         }
     }
 
-    /// Updates the keys and the state of floods, if that is due.
+    /// Updates the SYN cookie keys and the listeners' flood state when an update is due.
     pub(super) fn review_cookies(&mut self, now_ms: u64, out: &mut Effects) {
         let defending = self.tables.defending_listeners();
         if defending != self.cookies.defending {

@@ -166,7 +166,8 @@ pub struct Process {
     /// The forwarding tables.
     pub tables: Arc<ForwardingTables>,
     packets: PacketPath,
-    /// `None` if the workers handle all SYNs, as they do until the XDP program is configured.
+    /// Simulates the XDP program's handling of SYNs. Until that program is configured, this is `None` and the workers
+    /// handle all SYNs.
     stateless_syns: Option<StatelessSyns>,
     cookies: Cookies,
     sweep_pass: Pass,

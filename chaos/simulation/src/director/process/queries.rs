@@ -115,8 +115,8 @@ impl Process {
         self.take_opened(now_us);
     }
 
-    /// Records a query's result for the simulation's checks. Returns a substitute result if this run disables the
-    /// mechanism that the query belongs to.
+    /// Records a query's result for the simulation's checks, and returns the result. If this run disables the queries
+    /// for new connections, such a query returns `Denied` instead.
     fn note_result(
         &mut self,
         now_us: u64,
@@ -151,7 +151,7 @@ impl Process {
         result
     }
 
-    /// Handles the request of a resolver, which may be this director's.
+    /// Handles a request from the resolver of this or another director.
     pub(super) fn handle_request(
         &mut self,
         now_us: u64,

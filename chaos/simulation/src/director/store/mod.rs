@@ -95,7 +95,8 @@ pub struct SimStore {
     /// The configuration revisions of this director that a take-over has superseded. They are kept here until the
     /// leader has archived them.
     pub superseded: Vec<Superseded>,
-    /// Whether a pair has compared its control logs since this start.
+    /// Whether this director may exchange Raft messages. After a start, a director of a pair must first compare its
+    /// control log with the other director's log.
     pub is_verified: bool,
     survey_state: SurveyState,
     planner: Planner,

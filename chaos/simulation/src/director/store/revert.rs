@@ -8,7 +8,8 @@ use tokio::sync::oneshot;
 use super::{DriverKind, SimStore};
 
 impl SimStore {
-    /// The leader that a follower has named, if that leader joined too recently to be in this director's cluster state.
+    /// The leader named in a follower's `NotLeader` reply. Returns it only if it joined too recently to be in this
+    /// director's cluster state.
     pub fn newcomer(&self) -> Option<DirectorId> {
         self.commands.hint.map(|(id, _)| id).filter(|id| id.0 >= self.cluster.next.director)
     }

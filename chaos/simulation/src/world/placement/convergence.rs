@@ -36,7 +36,8 @@ impl World {
         self.shards.cluster.spec.session_copies.limit().min(self.directors.len())
     }
 
-    /// Describes a director that is out of service, or a Raft group that differs from its placement.
+    /// Describes why replicas may still move: a director is out of service, or a Raft group's members differ from its
+    /// placement.
     fn pending_move(&self) -> Option<String> {
         let cluster = &self.shards.cluster;
         let is_active = |id: u32| {

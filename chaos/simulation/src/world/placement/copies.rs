@@ -10,7 +10,8 @@ use crate::world::World;
 use crate::world::losses::{client, is_open};
 use crate::world::rules::Rule;
 
-/// The time for which a copy may be wrong while no replica moves, in microseconds.
+/// How long a copy of a session may break this module's rule before the run fails, in microseconds. The rule is checked
+/// only while no replica moves.
 const GRACE_US: u64 = 3_000_000;
 
 /// A copy of a session that breaks the rule: the director, the session's key and incarnation, and a description of the
@@ -45,8 +46,8 @@ impl World {
                 }
                 let mut until_us = now_us + GRACE_US;
                 let defect = if self.is_outside(process, &record.key) && !self.needs(id, record) {
-                    // Allow more time to a witness that proposed the session as an orphan. The sweep releases the
-                    // unused copy only at the first refresh after the session's idle timeout.
+                    // A witness that proposed the session as an orphan keeps its unused copy until shortly after the
+                    // session's idle timeout. Extend the grace period to cover that time.
                     if self.shards.proposers.contains(&(record.incarnation, id)) {
                         until_us += u64::from(record.idle_timeout_ms) * 1_000 * 5 / 4;
                     }

@@ -97,7 +97,7 @@ impl World {
         }
     }
 
-    /// Records the moves in the cluster state that director `id` has just applied.
+    /// Records which replicas have moved, after director `id` has applied a new cluster state.
     pub(super) fn note_placement(&mut self, id: u32) {
         let Some(new) = self.process(id).map(|process| process.cluster().clone()) else { return };
         let version = |c: &ClusterState| (c.membership_epoch, c.revision, c.format);

@@ -33,8 +33,8 @@ impl World {
         }
     }
 
-    /// Records the shards that have no majority after the death of a process. A single failure never counts, because the
-    /// placement must withstand it.
+    /// Records the shards that have no majority after the death of a process. Records nothing after a single failure,
+    /// because the placement must preserve every shard's majority in that case.
     pub(in crate::world) fn note_lost_majorities(&mut self, dead: &Process) {
         if self.plan.placement.is_none() || self.is_single_failure() {
             return;
@@ -59,8 +59,9 @@ impl World {
         }
     }
 
-    /// Whether the current failures count as a single failure. One failed director always does. Several directors of
-    /// one failure domain do if the placement has settled and there are at least three domains.
+    /// Whether the current failures count as a single failure. This is true if only one director has failed. It is also
+    /// true if all failed directors share a failure domain, provided that the placement has settled and there are at
+    /// least three domains.
     fn is_single_failure(&self) -> bool {
         let Some(placement) = &self.plan.placement else { return false };
         let has_failed = |id: &u32| self.process(*id).is_none_or(|p| p.store.caught_up().is_err());
@@ -73,8 +74,9 @@ impl World {
                 && failed.iter().all(|id| placement.domain(*id) == placement.domain(failed[0]))
     }
 
-    /// Whether the shard of this key has lost its majority, and the cluster has not regained a quorum since then.
-    /// Directors need up to a second to notice the loss.
+    /// Whether the shard of this key has lost its majority, and the cluster has not regained a quorum since then. A
+    /// quorum that began before the loss is ignored for one second, because directors need that long to notice the
+    /// loss.
     pub(in crate::world) fn has_lost_majority(&self, key: &FlowKey) -> bool {
         let lost_us = self.shards.majority_lost_us.get(&self.shards.of(key));
         lost_us.is_some_and(|lost_us| match self.quorum_since_us {
